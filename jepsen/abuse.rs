@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::{Verdict, lab, print_line};
+use crate::{Validity, lab, print_line};
 use report::{AbuseReport, Measurements};
 use scenario::Scenario;
 use testbed::Testbed;
@@ -57,11 +57,11 @@ pub(crate) struct Options {
 
 /// Maximum media gap without an attack. Longer gaps mean that the machine is too busy to test on.
 const IDLE_SILENCE_MAX_MS: f64 = 50.0;
-/// Number of attempts to measure a clean baseline.
+/// Maximum number of attempts to measure a baseline (no attack) without long media gaps.
 const BASELINE_ATTEMPTS: u32 = 5;
 
 /// Runs the scenarios, all of them by default.
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     if options.lab.is_none() {
         return lab::reexec_local().await;
     }
@@ -69,7 +69,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     tokio::task::block_in_place(|| run_scenarios(&options))
 }
 
-fn run_scenarios(options: &Options) -> Result<Verdict> {
+fn run_scenarios(options: &Options) -> Result<Validity> {
     std::fs::create_dir_all(&options.reports)
         .with_context(|| options.reports.display().to_string())?;
     let chosen = match &options.only[..] {
@@ -95,7 +95,7 @@ fn run_scenarios(options: &Options) -> Result<Verdict> {
         if result.violations.is_empty() {
             testbed = Some(ready);
         } else {
-            // Drop the damaged cluster, so that it cannot fail the next scenario.
+            // Discard the cluster after a failed scenario, so that it cannot fail the next one too.
             ready.save_logs(&options.reports.join(scenario.name()))?;
         }
         report.results.push(result);
@@ -103,16 +103,17 @@ fn run_scenarios(options: &Options) -> Result<Verdict> {
         report.write(&options.reports.join("report.json"))?;
     }
     print_line(&report.table());
-    Ok(Verdict::of(report.violations(), false))
+    Ok(Validity::of(report.violations(), false))
 }
 
-fn busy() -> Verdict {
-    Verdict::Inconclusive(format!(
+fn busy() -> Validity {
+    Validity::Inconclusive(format!(
         "media pauses for over {IDLE_SILENCE_MAX_MS} ms without any attack: this machine is too busy"
     ))
 }
 
-/// Starts a testbed and measures it without an attack. Returns `None` if no baseline is clean.
+/// Starts a testbed and measures it without an attack. Returns `None` if the machine is too busy in
+/// every attempt.
 fn start_with_baseline() -> Result<Option<(Testbed, Measurements)>> {
     let mut testbed = Testbed::start()?;
     for _ in 0..BASELINE_ATTEMPTS {

@@ -6,21 +6,21 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use testkit::token;
 
-/// Timeout for a call, after which its outcome is unknown.
+/// Timeout for an API request, after which its outcome is unknown.
 const CALL_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Outcome of a server API call.
 #[derive(Clone, Debug)]
 pub(crate) enum CallOutcome {
-    /// The call succeeded with this response.
+    /// The request succeeded with this response.
     Done(Value),
-    /// The call had no effect: it was rejected or never sent. Holds the error code and message.
+    /// The request had no effect: it was rejected or never sent. Holds the error code and message.
     Refused(String, String),
-    /// The call may or may not have taken effect.
+    /// The request may or may not have taken effect.
     Unknown(String),
 }
 
-/// Twirp error codes that guarantee that the call had no effect.
+/// Twirp error codes that guarantee that the request had no effect.
 const REFUSALS: [&str; 7] = [
     "not_found",
     "failed_precondition",

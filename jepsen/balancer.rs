@@ -29,7 +29,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 /// Health check timeout while no node is expected to hang. See [`LoadBalancer::expect_silence`].
 const CHECK_TIMEOUT_RELAXED: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time that a connection waits for a healthy node. The Python and Node SDKs time out after 5 s.
+/// Maximum time that a connection waits for a healthy node. It is below the 5 s timeout of the
+/// Python and Node SDKs.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of bytes read to find the request line.
 const HEAD_MAX: usize = 32 * 1024;
@@ -284,7 +285,7 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         .expect("lock is not poisoned")
         .push(attempt);
     let (mut responsive, mut power) = (shared.responsive.subscribe(), shared.power.subscribe());
-    let carried = async {
+    let forwarding = async {
         node_side.write_all(&head).await?;
         tokio::io::copy_bidirectional(&mut client_side, &mut node_side).await
     };
@@ -293,11 +294,11 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         biased;
         _ = power.wait_for(|on| !*on) => false,
         () = shared.rebalance.notified(), if is_fallback => false,
-        ended = carried => ended.is_ok(),
+        ended = forwarding => ended.is_ok(),
         _ = responsive.wait_for(|responsive| !responsive[index_of(node)]) => false,
     };
     if !ended {
-        // A load balancer without power cannot send a reset.
+        // During a simulated power loss, delay the TCP resets until the power returns.
         let _ = power.wait_for(|on| *on).await;
         reset(&client_side);
         reset(&node_side);
@@ -349,7 +350,8 @@ async fn attempt(shared: &Shared, client: usize) -> Option<(u64, TcpStream)> {
     None
 }
 
-/// Classifies a request line. Protocol v0 marks a resume in the query, and v1 in the join request.
+/// Classifies an HTTP request as join, resume or other. `/rtc` marks a resume with a query
+/// parameter, and `/rtc/v1` inside the encoded join request.
 fn classify(head: &[u8]) -> RequestKind {
     let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
@@ -413,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn classify_distinguishes_resume_from_join() {
+    fn request_line_is_classified_as_resume_or_join() {
         let line = |target: String| classify(format!("GET {target} HTTP/1.1\r\n").as_bytes());
         assert_eq!(line("/rtc?reconnect=1&sid=x".into()), RequestKind::Resume);
         assert_eq!(line("/rtc?auto_subscribe=1".into()), RequestKind::Join);

@@ -108,7 +108,7 @@ impl Doctor {
         }
     }
 
-    /// Why a fault cannot be injected here.
+    /// Returns the reason why this machine cannot inject a fault class, or `None` if it can.
     pub(crate) fn missing(&self, class: FaultClass) -> Option<String> {
         Capability::of(class).iter().find_map(|capability| {
             let why = self.found.get(capability)?.as_ref()?;
@@ -236,7 +236,7 @@ fn emulator() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the shim can shift a child process's wall clock.
+/// Checks that the `LD_PRELOAD` shim can shift a child process's wall clock.
 fn shim() -> Result<()> {
     let folder = tempfile::TempDir::new()?;
     let shim = Shim::build(folder.path())?;

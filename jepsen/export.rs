@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use crate::history::{self, edn};
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 /// Options of `chaos export`.
 #[derive(Args, Clone, Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct Options {
     /// Write EDN, the input format of Knossos and Elle.
     #[arg(long)]
     edn: bool,
-    /// Only operations of these kinds (`f`).
+    /// Export only operations with these names (the history's `f` field).
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Output file.
@@ -26,7 +26,7 @@ pub(crate) struct Options {
 }
 
 /// Merges the histories and writes the output file.
-pub(crate) fn run(options: &Options) -> Result<Verdict> {
+pub(crate) fn run(options: &Options) -> Result<Validity> {
     let read: Result<Vec<_>> = options
         .histories
         .iter()
@@ -47,5 +47,5 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
         merged.len(),
         options.to.display()
     ));
-    Ok(Verdict::Exit(Some(0)))
+    Ok(Validity::Exit(Some(0)))
 }

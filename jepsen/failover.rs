@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 
-use crate::Verdict;
+use crate::Validity;
 use crate::lab::{self, Names};
 use faults::Fault;
 use firewall::MediaPath;
@@ -41,13 +41,14 @@ pub(crate) struct Options {
     /// Number of clients on rtc-node.
     #[arg(long, default_value_t = 3)]
     node: usize,
-    /// Number of clients in Chromium. The first is on the target node in two of three rounds.
+    /// Number of clients in Chromium. In two of three rounds, the first one uses the node that
+    /// fails.
     #[arg(long, default_value_t = 1)]
     chromium: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
     /// small machine.
-    #[arg(long, default_value_t = 3)]
-    hears: usize,
+    #[arg(long = "hears", default_value_t = 3)]
+    subscriptions: usize,
     /// Interval between a client's broadcast messages, in milliseconds.
     #[arg(long, default_value_t = 50)]
     pause: u64,
@@ -80,14 +81,15 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
-            hears: self.hears,
+            subscriptions: self.subscriptions,
             pause_ms: self.pause,
         }
     }
 }
 
-/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
-pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
+/// Runs the failover rounds. The parent process first creates network namespaces and re-executes
+/// itself in them.
+pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validity> {
     match options.lab {
         Some(lab) => run::run(options, Names(lab), out).await,
         None => lab::reexec_bridged(options.client_mix().clients()).await,

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_sorts_operations_by_time() {
+    fn merged_histories_are_sorted_by_time() {
         let operations = recorded().operations();
         let (one, other) = operations.split_at(2);
         let merged = merge(vec![other.to_vec(), one.to_vec()]);

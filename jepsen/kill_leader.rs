@@ -16,7 +16,7 @@ use testkit::cluster::{Cluster, wait};
 use crate::history::{History, Kind};
 use crate::probe::{GapStats, Probe};
 use crate::workload::{FinalState, Worker};
-use crate::{Verdict, check::durability, print_line};
+use crate::{Validity, check::durability, print_line};
 
 /// Maximum time from the kill until a new join succeeds.
 const RECOVERY_MAX: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ const RECOVERY_MAX: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_millis(50);
 
 /// Runs the rounds, restarting the killed node after each.
-pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
+pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Validity> {
     let mut cluster = Cluster::start(3)?;
     let mut violations = Vec::new();
     let mut recoveries = Vec::new();
@@ -42,7 +42,7 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
                 recovery,
                 media,
             } => (violations, recovery, media),
-            Round::Inconclusive(why) => return Ok(Verdict::Inconclusive(why)),
+            Round::Inconclusive(why) => return Ok(Validity::Inconclusive(why)),
         };
         violations.extend(found);
         recoveries.push(recovery);
@@ -52,9 +52,9 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
     print_percentiles("longest media gap between the followers", silences);
     cluster.stop()?;
     Ok(if violations.is_empty() {
-        Verdict::Passed
+        Validity::Passed
     } else {
-        Verdict::Violated(violations)
+        Validity::Violated(violations)
     })
 }
 

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use testkit::client::{Client, Options};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::Verdict;
+use crate::Validity;
 
 /// Number of nodes in the cluster.
 pub(crate) const NODES: u64 = 3;
@@ -169,18 +169,19 @@ impl Lab {
             "eth0",
         ])?;
         ip(&["-n", name, "link", "set", "eth0", "up"])?;
-        // Browsers pick their address from the default route. This one ends at the bridge.
+        // Add a default route, because browsers use it to select their local address. It leads only
+        // to the bridge.
         ip(&["-n", name, "route", "add", "default", "dev", "eth0"])
     }
 }
 
 /// Creates bridged namespaces and re-executes this program with `--lab` in the bridge's namespace.
-pub(crate) async fn reexec_bridged(clients: usize) -> Result<Verdict> {
+pub(crate) async fn reexec_bridged(clients: usize) -> Result<Validity> {
     Lab::new(clients)?.reexec(-PRIORITY_BOOST, &[], &[]).await
 }
 
 /// Creates unconnected namespaces and re-executes this program in them at a low priority.
-pub(crate) async fn reexec_bare(nodes: u64, extra_args: &[String]) -> Result<Verdict> {
+pub(crate) async fn reexec_bare(nodes: u64, extra_args: &[String]) -> Result<Validity> {
     reexec_bare_with(nodes, extra_args, &[]).await
 }
 
@@ -189,12 +190,13 @@ pub(crate) async fn reexec_bare_with(
     nodes: u64,
     extra_args: &[String],
     environment: &[(&str, String)],
-) -> Result<Verdict> {
+) -> Result<Validity> {
     Lab::bare(nodes)?.reexec(10, extra_args, environment).await
 }
 
-/// Like [`reexec_bridged`], but leaves the node and client namespaces for the emulator to connect.
-pub(crate) async fn reexec_emulated(nodes: u64, clients: usize) -> Result<Verdict> {
+/// Like [`reexec_bridged`], but without a bridge: the network emulator connects the namespaces
+/// later.
+pub(crate) async fn reexec_emulated(nodes: u64, clients: usize) -> Result<Validity> {
     let mut lab = Lab::bare(nodes)?;
     for index in 0..clients {
         lab.add(&lab.names.client(index))?;
@@ -203,7 +205,7 @@ pub(crate) async fn reexec_emulated(nodes: u64, clients: usize) -> Result<Verdic
 }
 
 /// Re-executes this program in one namespace in which all addresses of 10.79.0.0/16 are local.
-pub(crate) async fn reexec_local() -> Result<Verdict> {
+pub(crate) async fn reexec_local() -> Result<Validity> {
     let lab = Lab::bare(0)?;
     let switch = lab.names.switch();
     let net = "10.79.0.0/16";
@@ -218,7 +220,7 @@ impl Lab {
         niceness: i8,
         extra_args: &[String],
         environment: &[(&str, String)],
-    ) -> Result<Verdict> {
+    ) -> Result<Validity> {
         let mut child = tokio::process::Command::new("nice")
             .args(["-n", &niceness.to_string()])
             .args(["ip", "netns", "exec", &self.names.switch()])
@@ -231,13 +233,13 @@ impl Lab {
             .spawn()
             .context("ip (package iproute2)")?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let ended = || Verdict::Inconclusive("interrupted by a signal".to_owned());
+        let ended = || Validity::Inconclusive("interrupted by a signal".to_owned());
         let status = tokio::select! {
             status = child.wait() => status?,
             _ = terminate.recv() => return Ok(ended()),
             _ = tokio::signal::ctrl_c() => return Ok(ended()),
         };
-        Ok(Verdict::Exit(status.code()))
+        Ok(Validity::Exit(status.code()))
     }
 }
 
@@ -342,7 +344,8 @@ pub(crate) fn load(switch: &str, rules: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes a device send each datagram as one packet. Otherwise a capture shows a batch as one datagram.
+/// Disables UDP segmentation offload (GSO) on a device. Otherwise a capture shows a GSO batch as
+/// one datagram.
 fn split_batches(namespace: &str, device: &str) -> Result<()> {
     ip(&["-n", namespace, "link", "set", device, "gso_max_segs", "1"])
 }

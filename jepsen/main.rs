@@ -83,8 +83,8 @@ enum Command {
     Export(export::Options),
 }
 
-/// Verdict of a run.
-enum Verdict {
+/// Result of a run.
+enum Validity {
     /// All checks passed with sufficient coverage.
     Passed,
     /// The run found these violations.
@@ -97,8 +97,8 @@ enum Verdict {
     Exit(Option<i32>),
 }
 
-impl Verdict {
-    /// Returns the verdict for a run with these violations.
+impl Validity {
+    /// Returns the result for a run with these violations.
     fn of(violations: Vec<String>, report_only: bool) -> Self {
         match (violations.is_empty(), report_only) {
             (true, _) => Self::Passed,
@@ -111,7 +111,7 @@ impl Verdict {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    let verdict = match arguments.command {
+    let validity = match arguments.command {
         Command::KillLeader { rounds } => {
             kill_leader::run(rounds, arguments.out.as_deref()).await?
         }
@@ -129,45 +129,45 @@ async fn main() -> anyhow::Result<ExitCode> {
         Command::Attack(options) => abuse::attack::run(options).await?,
         Command::Export(options) => export::run(&options)?,
     };
-    Ok(print(&verdict))
+    Ok(print(&validity))
 }
 
 /// Runs `chaos doctor`.
-fn examine() -> Verdict {
+fn examine() -> Validity {
     let doctor = doctor::Doctor::examine();
     print_line(&doctor.describe());
     if doctor.all_available() {
-        Verdict::Exit(Some(0))
+        Validity::Exit(Some(0))
     } else {
-        Verdict::Inconclusive("some faults cannot be injected on this machine".to_owned())
+        Validity::Inconclusive("some faults cannot be injected on this machine".to_owned())
     }
 }
 
 #[expect(clippy::print_stdout, reason = "this is a command-line tool")]
-fn print(verdict: &Verdict) -> ExitCode {
-    match verdict {
-        Verdict::Passed => {
-            println!("verdict: all checks passed");
+fn print(validity: &Validity) -> ExitCode {
+    match validity {
+        Validity::Passed => {
+            println!("result: all checks passed");
             ExitCode::SUCCESS
         }
-        Verdict::Violated(violations) => {
+        Validity::Violated(violations) => {
             for violation in violations {
                 println!("violated: {violation}");
             }
             ExitCode::from(1)
         }
-        Verdict::Reported(violations) => {
+        Validity::Reported(violations) => {
             for violation in violations {
                 println!("violated: {violation}");
             }
-            println!("verdict: reported only");
+            println!("result: reported only");
             ExitCode::SUCCESS
         }
-        Verdict::Inconclusive(why) => {
-            println!("verdict: inconclusive: {why}");
+        Validity::Inconclusive(why) => {
+            println!("result: inconclusive: {why}");
             ExitCode::from(2)
         }
-        Verdict::Exit(code) => {
+        Validity::Exit(code) => {
             ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(2))
         }
     }

@@ -75,15 +75,15 @@ pub(crate) enum FaultClass {
     TornTail,
     /// A bit on a stopped node's disk flips.
     FlippedBit,
-    /// Some writes fail.
+    /// Some disk writes fail.
     WriteError,
-    /// Syncs fail.
+    /// `fsync` fails.
     SyncError,
     /// The disk is full.
     DiskFull,
-    /// Every sync takes longer.
+    /// Every `fsync` is delayed.
     SlowDisk,
-    /// Syncs do not return.
+    /// `fsync` blocks until the fault is healed.
     StalledDisk,
     /// A node is limited to a few percent of a CPU.
     CpuStarved,

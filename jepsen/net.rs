@@ -28,8 +28,8 @@ impl Host {
         Self(101 + u8::try_from(index % 150).unwrap_or(0))
     }
 
-    /// Returns true for an address that only one client uses, so that its packets can be
-    /// attributed.
+    /// Returns true if exactly one client uses this address, so that the address identifies the
+    /// client.
     pub(crate) fn is_dedicated_client(self) -> bool {
         (101..=200).contains(&self.0)
     }

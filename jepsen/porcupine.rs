@@ -97,7 +97,7 @@ mod tests {
         history
     }
 
-    /// Requires Go.
+    /// This test needs the Go toolchain to build Porcupine.
     #[test]
     fn porcupine_accepts_a_linearizable_history_and_detects_a_stale_read() -> Result<()> {
         build()?;

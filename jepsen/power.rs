@@ -18,18 +18,18 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::{Value, json};
 use testkit::client::Client;
-use testkit::disk::{self, Rack};
+use testkit::disk::{self, DiskSet};
 use testkit::room_service;
 use tokio::task::JoinHandle;
 
 use crate::clock::now_ms;
 use crate::failover::checker::FaultScope;
 use crate::failover::report::{self, Report, Round};
-use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, PRE_FAULT_WINDOW, ROOM, Testbed, places};
+use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, PRE_FAULT_WINDOW, ROOM, Testbed, specs};
 use crate::history::{History, Kind};
 use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
 use crate::workload::{FinalState, Worker};
-use crate::{Verdict, check::durability, print_line};
+use crate::{Validity, check::durability, print_line};
 
 /// Duration of the write workload before the power loss.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -62,8 +62,8 @@ pub(crate) struct Options {
     chromium: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
     /// small machine.
-    #[arg(long, default_value_t = 2)]
-    hears: usize,
+    #[arg(long = "hears", default_value_t = 2)]
+    subscriptions: usize,
     /// Interval between a client's broadcast messages, in milliseconds.
     #[arg(long, default_value_t = 50)]
     pause: u64,
@@ -84,7 +84,7 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
-            hears: self.hears,
+            subscriptions: self.subscriptions,
             pause_ms: self.pause,
         }
     }
@@ -95,22 +95,23 @@ impl Options {
     }
 }
 
-/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
-pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
+/// Runs the power loss rounds. The parent process first creates network namespaces and re-executes
+/// itself in them.
+pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validity> {
     if let Err(missing) = disk::available() {
-        return Ok(Verdict::Inconclusive(missing));
+        return Ok(Validity::Inconclusive(missing));
     }
     let Some(lab) = options.lab else {
         return lab::reexec_bridged(options.client_mix().clients()).await;
     };
     let names = Names(lab);
-    let mut rack = Rack::new(usize::try_from(NODES)?)?;
-    let mut places = places(names, None, false);
-    for (place, disk) in places.iter_mut().zip(rack.disks()) {
-        place.data = Some(disk.mount_point().join("data"));
+    let mut disks = DiskSet::new(usize::try_from(NODES)?)?;
+    let mut specs = specs(names, None, false);
+    for (spec, disk) in specs.iter_mut().zip(disks.disks()) {
+        spec.data = Some(disk.mount_point().join("data"));
     }
-    let mut testbed = Testbed::start(options.client_mix(), names, &places).await?;
-    let outcome = run_plan(&mut testbed, &mut rack, &options, out.as_deref()).await;
+    let mut testbed = Testbed::start(options.client_mix(), names, &specs).await?;
+    let outcome = run_plan(&mut testbed, &mut disks, &options, out.as_deref()).await;
     testbed
         .finish(outcome, &options.json, false, options.report_only)
         .await
@@ -118,7 +119,7 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdic
 
 async fn run_plan(
     testbed: &mut Testbed,
-    rack: &mut Rack,
+    disks: &mut DiskSet,
     options: &Options,
     out: Option<&Path>,
 ) -> Result<(Report, Vec<String>)> {
@@ -128,7 +129,7 @@ async fn run_plan(
     let (mut rounds, mut violations) = (Vec::new(), Vec::new());
     for number in 0..options.rounds {
         let history = History::new();
-        let (round, found) = round(testbed, rack, options, number, &history).await?;
+        let (round, found) = round(testbed, disks, options, number, &history).await?;
         report::print_round("power loss", &round);
         for violation in &found {
             print_line(&format!("  {violation}"));
@@ -147,7 +148,7 @@ async fn run_plan(
 /// Runs one power loss, waits for recovery and checks the result.
 async fn round(
     testbed: &mut Testbed,
-    rack: &mut Rack,
+    disks: &mut DiskSet,
     options: &Options,
     number: u32,
     history: &History,
@@ -161,11 +162,11 @@ async fn round(
     let before = present(testbed, hit[0])?;
     testbed.record_from(now_ms() - PRE_FAULT_WINDOW);
     let at = now_ms();
-    cut(testbed, rack, options, &hit)?;
+    cut(testbed, disks, options, &hit)?;
     tokio::time::sleep(Duration::from_secs_f64(options.dark)).await;
     // Stop the writers, because further requests would only time out and delay the final read.
     writers.stop.store(true, Ordering::Relaxed);
-    tokio::task::block_in_place(|| restore(testbed, rack, &hit))?;
+    tokio::task::block_in_place(|| restore(testbed, disks, &hit))?;
     let healed = now_ms();
     tokio::task::block_in_place(|| {
         hit.iter()
@@ -224,7 +225,7 @@ async fn round(
 }
 
 /// Cuts the power. The network is cut first, so that no packet escapes from a dying node.
-fn cut(testbed: &mut Testbed, rack: &mut Rack, options: &Options, hit: &[u64]) -> Result<()> {
+fn cut(testbed: &mut Testbed, disks: &mut DiskSet, options: &Options, hit: &[u64]) -> Result<()> {
     match options.only {
         None => testbed.network.cut_all()?,
         Some(only) => testbed.network.cut_node(only)?,
@@ -233,15 +234,15 @@ fn cut(testbed: &mut Testbed, rack: &mut Rack, options: &Options, hit: &[u64]) -
         testbed.balancer.set_power(false);
     }
     for id in hit {
-        rack.disks()[usize::try_from(id - 1)?].cut_power()?;
+        disks.disks()[usize::try_from(id - 1)?].cut_power()?;
     }
     hit.iter()
         .try_for_each(|id| testbed.cluster.node(*id).kill())
 }
 
-fn restore(testbed: &mut Testbed, rack: &mut Rack, hit: &[u64]) -> Result<()> {
+fn restore(testbed: &mut Testbed, disks: &mut DiskSet, hit: &[u64]) -> Result<()> {
     for id in hit {
-        rack.disks()[usize::try_from(id - 1)?].remount()?;
+        disks.disks()[usize::try_from(id - 1)?].remount()?;
     }
     testbed.network.heal()?;
     hit.iter()
@@ -251,9 +252,9 @@ fn restore(testbed: &mut Testbed, rack: &mut Rack, hit: &[u64]) -> Result<()> {
 }
 
 /// The sid, track sids and metadata of each participant, by identity.
-type Present = BTreeMap<String, (String, Vec<String>, String)>;
+type ParticipantStates = BTreeMap<String, (String, Vec<String>, String)>;
 
-fn present(testbed: &mut Testbed, node: u64) -> Result<Present> {
+fn present(testbed: &mut Testbed, node: u64) -> Result<ParticipantStates> {
     let url = testbed.cluster.node(node).url.clone();
     let body = json!({ "room": ROOM });
     let listed =
@@ -272,7 +273,7 @@ fn present(testbed: &mut Testbed, node: u64) -> Result<Present> {
         .collect())
 }
 
-fn lost_participants(before: &Present, after: &Present) -> Vec<String> {
+fn lost_participants(before: &ParticipantStates, after: &ParticipantStates) -> Vec<String> {
     before
         .iter()
         .filter_map(|(identity, (sid, tracks, _))| match after.get(identity) {
@@ -290,7 +291,7 @@ fn lost_participants(before: &Present, after: &Present) -> Vec<String> {
 /// value.
 fn lost_counter_write(
     operations: &[crate::history::Operation],
-    after: &Present,
+    after: &ParticipantStates,
     identity: &str,
 ) -> Option<String> {
     let acknowledged = operations
@@ -303,7 +304,7 @@ fn lost_counter_write(
         .then(|| format!("{identity}'s metadata is {found}, but {acknowledged} was acknowledged"))
 }
 
-/// The running join and write workers.
+/// The running workers that join participants and write through the server API.
 struct Writers {
     stop: Arc<AtomicBool>,
     room: String,

@@ -151,7 +151,8 @@ impl Record {
             let sent = |arrival: &Arrival| self.sent.get(arrival.number).copied();
             let paused = match (sent(&pair[0]), sent(&pair[1])) {
                 (Some(one), Some(other)) => {
-                    // Lost packets were sent on schedule, so their intervals are no sender pause.
+                    // Lost packets were still sent, so their send intervals must not count as a
+                    // pause of the sender.
                     let missing = pair[1].number.saturating_sub(pair[0].number + 1);
                     let regular = INTERVAL * u32::try_from(missing + 1).unwrap_or(u32::MAX);
                     other.saturating_duration_since(one).saturating_sub(regular)
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn delay_in_transit_counts_fully_as_a_gap() {
+    fn network_delay_counts_as_a_media_gap() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (10, Some(80))]);
         let found = record.gap_stats(start);
         assert_eq!(
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn sender_pause_is_subtracted_from_the_gap() {
+    fn sender_pause_is_subtracted_from_the_media_gap() {
         let (record, start) = record(&[(0, Some(1)), (100, Some(101)), (105, Some(106))]);
         let found = record.gap_stats(start);
         assert_eq!(
@@ -211,14 +212,14 @@ mod tests {
     }
 
     #[test]
-    fn lost_packets_count_as_a_gap_and_a_sequence_break() {
+    fn packet_loss_counts_as_a_media_gap_and_a_sequence_number_discontinuity() {
         let (record, start) = record(&[(0, Some(1)), (5, None), (10, None), (15, Some(16))]);
         let found = record.gap_stats(start);
         assert_eq!((found.silence, found.breaks, found.packets), (ms(15), 1, 1));
     }
 
     #[test]
-    fn gaps_before_the_start_time_are_ignored() {
+    fn media_gaps_before_the_measurement_starts_are_ignored() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (85, Some(86))]);
         let found = record.gap_stats(start + ms(81));
         assert_eq!(found.packets, 1);

@@ -18,18 +18,18 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
-use testkit::cluster::{Cluster, Place, wait};
+use testkit::cluster::{Cluster, NodeSpec, wait};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::clock::{Ms, now_ms};
 use crate::failover::checker::FaultScope;
-use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, ROOM, Testbed, place};
+use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, ROOM, Testbed, spec};
 use crate::lab::{self, Names};
 use crate::net::Host;
 use crate::net::emulator::{Emulator, ImpairmentGuard};
 use crate::net::impairment::{Impairment, between};
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 use counter::CounterWriter;
 use report::Round;
 
@@ -45,13 +45,13 @@ const CLIENTS: ClientMix = ClientMix {
     python: 2,
     node: 1,
     chromium: 1,
-    hears: 0,
+    subscriptions: 0,
     pause_ms: 200,
 };
 /// The initial home node of each client.
 const HOMES: [u64; 4] = [1, 4, 5, 6];
-/// The observer client's home alternates between the uninvolved region and the region that takes
-/// over.
+/// Home nodes that the observing client alternates between: one in the unaffected region, one in
+/// the region that takes over.
 const OBSERVER_HOMES: [u64; 2] = [1, 8];
 /// Time for which DNS still points to the dead region in [`Fault::KillLate`].
 const DNS_LATE: Duration = Duration::from_secs(2);
@@ -64,19 +64,19 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(40);
 enum Fault {
     /// All nodes of the region are killed.
     Kill,
-    /// The region is killed and DNS updates late. SDKs on the Rust core then rejoin instead of
-    /// resuming.
+    /// All nodes of the region are killed, and DNS is updated late. SDKs built on LiveKit's Rust
+    /// SDK then rejoin instead of resuming.
     KillLate,
     /// The region is partitioned from the other regions and from its clients.
     Cut,
-    /// An operator runs `fail-region` on the healthy region.
+    /// An operator runs `fail-region` on the target region while it is still healthy.
     Fail,
     /// The region is partitioned from the other regions only, until they declare it lost.
     Isolated,
     /// The region is partitioned from one other region.
     Link,
-    /// The region has recovered, and DNS sends its clients back. Follows each fault that moved
-    /// them.
+    /// The region has recovered, and DNS directs its clients back to it. This step runs after each
+    /// fault that moved the clients.
     #[value(skip)]
     Return,
 }
@@ -90,10 +90,10 @@ pub(crate) struct Options {
     /// Number of rounds per fault.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// Number of publishers that each client subscribes to, or 0 for all. With all, the call nearly
+    /// Number of publishers that each client subscribes to, or 0 for all. Subscribing to all nearly
     /// saturates two slow CPUs.
-    #[arg(long, default_value_t = CLIENTS.hears)]
-    hears: usize,
+    #[arg(long = "hears", default_value_t = CLIENTS.subscriptions)]
+    subscriptions: usize,
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
@@ -127,14 +127,13 @@ impl Wan {
             ..Impairment::default()
         };
         let _delay = emulator.control().impair(pairs.concat(), delay);
-        let places = REGIONS.into_iter().flat_map(|(region, nodes)| {
-            nodes.map(move |id| Place {
+        let specs = REGIONS.into_iter().flat_map(|(region, nodes)| {
+            nodes.map(move |id| NodeSpec {
                 region,
-                ..place(names, id)
+                ..spec(names, id)
             })
         });
-        let cluster =
-            block_in_place(|| Cluster::start_at(&places.collect::<Vec<_>>(), &json!({})))?;
+        let cluster = block_in_place(|| Cluster::start_at(&specs.collect::<Vec<_>>(), &json!({})))?;
         Ok((Self { emulator, _delay }, cluster))
     }
 
@@ -150,14 +149,15 @@ fn hosts(nodes: impl Iterator<Item = u64>) -> Vec<Host> {
     nodes.map(Host::node).collect()
 }
 
-/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+/// Runs the region faults. The parent process first creates network namespaces and re-executes
+/// itself in them.
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     let Some(names) = options.lab.map(Names) else {
         return lab::reexec_emulated(NODES, CLIENTS.clients()).await;
     };
     let (wan, cluster) = Wan::start(names, CLIENTS.clients())?;
     let client_mix = ClientMix {
-        hears: options.hears,
+        subscriptions: options.subscriptions,
         ..CLIENTS
     };
     let testbed = Testbed::with_cluster(
@@ -181,7 +181,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     }
     let stopped = run.testbed.shutdown().await;
     result.and(stopped)?;
-    Ok(Verdict::of(violations, false))
+    Ok(Validity::of(violations, false))
 }
 
 struct Run {

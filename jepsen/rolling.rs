@@ -12,17 +12,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::json;
-use testkit::cluster::{Place, binary};
+use testkit::cluster::{NodeSpec, binary};
 use testkit::token;
 
 use crate::clock::{Ms, now_ms};
 use crate::failover::checker::FaultScope;
 use crate::failover::report::{self, Report, Round};
 use crate::failover::run::check_capture;
-use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, PRE_FAULT_WINDOW, ROOM, Testbed, places};
+use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, PRE_FAULT_WINDOW, ROOM, Testbed, specs};
 use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
 use crate::wire::capture::Capture;
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 /// Options of `chaos rolling-upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -44,8 +44,8 @@ pub(crate) struct Options {
     chromium: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
     /// small machine.
-    #[arg(long, default_value_t = 2)]
-    hears: usize,
+    #[arg(long = "hears", default_value_t = 2)]
+    subscriptions: usize,
     /// Interval between a client's broadcast messages, in milliseconds.
     #[arg(long, default_value_t = 1000)]
     pause: u64,
@@ -72,14 +72,15 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
-            hears: self.hears,
+            subscriptions: self.subscriptions,
             pause_ms: self.pause,
         }
     }
 }
 
-/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the upgrade.
-pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
+/// Runs the rolling upgrade. The parent process first creates network namespaces and re-executes
+/// itself in them.
+pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validity> {
     let Some(lab) = options.lab else {
         return lab::reexec_bridged(options.client_mix().clients()).await;
     };
@@ -92,7 +93,7 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdic
     let mut testbed = Testbed::start(
         options.client_mix(),
         names,
-        &places(names, Some(&old), false),
+        &specs(names, Some(&old), false),
     )
     .await?;
     testbed.balancer.expect_silence(false);
@@ -126,8 +127,8 @@ async fn run_plan(
     let all: Vec<u64> = (1..=NODES).collect();
     let mut phases = vec![(forward, new, all.clone())];
     if options.back {
-        // Once the last node is upgraded, the log may hold entries that the previous version cannot
-        // read.
+        // Roll back before the last node is upgraded. After that, the log may hold entries that the
+        // previous version cannot read.
         let some: Vec<u64> = (1..NODES).collect();
         let back = some.iter().rev().copied().collect();
         phases = vec![
@@ -171,12 +172,12 @@ async fn add_region(testbed: &mut Testbed) -> Result<Round> {
     let leader = testbed.leader()?;
     let at = now_ms();
     testbed.record_from(at - PRE_FAULT_WINDOW);
-    let place = Place {
+    let spec = NodeSpec {
         region: "second",
         address: SWITCH_ADDRESS.into(),
-        ..Place::here()
+        ..NodeSpec::here()
     };
-    let node = tokio::task::block_in_place(|| testbed.cluster.add(place, &json!({})))?;
+    let node = tokio::task::block_in_place(|| testbed.cluster.add(spec, &json!({})))?;
     let token = token::join(ROOM, "far", &json!({ "hidden": true }));
     let mut listener = lab::connect(&testbed.cluster.node(node).url, token).await?;
     let deadline = tokio::time::Instant::now() + MEDIA_TIMEOUT;

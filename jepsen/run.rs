@@ -21,7 +21,7 @@ use clap::Args;
 use crate::doctor::Doctor;
 use crate::lab::{self, Names};
 use crate::nemesis::FaultClass;
-use crate::{Verdict, porcupine, print_line, report};
+use crate::{Validity, porcupine, print_line, report};
 use plan::Plan;
 
 /// Options of `chaos run`.
@@ -78,7 +78,7 @@ pub(crate) struct Smoke {
 }
 
 /// Runs one plan.
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     let plan = match (&options.plan, options.faults.is_empty()) {
         (Some(path), _) => Plan::read(path)?,
         (None, true) => {
@@ -97,14 +97,15 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
 }
 
 /// Runs the smoke test plan: kills, pauses and partitions.
-pub(crate) async fn smoke(options: Smoke) -> Result<Verdict> {
+pub(crate) async fn smoke(options: Smoke) -> Result<Validity> {
     let classes = [FaultClass::Kill, FaultClass::Pause, FaultClass::Halves];
     let plan = Plan::alone("smoke", options.seed, 3, &classes, options.times);
     run_plan(plan, options.common).await
 }
 
-/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the plan.
-async fn run_plan(plan: Plan, common: CommonOptions) -> Result<Verdict> {
+/// Runs a fault plan. The parent process first creates network namespaces and re-executes itself in
+/// them.
+async fn run_plan(plan: Plan, common: CommonOptions) -> Result<Validity> {
     let Some(lab) = common.lab else {
         porcupine::build()?;
         return lab::reexec_bare(plan.nodes, &[]).await;
@@ -112,7 +113,7 @@ async fn run_plan(plan: Plan, common: CommonOptions) -> Result<Verdict> {
     let doctor = Doctor::examine();
     tokio::task::block_in_place(|| {
         let outcome = execute_and_report(plan, Names(lab), &common, &doctor)?;
-        Ok(outcome.verdict())
+        Ok(outcome.validity())
     })
 }
 

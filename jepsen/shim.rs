@@ -10,7 +10,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// A field of the control page. The values are indices and must match `shim.c`.
+/// A field of the shared memory page that controls the shim. Discriminants are indices and must
+/// match `shim.c`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Field {
     /// Offset of the wall clock, in nanoseconds.
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_offset_shifts_a_child_process_until_cleared() -> Result<()> {
+    fn shim_shifts_the_wall_clock_of_a_child_process_until_the_offset_is_cleared() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let shim = Shim::build(folder.path())?;
         let page = shim.page(1)?;

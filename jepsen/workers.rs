@@ -122,7 +122,8 @@ where
     })
 }
 
-/// A Jepsen process: runs one operation at a time, and takes a new name after an indeterminate one.
+/// A Jepsen process, which runs one operation at a time. It gets a new name after an operation with
+/// an unknown outcome.
 pub(crate) struct Process {
     context: WorkerContext,
     name: String,

@@ -1,5 +1,5 @@
-//! Set workload for `kill-leader` and `power-loss`: sequential joins, publications and room
-//! creations through one node. A final read verifies the acknowledged operations.
+//! Workload of `kill-leader` and `power-loss`: sequential joins, publications and room creations
+//! through one node. A final read verifies the acknowledged operations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -88,14 +88,14 @@ impl Worker {
     /// Writes an increasing counter to a participant's metadata.
     pub(crate) fn count_up(&self, room: &str, identity: &str) {
         /// Delay between updates, because each is broadcast to the whole room.
-        const PAUSE: Duration = Duration::from_millis(50);
+        const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
         let mut count = 0;
         while self.is_running() {
             count += 1;
             let number = format!("{count:08}");
             let body = json!({ "room": room, "identity": identity, "metadata": number });
             self.call("metadata", &number, "UpdateParticipant", room, &body);
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(UPDATE_INTERVAL);
         }
     }
 
@@ -113,7 +113,7 @@ impl Worker {
     }
 }
 
-/// Classifies an error: an explicit rejection is `Fail`, and any other error is `Info`.
+/// Maps an error to a Jepsen outcome: `Fail` for an explicit rejection, otherwise `Info` (unknown).
 fn outcome_of(failure: &anyhow::Error) -> Kind {
     let text = format!("{failure:#}");
     let refusals = [
@@ -168,7 +168,8 @@ impl FinalState {
         })
     }
 
-    /// Returns a violation for each lost or phantom value.
+    /// Returns a violation for each acknowledged value that is missing, and each value that was
+    /// never written.
     pub(crate) fn check(&self, operations: &[Operation]) -> Vec<String> {
         let mut violations = durability::lost(operations, "join", &self.joined);
         violations.extend(durability::lost(operations, "publish", &self.published));

@@ -1,20 +1,19 @@
-//! Proof that a caller knows the cluster secret, on every call between nodes.
+//! Authenticates every RPC between nodes with the cluster secret.
 //!
 //! ```text
-//! caller ── question, once per connection ──────────────────────────► node: sends its challenge
-//! caller ── call: challenge, caller, number, proof; body in records ─► node: checks, then serves
+//! caller ── challenge request, unless cached ───────────────────────► node: sends its challenge
+//! caller ── call: challenge, caller, number, proof; body in records ─► node: verifies, then serves
 //! ```
-//! A node draws its challenge when it starts. The proof is an HMAC-SHA-256 under the secret. It
-//! covers the method's path and all `flotilla-` metadata, with the challenge and the call's number.
-//! Each record of the body has a tag under a key that is derived from the proof ([`body`]). So a
-//! recorded call is refused at another node, with another body, and the second time ([`calls`]).
+//! A node picks a random challenge at startup. The proof is an HMAC-SHA-256 keyed with the secret.
+//! It covers the method path and all `flotilla-` metadata, including the challenge and RPC number.
+//! Each body record has a tag whose key derives from the proof ([`body`]). A captured RPC
+//! therefore fails at another node, with another body, or when replayed ([`replay`]).
 //!
-//! The secret itself is never sent. No clock is compared, because consensus must not depend on
-//! clocks. Traffic can still be read: networks that are not trusted need TLS
-//! ([`crate::channels::Tls`]).
+//! The secret is never sent. Timestamps are not used, because consensus must not depend on clocks.
+//! Traffic is not encrypted: untrusted networks need TLS ([`crate::channels::Tls`]).
 
 mod body;
-mod calls;
+mod replay;
 
 use std::convert::Infallible;
 use std::fmt;
@@ -33,22 +32,23 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
 use self::body::{Opened, Sealed};
-use self::calls::{Call, Calls};
+use self::replay::{CallId, ReplayFilter};
 
-/// Metadata with this beginning is part of the proof.
-const OURS: &str = "flotilla-";
+/// Prefix of the gRPC metadata keys that the request's HMAC covers.
+const SIGNED_PREFIX: &str = "flotilla-";
 const PROOF: &str = "flotilla-proof";
-/// Names a call: challenge, caller, number.
+/// Metadata key of the RPC id: challenge, caller and sequence number.
 const CALL: &str = "flotilla-call";
-/// In answers: the node's challenge. In questions its value has no meaning.
+/// Metadata key under which a node returns its authentication challenge. Its value in a request is
+/// ignored.
 const CHALLENGE: &str = "flotilla-challenge";
 
 const CONTEXT: &[u8] = b"flotilla cluster call 2\n";
 const BODY_CONTEXT: &[u8] = b"flotilla cluster body 2\n";
 
-/// A caller that has heard nothing of a node for this long asks for its challenge again: it may
-/// have restarted.
-const KNOWN_FOR: Duration = Duration::from_secs(1);
+/// Lifetime of a peer's cached authentication challenge. After this long without a response, the
+/// peer may have restarted with a new challenge.
+const CHALLENGE_TTL: Duration = Duration::from_secs(1);
 
 /// The secret that all nodes of a cluster share.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// A secret from its text.
+    /// Creates a secret from its configured text.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self {
@@ -74,7 +74,7 @@ impl Secret {
         from_hex(proof).is_some_and(|tag| hmac::verify(&self.key, message, &tag).is_ok())
     }
 
-    /// The key for the body of the call with this proof.
+    /// Derives the key that authenticates a request's body from `proof`, the HMAC of its headers.
     fn body_key(&self, proof: &[u8]) -> hmac::Key {
         let key = hmac::sign(&self.key, &[BODY_CONTEXT, proof].concat());
         hmac::Key::new(hmac::HMAC_SHA256, key.as_ref())
@@ -100,17 +100,17 @@ fn from_hex(text: &[u8]) -> Option<[u8; 32]> {
     Some(bytes)
 }
 
-/// What a call's proof is of: its path and all metadata of ours but the proof, each with its
-/// length.
+/// Builds the HMAC input: the path and all `flotilla-` metadata except the proof, length-prefixed.
 fn message(path: &str, headers: &http::HeaderMap) -> Vec<u8> {
-    let ours = headers.iter().filter_map(|(name, value)| {
+    let covered = headers.iter().filter_map(|(name, value)| {
         let name = name.as_str();
-        (name.starts_with(OURS) && name != PROOF).then(|| (name.as_bytes(), value.as_bytes()))
+        (name.starts_with(SIGNED_PREFIX) && name != PROOF)
+            .then(|| (name.as_bytes(), value.as_bytes()))
     });
-    let mut ours: Vec<(&[u8], &[u8])> = ours.collect();
-    ours.sort_unstable();
+    let mut covered: Vec<(&[u8], &[u8])> = covered.collect();
+    covered.sort_unstable();
     let mut message = CONTEXT.to_vec();
-    let parts = ours.into_iter().flat_map(|(name, value)| [name, value]);
+    let parts = covered.into_iter().flat_map(|(name, value)| [name, value]);
     for part in std::iter::once(path.as_bytes()).chain(parts) {
         message.extend_from_slice(&(part.len() as u64).to_be_bytes());
         message.extend_from_slice(part);
@@ -122,7 +122,7 @@ fn header(text: &str) -> http::HeaderValue {
     http::HeaderValue::from_str(text).expect("digits and dashes are valid")
 }
 
-/// A client channel that proves the secret on every call.
+/// A client channel that signs every RPC with the cluster secret.
 #[derive(Clone, Debug)]
 pub struct Authenticated<S> {
     inner: S,
@@ -138,14 +138,14 @@ impl<S> Authenticated<S> {
     }
 }
 
-/// One end of a channel; clones of the channel share it.
+/// Client-side signing state, shared by the clones of a channel.
 #[derive(Debug)]
 struct Caller {
     secret: Secret,
-    /// Tells it from all others.
+    /// Random id that selects this caller's replay window on the server.
     id: u128,
     next: AtomicU64,
-    /// The challenge in the node's last response, and its arrival time. Concurrent calls update it.
+    /// The challenge in the node's last response, and its arrival time. Concurrent RPCs update it.
     challenge: Mutex<Option<(u128, Instant)>>,
 }
 
@@ -167,7 +167,7 @@ impl Caller {
 
     fn cached_challenge(&self) -> Option<u128> {
         let (challenge, received) = (*self.challenge())?;
-        (received.elapsed() < KNOWN_FOR).then_some(challenge)
+        (received.elapsed() < CHALLENGE_TTL).then_some(challenge)
     }
 
     /// Caches and returns the challenge in a response, if it has one.
@@ -181,7 +181,7 @@ impl Caller {
     fn sign(&self, request: http::Request<Body>, challenge: u128) -> http::Request<Body> {
         let (mut parts, body) = request.into_parts();
         let path = parts.uri.path();
-        let call = Call {
+        let call = CallId {
             challenge,
             caller: self.id,
             number: self.next.fetch_add(1, Ordering::Relaxed),
@@ -194,18 +194,18 @@ impl Caller {
     }
 }
 
-/// A call without a proof, to which a node answers with its challenge.
-fn question(uri: http::Uri) -> http::Request<Body> {
-    let mut question = http::Request::new(Body::empty());
-    *question.method_mut() = http::Method::POST;
-    *question.uri_mut() = uri;
-    *question.version_mut() = http::Version::HTTP_2;
-    let headers = question.headers_mut();
+/// Builds an unsigned request that makes the peer respond with its challenge.
+fn challenge_request(uri: http::Uri) -> http::Request<Body> {
+    let mut challenge_request = http::Request::new(Body::empty());
+    *challenge_request.method_mut() = http::Method::POST;
+    *challenge_request.uri_mut() = uri;
+    *challenge_request.version_mut() = http::Version::HTTP_2;
+    let headers = challenge_request.headers_mut();
     let value = http::HeaderValue::from_static;
     headers.insert(http::header::CONTENT_TYPE, value("application/grpc"));
     headers.insert(http::header::TE, value("trailers"));
     headers.insert(CHALLENGE, value("?"));
-    question
+    challenge_request
 }
 
 impl<S> Service<http::Request<Body>> for Authenticated<S>
@@ -223,7 +223,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        // The one that is ready makes the call.
+        // Use the instance that `poll_ready` prepared, and keep the clone for the next call.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let caller = Arc::clone(&self.caller);
@@ -231,7 +231,7 @@ where
             let challenge = match caller.cached_challenge() {
                 Some(challenge) => challenge,
                 None => {
-                    let response = inner.call(question(request.uri().clone())).await?;
+                    let response = inner.call(challenge_request(request.uri().clone())).await?;
                     let Some(challenge) = caller.update_challenge(response.headers()) else {
                         return Ok(missing_challenge(response.headers()).into_http());
                     };
@@ -249,7 +249,8 @@ where
     }
 }
 
-/// Returns the error for a response without a challenge. A node sends none for a service that it lacks.
+/// Returns the error for a response without an authentication challenge. This also happens if the
+/// peer does not implement the service.
 fn missing_challenge(response: &http::HeaderMap) -> Status {
     Status::from_header_map(response)
         .filter(|status| status.code() == tonic::Code::Unimplemented)
@@ -260,26 +261,28 @@ fn missing_challenge(response: &http::HeaderMap) -> Status {
         })
 }
 
-/// What a node checks calls against; its services share it.
+/// Server-side authentication state, shared by all services of a node.
 pub(crate) struct Guard {
     secret: Secret,
-    /// Held for a look at one call.
-    calls: Mutex<Calls>,
+    /// The ids of accepted RPCs, for rejecting replays. Each RPC locks it briefly.
+    replay_filter: Mutex<ReplayFilter>,
 }
 
 impl Guard {
     pub(crate) fn new(secret: Secret) -> Self {
         Self {
             secret,
-            calls: Mutex::new(Calls::new()),
+            replay_filter: Mutex::new(ReplayFilter::new()),
         }
     }
 
-    fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+    fn replay_filter(&self) -> MutexGuard<'_, ReplayFilter> {
+        self.replay_filter
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Verifies the proof of a call. Returns the key that authenticates its body.
+    /// Verifies the HMAC of a request's headers. Returns the key that authenticates its body.
     fn admit(&self, path: &str, headers: &http::HeaderMap) -> Result<hmac::Key, Status> {
         let wrong = || {
             Status::unauthenticated(
@@ -289,36 +292,36 @@ impl Guard {
         let proof = headers.get(PROOF).map(http::HeaderValue::as_bytes);
         let (Some(proof), Some(call)) = (proof, headers.get(CALL)) else {
             return Err(Status::unauthenticated(
-                "no proof of the cluster secret: is this a node of the cluster?",
+                "no proof of the cluster secret: is the caller a cluster node?",
             ));
         };
-        let call: Call = call
+        let call: CallId = call
             .to_str()
             .ok()
             .and_then(|call| call.parse().ok())
             .ok_or_else(wrong)?;
-        if call.challenge != self.calls().challenge() {
-            // The caller learns the new challenge from the answer.
+        if call.challenge != self.replay_filter().challenge() {
+            // The error response carries the current challenge, so the caller can retry with it.
             return Err(Status::unavailable(
-                "the call is meant for another node, or for this one before it restarted",
+                "stale challenge: the call was signed for another node or before a restart",
             ));
         }
         if !self.secret.verify(&message(path, headers), proof) {
             return Err(wrong());
         }
-        if !self.calls().is_new(&call) {
-            return Err(Status::unauthenticated("this call has been made before"));
+        if !self.replay_filter().accept(&call) {
+            return Err(Status::unauthenticated("replayed call"));
         }
         Ok(self.secret.body_key(proof))
     }
 
-    fn tell_challenge(&self, headers: &mut http::HeaderMap) {
-        let challenge = self.calls().challenge();
+    fn insert_challenge(&self, headers: &mut http::HeaderMap) {
+        let challenge = self.replay_filter().challenge();
         headers.insert(CHALLENGE, header(&format!("{challenge:x}")));
     }
 }
 
-/// A service that refuses calls without the proof.
+/// A service wrapper that rejects RPCs without a valid proof of the cluster secret.
 #[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
@@ -353,16 +356,16 @@ where
             Ok(body_key) => request.map(|body| Body::new(Opened::new(body, body_key))),
             Err(status) => {
                 let mut refusal = status.into_http();
-                self.guard.tell_challenge(refusal.headers_mut());
+                self.guard.insert_challenge(refusal.headers_mut());
                 return Box::pin(ready(Ok(refusal)));
             }
         };
         let (serving, guard) = (self.inner.call(request), Arc::clone(&self.guard));
         Box::pin(async move {
-            let mut answer = serving.await?;
+            let mut response = serving.await?;
             // Every response refreshes the caller's cached challenge.
-            guard.tell_challenge(answer.headers_mut());
-            Ok(answer)
+            guard.insert_challenge(response.headers_mut());
+            Ok(response)
         })
     }
 }

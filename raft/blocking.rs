@@ -1,10 +1,9 @@
-//! Work that waits for the disk or takes long, and where it is done.
+//! Runs disk I/O and CPU-heavy work outside the async runtime's worker threads.
 
 use flotilla_storage::Storage;
 use tokio::task::JoinError;
 
-/// Does `work` on a thread of its own, or here and now if the store is a simulated one: other threads
-/// are outside of a simulation's time and order.
+/// Runs `work` on a blocking thread. With simulated storage it runs inline, to stay deterministic.
 pub(crate) async fn blocking<T: Send + 'static>(
     storage: &Storage,
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,10 +1,9 @@
-//! Connections to other nodes, shared by every group and by the mesh.
+//! The pool of connections to other nodes, shared by all groups and the mesh.
 //!
-//! One pool per node: per peer address and [`Lane`] there is one HTTP/2 connection, opened at the
-//! first call and again at the first call after it broke. Peers that stop answering without closing
-//! (a cut cable, a frozen machine) are found out by HTTP/2 pings within [`KEEPALIVE_INTERVAL`] plus
-//! [`KEEPALIVE_TIMEOUT`], so that a healed partition does not wait for TCP's retransmission.
-//! Callers put a deadline on every call.
+//! Each peer address and [`Lane`] has one HTTP/2 connection, which connects and reconnects lazily.
+//! HTTP/2 pings detect an unresponsive peer within [`KEEPALIVE_INTERVAL`] plus
+//! [`KEEPALIVE_TIMEOUT`]. Recovery from a partition therefore does not wait for TCP retransmission.
+//! Callers set a timeout on every RPC.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -32,39 +31,41 @@ use tonic::transport::{
 
 use crate::auth::{Authenticated, Guard, Guarded, Secret};
 pub use crate::connector::Tunnel;
-use crate::connector::{Connector, Ways};
+use crate::connector::{Connector, RouteTable};
 
-/// Silence after which an HTTP/2 ping is sent. Falls: dead peers are found sooner, idle traffic rises.
-/// It is above a second, so the links of the mesh need none between their heartbeats.
+/// Idle time before an HTTP/2 ping. Lower values detect dead peers sooner but add idle traffic. It
+/// exceeds the one-second mesh heartbeat interval, so mesh links need no extra pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1100);
-/// How long a ping may stay unanswered.
+/// Timeout for the acknowledgement of an HTTP/2 ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Peers remembered. A cluster has far fewer; seeds that were mistyped stay in the pool.
+/// Maximum number of pooled channels. The limit is needed because channels are never evicted, even
+/// those to wrong addresses.
 const PEERS_MAX: usize = 4096;
-/// Receive window of a stream: a batch of log entries or snapshot chunks fits without a round trip.
+/// HTTP/2 receive window per stream, in bytes. A batch of log entries or snapshot chunks fits
+/// without a window update.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Calls at once on one connection.
+/// Maximum number of concurrent RPCs per connection.
 const STREAMS_MAX: u32 = 4096;
-/// How long calls under way may go on after a stop was asked for.
+/// Time that in-flight RPCs get to finish during shutdown.
 pub const STOP_GRACE: Duration = Duration::from_millis(1000);
 
-/// A channel to a peer; generated gRPC clients take it.
+/// An authenticated channel to a peer, for use with generated gRPC clients.
 pub type PeerChannel = Authenticated<Channel>;
 
-/// What a connection is for. Bulk data has its own, so that heartbeats never queue behind it.
+/// A traffic class with its own connection, so that heartbeats never queue behind bulk data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
     /// Consensus: appends, forwarded commands, reads.
     Consensus,
-    /// Heartbeats of leaders, and votes: small, and late if they wait behind a large append.
+    /// Leader heartbeats and votes, which must not queue behind a large append.
     Heartbeat,
-    /// Snapshots.
+    /// Snapshot transfers.
     Bulk,
     /// The mesh between nodes.
     Mesh,
-    /// Signs of life between nodes, which wait behind nothing.
-    Pulse,
+    /// Liveness pings between nodes. They never use a detour.
+    Ping,
 }
 
 /// Certificates for mutual TLS between nodes, all PEM.
@@ -74,25 +75,25 @@ pub struct Tls {
     pub authority: String,
     /// This node's certificate chain.
     pub certificate: String,
-    /// Its private key.
+    /// This node's private key.
     pub key: String,
     /// Name that every node's certificate carries as subject alternative name.
     pub name: String,
 }
 
-/// Settings of the pool.
+/// Configuration of the connection pool.
 #[derive(Clone)]
 pub struct ChannelsConfig {
     /// The cluster's secret.
     pub secret: Secret,
-    /// Certificates; `None`: plain TCP.
+    /// TLS certificates, or `None` for plain TCP.
     pub tls: Option<Tls>,
-    /// Longest time to open a connection.
+    /// Timeout for opening a connection.
     pub connect_timeout: Duration,
 }
 
 impl ChannelsConfig {
-    /// Plain TCP with this secret and half a second to connect.
+    /// Returns a configuration for plain TCP with a connect timeout of 500 ms.
     #[must_use]
     pub fn new(secret: &str) -> Self {
         Self {
@@ -103,21 +104,21 @@ impl ChannelsConfig {
     }
 }
 
-/// Why a channel cannot be made.
+/// An error from creating a channel.
 #[derive(Debug, Error)]
 pub enum ChannelError {
     /// The address does not parse.
     #[error("{0:?} is not an address: expected host:port")]
     Address(String),
     /// Certificates do not parse.
-    #[error("cluster certificates cannot be used: {0}")]
+    #[error("invalid cluster certificates: {0}")]
     Tls(String),
     /// The pool is full.
     #[error("more than {PEERS_MAX} peer addresses")]
     Full,
 }
 
-/// A connection, as bytes in both directions.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> ByteStream for T {}
@@ -125,19 +126,19 @@ impl<T: AsyncRead + AsyncWrite + Send> ByteStream for T {}
 /// An open connection.
 pub type Connection = Pin<Box<dyn ByteStream>>;
 
-/// Opens a connection to `host:port`, in another way than by TCP.
+/// A custom transport that replaces TCP: opens a connection to `host:port`.
 pub type Dialer = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync>;
 
-/// A connection that was taken, as tonic wants it.
-struct Taken(Connection);
+/// Adapts an accepted connection to tonic's server.
+struct Accepted(Connection);
 
-impl Connected for Taken {
+impl Connected for Accepted {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Taken {
+impl AsyncRead for Accepted {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -147,7 +148,7 @@ impl AsyncRead for Taken {
     }
 }
 
-impl AsyncWrite for Taken {
+impl AsyncWrite for Accepted {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -165,10 +166,10 @@ impl AsyncWrite for Taken {
     }
 }
 
-/// A dialer as tonic wants it.
-struct Dialing(Dialer);
+/// Adapts a [`Dialer`] to tonic's connector interface.
+struct DialerService(Dialer);
 
-impl Service<Uri> for Dialing {
+impl Service<Uri> for DialerService {
     type Response = TokioIo<Connection>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
@@ -184,7 +185,7 @@ impl Service<Uri> for Dialing {
     }
 }
 
-/// The pool. Cheap to clone.
+/// The pool of connections to other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Channels {
     shared: Arc<Shared>,
@@ -192,25 +193,26 @@ pub struct Channels {
 
 struct Shared {
     config: ChannelsConfig,
-    /// Serves all connections, so that they do not share threads with the tasks of clients.
+    /// The runtime that drives all peer connections, isolated from client tasks.
     runtime: Option<Handle>,
     dialer: Option<Dialer>,
-    /// Shared by all tasks that call peers; held only to look a channel up.
+    /// The channels by peer address and lane. All tasks share the map and lock it only for a
+    /// lookup.
     pool: Mutex<HashMap<(String, Lane), PeerChannel>>,
-    ways: Ways,
+    routes: RouteTable,
     guard: Arc<Guard>,
 }
 
 impl Channels {
-    /// An empty pool. Its connections are served by the runtime that this is called on.
+    /// Creates an empty pool. The current tokio runtime drives its connections.
     #[must_use]
     pub fn new(config: ChannelsConfig) -> Self {
         Self::with(config, None)
     }
 
-    /// An empty pool whose connections are opened by `dialer` instead of by TCP.
+    /// Creates an empty pool that connects through `dialer` instead of TCP.
     #[must_use]
-    pub fn dialed_by(config: ChannelsConfig, dialer: Dialer) -> Self {
+    pub fn with_dialer(config: ChannelsConfig, dialer: Dialer) -> Self {
         Self::with(config, Some(dialer))
     }
 
@@ -222,12 +224,12 @@ impl Channels {
                 runtime: Handle::try_current().ok(),
                 dialer,
                 pool: Mutex::default(),
-                ways: Ways::default(),
+                routes: RouteTable::default(),
             }),
         }
     }
 
-    /// The channel to `address` (`host:port`); connects at its first call.
+    /// Returns the channel to `address` (`host:port`). It connects on the first RPC.
     pub fn get(&self, address: &str, lane: Lane) -> Result<PeerChannel, ChannelError> {
         let key = (address.to_owned(), lane);
         let mut pool = self
@@ -244,11 +246,11 @@ impl Channels {
         let endpoint = self.endpoint(address)?;
         let _context = self.enter();
         let channel = match &self.shared.dialer {
-            Some(dialer) => endpoint.connect_with_connector_lazy(Dialing(dialer.clone())),
+            Some(dialer) => endpoint.connect_with_connector_lazy(DialerService(dialer.clone())),
             None => endpoint.connect_with_connector_lazy(Connector {
                 address: address.to_owned(),
-                ways: self.shared.ways.clone(),
-                is_direct: lane == Lane::Pulse,
+                routes: self.shared.routes.clone(),
+                is_direct: lane == Lane::Ping,
             }),
         };
         let channel = Authenticated::new(channel, self.shared.config.secret.clone());
@@ -256,10 +258,10 @@ impl Channels {
         Ok(channel)
     }
 
-    /// Connections to `address` go by a tunnel from now on, or directly again: those that are open
-    /// end at once. [`Lane::Pulse`] stays direct, since it measures that way.
+    /// Routes connections to `address` through `tunnel`, or directly for `None`. A change aborts
+    /// open connections. [`Lane::Ping`] stays direct, because it probes the direct route.
     pub fn set_detour(&self, address: &str, tunnel: Option<Arc<dyn Tunnel>>) {
-        self.shared.ways.set(address, tunnel);
+        self.shared.routes.set(address, tunnel);
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, ChannelError> {
@@ -293,19 +295,19 @@ impl Channels {
         }
     }
 
-    /// Wraps a service of the cluster port so that it asks for the proof of the secret.
+    /// Wraps a service so that it requires proof of the cluster secret.
     #[must_use]
     pub fn guard<S>(&self, service: S) -> Guarded<S> {
         Guarded::new(service, Arc::clone(&self.shared.guard))
     }
 
-    /// Until the guard is dropped, tasks that the caller spawns run where connections are served.
+    /// Enters the pool's runtime. Tasks spawned while the guard lives run there.
     #[must_use]
     pub fn enter(&self) -> Option<EnterGuard<'_>> {
         self.shared.runtime.as_ref().map(Handle::enter)
     }
 
-    /// A server with the settings that peers expect, TLS included.
+    /// Returns a gRPC server builder with the cluster's HTTP/2 and TLS settings.
     pub fn server(&self) -> Result<Server, ChannelError> {
         let server = Server::builder()
             .tcp_nodelay(true)
@@ -326,8 +328,7 @@ impl Channels {
         }
     }
 
-    /// Serves `routes` on the cluster port until `stop` resolves, then lets calls under way end for
-    /// at most [`STOP_GRACE`].
+    /// Serves `routes` until `stop` resolves. In-flight RPCs then get [`STOP_GRACE`] to finish.
     pub async fn serve(
         &self,
         listener: TcpListener,
@@ -338,18 +339,18 @@ impl Channels {
         self.serve_incoming(incoming, routes, stop).await
     }
 
-    /// [`Channels::serve`] over connections that come from anywhere.
+    /// Like [`Channels::serve`], for connections of a custom transport.
     pub async fn serve_connections(
         &self,
         incoming: BoxStream<'static, io::Result<Connection>>,
         routes: Routes,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<(), ServeError> {
-        let incoming = incoming.map(|connection| connection.map(Taken));
+        let incoming = incoming.map(|connection| connection.map(Accepted));
         self.serve_incoming(incoming, routes, stop).await
     }
 
-    /// [`Channels::serve`] over connections that tonic can name.
+    /// Like [`Channels::serve`], for any connections that implement tonic's `Connected`.
     pub async fn serve_incoming<C>(
         &self,
         incoming: impl Stream<Item = io::Result<C>> + Send,
@@ -378,13 +379,13 @@ impl Channels {
     }
 }
 
-/// Why the cluster port stopped being served.
+/// An error from serving the cluster port.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// Settings.
+    /// The TLS configuration is invalid.
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    /// The network.
+    /// The transport failed.
     #[error("cluster port: {0}")]
     Transport(#[from] tonic::transport::Error),
 }
@@ -394,7 +395,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn channels_are_shared_per_address_and_lane() {
+    async fn pool_keeps_one_channel_per_address_and_traffic_class() {
         let channels = Channels::new(ChannelsConfig::new("s"));
         for _ in 0..3 {
             channels.get("127.0.0.1:1", Lane::Consensus).expect("valid");
@@ -404,7 +405,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn addresses_must_parse() {
+    async fn malformed_addresses_are_rejected() {
         let channels = Channels::new(ChannelsConfig::new("s"));
         for bad in ["", "host", "http://h:1", "a b:1", "h:1/x"] {
             let result = channels.get(bad, Lane::Consensus);
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unusable_certificates_are_named() {
+    async fn invalid_certificates_give_a_tls_error() {
         let mut config = ChannelsConfig::new("s");
         config.tls = Some(Tls {
             authority: "x".into(),

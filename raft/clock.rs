@@ -1,7 +1,7 @@
-//! Wall-clock time as the leader stamps it, with an offset for tests.
+//! The wall clock for log timestamps, with an offset for tests.
 //!
-//! Only [`crate::proposer`] (stamps), [`crate::membership`] (skew) and [`crate::duty`] (deadlines)
-//! ask for it; agreement itself runs on the monotonic clock of the runtime.
+//! It serves [`crate::proposer`] (timestamps), [`crate::membership`] (skew) and [`crate::maintenance`]
+//! (deadlines). Consensus itself uses only the runtime's monotonic clock.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,34 +9,37 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_model::id::UnixMillis;
 
-/// Stamps follow a wall clock that was set by at most one second in so many. A greater number makes a
-/// wrong clock do less harm, and a right one take longer to be followed.
-const SLEW: u32 = 20;
+/// Limits the slew rate: after a wall clock jump, timestamps are corrected by at most the elapsed
+/// time divided by this value. Higher values limit the harm of a wrong clock but delay corrections.
+const SLEW_DIVISOR: u32 = 20;
 
 /// The machine's wall clock, shifted by an offset that is zero outside tests.
 #[derive(Clone, Default, Debug)]
 pub struct Clock {
     offset_ms: Arc<AtomicI64>,
-    /// Shared by all who stamp, so that what they say never contradicts; held for a few additions.
-    steady: Arc<Mutex<Option<Steady>>>,
+    /// State of the slewed clock. All clones share it, so that their timestamps agree.
+    steady: Arc<Mutex<Option<SlewedClock>>>,
 }
 
 impl Clock {
-    /// Now, as the machine says.
+    /// Returns the current wall-clock time, which may jump.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         self.shifted(wall())
     }
 
-    /// Now, for stamps and deadlines: goes on with the monotonic clock from where it began and follows the wall
-    /// clock slowly, so that a clock that jumps neither closes a room nor ends a revocation.
+    /// Returns the time for timestamps and deadlines. It advances monotonically and slews toward
+    /// the wall clock, so a clock jump cannot expire a room or a token revocation.
     #[must_use]
     pub fn steady(&self) -> UnixMillis {
         let (now, wall) = (Instant::now(), wall());
-        let mut steady = self.steady.lock().unwrap_or_else(|held| held.into_inner());
-        let steady = steady.get_or_insert(Steady {
+        let mut steady = self
+            .steady
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        let steady = steady.get_or_insert(SlewedClock {
             at: now,
-            told: wall,
+            reading: wall,
         });
         self.shifted(steady.advance(now, wall))
     }
@@ -47,35 +50,35 @@ impl Clock {
         UnixMillis(u64::try_from(shifted).unwrap_or(0))
     }
 
-    /// Shifts the clock by `offset_ms` from the machine's.
+    /// Sets the offset from the system clock, in milliseconds.
     pub fn set_offset(&self, offset_ms: i64) {
         self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 }
 
-/// The time since 1970 by the machine's clock.
+/// Returns the system time since the Unix epoch.
 #[must_use]
 pub fn wall() -> Duration {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.unwrap_or_default()
 }
 
-/// A wall clock that does not jump: what it told last, and when.
+/// A slewed wall clock: its last reading and the instant of that reading.
 #[derive(Clone, Copy, Debug)]
-struct Steady {
+struct SlewedClock {
     at: Instant,
-    told: Duration,
+    reading: Duration,
 }
 
-impl Steady {
-    /// The time at `now`, when the machine's wall clock says `wall`.
+impl SlewedClock {
+    /// Advances to `now`, slewing toward the system time `wall`. Returns the new reading.
     fn advance(&mut self, now: Instant, wall: Duration) -> Duration {
         let elapsed = now.saturating_duration_since(self.at);
-        let expected = self.told + elapsed;
-        let slew = elapsed / SLEW;
-        self.told = wall.clamp(expected.saturating_sub(slew), expected + slew);
+        let expected = self.reading + elapsed;
+        let slew = elapsed / SLEW_DIVISOR;
+        self.reading = wall.clamp(expected.saturating_sub(slew), expected + slew);
         self.at = self.at.max(now);
-        self.told
+        self.reading
     }
 }
 
@@ -84,46 +87,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_offset_shifts_both_ways() {
+    fn offset_shifts_the_clock_in_both_directions() {
         let clock = Clock::default();
-        let straight = clock.now().0;
+        let unshifted = clock.now().0;
         clock.set_offset(60_000);
-        assert!(clock.now().0 >= straight + 60_000);
-        assert!(clock.steady().0 >= straight + 60_000);
+        assert!(clock.now().0 >= unshifted + 60_000);
+        assert!(clock.steady().0 >= unshifted + 60_000);
         clock.set_offset(i64::MIN);
         assert_eq!(clock.now(), UnixMillis(0));
     }
 
-    /// A wall clock that is ahead by `jump` from the first second to the third; what is told at each second.
-    fn told(jump: i64) -> Vec<i64> {
+    /// Offsets the wall clock by `jump` seconds during seconds 1 and 2. Returns the slewed clock's
+    /// error in milliseconds at each second.
+    fn errors_ms(jump: i64) -> Vec<i64> {
         let (start, epoch) = (Instant::now(), 1_000_000_000);
-        let mut steady = Steady {
+        let mut steady = SlewedClock {
             at: start,
-            told: Duration::from_secs(epoch),
+            reading: Duration::from_secs(epoch),
         };
         (0..6)
             .map(|second: i64| {
                 let ahead = if (1..3).contains(&second) { jump } else { 0 };
                 let wall = epoch.saturating_add_signed(second + ahead);
                 let now = start + Duration::from_secs(second.unsigned_abs());
-                let told = steady.advance(now, Duration::from_secs(wall));
-                told.as_millis() as i64 - epoch as i64 * 1000 - second * 1000
+                let reading = steady.advance(now, Duration::from_secs(wall));
+                reading.as_millis() as i64 - epoch as i64 * 1000 - second * 1000
             })
             .collect()
     }
 
     #[test]
-    fn a_jump_is_followed_slowly_and_back() {
-        assert_eq!(told(86_400), [0, 50, 100, 50, 0, 0]);
-        assert_eq!(told(-86_400), [0, -50, -100, -50, 0, 0]);
+    fn large_wall_clock_jump_is_applied_gradually() {
+        assert_eq!(errors_ms(86_400), [0, 50, 100, 50, 0, 0]);
+        assert_eq!(errors_ms(-86_400), [0, -50, -100, -50, 0, 0]);
     }
 
     #[test]
-    fn a_small_step_is_followed_at_once() {
+    fn clock_step_within_the_slew_limit_applies_immediately() {
         let start = Instant::now();
-        let mut steady = Steady {
+        let mut steady = SlewedClock {
             at: start,
-            told: Duration::from_secs(100),
+            reading: Duration::from_secs(100),
         };
         let now = start + Duration::from_secs(10);
         let wall = Duration::from_millis(110_400);

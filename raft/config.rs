@@ -1,4 +1,4 @@
-//! Settings of a group on this node.
+//! Configuration of a Raft group on this node, and its translation for openraft.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use openraft::SnapshotPolicy;
 
 use crate::clock::Clock;
 use crate::error::StartError;
-use crate::network::Deadlines;
+use crate::network::Timeouts;
 
-/// Longest name of a group on disk.
+/// Maximum length of a group name in bytes.
 const NAME_MAX: usize = 64;
 
-/// Which group: its key in the registry, on the wire and on disk.
+/// Identifies a Raft group in the registry, on the wire and on disk.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum GroupId {
     /// A region's rooms, participants, tracks and nodes.
@@ -21,7 +21,7 @@ pub enum GroupId {
 }
 
 impl GroupId {
-    /// Its name on the wire and on disk.
+    /// Returns the group's name, as used on the wire and on disk.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -30,51 +30,51 @@ impl GroupId {
     }
 }
 
-/// Settings of a group on this node.
+/// Configuration of a Raft group on this node.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// Which group.
+    /// The group's id.
     pub id: GroupId,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Where other nodes reach this node's cluster port (`host:port`).
+    /// Advertised address of this node's cluster port (`host:port`).
     pub address: String,
-    /// Folder that keeps the log and the snapshots.
+    /// Folder for the log and snapshots.
     pub data: PathBuf,
-    /// How often a leader makes itself known. Falls: a dead leader is noticed sooner, idle traffic
-    /// rises. 50 ms by default. It doubles while all members confirm in time, if the most of
-    /// [`GroupConfig::election`] is six heartbeats or more.
+    /// Leader heartbeat interval, 50 ms by default. Lower values detect a dead leader sooner but
+    /// add idle traffic. The interval doubles while all members acknowledge in time. That requires
+    /// a maximum [`GroupConfig::election`] timeout of at least six intervals.
     pub heartbeat: Duration,
-    /// Least and most time without a leader before a voter stands for election, drawn anew each
-    /// time. Has to be well above the heartbeat and the network's round trip, or leaders change
-    /// under load. 150–300 ms by default.
+    /// Range of the randomized election timeout, 150–300 ms by default. It must be well above the
+    /// heartbeat interval and the RTT, or leaders change under load.
     pub election: (Duration, Duration),
-    /// How long `propose` tries.
+    /// Timeout for `propose`, including retries.
     pub propose_timeout: Duration,
-    /// How long `read` tries.
+    /// Timeout for `read`, including retries.
     pub read_timeout: Duration,
-    /// Deadline of a single call between nodes.
+    /// Timeout for a single RPC between nodes.
     pub call_timeout: Duration,
-    /// Deadline of an append that waits for a peer's disk.
+    /// Timeout for an append, including the peer's disk write.
     pub append_timeout: Duration,
-    /// Deadline of the transfer of a snapshot.
+    /// Timeout for a snapshot transfer.
     pub snapshot_timeout: Duration,
-    /// How many voters the group makes of its members; 3 or 5. Others stay learners.
+    /// Target number of voters, usually 3 or 5. Other members stay learners.
     pub voters_target: usize,
     /// How long a voter may be unreachable before a live learner takes its place.
     pub replace_dead_after: Duration,
-    /// Most difference between the clocks of a joining node and the cluster.
+    /// Maximum clock skew between a joining node and the cluster.
     pub clock_skew_max: Duration,
     /// Log entries after which a snapshot is built.
     pub snapshot_entries: u64,
     /// Bytes of commands after which a snapshot is built.
     pub snapshot_bytes: u64,
-    /// Entries kept behind a snapshot, so that a node which was away shortly needs no snapshot.
-    pub log_kept: u64,
-    /// Bytes of commands after which entries go although [`GroupConfig::log_kept`] allows them: a
-    /// node that was away gets the snapshot instead.
-    pub log_bytes_kept: u64,
-    /// Largest snapshot accepted from a leader, bytes.
+    /// Number of log entries to keep although a snapshot covers them. A briefly absent node can
+    /// then catch up from the log.
+    pub retained_entries: u64,
+    /// Bytes of commands to retain in the log. Older entries that a snapshot covers are purged
+    /// regardless of [`GroupConfig::retained_entries`].
+    pub retained_bytes: u64,
+    /// Maximum size of a snapshot accepted from a leader, in bytes.
     pub snapshot_bytes_max: u64,
     /// The wall clock.
     pub clock: Clock,
@@ -101,45 +101,46 @@ impl GroupConfig {
             clock_skew_max: Duration::from_secs(5),
             snapshot_entries: 20_000,
             snapshot_bytes: 64 << 20,
-            log_kept: 5_000,
-            log_bytes_kept: 64 << 20,
+            retained_entries: 5_000,
+            retained_bytes: 64 << 20,
             snapshot_bytes_max: 4 << 30,
             clock: Clock::default(),
         }
     }
 
-    pub(crate) fn deadlines(&self) -> Deadlines {
-        Deadlines {
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        Timeouts {
             call: self.call_timeout,
             append: self.append_timeout,
             snapshot: self.snapshot_timeout,
         }
     }
 
-    /// openraft's view of the settings.
+    /// Validates the configuration and converts it for openraft.
     pub(crate) fn openraft(&self) -> Result<openraft::Config, StartError> {
         let wrong = |text: String| Err(StartError::Config(text));
-        let (least, most) = self.election;
+        let (election_min, election_max) = self.election;
         if self.node.0 == 0 {
-            return wrong("node id 0 is not allowed: choose one from 1 up".to_owned());
+            return wrong("node id 0 is not allowed: use 1 or higher".to_owned());
         }
         let name = self.id.name();
         let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if name.len() > NAME_MAX || !name.chars().all(fits) {
             return wrong(format!(
-                "{name:?} is no name for a group: at most {NAME_MAX} letters, digits, '-', '_' and '.'"
+                "invalid group name {name:?}: use at most {NAME_MAX} letters, digits, '-', '_' \
+                 and '.'"
             ));
         }
-        if self.heartbeat * 2 > least {
+        if self.heartbeat * 2 > election_min {
             return wrong(format!(
-                "the least election timeout ({least:?}) has to be at least twice the heartbeat \
-                 ({:?})",
+                "the minimum election timeout ({election_min:?}) must be at least twice the heartbeat \
+                 interval ({:?})",
                 self.heartbeat
             ));
         }
         if ![1, 3, 5, 7].contains(&self.voters_target) {
             return wrong(format!(
-                "{} voters are not possible: choose 3 or 5",
+                "invalid number of voters {}: choose 3 or 5",
                 self.voters_target
             ));
         }
@@ -147,23 +148,24 @@ impl GroupConfig {
         let config = openraft::Config {
             cluster_name: self.id.name(),
             heartbeat_interval: heartbeat,
-            // Appends that were confirmed within half an interval serve as heartbeats.
+            // Skip a heartbeat if the follower acknowledged an append within the last half
+            // heartbeat interval.
             heartbeat_min_interval: Some(heartbeat / 2),
-            election_timeout_min: millis(least),
-            election_timeout_max: millis(most),
+            election_timeout_min: millis(election_min),
+            election_timeout_max: millis(election_max),
             install_snapshot_timeout: millis(self.snapshot_timeout),
             max_payload_entries: 64,
             max_append_entries: Some(1024),
             replication_lag_threshold: self.snapshot_entries.saturating_mul(2),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
-            max_in_snapshot_log_to_keep: self.log_kept,
-            // Small steps: a purge of thousands of keys takes tens of milliseconds.
+            max_in_snapshot_log_to_keep: self.retained_entries,
+            // Purge in small batches: deleting thousands of keys takes tens of milliseconds.
             purge_batch_size: (self.snapshot_entries / 8).clamp(1, 256),
             enable_pre_vote: Some(true),
-            // Not before the log says that this node's data is a member's (`follow_members`).
+            // `follow_members` enables elections once the membership lists this incarnation.
             enable_elect: false,
-            // The committed index is not synced to disk on its own, so a restarted leader must not
-            // lead without an election.
+            // A restarted leader must win a new election, because its stored commit index may be
+            // stale. That index has no fsync of its own.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };
@@ -186,14 +188,14 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn default_raft_configuration_is_valid() {
         let openraft = config().openraft().expect("valid");
         assert_eq!(openraft.heartbeat_interval, 50);
         assert_eq!(openraft.election_timeout_min, 150);
     }
 
     #[test]
-    fn impossible_settings_are_named() {
+    fn invalid_settings_give_a_config_error() {
         let mut election = config();
         election.election.0 = Duration::from_millis(60);
         let mut voters = config();

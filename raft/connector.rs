@@ -1,8 +1,7 @@
-//! How connections to other nodes are made: directly, or through a node on the way while the direct
-//! way is cut.
+//! Connects to other nodes directly, or through a tunnel while the direct route is down.
 //!
-//! A connection belongs to the way it was made on. When the way changes, it fails at once, and
-//! whoever used it opens it again on the new one: HTTP/2 would take seconds to notice by itself.
+//! A route change aborts existing connections immediately, so that callers reconnect on the new
+//! route. HTTP/2 keepalive would take seconds to detect the failure.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -18,72 +17,72 @@ use tokio::sync::watch;
 use tonic::codegen::http::Uri;
 use tower_service::Service;
 
-type Opening<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
+type ConnectFuture<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
 
-/// A way to an address that leads through another node.
+/// A route to a peer through another node.
 pub trait Tunnel: Send + Sync {
-    /// Opens a stream of bytes to the address.
-    fn open(&self) -> Opening<DuplexStream>;
+    /// Opens a byte stream to the peer.
+    fn open(&self) -> ConnectFuture<DuplexStream>;
 }
 
-/// The ways that are not direct. Cheap to clone.
+/// The current route to each peer address. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Ways {
-    /// Written when a way changes, read when a connection is made.
-    ways: Arc<Mutex<HashMap<String, Way>>>,
+pub(crate) struct RouteTable {
+    /// The route to each peer address. Route changes write it, and each new connection reads it.
+    routes: Arc<Mutex<HashMap<String, Route>>>,
 }
 
-struct Way {
+struct Route {
     tunnel: Option<Arc<dyn Tunnel>>,
-    /// Changes with the way; connections made before end then.
-    turn: watch::Sender<()>,
+    /// Signals a route change, which aborts existing connections.
+    changes: watch::Sender<()>,
 }
 
-impl Ways {
-    /// Connections to `address` go by this tunnel from now on, or directly.
+impl RouteTable {
+    /// Routes connections to `address` through `tunnel`, or directly for `None`.
     pub(crate) fn set(&self, address: &str, tunnel: Option<Arc<dyn Tunnel>>) {
-        let mut ways = self.lock();
-        let way = Self::way(&mut ways, address);
-        if way.tunnel.is_some() || tunnel.is_some() {
-            way.tunnel = tunnel;
-            way.turn.send_replace(());
+        let mut routes = self.lock();
+        let route = Self::route(&mut routes, address);
+        if route.tunnel.is_some() || tunnel.is_some() {
+            route.tunnel = tunnel;
+            route.changes.send_replace(());
         }
     }
 
-    fn of(&self, address: &str) -> (Option<Arc<dyn Tunnel>>, watch::Receiver<()>) {
-        let mut ways = self.lock();
-        let way = Self::way(&mut ways, address);
-        (way.tunnel.clone(), way.turn.subscribe())
+    fn lookup(&self, address: &str) -> (Option<Arc<dyn Tunnel>>, watch::Receiver<()>) {
+        let mut routes = self.lock();
+        let route = Self::route(&mut routes, address);
+        (route.tunnel.clone(), route.changes.subscribe())
     }
 
-    fn way<'a>(ways: &'a mut HashMap<String, Way>, address: &str) -> &'a mut Way {
-        let direct = || Way {
+    fn route<'a>(routes: &'a mut HashMap<String, Route>, address: &str) -> &'a mut Route {
+        let direct = || Route {
             tunnel: None,
-            turn: watch::Sender::new(()),
+            changes: watch::Sender::new(()),
         };
-        ways.entry(address.to_owned()).or_insert_with(direct)
+        routes.entry(address.to_owned()).or_insert_with(direct)
     }
 
-    /// A poisoned lock still guards usable values: each change under it is a single assignment.
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Way>> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the route table. Ignores poisoning, because each update is a single assignment.
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Route>> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Makes connections; what gRPC's channels are given.
+/// Opens the connections of one gRPC channel on the current route.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    /// The address as the pool knows it, `host:port`.
+    /// The peer's address, `host:port`.
     pub(crate) address: String,
-    pub(crate) ways: Ways,
-    /// Only the direct way counts: what is carried measures it.
+    pub(crate) routes: RouteTable,
+    /// Whether to ignore tunnels, for traffic that probes the direct route.
     pub(crate) is_direct: bool,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Line>;
+    type Response = TokioIo<RoutedStream>;
     type Error = io::Error;
-    type Future = Opening<Self::Response>;
+    type Future = ConnectFuture<Self::Response>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), io::Error>> {
         Poll::Ready(Ok(()))
@@ -92,11 +91,11 @@ impl Service<Uri> for Connector {
     fn call(&mut self, _: Uri) -> Self::Future {
         let Self {
             address,
-            ways,
+            routes,
             is_direct,
         } = self.clone();
         Box::pin(async move {
-            let (tunnel, mut turn) = ways.of(&address);
+            let (tunnel, mut changes) = routes.lookup(&address);
             let stream: Box<dyn Stream> = match tunnel.filter(|_| !is_direct) {
                 Some(tunnel) => Box::new(tunnel.open().await?),
                 None => {
@@ -105,18 +104,18 @@ impl Service<Uri> for Connector {
                     Box::new(stream)
                 }
             };
-            let turned: Pin<Box<dyn Future<Output = ()> + Send>> = if is_direct {
+            let route_changed: Pin<Box<dyn Future<Output = ()> + Send>> = if is_direct {
                 Box::pin(std::future::pending())
             } else {
                 Box::pin(async move {
-                    // An error says that the pool is gone, and its connections with it.
-                    let _ = turn.changed().await;
+                    // An error means that the pool was dropped, which also ends its connections.
+                    let _ = changes.changed().await;
                 })
             };
-            Ok(TokioIo::new(Line {
+            Ok(TokioIo::new(RoutedStream {
                 stream,
-                turned,
-                is_over: false,
+                route_changed,
+                is_aborted: false,
             }))
         })
     }
@@ -126,26 +125,26 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A connection that fails when its way changes.
-pub(crate) struct Line {
+/// A connection that fails when the route to its peer changes.
+pub(crate) struct RoutedStream {
     stream: Box<dyn Stream>,
-    turned: Pin<Box<dyn Future<Output = ()> + Send>>,
-    is_over: bool,
+    route_changed: Pin<Box<dyn Future<Output = ()> + Send>>,
+    is_aborted: bool,
 }
 
-impl Line {
-    /// Fails once the way has changed, and wakes whoever asked then.
+impl RoutedStream {
+    /// Fails if the route has changed. Otherwise registers the waker for a change.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        self.is_over = self.is_over || self.turned.as_mut().poll(context).is_ready();
-        if self.is_over {
-            let error = "the way to the node has changed";
+        self.is_aborted = self.is_aborted || self.route_changed.as_mut().poll(context).is_ready();
+        if self.is_aborted {
+            let error = "route to the peer changed";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, error));
         }
         Ok(())
     }
 }
 
-impl AsyncRead for Line {
+impl AsyncRead for RoutedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -156,8 +155,9 @@ impl AsyncRead for Line {
     }
 }
 
-/// Writing alone does not wait for a change of way: gRPC's connections always read as well.
-impl AsyncWrite for Line {
+/// Only reads check for a route change. That is enough, because gRPC reads its connections
+/// continuously.
+impl AsyncWrite for RoutedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -196,13 +196,13 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Answers with one byte, which tells tunnels apart.
-    struct Answers(u8);
+    /// A tunnel whose streams yield one identifying byte.
+    struct TaggedTunnel(u8);
 
-    impl Tunnel for Answers {
-        fn open(&self) -> Opening<DuplexStream> {
+    impl Tunnel for TaggedTunnel {
+        fn open(&self) -> ConnectFuture<DuplexStream> {
             let byte = self.0;
             Box::pin(async move {
                 let (near, mut far) = tokio::io::duplex(16);
@@ -215,19 +215,19 @@ mod tests {
         }
     }
 
-    async fn connect(connector: &Connector) -> Line {
+    async fn connect(connector: &Connector) -> RoutedStream {
         let mut connector = connector.clone();
-        let line = connector.call(Uri::from_static("http://node")).await;
-        line.expect("connects").into_inner()
+        let connection = connector.call(Uri::from_static("http://node")).await;
+        connection.expect("connects").into_inner()
     }
 
-    async fn read(line: &mut Line) -> io::Result<u8> {
-        let read = tokio::time::timeout(PATIENCE, line.read_u8());
-        read.await.expect("something comes of it")
+    async fn read(connection: &mut RoutedStream) -> io::Result<u8> {
+        let read = tokio::time::timeout(TIMEOUT, connection.read_u8());
+        read.await.expect("read completes in time")
     }
 
     #[tokio::test]
-    async fn connections_end_when_their_way_changes_and_come_back_on_the_new_one() {
+    async fn route_change_forces_reconnection_over_the_new_route() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(async move {
@@ -237,34 +237,34 @@ mod tests {
                 kept.push(stream);
             }
         });
-        let ways = Ways::default();
+        let routes = RouteTable::default();
         let connector = |is_direct| Connector {
             address: address.clone(),
-            ways: ways.clone(),
+            routes: routes.clone(),
             is_direct,
         };
         let (usual, direct) = (connector(false), connector(true));
-        let (mut line, mut pulse) = (connect(&usual).await, connect(&direct).await);
-        assert_eq!(read(&mut line).await.expect("direct"), 1);
-        assert_eq!(read(&mut pulse).await.expect("direct"), 1);
+        let (mut connection, mut ping) = (connect(&usual).await, connect(&direct).await);
+        assert_eq!(read(&mut connection).await.expect("direct"), 1);
+        assert_eq!(read(&mut ping).await.expect("direct"), 1);
 
-        // One that waits is told as well.
-        let waiting = tokio::spawn(async move { read(&mut line).await });
-        ways.set(&address, Some(Arc::new(Answers(2))));
+        // A route change also aborts a pending read.
+        let waiting = tokio::spawn(async move { read(&mut connection).await });
+        routes.set(&address, Some(Arc::new(TaggedTunnel(2))));
         let ended = waiting.await.expect("no panic").expect_err("ended");
         assert_eq!(ended.kind(), io::ErrorKind::ConnectionAborted);
-        let mut line = connect(&usual).await;
-        assert_eq!(read(&mut line).await.expect("by the tunnel"), 2);
+        let mut connection = connect(&usual).await;
+        assert_eq!(read(&mut connection).await.expect("by the tunnel"), 2);
         assert_eq!(read(&mut connect(&direct).await).await.expect("direct"), 1);
 
-        ways.set(&address, None);
-        assert!(read(&mut line).await.is_err());
-        let mut line = connect(&usual).await;
-        assert_eq!(read(&mut line).await.expect("direct again"), 1);
-        ways.set(&address, None);
-        let more = tokio::time::timeout(Duration::from_millis(50), line.read_u8()).await;
+        routes.set(&address, None);
+        assert!(read(&mut connection).await.is_err());
+        let mut connection = connect(&usual).await;
+        assert_eq!(read(&mut connection).await.expect("direct again"), 1);
+        routes.set(&address, None);
+        let more = tokio::time::timeout(Duration::from_millis(50), connection.read_u8()).await;
         assert!(more.is_err(), "nothing has changed");
-        let more = tokio::time::timeout(Duration::from_millis(50), pulse.read_u8()).await;
-        assert!(more.is_err(), "it never changed for what is direct");
+        let more = tokio::time::timeout(Duration::from_millis(50), ping.read_u8()).await;
+        assert!(more.is_err(), "direct-only connection stays open");
     }
 }

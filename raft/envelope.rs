@@ -1,9 +1,8 @@
-//! Who a message is from and for: metadata of every consensus call.
+//! Sender and receiver metadata of every consensus RPC.
 //!
-//! A sender names the cluster, the group, itself, and the receiver with its incarnation; a receiver
-//! refuses what is not for it ([`Local::check`]). So a message never takes effect in another
-//! cluster that shares the secret, on a node that took over an address, or on a node that lost its
-//! data and came back under its old id.
+//! An RPC names the cluster, group, sender, receiver and receiver's incarnation. [`Local::check`]
+//! rejects misaddressed RPCs. This protects other clusters with the same secret, nodes that reuse
+//! an address, and wiped nodes that reuse an id.
 
 use std::sync::{Arc, Once, PoisonError, RwLock};
 
@@ -21,7 +20,7 @@ const FROM: &str = "flotilla-from";
 const TO: &str = "flotilla-to";
 const INCARNATION: &str = "flotilla-incarnation";
 
-/// Which cluster this node is in, once it is in one. Written once; read by every call.
+/// The id of this node's cluster, once known. Written once, read by every RPC.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     id: Arc<RwLock<Option<Arc<str>>>>,
@@ -44,7 +43,7 @@ impl Cluster {
             .clone()
     }
 
-    /// Makes this node one of `cluster`, durably. Fails if it is one of another.
+    /// Persists `cluster` as this node's cluster id. Fails if the node already has another.
     pub(crate) fn adopt(&self, cluster: &str) -> Result<(), String> {
         let mut id = self.id.write().unwrap_or_else(PoisonError::into_inner);
         match id.as_deref() {
@@ -63,7 +62,7 @@ impl Cluster {
     }
 }
 
-/// This node, as one end of a group's messages.
+/// This node's identity, as sent and checked in the metadata of Raft RPCs.
 #[derive(Clone)]
 pub(crate) struct Local {
     pub(crate) node: NodeId,
@@ -73,7 +72,7 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    /// A request addressed to a member of the group.
+    /// Builds a request addressed to a member of the group.
     pub(crate) fn request<T>(&self, to: NodeId, member: &Member, body: T) -> Request<T> {
         let mut request = Request::new(body);
         let metadata = request.metadata_mut();
@@ -87,15 +86,15 @@ impl Local {
         request
     }
 
-    /// A request to a node about which only its address is known.
-    pub(crate) fn introduction<T>(&self, body: T) -> Request<T> {
+    /// Builds a request for a node whose id and incarnation are unknown.
+    pub(crate) fn unaddressed_request<T>(&self, body: T) -> Request<T> {
         let mut request = Request::new(body);
         insert(request.metadata_mut(), GROUP, &self.group);
         request
     }
 
-    /// The sender of a request, if the request is for this node. A node that is in no cluster yet
-    /// enters the one whose leader knows its incarnation.
+    /// Verifies that a request is addressed to this node and incarnation, and returns the sender. A
+    /// node without a cluster id adopts the sender's.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
         let from = number(metadata, FROM)?;
         let to = number(metadata, TO)?;
@@ -106,17 +105,17 @@ impl Local {
             )));
         }
         if number(metadata, INCARNATION)? != self.incarnation {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
                 warn!(
                     from,
-                    "the cluster knows this node with other data than it has: if it does not get \
-                     in, remove it from the cluster and let it join under a new id"
+                    "the cluster expects another data folder for this node: if it cannot join, \
+                     remove it from the cluster and rejoin under a new id"
                 );
             });
             return Err(Status::failed_precondition(format!(
-                "node {to} has lost the data it had: remove it from the cluster and let it join \
-                 under a new id"
+                "node {to} has lost its data: remove it from the cluster and rejoin under a new \
+                 id"
             )));
         }
         let cluster = text(metadata, CLUSTER)?;
@@ -127,13 +126,14 @@ impl Local {
     }
 }
 
-/// The group that a request is for.
+/// Returns the group name in a request's metadata.
 pub(crate) fn group(metadata: &MetadataMap) -> Result<&str, Status> {
     text(metadata, GROUP)
 }
 
 fn insert(metadata: &mut MetadataMap, key: &'static str, value: &str) {
-    // Group and cluster names are checked to be printable ASCII when they are made.
+    // The conversion cannot fail: group and cluster names are validated as printable ASCII on
+    // creation.
     if let Ok(value) = MetadataValue::<Ascii>::try_from(value) {
         metadata.insert(key, value);
     }

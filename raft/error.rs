@@ -1,4 +1,4 @@
-//! What can go wrong, one type per operation of [`crate::Group`].
+//! Error types, one per operation of [`crate::Group`].
 
 use std::time::Duration;
 
@@ -8,52 +8,52 @@ use thiserror::Error;
 
 use crate::channels::ChannelError;
 
-/// Why a command has no reply.
+/// An error from proposing a command.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ProposeError {
-    /// Applied, and refused by the state: the same on every node.
+    /// The state machine rejected the committed command, identically on every node.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// Not applied: no leader took it within the deadline.
-    #[error("no leader took the change within {waited:?}: {reason}")]
+    /// Not applied: no leader accepted the command before the timeout.
+    #[error("no leader accepted the change within {waited:?}: {reason}")]
     NoLeader {
-        /// How long it was tried.
+        /// Time spent on the proposal.
         waited: Duration,
-        /// What this node knows about the group.
+        /// This node's view of the leader and voters.
         reason: String,
     },
-    /// Outcome unknown: a leader may have it in its log, but no majority confirmed it in time. The
-    /// same request id may be proposed again and applies at most once.
+    /// Outcome unknown: the command may be in a leader's log, but was not committed in time.
+    /// Retrying with the same request id applies it at most once.
     #[error("the change is not confirmed after {waited:?}, it may still take effect: {reason}")]
     Timeout {
-        /// How long it was waited for.
+        /// Time spent on the proposal.
         waited: Duration,
-        /// What this node knows about the group.
+        /// This node's view of the leader and voters.
         reason: String,
     },
-    /// Not applied: too many commands are waiting on this node already.
+    /// Not applied: this node already has too many pending proposals.
     #[error("too many changes are waiting on this node")]
     Overloaded,
     /// Not applied: the command is larger than a log entry may be.
-    #[error("the change takes {size} bytes, more than the {max} that an entry of the log may have")]
+    #[error("change of {size} bytes exceeds the log entry limit of {max} bytes")]
     TooLarge {
-        /// Its bytes.
+        /// Encoded size of the command in bytes.
         size: usize,
-        /// Most bytes.
+        /// Size limit in bytes.
         max: usize,
     },
-    /// Not applied: there are nodes that could not read it yet.
+    /// Not applied: some nodes cannot decode the log format version that the command needs.
     #[error(
         "this change has log version {version} and not every node reads it yet, only up to {active}: \
          upgrade the nodes that `flotilla admin nodes` shows with a lower version, or remove them"
     )]
-    NotYet {
-        /// The change's version.
+    UpgradePending {
+        /// Log format version that the command requires.
         version: u8,
-        /// What every node reads.
+        /// Highest log format version that all nodes support.
         active: u8,
     },
-    /// Not applied: the leader will not take commands from this node.
+    /// Not applied: the leader does not accept commands from this node.
     #[error("the leader refuses changes from this node: {0}")]
     Refused(String),
     /// The group stopped on this node; outcome unknown.
@@ -65,19 +65,19 @@ pub enum ProposeError {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ReadError {
     /// No leader could confirm with a majority that it still leads.
-    #[error("no up-to-date state could be confirmed within {waited:?}: {reason}")]
+    #[error("linearizable read not confirmed within {waited:?}: {reason}")]
     NoLeader {
-        /// How long it was tried.
+        /// Time spent on the read.
         waited: Duration,
-        /// What this node knows about the group.
+        /// This node's view of the leader and voters.
         reason: String,
     },
-    /// This node lags behind the leader by more than it could catch up.
+    /// This node did not apply the log up to the read index in time.
     #[error("this node did not catch up with log index {index} within {waited:?}")]
     Lagging {
-        /// How long it was waited for.
+        /// Time spent on the read.
         waited: Duration,
-        /// Index to reach.
+        /// The read index.
         index: u64,
     },
     /// Too many reads are waiting on this node.
@@ -97,12 +97,12 @@ pub enum StartError {
     /// The data folder cannot be used.
     #[error(transparent)]
     Storage(#[from] flotilla_storage::OpenError),
-    /// A file beside the database cannot be used.
+    /// A metadata file in the data folder cannot be read or written.
     #[error("{path}: {error}")]
     File {
-        /// Which.
+        /// Path of the file.
         path: String,
-        /// What the system said.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
     /// The log or snapshot cannot be read.
@@ -110,14 +110,14 @@ pub enum StartError {
     Data(String),
 }
 
-/// Why a cluster could not be founded.
+/// An error from bootstrapping a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BootstrapError {
-    /// The node has data of a group already.
-    #[error("this node is in a cluster already ({0}): nothing to found")]
+    /// The node already belongs to a cluster.
+    #[error("cannot bootstrap: this node is in a cluster already ({0})")]
     Initialized(String),
     /// The data folder cannot be written.
-    #[error("the cluster's id cannot be kept: {0}")]
+    #[error("cannot store the cluster id: {0}")]
     Storage(String),
     /// The group stopped.
     #[error("the group stopped on this node: {0}")]
@@ -133,12 +133,12 @@ pub enum JoinError {
     /// An address does not parse.
     #[error("{0}")]
     Address(String),
-    /// The secrets differ.
+    /// The seed has a different cluster secret.
     #[error("{seed} refuses this node: {reason}")]
     WrongSecret {
-        /// Who refused.
+        /// Address of the seed.
         seed: String,
-        /// Its words.
+        /// The seed's error message.
         reason: String,
     },
     /// The node's data belongs to another cluster.
@@ -147,40 +147,40 @@ pub enum JoinError {
          data folder, or the address of a member of {own}"
     )]
     OtherCluster {
-        /// Whose data this is.
+        /// Cluster id in this node's data folder.
         own: String,
-        /// Who was asked.
+        /// Address of the seed.
         seed: String,
-        /// Its cluster.
+        /// The seed's cluster id.
         found: String,
     },
-    /// The node is known to the cluster under another address or incarnation, or is alive.
+    /// A member with a different data folder (incarnation) already has this node id.
     #[error("{0}")]
     DuplicateNode(String),
     /// The clocks differ too much.
     #[error(
         "this node's clock is {skew_ms} ms {direction} {seed}'s, at most {max_ms} ms are allowed: \
-         set the clocks right (NTP) and try again"
+         synchronize the clocks (NTP) and retry"
     )]
     ClockSkew {
-        /// Whose clock it was compared with.
+        /// Address of the seed.
         seed: String,
-        /// Milliseconds between the clocks.
+        /// Measured clock skew in milliseconds.
         skew_ms: u64,
-        /// `ahead of` or `behind`.
+        /// Whether this node's clock is "ahead of" or "behind" the seed's clock.
         direction: &'static str,
-        /// Most milliseconds.
+        /// Maximum allowed skew in milliseconds.
         max_ms: u64,
     },
-    /// Refused for another lasting reason.
+    /// The cluster refused the node for a reason that a retry cannot fix.
     #[error("the cluster refuses this node: {0}")]
     Refused(String),
-    /// Nobody who could add the node answered in time.
-    #[error("not added to the cluster within {waited:?}; last answer: {last}")]
+    /// No leader added the node before the timeout.
+    #[error("not added to the cluster within {waited:?}; last error: {last}")]
     Timeout {
-        /// How long it was tried.
+        /// Time spent on the join.
         waited: Duration,
-        /// What happened last.
+        /// Result of the last attempt.
         last: String,
     },
 }
@@ -194,21 +194,21 @@ impl From<ChannelError> for JoinError {
 /// Why a change of membership or leader did not happen.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ChangeError {
-    /// The node named is not what it has to be.
+    /// The leader refused the change, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// Nobody who could do it answered in time.
-    #[error("not done within {waited:?}; last answer: {last}")]
+    /// No leader completed the change before the timeout.
+    #[error("change timed out after {waited:?}; last error: {last}")]
     Timeout {
-        /// How long it was tried.
+        /// Time spent on the change.
         waited: Duration,
-        /// What happened last.
+        /// Result of the last attempt.
         last: String,
     },
     /// The group stopped on this node.
     #[error("the group stopped on this node")]
     Stopped,
-    /// The node is no member.
+    /// The node is not a member of the group.
     #[error("node {0} is not a member of the group")]
     UnknownNode(NodeId),
 }

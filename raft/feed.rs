@@ -1,10 +1,9 @@
-//! What this node has applied: the newest state, and the ordered changes that led to it.
+//! The latest applied state and the history of changes that led to it.
 //!
-//! [`crate::machine`] publishes here after each applied batch; sessions, the reconciler and watch
-//! streams read through [`Feed`] or ask for changes since a revision. The last [`HISTORY_MAX`]
-//! changes are kept, as far as they fit into [`HISTORY_BYTES`]; a reader that falls further behind
-//! gets [`Lagged`] and starts again from the newest state. States share their structure, so the
-//! history costs what the changes changed.
+//! [`crate::machine`] publishes here after each applied batch. Sessions, the reconciler and watch
+//! streams read through [`Feed`]. The history is bounded by [`HISTORY_MAX`] and [`HISTORY_BYTES`].
+//! A reader that falls further behind gets [`Lagged`] and restarts from the latest state. States
+//! share structure, so only modified records cost memory.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,54 +16,53 @@ use tokio::sync::watch;
 
 use crate::stop::stopped;
 
-/// Changes kept. Rises: slower readers and longer broken watch streams can resume, memory rises.
+/// Maximum number of changes in the history. Higher values tolerate slower readers but use more
+/// memory.
 pub const HISTORY_MAX: usize = 4096;
 
-/// Bytes of the records that the kept changes replaced or wrote. Large records shorten the history
-/// instead of growing the process. The newest change is kept whatever its size.
+/// Memory budget of the history in bytes. The latest change is retained regardless of its size.
 const HISTORY_BYTES: usize = 8 << 20;
 
 /// One applied command.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// State's revision after it; each change raises it by one.
+    /// The state's revision after this change. Each change increments it by one.
     pub revision: Revision,
-    /// Log entry that carried it. Commands that share an entry share the index.
+    /// Index of the command's log entry. Commands of one batch share the index.
     pub log_index: u64,
-    /// Leader's wall clock when it accepted it; never falls from one change to the next.
+    /// The leader's timestamp for the command. It never decreases between changes.
     pub at: UnixMillis,
-    /// What happened, in order; may be empty.
+    /// The events that the command produced, in order. May be empty.
     pub events: Vec<Event>,
-    /// The state right before its log entry.
+    /// The state before this change's log entry.
     pub before: Arc<State>,
-    /// The state right after its log entry: after this change and those that share the entry.
-    /// Without the remembered requests, which nobody but the state machine needs.
+    /// The state after this change's whole log entry, without the request deduplication table.
     pub state: Arc<State>,
 }
 
-/// What is applied here.
+/// The state applied on this node, with its log position.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// The state, without the remembered requests.
+    /// The state, without the request deduplication table.
     pub state: Arc<State>,
-    /// Index of the last log entry in it; `None`: none yet.
+    /// Index of the last applied log entry, if any.
     pub log_index: Option<u64>,
-    /// Time of the last command in it.
+    /// Timestamp of the last applied command.
     pub at: UnixMillis,
 }
 
-/// A reader was too slow, or asked for changes that are no longer, or not yet, there.
+/// The requested changes were evicted from the history, or are not yet applied on this node.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("changes after revision {after} are no longer kept: start again from the newest state")]
 pub struct Lagged {
-    /// Where the reader was.
+    /// The last revision that the reader received.
     pub after: Revision,
 }
 
 /// Why a feed has no next change.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum FeedError {
-    /// The reader was too slow; [`Feed::restart`] goes on from the newest state.
+    /// The reader fell behind the history. [`Feed::restart`] continues from the latest state.
     #[error(transparent)]
     Lagged(#[from] Lagged),
     /// The group stopped on this node.
@@ -72,22 +70,22 @@ pub enum FeedError {
     Stopped,
 }
 
-/// A change with the memory that it holds.
+/// A change with its estimated memory use in bytes.
 #[derive(Clone, Debug)]
-pub(crate) struct Weighed {
+pub(crate) struct SizedChange {
     pub(crate) change: Arc<Change>,
     pub(crate) bytes: usize,
 }
 
-/// The kept changes, oldest first.
+/// A bounded buffer of consecutive changes, oldest first.
 #[derive(Debug, Default)]
-struct Kept {
-    changes: VecDeque<Weighed>,
+struct ChangeBuffer {
+    changes: VecDeque<SizedChange>,
     bytes: usize,
 }
 
-impl Kept {
-    fn push(&mut self, new: Weighed) {
+impl ChangeBuffer {
+    fn push(&mut self, new: SizedChange) {
         let last = self.changes.back();
         if last.is_some_and(|last| last.change.revision.0 + 1 != new.change.revision.0) {
             self.clear();
@@ -108,11 +106,11 @@ impl Kept {
     }
 }
 
-/// The published state and its history. The lock has the state machine and all feeds as owners; it
-/// is held to append or copy references, never while anything is applied.
+/// The published state and its history, shared by the state machine and all feeds. The lock is held
+/// only to append or clone references.
 #[derive(Debug)]
 pub(crate) struct History {
-    kept: Mutex<Kept>,
+    buffer: Mutex<ChangeBuffer>,
     applied: watch::Sender<Applied>,
 }
 
@@ -124,29 +122,29 @@ impl History {
             at: UnixMillis(0),
         });
         Self {
-            kept: Mutex::default(),
+            buffer: Mutex::default(),
             applied,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ChangeBuffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends changes and shows the state after them.
-    pub(crate) fn publish(&self, new: Vec<Weighed>, applied: Applied) {
-        let mut kept = self.lock();
+    /// Appends changes and publishes the resulting state.
+    pub(crate) fn publish(&self, new: Vec<SizedChange>, applied: Applied) {
+        let mut buffer = self.lock();
         for change in new {
-            kept.push(change);
+            buffer.push(change);
         }
-        // Shown before the lock is released: who has seen the state finds its changes.
+        // Publish under the lock, so that a reader of the state also finds its changes.
         self.applied.send_replace(applied);
     }
 
-    /// Shows a state that came by snapshot; what led to it is not known here.
+    /// Publishes a state installed from a snapshot, and clears the history.
     pub(crate) fn replace(&self, applied: Applied) {
-        let mut kept = self.lock();
-        kept.clear();
+        let mut buffer = self.lock();
+        buffer.clear();
         self.applied.send_replace(applied);
     }
 
@@ -162,8 +160,8 @@ impl History {
         self.applied.subscribe()
     }
 
-    /// The next changes after `after`, oldest first, at most `limit` and no more than a reader may
-    /// hold; empty if there is none yet.
+    /// Returns the changes after revision `after`, oldest first, bounded by `limit` and
+    /// [`FETCH_BYTES`].
     pub(crate) fn since(&self, after: Revision, limit: usize) -> Result<Vec<Arc<Change>>, Lagged> {
         let changes = &self.lock().changes;
         let newest = self.applied.borrow().state.revision;
@@ -179,28 +177,28 @@ impl History {
         let mut bytes = 0;
         let next = changes.iter().skip(skip).take(limit);
         let next = next.take_while(|next| {
-            let fits = bytes < TAKE_BYTES;
+            let fits = bytes < FETCH_BYTES;
             bytes += next.bytes;
             fits
         });
         Ok(next.map(|next| Arc::clone(&next.change)).collect())
     }
 
-    /// The last change up to this log entry, if it is kept.
+    /// Returns the last retained change at or before `log_index`.
     pub(crate) fn at(&self, log_index: u64) -> Option<Arc<Change>> {
         let changes = &self.lock().changes;
-        let up_to = changes.partition_point(|kept| kept.change.log_index <= log_index);
+        let up_to = changes.partition_point(|sized| sized.change.log_index <= log_index);
         let last = changes.get(up_to.checked_sub(1)?)?;
         Some(Arc::clone(&last.change))
     }
 }
 
-/// Changes taken at once from the history by a feed.
-const TAKE: usize = 256;
-/// Bytes of changes after which it takes no more at once: a reader that stops holds on to them.
-const TAKE_BYTES: usize = 256 << 10;
+/// Maximum number of changes that a feed fetches from the history at once.
+const FETCH_MAX: usize = 256;
+/// Byte limit of one fetch from the history. Bounds the memory that a stalled reader pins.
+const FETCH_BYTES: usize = 256 << 10;
 
-/// A reader of the changes of one group, in order and without a gap.
+/// A reader of one Raft group's applied changes. It yields them in order and skips none.
 #[derive(Debug)]
 pub struct Feed {
     history: Arc<History>,
@@ -208,11 +206,11 @@ pub struct Feed {
     stop: watch::Receiver<bool>,
     start: Arc<State>,
     after: Revision,
-    taken: VecDeque<Arc<Change>>,
+    fetched: VecDeque<Arc<Change>>,
 }
 
 impl Feed {
-    /// Begins after the newest state.
+    /// Creates a feed that starts at the latest state.
     pub(crate) fn new(history: Arc<History>, stop: watch::Receiver<bool>) -> Self {
         let applied = history.watch();
         let start = history.state();
@@ -223,11 +221,11 @@ impl Feed {
             stop,
             start,
             after,
-            taken: VecDeque::new(),
+            fetched: VecDeque::new(),
         }
     }
 
-    /// Begins after `after`, if those changes are still kept.
+    /// Creates a feed that starts after revision `after`. Fails if the history lacks those changes.
     pub(crate) fn resume(
         history: Arc<History>,
         stop: watch::Receiver<bool>,
@@ -235,24 +233,25 @@ impl Feed {
     ) -> Result<Self, Lagged> {
         let mut feed = Self::new(history, stop);
         feed.after = after;
-        feed.taken = feed.history.since(after, TAKE)?.into();
+        feed.fetched = feed.history.since(after, FETCH_MAX)?.into();
         Ok(feed)
     }
 
-    /// The state this feed began with, before its first change. Not known to a resumed feed, whose
-    /// reader has it already: there it is the newest state at the time.
+    /// Returns the state that was current when the feed was created or restarted. If the feed
+    /// resumed from an older revision, this state already includes the first changes that it
+    /// yields.
     #[must_use]
     pub fn start(&self) -> &Arc<State> {
         &self.start
     }
 
-    /// Revision of the last change given out, or of the start.
+    /// Returns the revision of the last delivered change, or the starting revision.
     #[must_use]
     pub fn after(&self) -> Revision {
         self.after
     }
 
-    /// The next change, as soon as there is one. Cancel safe.
+    /// Waits for the next change. Cancel safe.
     pub async fn next(&mut self) -> Result<Arc<Change>, FeedError> {
         loop {
             if let Some(change) = self.try_next()? {
@@ -266,24 +265,24 @@ impl Feed {
         }
     }
 
-    /// The next change if it is there.
+    /// Returns the next change without waiting.
     pub fn try_next(&mut self) -> Result<Option<Arc<Change>>, Lagged> {
-        if self.taken.is_empty() {
-            // Marked as seen before looking, so that nothing published meanwhile is missed.
+        if self.fetched.is_empty() {
+            // Mark the watch as seen first, so that a concurrent publish still wakes the feed.
             self.applied.borrow_and_update();
-            self.taken = self.history.since(self.after, TAKE)?.into();
+            self.fetched = self.history.since(self.after, FETCH_MAX)?.into();
         }
-        let next = self.taken.pop_front();
+        let next = self.fetched.pop_front();
         if let Some(change) = &next {
             self.after = change.revision;
         }
         Ok(next)
     }
 
-    /// Goes on from the newest state, which it returns.
+    /// Skips to the latest state and returns it.
     pub fn restart(&mut self) -> Arc<State> {
         self.applied.borrow_and_update();
-        self.taken.clear();
+        self.fetched.clear();
         self.start = self.history.state();
         self.after = self.start.revision;
         Arc::clone(&self.start)
@@ -307,7 +306,7 @@ mod tests {
     fn publish_large(history: &History, revisions: std::ops::RangeInclusive<u64>, bytes: usize) {
         let last = *revisions.end();
         let changes = revisions
-            .map(|revision| Weighed {
+            .map(|revision| SizedChange {
                 change: Arc::new(Change {
                     revision: Revision(revision),
                     log_index: revision,
@@ -338,7 +337,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changes_come_in_order_without_gap() {
+    async fn feed_yields_every_revision_in_order() {
         let (history, _stop, mut feed) = setup();
         publish(&history, 1..=3);
         publish(&history, 4..=700);
@@ -351,20 +350,20 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_found_as_long_as_the_change_before_it_is_kept() {
+    fn lookup_by_log_index_returns_the_last_retained_change() {
         let (history, _stop, _feed) = setup();
         let at = |log_index| history.at(log_index).map(|change| change.revision.0);
         assert_eq!(at(7), None);
         publish(&history, 1..=3);
         history.replace(applied(10));
-        assert_eq!(at(10), None, "nobody here knows what led to it");
+        assert_eq!(at(10), None, "a snapshot clears the history");
         publish(&history, 11..=13);
         assert_eq!((at(10), at(11), at(12)), (None, Some(11), Some(12)));
         assert_eq!(at(99), Some(13), "no change since");
     }
 
     #[tokio::test]
-    async fn a_feed_wakes_up_for_a_change() {
+    async fn waiting_feed_reader_wakes_when_a_change_is_published() {
         let (history, _stop, mut feed) = setup();
         let waiting = tokio::spawn(async move { feed.next().await });
         tokio::task::yield_now().await;
@@ -374,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_reader_lags_and_restarts() {
+    async fn feed_reader_must_restart_after_its_next_change_is_evicted() {
         let (history, _stop, mut feed) = setup();
         publish(&history, 1..=1);
         publish(&history, 2..=HISTORY_MAX as u64 + 5);
@@ -391,13 +390,13 @@ mod tests {
     }
 
     #[test]
-    fn large_changes_shorten_the_history() {
+    fn history_evicts_changes_beyond_its_byte_limit() {
         let (history, _stop, mut feed) = setup();
         publish_large(&history, 1..=100, HISTORY_BYTES / 10);
         assert_eq!(history.lock().changes.len(), 10);
-        assert!(history.since(Revision(89), TAKE).is_err());
-        let next = history.since(Revision(90), TAKE).expect("kept");
-        assert_eq!(next.len(), 1, "a reader holds few large ones");
+        assert!(history.since(Revision(89), FETCH_MAX).is_err());
+        let next = history.since(Revision(90), FETCH_MAX).expect("kept");
+        assert_eq!(next.len(), 1, "a fetch is limited by bytes");
         assert!(feed.try_next().is_err());
         assert_eq!(feed.restart().revision, Revision(100));
 
@@ -409,7 +408,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_makes_readers_restart() {
+    async fn installing_a_snapshot_forces_feed_readers_to_restart() {
         let (history, _stop, mut feed) = setup();
         publish(&history, 1..=4);
         history.replace(applied(90));
@@ -420,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn feeds_resume_by_revision() {
+    async fn feed_resumes_after_a_given_revision() {
         let (history, stop, _feed) = setup();
         publish(&history, 1..=10);
         let mut feed =

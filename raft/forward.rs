@@ -1,7 +1,7 @@
-//! Commands on their way to another node that leads: one pipelined gRPC stream per group.
+//! Forwards commands to the leader over one pipelined gRPC stream per group.
 //!
-//! [`crate::proposer`] opens a [`Forwarder`] per leader it knows and drops it when the leader
-//! changes. What was handed over and not answered by then is of unknown outcome.
+//! [`crate::proposer`] opens a [`Forwarder`] for the current leader and drops it when the leader
+//! changes. Batches still unanswered then have an unknown outcome.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -16,42 +16,42 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::channels::Lane;
-use crate::network::{Network, within};
+use crate::network::{Network, with_timeout};
 use crate::proto;
 use crate::proto::propose_response::Outcome;
 use crate::types::Member;
 
-/// Batches handed over and not yet on the stream.
-const HANDOVER_MAX: usize = 8;
-/// A leader that answers nothing for this long is asked again on a new stream.
-const STALL: Duration = Duration::from_secs(2);
+/// Maximum number of command batches queued for forwarding to the leader.
+const QUEUE_MAX: usize = 8;
+/// Timeout for the leader's next response. Batches are then retried on a new stream.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What became of a batch.
+/// The outcome of appending a batch to the leader's log.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum AppendOutcome {
     /// Applied at the leader.
     Applied,
-    /// Certainly not in the log.
+    /// Not appended. A retry may succeed.
     Refused,
-    /// Perhaps in the log.
+    /// The batch may or may not be in the log.
     Unknown,
-    /// Certainly not in the log, and trying again will not help.
+    /// Not appended, and a retry cannot succeed.
     Invalid(String),
 }
 
-struct Handover {
+struct QueuedBatch {
     commands: Vec<Bytes>,
-    verdict: oneshot::Sender<Verdict>,
+    outcome: oneshot::Sender<AppendOutcome>,
 }
 
 pub(crate) struct Forwarder {
-    handovers: mpsc::Sender<Handover>,
+    batches: mpsc::Sender<QueuedBatch>,
     task: JoinHandle<()>,
 }
 
 impl Forwarder {
     pub(crate) fn open(network: Network, leader: NodeId, member: Member) -> Self {
-        let (handovers, queue) = mpsc::channel(HANDOVER_MAX);
+        let (batches, queue) = mpsc::channel(QUEUE_MAX);
         let task = tokio::spawn(async move {
             let mut stream = Stream {
                 queue,
@@ -61,26 +61,26 @@ impl Forwarder {
             if let Err(status) = stream.run(&network, leader, &member).await {
                 tracing::debug!(%leader, %status, "forwarding ended");
             }
-            stream.refuse_rest();
+            stream.refuse_queued();
         });
-        Self { handovers, task }
+        Self { batches, task }
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        !self.handovers.is_closed()
+        !self.batches.is_closed()
     }
 
-    /// Hands a batch over; the future it gives resolves with what became of it.
+    /// Queues a batch for the leader. The returned future resolves to its outcome.
     pub(crate) async fn send(
         &self,
         commands: Vec<Bytes>,
-    ) -> impl Future<Output = Verdict> + Send + use<> {
-        let (verdict, answer) = oneshot::channel();
-        let taken = self.handovers.send(Handover { commands, verdict }).await;
+    ) -> impl Future<Output = AppendOutcome> + Send + use<> {
+        let (outcome, receiver) = oneshot::channel();
+        let queued = self.batches.send(QueuedBatch { commands, outcome }).await;
         async move {
-            match taken {
-                Ok(()) => answer.await.unwrap_or(Verdict::Unknown),
-                Err(_) => Verdict::Refused,
+            match queued {
+                Ok(()) => receiver.await.unwrap_or(AppendOutcome::Unknown),
+                Err(_) => AppendOutcome::Refused,
             }
         }
     }
@@ -93,8 +93,8 @@ impl Drop for Forwarder {
 }
 
 struct Stream {
-    queue: mpsc::Receiver<Handover>,
-    outstanding: HashMap<u64, oneshot::Sender<Verdict>>,
+    queue: mpsc::Receiver<QueuedBatch>,
+    outstanding: HashMap<u64, oneshot::Sender<AppendOutcome>>,
     sequence: u64,
 }
 
@@ -106,37 +106,37 @@ impl Stream {
         member: &Member,
     ) -> Result<(), Status> {
         let mut client = network.client(&member.address, Lane::Consensus)?;
-        let (outgoing, body) = mpsc::channel(HANDOVER_MAX);
+        let (outgoing, body) = mpsc::channel(QUEUE_MAX);
         let request = network
             .local
             .request(leader, member, ReceiverStream::new(body));
-        let mut responses = within(network.deadlines.call, client.propose(request)).await?;
-        let mut stalled_at = Instant::now() + STALL;
+        let mut responses = with_timeout(network.timeouts.call, client.propose(request)).await?;
+        let mut stalled_at = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             tokio::select! {
                 biased;
                 response = responses.message() => match response? {
                     Some(response) => {
-                        stalled_at = Instant::now() + STALL;
-                        self.answer(response);
+                        stalled_at = Instant::now() + RESPONSE_TIMEOUT;
+                        self.handle_response(response);
                     }
                     None => return Ok(()),
                 },
                 () = tokio::time::sleep_until(stalled_at), if !self.outstanding.is_empty() => {
-                    return Err(Status::deadline_exceeded("the leader answers nothing"));
+                    return Err(Status::deadline_exceeded("no response from the leader"));
                 }
-                handover = self.queue.recv() => {
-                    let Some(handover) = handover else {
+                batch = self.queue.recv() => {
+                    let Some(batch) = batch else {
                         return Ok(());
                     };
                     if self.outstanding.is_empty() {
-                        stalled_at = Instant::now() + STALL;
+                        stalled_at = Instant::now() + RESPONSE_TIMEOUT;
                     }
                     self.sequence += 1;
-                    self.outstanding.insert(self.sequence, handover.verdict);
+                    self.outstanding.insert(self.sequence, batch.outcome);
                     let request = proto::ProposeRequest {
                         sequence: self.sequence,
-                        commands: handover.commands,
+                        commands: batch.commands,
                     };
                     if outgoing.send(request).await.is_err() {
                         return Err(Status::unavailable("the leader ended the stream"));
@@ -146,25 +146,25 @@ impl Stream {
         }
     }
 
-    fn answer(&mut self, response: proto::ProposeResponse) {
+    fn handle_response(&mut self, response: proto::ProposeResponse) {
         let Some(waiting) = self.outstanding.remove(&response.sequence) else {
             return;
         };
-        let verdict = match response.outcome() {
-            Outcome::Applied => Verdict::Applied,
-            Outcome::Refused => Verdict::Refused,
-            Outcome::Unknown => Verdict::Unknown,
-            Outcome::Invalid => Verdict::Invalid(response.reason),
+        let outcome = match response.outcome() {
+            Outcome::Applied => AppendOutcome::Applied,
+            Outcome::Refused => AppendOutcome::Refused,
+            Outcome::Unknown => AppendOutcome::Unknown,
+            Outcome::Invalid => AppendOutcome::Invalid(response.reason),
         };
         // The proposer may have stopped waiting.
-        let _ = waiting.send(verdict);
+        let _ = waiting.send(outcome);
     }
 
-    /// What never got onto the stream is certainly not in the log.
-    fn refuse_rest(&mut self) {
+    /// Closes the queue and reports unsent batches as refused, since they cannot be in the log.
+    fn refuse_queued(&mut self) {
         self.queue.close();
-        while let Ok(handover) = self.queue.try_recv() {
-            let _ = handover.verdict.send(Verdict::Refused);
+        while let Ok(batch) = self.queue.try_recv() {
+            let _ = batch.outcome.send(AppendOutcome::Refused);
         }
     }
 }

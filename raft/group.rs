@@ -1,8 +1,7 @@
-//! A group on this node: the handle through which everything else proposes, reads and follows.
+//! The handle of a Raft group: proposals, linearizable reads and change feeds.
 //!
-//! [`Group::start`] opens the storage, starts openraft and the group's own tasks: the
-//! [`crate::proposer`], the [`crate::reader`] and the leader's [`crate::duty`]. The handle is cheap
-//! to clone; the group runs until [`Group::shutdown`], or until the runtime ends.
+//! [`Group::start`] opens the storage and starts openraft, [`crate::proposer`], [`crate::reader`]
+//! and [`crate::maintenance`]. The group runs until [`Group::shutdown`] or the end of the runtime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,34 +20,35 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::blocking::blocking;
 use crate::channels::Channels;
 use crate::config::GroupConfig;
-use crate::duty::Duty;
 use crate::envelope::{Cluster, Local};
 use crate::error::{BootstrapError, ProposeError, ReadError, StartError};
 use crate::feed::{Applied, Change, Feed, History, Lagged};
-use crate::forward::Verdict;
+use crate::forward::AppendOutcome;
 use crate::incarnation;
 use crate::machine::{Machine, Progress, Raft};
+use crate::maintenance::Maintenance;
 use crate::network::{Addresses, Network};
-use crate::pending::{Item, PENDING_MAX, Pending};
-use crate::proposer::{COMMAND_MAX, Driver, Leader, Stamp, append};
-use crate::reader::{READS_MAX, Reader, Waiting};
+use crate::pending::{EncodedCommand, PENDING_MAX, Pending};
+use crate::proposer::{COMMAND_MAX, Driver, Leader, Timestamper, append};
+use crate::reader::{PendingRead, READS_MAX, Reader};
 use crate::status::StateHash;
 use crate::stop::stopped;
 use crate::timers::LeaderContact;
 use crate::types::{Batch, Member, Metrics, StoredMembership, TypeConfig};
 
-/// How long a stopping leader waits for another to take over.
-const HANDOVER: Duration = Duration::from_millis(1500);
+/// Timeout for the leadership transfer during shutdown.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// A group on this node.
+/// A handle to a Raft group on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
     pub(crate) core: Arc<Core>,
-    /// Goes into the entries that this handle proposes.
+    /// The participant session on whose behalf this handle proposes, if any. It is logged with each
+    /// command.
     origin: Option<Origin>,
 }
 
-/// What the handle, the tasks and the service share.
+/// State shared by the group's handles, tasks and gRPC service.
 pub(crate) struct Core {
     pub(crate) config: GroupConfig,
     pub(crate) local: Local,
@@ -59,19 +59,19 @@ pub(crate) struct Core {
     pub(crate) history: Arc<History>,
     pub(crate) pending: Arc<Pending>,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) stamp: Arc<Stamp>,
+    pub(crate) stamp: Arc<Timestamper>,
     pub(crate) leader_contact: LeaderContact,
     pub(crate) stop: watch::Sender<bool>,
-    /// Changes of membership go one after the other.
+    /// Serializes membership changes.
     pub(crate) changing: Mutex<()>,
-    /// One snapshot arrives at a time.
+    /// Allows only one incoming snapshot at a time.
     pub(crate) receiving: Mutex<()>,
-    /// Requests whose commands wait in `pending`.
+    /// Queue of request ids for the proposer task. Their commands are stored in `pending`.
     queue: mpsc::Sender<RequestId>,
-    reads: mpsc::Sender<Waiting>,
+    reads: mpsc::Sender<PendingRead>,
 }
 
-/// Opens the storage, with the defect that a test's environment asks for.
+/// Opens the storage, with the deliberate bug that `FLOTILLA_PLANTED` selects.
 #[cfg(feature = "planted-bugs")]
 fn open(
     data: &std::path::Path,
@@ -93,10 +93,10 @@ fn open(
 }
 
 impl Group {
-    /// Opens the storage in `config.data` and starts the group. Founds or joins nothing: a new
-    /// node waits for [`Group::bootstrap`] or [`Group::join`], a known one goes on where it was.
+    /// Opens the storage in `config.data` and starts the group. An existing member resumes from its
+    /// data. A new node waits for [`Group::bootstrap`] or [`Group::join`].
     ///
-    /// The node has to serve [`crate::Groups::routes`] with the group in it on its cluster port.
+    /// The caller must register the group and serve [`crate::Groups::routes`] on the cluster port.
     pub async fn start(config: GroupConfig, channels: Channels) -> Result<Self, StartError> {
         let identity = Identity {
             cluster: None,
@@ -109,8 +109,8 @@ impl Group {
         Self::start_with(storage, true, config, channels).await
     }
 
-    /// Starts the group in a storage that is open already, so that several groups of a node share
-    /// its writer. The storage stays open when the group stops.
+    /// Starts the group on an already open storage, so that several groups can share one log
+    /// writer. The storage stays open when the group stops.
     pub async fn start_in(
         storage: Storage,
         config: GroupConfig,
@@ -136,7 +136,7 @@ impl Group {
         let network = Network {
             local: local.clone(),
             channels,
-            deadlines: Arc::new(config.deadlines()),
+            timeouts: Arc::new(config.timeouts()),
             addresses: Addresses::default(),
         };
         let history = Arc::new(History::new());
@@ -159,19 +159,19 @@ impl Group {
         let raft = Raft::new(config.node, settings, network.clone(), log, machine)
             .await
             .map_err(|error| StartError::Data(error.to_string()))?;
-        // Once the core answers, the metrics show what was loaded, membership included.
+        // Wait for openraft's core task, so that the metrics include the loaded membership.
         raft.with_raft_state(|_| ())
             .await
             .map_err(|error| StartError::Data(error.to_string()))?;
-        // Answered once openraft has loaded what is on disk: from here on its metrics know whether
-        // this node is in a cluster.
+        // This call returns after openraft has loaded its stored state. The metrics then show
+        // whether this node is in a cluster.
         raft.is_initialized()
             .await
             .map_err(|error| StartError::Data(error.to_string()))?;
         let (queue, queued) = mpsc::channel(PENDING_MAX);
         let (reads, waiting) = mpsc::channel(READS_MAX);
         let core = Arc::new(Core {
-            stamp: Arc::new(Stamp::new(config.clock.clone())),
+            stamp: Arc::new(Timestamper::new(config.clock.clone())),
             config,
             local,
             network,
@@ -192,14 +192,14 @@ impl Group {
         Ok(Self { core, origin: None })
     }
 
-    /// Founds a cluster: this node becomes its single voter. Other nodes join it.
+    /// Creates a new cluster with this node as its only voter.
     pub async fn bootstrap(&self) -> Result<(), BootstrapError> {
         let cluster = self.cluster_id();
         self.bootstrap_in(cluster.unwrap_or_else(|| format!("C_{:016x}", rand::random::<u64>())))
             .await
     }
 
-    /// As [`Group::bootstrap`], for a further group of the cluster with this id.
+    /// Like [`Group::bootstrap`], for another group of an existing cluster.
     pub async fn bootstrap_in(&self, cluster: String) -> Result<(), BootstrapError> {
         let core = &self.core;
         if self.is_initialized() {
@@ -211,8 +211,8 @@ impl Group {
             .cluster
             .adopt(&cluster)
             .map_err(BootstrapError::Storage)?;
-        let founder = BTreeMap::from([(core.config.node, core.member())]);
-        match core.raft.initialize(founder).await {
+        let members = BTreeMap::from([(core.config.node, core.member())]);
+        match core.raft.initialize(members).await {
             Ok(()) => {}
             Err(openraft::errors::RaftError::APIError(_)) => {
                 return Err(BootstrapError::Initialized(cluster));
@@ -221,20 +221,20 @@ impl Group {
         }
         core.raft
             .wait(Some(core.config.propose_timeout))
-            .current_leader(core.config.node, "founder leads")
+            .current_leader(core.config.node, "bootstrap node is leader")
             .await
             .map_err(|error| BootstrapError::Stopped(error.to_string()))?;
         Ok(())
     }
 
-    /// Whether this node has a membership of the group in its log, which a majority need not have agreed to.
+    /// Returns whether this node's log holds a membership, committed or not.
     #[must_use]
     pub fn is_initialized(&self) -> bool {
         self.core.is_initialized()
     }
 
-    /// Whether this node knows that a majority made it a member, with the data that it has. A node that was added knows a
-    /// moment later, and one that starts again as soon as it has opened its data.
+    /// Returns whether the committed membership lists this node with its current incarnation. This
+    /// becomes true shortly after a join, and immediately after a restart.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.core.is_member()
@@ -246,8 +246,8 @@ impl Group {
         self.core.local.cluster.id().map(|id| id.to_string())
     }
 
-    /// Changes the state: sends the command to the leader, waits until it is applied on this node.
-    /// The same request id applies once, however often it is proposed.
+    /// Sends a command to the leader and waits until this node has applied it. Each request id is
+    /// applied at most once.
     pub async fn propose(
         &self,
         request: RequestId,
@@ -257,25 +257,25 @@ impl Group {
             .await
     }
 
-    /// [`Group::propose`], but a command that would change nothing is answered without an entry in
-    /// the log. It costs a linearizable read, which many share.
+    /// Like [`Group::propose`], but answers a no-op command with a linearizable read instead of a
+    /// log entry.
     ///
-    /// Not for callers that do not know what became of an earlier command of theirs: that may still
-    /// take effect, after this one.
-    pub async fn propose_unless_met(
+    /// Do not call this while an earlier command's outcome is unknown: that command could still be
+    /// applied after this one.
+    pub async fn propose_unless_noop(
         &self,
         request: RequestId,
         command: Command,
     ) -> Result<Reply, ProposeError> {
-        if self.state().reply_if_met(&command).is_some() {
-            // What is known here may be old, and the command a change after all.
+        if self.state().reply_if_noop(&command).is_some() {
+            // The local state may be stale, so confirm the no-op with a linearizable read.
             match self.read().await {
                 Ok(state) => {
-                    if let Some(reply) = state.reply_if_met(&command) {
+                    if let Some(reply) = state.reply_if_noop(&command) {
                         return Ok(reply);
                     }
                 }
-                // To propose it as well would make the caller wait twice as long.
+                // Fail now. Without a leader, a proposal would only wait for another timeout.
                 Err(ReadError::NoLeader { waited, reason }) => {
                     return Err(ProposeError::NoLeader { waited, reason });
                 }
@@ -286,7 +286,7 @@ impl Group {
         self.propose(request, command).await
     }
 
-    /// [`Group::propose`] with another deadline.
+    /// Like [`Group::propose`], with a custom timeout.
     pub async fn propose_within(
         &self,
         request: RequestId,
@@ -304,13 +304,13 @@ impl Group {
                 mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
             })?;
         }
-        match timeout(deadline, &mut ticket.answer).await {
-            Ok(Ok(answer)) => answer,
+        match timeout(deadline, &mut ticket.reply).await {
+            Ok(Ok(reply)) => reply,
             Ok(Err(_)) => Err(ProposeError::Stopped),
             Err(_) => Err(if ticket.withdraw().await {
                 ProposeError::NoLeader {
                     waited: deadline,
-                    reason: core.situation(),
+                    reason: core.describe_leadership(),
                 }
             } else {
                 core.unconfirmed(deadline)
@@ -318,11 +318,12 @@ impl Group {
         }
     }
 
-    /// [`Group::propose`] of what only the leader of a term may say, by what it sees at that time: it goes into
-    /// this node's log before anything that waits here or comes later, and to no other leader.
+    /// Proposes a command only if this node is the leader of `term`. The command bypasses the
+    /// proposal queue and is never forwarded to another leader.
     ///
     /// # Errors
-    /// As [`Group::propose`]; [`ProposeError::NoLeader`] at once where this node does not lead in `term`.
+    /// As [`Group::propose`]. Returns [`ProposeError::NoLeader`] immediately if this node is not
+    /// the leader of `term`.
     pub async fn propose_in_term(
         &self,
         term: u64,
@@ -332,16 +333,16 @@ impl Group {
         let item = self.item(request, command)?;
         let core = &self.core;
         let waited = core.config.propose_timeout;
-        let not_here = || ProposeError::NoLeader {
+        let not_leader = || ProposeError::NoLeader {
             waited: Duration::ZERO,
             reason: format!(
                 "this node does not lead in term {term}; {}",
-                core.situation()
+                core.describe_leadership()
             ),
         };
-        let is_now = core.raft.metrics().borrow_watched().current_term == term;
-        if !is_now || core.leader() != Leader::This {
-            return Err(not_here());
+        let is_current_term = core.raft.metrics().borrow_watched().current_term == term;
+        if !is_current_term || core.leader() != Leader::This {
+            return Err(not_leader());
         }
         let Some(mut ticket) = core.pending.register(&item) else {
             return Err(ProposeError::Overloaded);
@@ -352,18 +353,19 @@ impl Group {
         };
         let written = async {
             match append(&core.raft, batch).await.await {
-                Verdict::Applied => (&mut ticket.answer)
+                AppendOutcome::Applied => (&mut ticket.reply)
                     .await
                     .unwrap_or(Err(ProposeError::Stopped)),
-                Verdict::Refused | Verdict::Invalid(_) => Err(not_here()),
-                Verdict::Unknown => Err(core.unconfirmed(Duration::ZERO)),
+                AppendOutcome::Refused | AppendOutcome::Invalid(_) => Err(not_leader()),
+                AppendOutcome::Unknown => Err(core.unconfirmed(Duration::ZERO)),
             }
         };
         let written = timeout(waited, written).await;
         written.unwrap_or_else(|_| Err(core.unconfirmed(waited)))
     }
 
-    /// A handle for the proposals of one session: the log refuses them once its participant is served elsewhere.
+    /// Returns a handle that proposes on behalf of one participant session. The state machine
+    /// rejects its commands once the participant has another session or home.
     #[must_use]
     pub fn with_origin(&self, origin: Origin) -> Self {
         Self {
@@ -372,10 +374,10 @@ impl Group {
         }
     }
 
-    /// A command as it goes into the log.
-    fn item(&self, request: RequestId, command: Command) -> Result<Item, ProposeError> {
+    /// Encodes a command for the log, checking its version and size.
+    fn item(&self, request: RequestId, command: Command) -> Result<EncodedCommand, ProposeError> {
         let entry = LoggedCommand {
-            // The leader's stamp on the batch counts.
+            // The leader's batch timestamp replaces this value.
             at: UnixMillis(0),
             request,
             command,
@@ -383,20 +385,22 @@ impl Group {
         };
         let command = encode_proposal(&self.state(), &entry)
             .map(Bytes::from)
-            .map_err(|UpgradePending { version, active }| ProposeError::NotYet {
-                version,
-                active,
-            })?;
+            .map_err(
+                |UpgradePending { version, active }| ProposeError::UpgradePending {
+                    version,
+                    active,
+                },
+            )?;
         if command.len() > COMMAND_MAX {
             return Err(ProposeError::TooLarge {
                 size: command.len(),
                 max: COMMAND_MAX,
             });
         }
-        Ok(Item { request, command })
+        Ok(EncodedCommand { request, command })
     }
 
-    /// A state that has everything in it that was acknowledged anywhere before this call.
+    /// Performs a linearizable read: the state includes every write acknowledged before this call.
     pub async fn read(&self) -> Result<Arc<State>, ReadError> {
         let core = &self.core;
         let waited = core.config.read_timeout;
@@ -412,7 +416,7 @@ impl Group {
             Err(_) => {
                 return Err(ReadError::NoLeader {
                     waited,
-                    reason: core.situation(),
+                    reason: core.describe_leadership(),
                 });
             }
         };
@@ -425,7 +429,7 @@ impl Group {
         }
     }
 
-    /// The newest state applied here; others may be ahead.
+    /// Returns the latest locally applied state, which may be stale.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.core.history.state()
@@ -434,11 +438,12 @@ impl Group {
     /// Waits until the state applied here meets a condition.
     pub async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {
         let mut applied = self.core.history.watch();
-        // The sender lives as long as this handle.
+        // This cannot fail, because `self` keeps the watch channel's sender alive.
         let _ = applied.wait_for(|applied| is_met(&applied.state)).await;
     }
 
-    /// The state at a revision that ended a log entry, if it is still kept.
+    /// Returns the state at `revision`, if it is still in the history. Only the last revision of
+    /// each log entry has a stored state.
     #[must_use]
     pub fn state_at(&self, revision: Revision) -> Option<Arc<State>> {
         let newest = self.state();
@@ -447,32 +452,33 @@ impl Group {
         (state.revision == revision).then_some(state)
     }
 
-    /// The newest state applied here, with its place in the log.
+    /// Returns the latest locally applied state with its log position.
     #[must_use]
     pub fn applied(&self) -> Applied {
         self.core.history.applied()
     }
 
-    /// The newest state and every change after it, in order.
+    /// Returns a feed that starts at the latest state and yields every later change in order.
     #[must_use]
     pub fn feed(&self) -> Feed {
         Feed::new(Arc::clone(&self.core.history), self.core.stop.subscribe())
     }
 
-    /// Every change after `after`, in order, if they are still kept.
+    /// Returns a feed of the changes after revision `after`. Fails if the history lacks them.
     pub fn feed_since(&self, after: Revision) -> Result<Feed, Lagged> {
         let stop = self.core.stop.subscribe();
         Feed::resume(Arc::clone(&self.core.history), stop, after)
     }
 
-    /// The last change up to this log entry, if it is kept; the state after it is that of the entry.
+    /// Returns the last retained change at or before `log_index`. Its `state` is the state at that
+    /// index.
     #[must_use]
     pub fn change_at(&self, log_index: u64) -> Option<Arc<Change>> {
         self.core.history.at(log_index)
     }
 
-    /// Hash of the newest state applied here; equal on all nodes at equal log indices. Takes as long
-    /// as encoding the state, on a thread of its own.
+    /// Hashes the latest locally applied state on a blocking thread. Nodes at the same log index
+    /// have the same hash.
     pub async fn state_hash(&self) -> StateHash {
         let applied = self.applied();
         let state = Arc::clone(&applied.state);
@@ -492,22 +498,21 @@ impl Group {
         triggered.map_err(|_| ProposeError::Stopped)
     }
 
-    /// Forgets the entries of this node's log up to this index, as far as they are in a snapshot. A node that lacks
-    /// one of them gets the snapshot.
+    /// Purges this node's log through index `up_to`, as far as a snapshot covers it. Followers that
+    /// lack purged entries receive the snapshot.
     pub async fn purge_log(&self, up_to: u64) -> Result<(), ProposeError> {
         let purged = self.core.raft.trigger().purge_log(up_to).await;
         purged.map_err(|_| ProposeError::Stopped)
     }
 
-    /// Stops the group on this node. A leader hands over first, if another voter can take over
-    /// at once.
+    /// Stops the group on this node. A leader first tries to transfer leadership.
     pub async fn shutdown(&self) {
         let core = &self.core;
         if core.raft.is_leader()
             && let Some(successor) = core.successor()
-            && let Err(error) = timeout(HANDOVER, self.transfer_leader(successor)).await
+            && let Err(error) = timeout(TRANSFER_TIMEOUT, self.transfer_leader(successor)).await
         {
-            tracing::warn!(%successor, %error, "no handover before the stop");
+            tracing::warn!(%successor, %error, "leadership transfer timed out during shutdown");
         }
         core.stop.send_replace(true);
         if let Err(error) = core.raft.shutdown().await {
@@ -522,19 +527,20 @@ impl Group {
         }
     }
 
-    /// Resolves with the reason when the group has stopped on this node: by itself, because the
-    /// storage failed or a log entry cannot be read, or by [`Group::shutdown`].
+    /// Waits until the group stops and returns the reason: a storage failure, an unreadable log
+    /// entry, or [`Group::shutdown`].
     pub async fn stopped(&self) -> String {
-        // These change rarely, and end with openraft. The full metrics change with every message.
+        // Watch the server metrics, which change rarely. The full metrics change with every
+        // message.
         let mut roles = self.core.raft.server_metrics();
         while roles.changed().await.is_ok() {}
         match self.core.metrics().running_state {
             Err(error) => error.to_string(),
-            Ok(()) => "openraft is gone".to_owned(),
+            Ok(()) => "openraft has stopped".to_owned(),
         }
     }
 
-    /// How the disk is doing.
+    /// Returns the health of the storage.
     #[must_use]
     pub fn health(&self) -> Health {
         self.core.storage.health()
@@ -545,7 +551,7 @@ impl Core {
     fn spawn(
         self: &Arc<Self>,
         queued: mpsc::Receiver<RequestId>,
-        waiting: mpsc::Receiver<Waiting>,
+        waiting: mpsc::Receiver<PendingRead>,
     ) {
         let history = Arc::clone(&self.history);
         let driver = Driver {
@@ -569,7 +575,7 @@ impl Core {
         };
         tokio::spawn(reader.run(waiting, self.stop.subscribe()));
         tokio::spawn(
-            Duty::new(Group {
+            Maintenance::new(Group {
                 core: Arc::clone(self),
                 origin: None,
             })
@@ -577,7 +583,7 @@ impl Core {
         );
     }
 
-    /// This node as a member.
+    /// Returns this node's membership record.
     pub(crate) fn member(&self) -> Member {
         Member {
             address: self.config.address.clone(),
@@ -592,7 +598,7 @@ impl Core {
     fn unconfirmed(&self, waited: Duration) -> ProposeError {
         ProposeError::Timeout {
             waited,
-            reason: self.situation(),
+            reason: self.describe_leadership(),
         }
     }
 
@@ -616,14 +622,14 @@ impl Core {
         let metrics = metrics.borrow_watched();
         let node = self.config.node;
         let is_in =
-            |members: &StoredMembership| is_with_data(members, node, self.local.incarnation);
-        // A founder agrees with itself.
+            |members: &StoredMembership| has_incarnation(members, node, self.local.incarnation);
+        // A sole voter is its own quorum, so its membership counts before it is committed.
         let newest = &metrics.membership_config;
         let is_alone = newest.voter_ids().all(|voter| voter == node);
         is_in(&metrics.committed_membership_config) || is_alone && is_in(newest)
     }
 
-    /// Address of the leader, if it is known.
+    /// Returns the leader's address, or an empty string if unknown.
     pub(crate) fn leader_address(&self) -> String {
         match self.leader() {
             Leader::Unknown => String::new(),
@@ -632,7 +638,7 @@ impl Core {
         }
     }
 
-    /// The other voter that has most of the log; only the leader knows.
+    /// Returns the other voter with the most up-to-date log, or `None` if this node is not leader.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let metrics = self.metrics();
         let replication = metrics.replication?;
@@ -645,13 +651,13 @@ impl Core {
             .map(|(_, id)| id)
     }
 
-    /// What this node knows about the group, for people who wonder why nothing happens.
-    pub(crate) fn situation(&self) -> String {
+    /// Describes this node's view of the leader and voters, for error messages.
+    pub(crate) fn describe_leadership(&self) -> String {
         let metrics = self.metrics();
         let config = &metrics.membership_config;
         let voters: Vec<String> = config.voter_ids().map(|id| id.to_string()).collect();
         if voters.is_empty() {
-            return "this node is in no cluster: found one or join one".to_owned();
+            return "this node is in no cluster: bootstrap or join one".to_owned();
         }
         let voters = voters.join(", ");
         match metrics.current_leader {
@@ -661,30 +667,29 @@ impl Core {
                 self.config.node
             ),
             Some(leader) if leader == self.config.node => format!(
-                "node {leader} leads, but a majority of the voters {voters} does not confirm; \
+                "node {leader} is leader, but no majority of the voters {voters} responds; \
                  changes wait until they reach each other"
             ),
             Some(leader) => format!(
-                "node {} takes node {leader} for the leader of the voters {voters}, but it does not \
-                 confirm",
+                "node {} gets no confirmation from node {leader}, the leader of the voters \
+                 {voters}",
                 self.config.node
             ),
         }
     }
 }
 
-/// Whether a node is a member with these data.
-pub(crate) fn is_with_data(members: &StoredMembership, node: NodeId, incarnation: u64) -> bool {
+/// Returns whether `members` lists `node` with this incarnation.
+pub(crate) fn has_incarnation(members: &StoredMembership, node: NodeId, incarnation: u64) -> bool {
     let known = members.get_node(&node);
     known.is_some_and(|known| known.incarnation == incarnation)
 }
 
-/// Keeps the addresses of the members, as the newest configuration in the log has them, and lets this node stand for
-/// election once that has it with its own data.
+/// Tracks member addresses, and enables elections only while the membership lists this node's
+/// incarnation.
 ///
-/// A node that lost its data and joined anew under its id meets its former self on its way through the log, as a voter and
-/// perhaps the only one. Standing for election then, it would win without asking anybody and write over what
-/// was agreed on.
+/// A wiped node that rejoins under its id replays old memberships, where it may be the only voter.
+/// It could then elect itself and overwrite committed entries.
 async fn follow_members(
     raft: Raft,
     (node, incarnation): (NodeId, u64),
@@ -695,7 +700,7 @@ async fn follow_members(
     loop {
         let config = Arc::clone(&metrics.borrow_watched().membership_config);
         addresses.set(config.membership().nodes());
-        let is_own = is_with_data(&config, node, incarnation);
+        let is_own = has_incarnation(&config, node, incarnation);
         raft.runtime_config().elect(is_own);
         tokio::select! {
             () = stopped(&mut stop) => return,

@@ -13,14 +13,15 @@ use crate::proto::consensus_server::ConsensusServer;
 use crate::proto::membership_server::MembershipServer;
 use crate::service::Service;
 
-/// The groups of this node. Groups come and go while the services run, hence the lock.
+/// The registry of this node's groups. It is locked because groups are added while the services
+/// run.
 #[derive(Clone, Default)]
 pub struct Groups {
     by_name: Arc<RwLock<BTreeMap<String, Group>>>,
 }
 
 impl Groups {
-    /// None yet.
+    /// Creates an empty registry.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -35,13 +36,13 @@ impl Groups {
             .insert(name, group);
     }
 
-    /// The group of this id.
+    /// Returns the group with this id.
     #[must_use]
     pub fn get(&self, id: &GroupId) -> Option<Group> {
         self.named(&id.name())
     }
 
-    /// All groups, by name.
+    /// Returns all groups, ordered by name.
     #[must_use]
     pub fn all(&self) -> Vec<Group> {
         let groups = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
@@ -53,8 +54,8 @@ impl Groups {
         groups.get(name).cloned()
     }
 
-    /// The services for the cluster port; they ask for the proof of the secret. Other services may
-    /// be added, wrapped by [`Channels::guard`].
+    /// Returns the authenticated Raft services for the cluster port. Wrap additional services with
+    /// [`Channels::guard`].
     #[must_use]
     pub fn routes(&self, channels: &Channels) -> Routes {
         let service = Service::new(self.clone());

@@ -1,6 +1,7 @@
-//! A number drawn when a data folder is made. It stands in the group's membership beside the node's
-//! address, and in every message to the node: who lost the folder has another one, is found out,
-//! and can neither vote nor confirm anything under its old id.
+//! The incarnation: a random number that identifies a data folder.
+//!
+//! The membership and every message to a node carry it. A node that lost its folder has a new
+//! incarnation, so it cannot vote or acknowledge entries as the old member.
 
 use std::io::ErrorKind;
 
@@ -10,7 +11,7 @@ use crate::error::StartError;
 
 const FILE: &str = "incarnation";
 
-/// The folder's incarnation, drawn and made durable if it has none yet.
+/// Reads the data folder's incarnation, or generates and persists one.
 pub(crate) fn load(storage: &Storage) -> Result<u64, StartError> {
     let failed = |error| StartError::File {
         path: FILE.to_owned(),
@@ -47,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_with_the_folder() {
+    fn each_data_folder_keeps_its_own_incarnation_across_restarts() {
         let one = tempfile::tempdir().expect("a folder");
         let two = tempfile::tempdir().expect("a folder");
         let drawn = load(&open(one.path())).expect("drawn");
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_named() {
+    fn corrupt_incarnation_file_is_reported() {
         let folder = tempfile::tempdir().expect("a folder");
         let storage = open(folder.path());
         let path = folder.path().join(FILE);
@@ -71,14 +72,14 @@ mod tests {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&path, &flipped).expect("written");
-            // Upper case is the same checksum.
+            // The load may succeed if the flipped bit only changes the letter case of a hex digit.
             let read = load(&storage);
             assert!(read.is_err() || read.is_ok_and(|read| read == drawn));
         }
     }
 
     #[test]
-    fn a_file_without_a_checksum_is_rejected() {
+    fn incarnation_file_without_a_checksum_is_rejected() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::write(folder.path().join(FILE), "17\n").expect("written");
         assert!(load(&open(folder.path())).is_err());

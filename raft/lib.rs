@@ -1,4 +1,5 @@
-//! How the nodes agree: Raft groups over `flotilla-storage`, applied to `flotilla-model`.
+//! Consensus: Raft groups that store their log in `flotilla-storage` and apply it to
+//! `flotilla-model`.
 //!
 //! ```text
 //!   propose ─► proposer ─► openraft ─► storage            network ═══ service of other nodes
@@ -6,18 +7,15 @@
 //!      │          ▼                                           ▼
 //!   pending ◄── machine (applies, in log order) ─► feed ─► sessions, reconciler, watch streams
 //! ```
-//! A node runs the [`Group`] of its region. The group uses
-//! the connections in [`Channels`] and is reached through the services in [`Groups::routes`].
-//! openraft is named nowhere above this crate.
+//! A node runs the [`Group`] of its region. The group calls peers through [`Channels`] and serves
+//! them through [`Groups::routes`]. Crates above this one do not use openraft directly.
 
 mod auth;
-pub mod beat;
 mod blocking;
 mod channels;
 mod clock;
 mod config;
 mod connector;
-mod duty;
 mod envelope;
 mod error;
 mod feed;
@@ -25,7 +23,9 @@ mod forward;
 mod group;
 mod groups;
 mod incarnation;
+pub mod interval;
 mod machine;
+mod maintenance;
 mod membership;
 mod network;
 mod pending;

@@ -1,9 +1,8 @@
-//! The replicated state machine: committed entries in, published state and answers out.
+//! The replicated state machine, the sole owner of the [`State`].
 //!
-//! openraft's worker task calls [`Machine::apply`] with committed entries in log order; the machine
-//! alone owns the [`State`]. After each chunk it publishes to [`crate::feed`] and answers waiting
-//! callers through [`crate::pending`]. The state lives in memory: snapshots of it are kept by
-//! `flotilla-storage`, and a restart loads the last one and applies the log after it.
+//! openraft calls [`Machine::apply`] with committed entries in log order. After each batch, the
+//! machine publishes to [`crate::feed`] and replies through [`crate::pending`]. The state lives in
+//! memory. A restart loads the last snapshot from `flotilla-storage` and replays the log after it.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -25,7 +24,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::blocking::blocking;
-use crate::feed::{Applied, Change, History, Weighed};
+use crate::feed::{Applied, Change, History, SizedChange};
 use crate::pending::{CommandResult, Pending};
 use crate::proto;
 use crate::types::{
@@ -33,29 +32,30 @@ use crate::types::{
 };
 use crate::weight::weight;
 
-/// Commands applied before their results are published. Rises: less work per command when a node
-/// catches up; falls: readers and callers see results sooner.
-const CHUNK: usize = 512;
-/// First byte of a snapshot.
+/// Number of commands applied before their results are published. Higher values speed up catch-up,
+/// lower values reduce latency.
+const UNPUBLISHED_MAX: usize = 512;
+/// Version of the snapshot header, stored in its first byte.
 const SNAPSHOT_VERSION: u8 = 1;
 
 /// openraft's handle of a group.
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// What the machine shares with the group's tasks.
+/// Log size counters that the state machine shares with the maintenance task.
 #[derive(Default)]
 pub(crate) struct Progress {
     /// Bytes of commands applied since the last snapshot; decides when the next is built.
     pub(crate) bytes_since_snapshot: AtomicU64,
-    /// Written by the machine with every entry, read now and then by the task that purges the log.
+    /// Cumulative command sizes by log index. The state machine writes them, and the log purge task
+    /// reads them.
     sizes: Mutex<Sizes>,
 }
 
-/// How many bytes of commands are in which part of the log.
+/// A sparse index of cumulative command bytes by log index.
 #[derive(Default)]
 struct Sizes {
     total: u64,
-    /// Index of an entry and the total after it, about every [`Sizes::STEP`] bytes.
+    /// Pairs of log index and cumulative bytes, about [`Sizes::STEP`] bytes apart.
     marks: VecDeque<(u64, u64)>,
 }
 
@@ -74,8 +74,8 @@ impl Sizes {
         }
     }
 
-    /// The last entry that at least `bytes` of commands follow.
-    fn behind(&self, bytes: u64) -> Option<u64> {
+    /// Returns the highest log index in `marks` that is followed by at least `bytes` of commands.
+    fn purge_index(&self, bytes: u64) -> Option<u64> {
         let is_behind = |(_, total): &(u64, u64)| self.total - total >= bytes;
         let marks = self.marks.partition_point(is_behind);
         self.marks
@@ -89,9 +89,9 @@ impl Progress {
         self.sizes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last applied entry that at least `bytes` of commands follow.
-    pub(crate) fn behind(&self, bytes: u64) -> Option<u64> {
-        self.sizes().behind(bytes)
+    /// Returns the index through which the log can be purged while retaining `bytes` of commands.
+    pub(crate) fn purge_index(&self, bytes: u64) -> Option<u64> {
+        self.sizes().purge_index(bytes)
     }
 }
 
@@ -104,20 +104,21 @@ pub(crate) struct Machine {
     at: UnixMillis,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The snapshot on disk, as far as this machine has loaded or installed it.
+    /// Metadata of the snapshot that this machine last loaded or installed.
     stored: Option<SnapshotMeta>,
 }
 
-/// Results of a chunk, not yet shown.
+/// Results of applied commands that are not yet published.
 #[derive(Default)]
-struct Chunk {
-    changes: Vec<Weighed>,
+struct Unpublished {
+    changes: Vec<SizedChange>,
     results: Vec<(RequestId, CommandResult)>,
     responders: Vec<openraft::storage::ApplyResponder<TypeConfig>>,
 }
 
-impl Chunk {
-    /// The state after what has been applied.
+impl Unpublished {
+    /// Returns the state after the last unpublished change, or the published state if there is no
+    /// such change.
     fn state(&self, history: &History) -> Arc<State> {
         let last = self.changes.last();
         last.map_or_else(|| history.state(), |last| Arc::clone(&last.change.state))
@@ -148,8 +149,14 @@ impl Machine {
         }
     }
 
-    fn apply_batch(&mut self, id: LogId, batch: &Batch, chunk: &mut Chunk) -> io::Result<()> {
-        // The same on every node, because `self.at` is part of the state that snapshots carry.
+    fn apply_batch(
+        &mut self,
+        id: LogId,
+        batch: &Batch,
+        unpublished: &mut Unpublished,
+    ) -> io::Result<()> {
+        // Keep command timestamps monotonic. All replicas get the same result, because snapshots
+        // include `self.at`.
         self.at = self.at.max(batch.at);
         let mut events = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
@@ -158,24 +165,29 @@ impl Machine {
             let applied = self.state.apply(&entry);
             let bytes = command.len() + weight(&self.state, &entry.command, &applied.events);
             events.push((self.state.revision, applied.events, bytes));
-            chunk.results.push((entry.request, applied.result));
+            unpublished.results.push((entry.request, applied.result));
         }
-        let before = chunk.state(&self.history);
-        // One copy per entry, not per command: while nobody holds a copy, maps change in place.
-        let state = Arc::new(shown(&self.state));
-        chunk
+        let before = unpublished.state(&self.history);
+        // Clone the state once per log entry, not per command. After each clone, its copy-on-write
+        // maps must copy on the next update.
+        let state = Arc::new(published_state(&self.state));
+        unpublished
             .changes
-            .extend(events.into_iter().map(|(revision, events, bytes)| Weighed {
-                change: Arc::new(Change {
-                    revision,
-                    log_index: id.index,
-                    at: self.at,
-                    events,
-                    before: Arc::clone(&before),
-                    state: Arc::clone(&state),
-                }),
-                bytes,
-            }));
+            .extend(
+                events
+                    .into_iter()
+                    .map(|(revision, events, bytes)| SizedChange {
+                        change: Arc::new(Change {
+                            revision,
+                            log_index: id.index,
+                            at: self.at,
+                            events,
+                            before: Arc::clone(&before),
+                            state: Arc::clone(&state),
+                        }),
+                        bytes,
+                    }),
+            );
         let size = u64::try_from(batch.size()).unwrap_or(u64::MAX);
         self.progress
             .bytes_since_snapshot
@@ -184,18 +196,18 @@ impl Machine {
         Ok(())
     }
 
-    /// Shows what was applied, then answers: whoever gets an answer finds the change in the state.
-    fn publish(&self, chunk: &mut Chunk) {
-        let state = chunk.state(&self.history);
+    /// Publishes the state before replying, so that callers can read their own writes.
+    fn publish(&self, unpublished: &mut Unpublished) {
+        let state = unpublished.state(&self.history);
         let applied = Applied {
             state,
             log_index: self.applied.map(|id| id.index),
             at: self.at,
         };
         self.history
-            .publish(std::mem::take(&mut chunk.changes), applied);
-        self.pending.complete(chunk.results.drain(..));
-        for responder in chunk.responders.drain(..) {
+            .publish(std::mem::take(&mut unpublished.changes), applied);
+        self.pending.complete(unpublished.results.drain(..));
+        for responder in unpublished.responders.drain(..) {
             responder.send(());
         }
     }
@@ -220,25 +232,25 @@ impl RaftStateMachine<TypeConfig> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut chunk = Chunk::default();
+        let mut unpublished = Unpublished::default();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             match &entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(batch) => {
-                    self.apply_batch(entry.log_id, batch, &mut chunk)?;
+                    self.apply_batch(entry.log_id, batch, &mut unpublished)?;
                 }
                 EntryPayload::Membership(membership) => {
                     self.set_membership(entry.log_id, membership);
                 }
             }
             self.applied = Some(entry.log_id);
-            chunk.responders.extend(responder);
-            if chunk.results.len() >= CHUNK {
-                self.publish(&mut chunk);
+            unpublished.responders.extend(responder);
+            if unpublished.results.len() >= UNPUBLISHED_MAX {
+                self.publish(&mut unpublished);
             }
         }
-        self.publish(&mut chunk);
+        self.publish(&mut unpublished);
         Ok(())
     }
 
@@ -256,8 +268,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Bytes) -> io::Result<()> {
         let encoded = data.clone();
-        let (at, state) = self.snapshots.apart(move || decode(&encoded)).await?;
-        // At a restart openraft installs what is on disk already.
+        let (at, state) = self
+            .snapshots
+            .run_blocking(move || decode(&encoded))
+            .await?;
+        // After a restart, openraft installs the stored snapshot, which needs no second save.
         if self.stored.as_ref() != Some(meta) {
             self.snapshots.save(meta.clone(), data).await?;
             self.stored = Some(meta.clone());
@@ -270,7 +285,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.history.replace(Applied {
-            state: Arc::new(shown(&self.state)),
+            state: Arc::new(published_state(&self.state)),
             log_index: self.applied.map(|id| id.index),
             at,
         });
@@ -290,8 +305,8 @@ impl Machine {
     }
 }
 
-/// A command of an entry. One that this program does not know is no command to pass over: the other
-/// nodes apply it. openraft stops the group on the error.
+/// Decodes a command. An error stops the group, because skipping the command would make replicas
+/// diverge.
 fn read(id: impl Display, command: &[u8]) -> io::Result<LoggedCommand> {
     decode_entry(command).map_err(|error| {
         io::Error::new(
@@ -301,7 +316,7 @@ fn read(id: impl Display, command: &[u8]) -> io::Result<LoggedCommand> {
     })
 }
 
-/// Builds a snapshot of the state as it was, while the machine goes on.
+/// Builds a snapshot from a copy of the state, while the machine keeps applying entries.
 pub(crate) struct Builder {
     state: State,
     at: UnixMillis,
@@ -314,7 +329,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (at, state) = (self.at, self.state.clone());
-        let data = self.snapshots.apart(move || Ok(encode(at, &state))).await?;
+        let data = self
+            .snapshots
+            .run_blocking(move || Ok(encode(at, &state)))
+            .await?;
         self.snapshots.save(self.meta.clone(), data.clone()).await?;
         tracing::info!(
             index = self.meta.last_log_id.map(|id| id.index),
@@ -328,15 +346,15 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// What readers get: the state without the remembered requests. They are most of what changes with
-/// every command; as long as only the machine has them, they change in place.
-fn shown(state: &State) -> State {
-    let mut shown = state.clone();
-    shown.requests = Requests::default();
-    shown
+/// Clones the state for readers, without the request deduplication table. Every command modifies
+/// that table, so sharing it would force copies.
+fn published_state(state: &State) -> State {
+    let mut published_state = state.clone();
+    published_state.requests = Requests::default();
+    published_state
 }
 
-/// The snapshots on disk, reached from tasks.
+/// Async access to the snapshot store.
 #[derive(Clone)]
 struct Snapshots {
     store: SnapshotStore,
@@ -344,8 +362,8 @@ struct Snapshots {
 }
 
 impl Snapshots {
-    /// Does what takes long apart from the tasks.
-    async fn apart<T: Send + 'static>(
+    /// Runs `work` on a blocking thread.
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -357,12 +375,13 @@ impl Snapshots {
     async fn save(&self, meta: SnapshotMeta, data: Bytes) -> io::Result<()> {
         let meta = proto::SnapshotMeta::from(&meta).encode_to_vec();
         let store = self.store.clone();
-        self.apart(move || Ok(store.save(&meta, &data)?)).await
+        self.run_blocking(move || Ok(store.save(&meta, &data)?))
+            .await
     }
 
     async fn load(&self) -> io::Result<Option<Snapshot>> {
         let store = self.store.clone();
-        self.apart(move || read_snapshot(&store)).await
+        self.run_blocking(move || read_snapshot(&store)).await
     }
 }
 
@@ -416,20 +435,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_is_cut_by_bytes() {
+    fn log_purge_retains_the_configured_number_of_bytes() {
         let mut sizes = Sizes::default();
-        assert_eq!(sizes.behind(0), None);
+        assert_eq!(sizes.purge_index(0), None);
         for index in 1..=100 {
             sizes.add(index, Sizes::STEP / 2);
         }
-        assert_eq!(sizes.behind(10 * Sizes::STEP), Some(80));
-        assert_eq!(sizes.behind(100 * Sizes::STEP), None);
+        assert_eq!(sizes.purge_index(10 * Sizes::STEP), Some(80));
+        assert_eq!(sizes.purge_index(100 * Sizes::STEP), None);
         sizes.add(101, 20 * Sizes::STEP);
-        assert_eq!(sizes.behind(10 * Sizes::STEP), Some(100));
+        assert_eq!(sizes.purge_index(10 * Sizes::STEP), Some(100));
     }
 
     #[test]
-    fn a_command_of_a_newer_version_is_refused_by_name() {
+    fn command_of_a_newer_version_gives_a_version_error() {
         let entry = LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(1),
@@ -452,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_a_newer_version_is_refused_by_name() {
+    fn snapshot_of_a_newer_version_gives_a_version_error() {
         let mut bytes = encode(UnixMillis(7), &State::default()).to_vec();
         assert_eq!(decode(&bytes).expect("is known").0, UnixMillis(7));
         bytes[9] = VERSION + 1;

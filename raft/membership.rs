@@ -1,8 +1,8 @@
-//! Who is in the group: joining, adding, removing, and handing over leadership.
+//! Membership changes: joining, adding and removing nodes, and transferring leadership.
 //!
-//! A node asks any member; whoever is asked either leads or names the leader. The leader's part is
-//! in [`Core::add_member`] and [`Core::change`], called by [`crate::service`] and, for itself, from
-//! here. What the leader changes by itself is in [`crate::duty`].
+//! A joining node learns the leader's address from any member. The leader handles local and remote
+//! ([`crate::service`]) requests in [`Core::add_member`] and [`Core::change`]. Automatic voter
+//! changes are in [`crate::maintenance`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,8 +17,8 @@ use tonic::{Code, Status};
 
 use crate::channels::{Lane, PeerChannel};
 use crate::error::{ChangeError, JoinError};
-use crate::group::{Core, Group, is_with_data};
-use crate::network::within;
+use crate::group::{Core, Group, has_incarnation};
+use crate::network::with_timeout;
 use crate::proposer::Leader;
 use crate::proto;
 use crate::proto::change_request::Change;
@@ -26,53 +26,53 @@ use crate::proto::change_response::Outcome;
 use crate::proto::membership_client::MembershipClient;
 use crate::types::{Member, Metrics};
 
-/// How long a node tries to join.
+/// Timeout for joining, including retries.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a change of membership is tried.
+/// Timeout for a membership change, including retries.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Wait before a question is asked again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Wait before a new address is announced again.
-const ANNOUNCE_PAUSE: Duration = Duration::from_millis(300);
-/// A member that confirmed something within this time is alive.
-pub(crate) const ALIVE: Duration = Duration::from_secs(2);
-/// Addresses tried per join, redirections included.
-const TARGETS_MAX: usize = 64;
+/// Delay before a join or membership request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay between attempts to announce a new address.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(300);
+/// Time after its last acknowledgement for which a member still counts as alive.
+pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of seed addresses tried per join.
+const SEEDS_MAX: usize = 64;
 
-/// How a request for a change ended.
-pub(crate) enum Done {
-    Yes,
-    AskLeader,
+/// The outcome of a membership request.
+pub(crate) enum ChangeOutcome {
+    Done,
+    NotLeader,
     Refused(String),
     Busy(String),
 }
 
 impl Group {
-    /// Joins the cluster that one of `seeds` (`host:port`) is a member of, as a learner; the leader
-    /// makes a voter of it if there are too few. Returns when this node has the group's membership.
+    /// Joins a cluster as a learner through one of `seeds` (`host:port`). Returns once this node
+    /// has received the membership. The leader promotes the node if voters are missing.
     pub async fn join(&self, seeds: &[String]) -> Result<(), JoinError> {
         let core = &self.core;
-        let mut targets: VecDeque<String> = seeds.iter().take(TARGETS_MAX).cloned().collect();
+        let mut targets: VecDeque<String> = seeds.iter().take(SEEDS_MAX).cloned().collect();
         if targets.is_empty() {
             return Err(JoinError::NoSeeds);
         }
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let mut last = "none".to_owned();
         while Instant::now() < deadline {
-            // What a leader has written without a majority may be gone with the leader: not a membership yet.
+            // Require a committed membership: an uncommitted one can be lost with its leader.
             if core.is_member() {
                 return Ok(());
             }
             let Some(target) = targets.pop_front() else {
                 break;
             };
-            match core.join_by(&target).await? {
-                Done::Yes => return self.await_membership(deadline).await,
-                Done::AskLeader => last = format!("{target} named another leader"),
-                Done::Refused(reason) => return Err(JoinError::Refused(reason)),
-                Done::Busy(reason) => {
+            match core.join_via(&target).await? {
+                ChangeOutcome::Done => return self.await_membership(deadline).await,
+                ChangeOutcome::NotLeader => last = format!("{target} named another leader"),
+                ChangeOutcome::Refused(reason) => return Err(JoinError::Refused(reason)),
+                ChangeOutcome::Busy(reason) => {
                     last = format!("{target}: {reason}");
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
             targets.push_back(target);
@@ -83,7 +83,7 @@ impl Group {
         })
     }
 
-    /// Tells the cluster this node's address, if it is another one than before the restart.
+    /// Updates this node's address in the membership, if it changed across a restart.
     pub(crate) async fn announce(&self) {
         let core = &self.core;
         loop {
@@ -102,13 +102,13 @@ impl Group {
                 core.change(Change::AddLearner(member)).await;
             }
             for member in others {
-                match core.join_by(&member).await {
-                    Ok(Done::Yes) => break,
+                match core.join_via(&member).await {
+                    Ok(ChangeOutcome::Done) => break,
                     Ok(_) => {}
-                    Err(error) => tracing::warn!(member, %error, "new address not taken"),
+                    Err(error) => tracing::warn!(member, %error, "cannot announce new address"),
                 }
             }
-            sleep(ANNOUNCE_PAUSE).await;
+            sleep(ANNOUNCE_INTERVAL).await;
         }
     }
 
@@ -137,10 +137,9 @@ impl Group {
             .await
     }
 
-    /// Removes a node from the group; a live learner takes its place if it was a voter, and a leader
-    /// hands over first. Its id may be used again, by other data: messages name their receiver's, and a
-    /// node does not stand for election before the log has it with its own. What the state says about the
-    /// node is changed by `Command::RemoveNode`.
+    /// Removes a node from the group. A live learner replaces a removed voter, and a leader first
+    /// transfers leadership. A new incarnation may safely reuse the id. The node's record in the
+    /// replicated state is removed separately, by `Command::RemoveNode`.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), ChangeError> {
         self.change(Change::RemoveNode(node.0)).await
     }
@@ -150,13 +149,11 @@ impl Group {
         self.change(Change::TransferLeader(to.0)).await
     }
 
-    /// Stands for election at once in the place of a leader whose process is known to be gone, with
-    /// the rights of a successor that the leader chose itself: the others grant their vote although
-    /// they have heard the leader a moment ago. Returns once the election has begun; does nothing if
-    /// `gone` is not the leader this node follows, or if this node does not vote.
+    /// Starts an immediate election to replace the dead leader `gone`. As in a leadership transfer,
+    /// voters ignore the leader's lease. Does nothing unless this node is a voter that follows
+    /// `gone`. Returns once the election has started.
     ///
-    /// Whether a leader is gone is the caller's judgement. A wrong one costs an election, never
-    /// agreement: terms, votes and logs are compared as ever.
+    /// A false suspicion costs an election but is safe: the usual Raft voting rules apply.
     ///
     /// # Errors
     /// The group has stopped.
@@ -165,21 +162,21 @@ impl Group {
         let metrics = core.metrics();
         let members = &metrics.membership_config;
         let votes = members.voter_ids().any(|id| id == core.config.node)
-            && is_with_data(members, core.config.node, core.local.incarnation);
+            && has_incarnation(members, core.config.node, core.local.incarnation);
         if metrics.current_leader != Some(gone) || gone == core.config.node || !votes {
             return Ok(());
         }
-        // Without a last entry: whether this node's log suffices is for the voters to judge.
+        // Pass no last log id: the voters check whether this node's log is up to date.
         let request = TransferLeaderRequest::new(metrics.vote, core.config.node, None);
         match core.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => Ok(()),
-            // Another vote came in between: somebody stands already.
+            // The vote changed meanwhile, so another election has already started.
             Ok(Err(_)) => Ok(()),
             Err(_) => Err(ChangeError::Stopped),
         }
     }
 
-    /// Has the leader make a change, whoever that is.
+    /// Sends a change to the current leader, retrying until [`CHANGE_TIMEOUT`].
     async fn change(&self, change: Change) -> Result<(), ChangeError> {
         let core = &self.core;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
@@ -189,17 +186,19 @@ impl Group {
                 return Err(ChangeError::Stopped);
             }
             let done = match core.leader() {
-                Leader::Unknown => Done::Busy(core.situation()),
+                Leader::Unknown => ChangeOutcome::Busy(core.describe_leadership()),
                 Leader::This => core.change(change.clone()).await,
-                Leader::Other(leader, member) => core.ask(leader, &member, change.clone()).await,
+                Leader::Other(leader, member) => {
+                    core.forward_change(leader, &member, change.clone()).await
+                }
             };
             match done {
-                Done::Yes => return Ok(()),
-                Done::Refused(reason) => return Err(ChangeError::Refused(reason)),
-                Done::AskLeader => {}
-                Done::Busy(reason) => last = reason,
+                ChangeOutcome::Done => return Ok(()),
+                ChangeOutcome::Refused(reason) => return Err(ChangeError::Refused(reason)),
+                ChangeOutcome::NotLeader => {}
+                ChangeOutcome::Busy(reason) => last = reason,
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Err(ChangeError::Timeout {
             waited: CHANGE_TIMEOUT,
@@ -216,21 +215,21 @@ impl Core {
             .map_err(|error| error.to_string())
     }
 
-    /// Asks a member who it is.
+    /// Requests the identity, clock and known leader of the node at `address`.
     async fn hello(&self, address: &str) -> Result<proto::HelloResponse, Status> {
         let mut client = self
             .membership_client(address)
             .map_err(Status::unavailable)?;
-        let request = self.local.introduction(proto::HelloRequest {
+        let request = self.local.unaddressed_request(proto::HelloRequest {
             node: self.config.node.0,
         });
-        within(self.config.call_timeout, client.hello(request)).await
+        with_timeout(self.config.call_timeout, client.hello(request)).await
     }
 
-    /// One try to join: greet `seed`, compare clusters and clocks, then ask the leader it names.
-    async fn join_by(&self, seed: &str) -> Result<Done, JoinError> {
+    /// Makes one join attempt: checks the cluster id and clock of `seed`, then calls its leader.
+    async fn join_via(&self, seed: &str) -> Result<ChangeOutcome, JoinError> {
         self.membership_client(seed).map_err(JoinError::Address)?;
-        let asked_at = self.config.clock.now();
+        let sent_at = self.config.clock.now();
         let hello = match self.hello(seed).await {
             Ok(hello) => hello,
             Err(status) if status.code() == Code::Unauthenticated => {
@@ -239,9 +238,9 @@ impl Core {
                     reason: status.message().to_owned(),
                 });
             }
-            Err(status) => return Ok(Done::Busy(status.message().to_owned())),
+            Err(status) => return Ok(ChangeOutcome::Busy(status.message().to_owned())),
         };
-        let answered_at = self.config.clock.now();
+        let received_at = self.config.clock.now();
         if hello.node == self.config.node.0 && hello.incarnation != self.local.incarnation {
             return Err(JoinError::DuplicateNode(format!(
                 "node id {} is in use by the node at {seed}: give this node another id",
@@ -249,7 +248,7 @@ impl Core {
             )));
         }
         if hello.cluster.is_empty() {
-            return Ok(Done::Busy("it is in no cluster itself".to_owned()));
+            return Ok(ChangeOutcome::Busy("the seed is in no cluster".to_owned()));
         }
         if let Some(own) = self.local.cluster.id()
             && *own != *hello.cluster
@@ -260,25 +259,33 @@ impl Core {
                 found: hello.cluster,
             });
         }
-        self.check_skew(seed, asked_at.0, answered_at.0, hello.clock_ms)?;
+        self.check_skew(seed, sent_at.0, received_at.0, hello.clock_ms)?;
         if hello.leader_address.is_empty() {
-            return Ok(Done::Busy("it knows no leader".to_owned()));
+            return Ok(ChangeOutcome::Busy("the seed knows no leader".to_owned()));
         }
-        self.ask_to_join(&hello.leader_address, hello.cluster).await
+        self.request_join(&hello.leader_address, hello.cluster)
+            .await
     }
 
-    async fn ask_to_join(&self, leader: &str, cluster: String) -> Result<Done, JoinError> {
+    async fn request_join(
+        &self,
+        leader: &str,
+        cluster: String,
+    ) -> Result<ChangeOutcome, JoinError> {
         let mut client = self.membership_client(leader).map_err(JoinError::Address)?;
-        let request = self.local.introduction(proto::JoinRequest {
+        let request = self.local.unaddressed_request(proto::JoinRequest {
             cluster: cluster.clone(),
             member: Some(proto::Member::new(self.config.node, &self.member())),
             clock_ms: self.config.clock.now().0,
         });
         let deadline = self.config.propose_timeout + self.config.call_timeout;
-        let response = match within(deadline, client.join(request)).await {
+        let response = match with_timeout(deadline, client.join(request)).await {
             Ok(response) => response,
             Err(status) => {
-                return Ok(Done::Busy(format!("leader {leader}: {}", status.message())));
+                return Ok(ChangeOutcome::Busy(format!(
+                    "leader {leader}: {}",
+                    status.message()
+                )));
             }
         };
         match response.outcome() {
@@ -288,25 +295,19 @@ impl Core {
                     .cluster
                     .adopt(&cluster)
                     .map_err(JoinError::Refused)?;
-                Ok(Done::Yes)
+                Ok(ChangeOutcome::Done)
             }
-            _ => Ok(Done::from(response)),
+            _ => Ok(ChangeOutcome::from(response)),
         }
     }
 
-    /// Compares the peer's clock with this node's at the time it answered, give or take the time
-    /// of the call.
-    fn check_skew(
-        &self,
-        seed: &str,
-        asked: u64,
-        answered: u64,
-        peer: u64,
-    ) -> Result<(), JoinError> {
-        let (skew_ms, direction) = if peer < asked {
-            (asked - peer, "ahead of")
+    /// Fails if the peer's timestamp lies outside `sent..=received`, the local times of the RPC, by
+    /// more than the allowed clock skew.
+    fn check_skew(&self, seed: &str, sent: u64, received: u64, peer: u64) -> Result<(), JoinError> {
+        let (skew_ms, direction) = if peer < sent {
+            (sent - peer, "ahead of")
         } else {
-            (peer.saturating_sub(answered), "behind")
+            (peer.saturating_sub(received), "behind")
         };
         let max_ms = self.skew_max_ms();
         if skew_ms <= max_ms {
@@ -324,53 +325,60 @@ impl Core {
         u64::try_from(self.config.clock_skew_max.as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn ask(&self, leader: NodeId, member: &Member, change: Change) -> Done {
+    async fn forward_change(
+        &self,
+        leader: NodeId,
+        member: &Member,
+        change: Change,
+    ) -> ChangeOutcome {
         let mut client = match self.membership_client(&member.address) {
             Ok(client) => client,
-            Err(reason) => return Done::Busy(reason),
+            Err(reason) => return ChangeOutcome::Busy(reason),
         };
         let body = proto::ChangeRequest {
             change: Some(change),
         };
         let request = self.local.request(leader, member, body);
         let deadline = self.config.propose_timeout + self.config.call_timeout;
-        match within(deadline, client.change(request)).await {
-            Ok(response) => Done::from(response),
-            Err(status) => Done::Busy(format!("leader {leader}: {}", status.message())),
+        match with_timeout(deadline, client.change(request)).await {
+            Ok(response) => ChangeOutcome::from(response),
+            Err(status) => ChangeOutcome::Busy(format!("leader {leader}: {}", status.message())),
         }
     }
 
-    /// The leader's side of a join.
+    /// Handles a join request on the leader.
     pub(crate) async fn add_member(&self, request: proto::JoinRequest) -> proto::ChangeResponse {
         let Some(member) = request.member else {
-            return self.respond(Done::Refused("no member named".to_owned()));
+            return self.respond(ChangeOutcome::Refused(
+                "join request without a member".to_owned(),
+            ));
         };
         let (node, member) = member.into_parts();
         if self.leader() != Leader::This {
-            return self.respond(Done::AskLeader);
+            return self.respond(ChangeOutcome::NotLeader);
         }
         let own = self.local.cluster.id();
         if own.as_deref() != Some(request.cluster.as_str()) {
             let own = own.unwrap_or_default();
-            return self.respond(Done::Refused(format!(
+            return self.respond(ChangeOutcome::Refused(format!(
                 "this is cluster {own}, not {}",
                 request.cluster
             )));
         }
         let now = self.config.clock.now().0;
         let skew = now.abs_diff(request.clock_ms);
-        // The request was under way for a while.
+        // Allow for the request's transit time.
         if skew > self.skew_max_ms() + self.call_timeout_ms() {
-            return self.respond(Done::Refused(format!(
-                "node {node}'s clock differs from the leader's by {skew} ms: set the clocks right \
-                 (NTP) and try again"
+            return self.respond(ChangeOutcome::Refused(format!(
+                "node {node}'s clock differs from the leader's by {skew} ms: synchronize the \
+                 clocks (NTP) and retry"
             )));
         }
         if let Some(known) = self.known(node)
             && known.incarnation != member.incarnation
         {
-            let mut response = self.respond(Done::Refused(
-                self.why_duplicate(node, &known, &member).await,
+            let mut response = self.respond(ChangeOutcome::Refused(
+                self.duplicate_reason(node, &known, &member).await,
             ));
             response.set_outcome(Outcome::Duplicate);
             return response;
@@ -388,8 +396,8 @@ impl Core {
         metrics.membership_config.get_node(&node).cloned()
     }
 
-    async fn why_duplicate(&self, node: NodeId, known: &Member, asking: &Member) -> String {
-        if known.address == asking.address {
+    async fn duplicate_reason(&self, node: NodeId, known: &Member, joining: &Member) -> String {
+        if known.address == joining.address {
             return format!(
                 "node {node} at {} is a member already, but with other data: its data folder was \
                  lost or replaced. Remove node {node} from the cluster, then let this node join \
@@ -412,23 +420,24 @@ impl Core {
         }
     }
 
-    /// Makes a change, if this node leads.
-    pub(crate) async fn change(&self, change: Change) -> Done {
+    /// Executes a membership change or leadership transfer, if this node is leader.
+    pub(crate) async fn change(&self, change: Change) -> ChangeOutcome {
         let _one_at_a_time = self.changing.lock().await;
         match change {
             Change::AddLearner(member) => {
                 let (node, member) = member.into_parts();
                 if node.0 == 0 || member.address.is_empty() {
-                    return Done::Refused("a member needs an id above 0 and an address".to_owned());
+                    return ChangeOutcome::Refused(
+                        "a member needs an id above 0 and an address".to_owned(),
+                    );
                 }
                 match self.known(node) {
                     Some(known) if known == member => self.confirmed(node, &member),
                     Some(known) if known.incarnation != member.incarnation => {
-                        Done::Refused(format!("node {node} is a member already"))
+                        ChangeOutcome::Refused(format!("node {node} is a member already"))
                     }
-                    // The same data at another address: openraft warns of changing addresses,
-                    // because messages could reach another node's data; the incarnation they
-                    // carry rules that out.
+                    // The member has a new address. openraft warns that messages could then reach
+                    // the wrong node, but the incarnation check prevents that.
                     Some(_) => {
                         let nodes = BTreeMap::from([(node, member)]);
                         self.commit(ChangeMembers::SetNodes(nodes), true).await
@@ -440,31 +449,31 @@ impl Core {
                 }
             }
             Change::RemoveNode(node) => self.remove(NodeId(node)).await,
-            Change::TransferLeader(to) => self.hand_over(NodeId(to)).await,
+            Change::TransferLeader(to) => self.transfer_leadership(NodeId(to)).await,
         }
     }
 
-    /// Whether a majority has agreed to a member that the newest membership has.
-    fn confirmed(&self, node: NodeId, member: &Member) -> Done {
+    /// Reports success if the committed membership lists `member`, and `Busy` otherwise.
+    fn confirmed(&self, node: NodeId, member: &Member) -> ChangeOutcome {
         let metrics = self.metrics();
         if metrics.committed_membership_config.get_node(&node) == Some(member) {
-            Done::Yes
+            ChangeOutcome::Done
         } else {
-            Done::Busy(format!("a majority has not confirmed node {node} yet"))
+            ChangeOutcome::Busy(format!("a majority has not confirmed node {node} yet"))
         }
     }
 
-    async fn remove(&self, node: NodeId) -> Done {
-        // Whoever leads since a moment ago, or was stopped, has not heard the others yet.
-        let deadline = Instant::now() + ALIVE;
+    async fn remove(&self, node: NodeId) -> ChangeOutcome {
+        // A new or recently paused leader needs time to collect acknowledgements.
+        let deadline = Instant::now() + LIVENESS_TIMEOUT;
         loop {
             let metrics = self.metrics();
             let config = metrics.membership_config.membership();
             if self.leader() != Leader::This {
-                return Done::AskLeader;
+                return ChangeOutcome::NotLeader;
             }
             if config.get_node(&node).is_none() {
-                return Done::Refused(format!("node {node} is not a member of the group"));
+                return ChangeOutcome::Refused(format!("node {node} is not a member of the group"));
             }
             let mut voters: BTreeSet<NodeId> = config.voter_ids().collect();
             if !voters.remove(&node) {
@@ -473,7 +482,7 @@ impl Core {
             }
             voters.extend(self.ready_learners(&metrics).into_iter().next());
             if voters.is_empty() {
-                return Done::Refused(format!(
+                return ChangeOutcome::Refused(format!(
                     "node {node} is the only voter: add another node before it is removed"
                 ));
             }
@@ -485,73 +494,77 @@ impl Core {
                 return self.replace_voters(node, voters).await;
             }
             if Instant::now() >= deadline {
-                return Done::Refused(format!(
+                return ChangeOutcome::Refused(format!(
                     "without node {node} only {alive} of {} voters would be alive, no majority: \
                      bring the others back first",
                     voters.len()
                 ));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Removes `gone`, a voter; `voters` are those that stay and who votes in its place.
-    async fn replace_voters(&self, gone: NodeId, voters: BTreeSet<NodeId>) -> Done {
+    /// Removes the voter `gone` by making `voters` the new voter set.
+    async fn replace_voters(&self, gone: NodeId, voters: BTreeSet<NodeId>) -> ChangeOutcome {
         if gone == self.config.node {
             return match self.successor() {
-                Some(successor) => match self.hand_over(successor).await {
-                    Done::Yes => Done::AskLeader,
+                Some(successor) => match self.transfer_leadership(successor).await {
+                    ChangeOutcome::Done => ChangeOutcome::NotLeader,
                     other => other,
                 },
-                None => Done::Busy("no voter can take over yet".to_owned()),
+                None => ChangeOutcome::Busy("no voter can take over yet".to_owned()),
             };
         }
         self.commit(ChangeMembers::ReplaceAllVoters(voters), false)
             .await
     }
 
-    /// Writes a membership to the log and waits until it holds.
-    pub(crate) async fn commit(&self, change: ChangeMembers<NodeId, Member>, retain: bool) -> Done {
+    /// Appends a membership change and waits until it is committed.
+    pub(crate) async fn commit(
+        &self,
+        change: ChangeMembers<NodeId, Member>,
+        retain: bool,
+    ) -> ChangeOutcome {
         let text = change.to_string();
         let written = self.raft.change_membership(change, retain);
         let Ok(written) = timeout(self.config.propose_timeout, written).await else {
-            return Done::Busy("a majority does not confirm the change".to_owned());
+            return ChangeOutcome::Busy("no majority acknowledged the change".to_owned());
         };
         match written {
             Ok(_) => {
                 tracing::info!(change = text, "membership changed");
-                Done::Yes
+                ChangeOutcome::Done
             }
-            Err(RaftError::Fatal(error)) => Done::Refused(error.to_string()),
+            Err(RaftError::Fatal(error)) => ChangeOutcome::Refused(error.to_string()),
             Err(RaftError::APIError(error)) => match error {
                 ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_) => {
-                    Done::AskLeader
+                    ChangeOutcome::NotLeader
                 }
                 ClientWriteError::ChangeMembershipError(
                     error @ (ChangeMembershipError::InProgress(_)
                     | ChangeMembershipError::UncommittedLeaderLog(_)),
-                ) => Done::Busy(error.to_string()),
-                error => Done::Refused(error.to_string()),
+                ) => ChangeOutcome::Busy(error.to_string()),
+                error => ChangeOutcome::Refused(error.to_string()),
             },
         }
     }
 
-    async fn hand_over(&self, to: NodeId) -> Done {
+    async fn transfer_leadership(&self, to: NodeId) -> ChangeOutcome {
         let metrics = self.metrics();
         if to == self.config.node {
             return match self.leader() {
-                Leader::This => Done::Yes,
-                _ => Done::AskLeader,
+                Leader::This => ChangeOutcome::Done,
+                _ => ChangeOutcome::NotLeader,
             };
         }
         if self.leader() != Leader::This {
-            return Done::AskLeader;
+            return ChangeOutcome::NotLeader;
         }
         if !metrics.membership_config.voter_ids().any(|id| id == to) {
-            return Done::Refused(format!("node {to} is not a voter, so it cannot lead"));
+            return ChangeOutcome::Refused(format!("node {to} is not a voter, so it cannot lead"));
         }
         if self.raft.trigger().transfer_leader(to).await.is_err() {
-            return Done::Refused("the group stopped on this node".to_owned());
+            return ChangeOutcome::Refused("the group stopped on this node".to_owned());
         }
         let taken = self
             .raft
@@ -562,12 +575,12 @@ impl Core {
             )
             .await;
         match taken {
-            Ok(_) => Done::Yes,
-            Err(_) => Done::Busy(format!("node {to} did not take over in time")),
+            Ok(_) => ChangeOutcome::Done,
+            Err(_) => ChangeOutcome::Busy(format!("node {to} did not take over in time")),
         }
     }
 
-    /// Learners that are alive and have nearly the whole log; only the leader knows.
+    /// Returns the live learners within [`LAG_MAX`] entries of the leader. Empty on other nodes.
     pub(crate) fn ready_learners(&self, metrics: &Metrics) -> Vec<NodeId> {
         let Some(replication) = &metrics.replication else {
             return Vec::new();
@@ -587,15 +600,15 @@ impl Core {
     pub(crate) fn is_alive(&self, metrics: &Metrics, node: NodeId) -> bool {
         let heartbeat = metrics.heartbeat.as_ref();
         let confirmed = heartbeat.and_then(|heartbeat| heartbeat.get(&node)?.as_ref());
-        confirmed.is_some_and(|confirmed| confirmed.elapsed() < ALIVE)
+        confirmed.is_some_and(|confirmed| confirmed.elapsed() < LIVENESS_TIMEOUT)
     }
 
-    pub(crate) fn respond(&self, done: Done) -> proto::ChangeResponse {
+    pub(crate) fn respond(&self, done: ChangeOutcome) -> proto::ChangeResponse {
         let (outcome, reason) = match done {
-            Done::Yes => (Outcome::Done, String::new()),
-            Done::AskLeader => (Outcome::AskLeader, String::new()),
-            Done::Refused(reason) => (Outcome::Refused, reason),
-            Done::Busy(reason) => (Outcome::Busy, reason),
+            ChangeOutcome::Done => (Outcome::Done, String::new()),
+            ChangeOutcome::NotLeader => (Outcome::NotLeader, String::new()),
+            ChangeOutcome::Refused(reason) => (Outcome::Refused, reason),
+            ChangeOutcome::Busy(reason) => (Outcome::Busy, reason),
         };
         proto::ChangeResponse {
             outcome: outcome.into(),
@@ -604,14 +617,14 @@ impl Core {
     }
 }
 
-/// A learner this many entries behind the leader may become a voter.
+/// Maximum lag, in log entries, at which a learner may be promoted.
 const LAG_MAX: u64 = 1000;
 
-impl From<proto::ChangeResponse> for Done {
+impl From<proto::ChangeResponse> for ChangeOutcome {
     fn from(response: proto::ChangeResponse) -> Self {
         match response.outcome() {
-            Outcome::Done => Self::Yes,
-            Outcome::AskLeader => Self::AskLeader,
+            Outcome::Done => Self::Done,
+            Outcome::NotLeader => Self::NotLeader,
             Outcome::Refused | Outcome::Duplicate => Self::Refused(response.reason),
             Outcome::Busy => Self::Busy(response.reason),
         }

@@ -1,11 +1,9 @@
-//! openraft's network: how a leader or candidate reaches the other members of its group.
+//! The gRPC client side of openraft's network interface.
 //!
-//! openraft makes one [`Connection`] per peer and purpose; all use the pool in [`crate::channels`].
-//! Replication is one long gRPC stream per peer, so that the next append is on its way while the
-//! peer still writes the last one to disk. Heartbeats have a stream on another connection, so that
-//! they wait behind no append; votes and transfers are single calls there. Snapshots go in chunks
-//! on a third. Every call has a deadline, and each peer has its own task, so a late one holds up
-//! no other.
+//! openraft creates one [`Connection`] per peer and purpose, all backed by [`crate::channels`].
+//! Replication uses one pipelined stream per peer. Heartbeats, votes and leadership transfers use a
+//! second connection, so they never queue behind appends. Snapshot chunks use a third. Every RPC
+//! has a timeout and each peer has its own task, so a slow peer delays no other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -38,30 +36,30 @@ use crate::proto;
 use crate::proto::consensus_client::ConsensusClient;
 use crate::types::{LogId, Member, Snapshot, TypeConfig, Vote};
 
-/// Appends on their way to a peer that are not answered yet.
+/// Maximum number of unacknowledged appends per peer.
 const APPENDS_IN_FLIGHT_MAX: usize = 32;
-/// Bytes of commands on their way to a peer after which no further append is sent before one is
-/// answered.
+/// Unacknowledged command bytes per peer at which replication pauses.
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 /// Bytes of a snapshot per message.
 const SNAPSHOT_CHUNK: usize = 256 << 10;
-/// Largest message between nodes: a full append of the largest commands.
+/// Maximum gRPC message size between nodes, in bytes. It fits a full append request of the largest
+/// commands.
 pub(crate) const MESSAGE_MAX: usize = 32 << 20;
-/// First and longest wait before a peer that cannot be reached is tried again.
+/// Initial and maximum retry delay for an unreachable peer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
-/// Deadlines of calls between members.
+/// Timeouts for RPCs between members.
 #[derive(Clone, Debug)]
-pub(crate) struct Deadlines {
-    /// Single calls and the opening of streams.
+pub(crate) struct Timeouts {
+    /// Timeout for unary RPCs and for opening a stream.
     pub(crate) call: Duration,
-    /// An append that a peer has not confirmed; it may have to wait for a slow disk.
+    /// Timeout for an append's acknowledgement, including the peer's disk write.
     pub(crate) append: Duration,
-    /// A whole snapshot.
+    /// Timeout for a whole snapshot transfer.
     pub(crate) snapshot: Duration,
 }
 
-type Answer<T> = Result<T, RPCError<TypeConfig>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type AppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
 /// Makes connections to the members of one group.
@@ -69,30 +67,30 @@ type AppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 pub(crate) struct Network {
     pub(crate) local: Local,
     pub(crate) channels: Channels,
-    pub(crate) deadlines: Arc<Deadlines>,
+    pub(crate) timeouts: Arc<Timeouts>,
     pub(crate) addresses: Addresses,
 }
 
-/// Where members are now. openraft keeps a connection for as long as it keeps a member, so the
-/// address it was made with may be an old one. Two owners: the group's task that follows the
-/// membership writes it, calls read it.
+/// Current member addresses, written by the membership watcher and read by RPCs. openraft does not
+/// recreate a connection when a member's address changes.
 #[derive(Clone, Default)]
 pub(crate) struct Addresses {
     members: Arc<RwLock<BTreeMap<NodeId, Member>>>,
 }
 
 impl Addresses {
-    /// Takes over the members of a configuration.
+    /// Replaces the table with `members`.
     pub(crate) fn set<'a>(&self, members: impl Iterator<Item = (&'a NodeId, &'a Member)>) {
         let fresh = members.map(|(id, member)| (*id, member.clone())).collect();
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = fresh;
     }
 
-    /// The address of `member`, which is `known` under an address of some time.
+    /// Returns the current address of `member`, falling back to the address in `known`.
     fn of(&self, member: NodeId, known: &Member) -> String {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         let current = members.get(&member);
-        // Another incarnation is another node's data, for which no message is meant.
+        // Ignore the new address if it belongs to another incarnation (data folder) of this node
+        // id.
         let current = current.filter(|current| current.incarnation == known.incarnation);
         current.unwrap_or(known).address.clone()
     }
@@ -105,17 +103,17 @@ enum Purpose {
     Snapshot,
 }
 
-/// One peer, for one purpose.
+/// openraft's client for one peer and one [`Purpose`].
 pub(crate) struct Connection {
     network: Network,
     target: NodeId,
     member: Member,
     purpose: Purpose,
-    /// The stream of the last heartbeat, if the peer accepted that.
+    /// The open heartbeat stream, kept if the peer accepted the last heartbeat.
     heartbeats: Option<AppendStream>,
 }
 
-/// Both directions of an `Append` call.
+/// Both directions of an `Append` RPC.
 struct AppendStream {
     outgoing: mpsc::Sender<proto::AppendRequest>,
     responses: Streaming<proto::AppendResponse>,
@@ -164,15 +162,15 @@ impl Network {
     }
 }
 
-/// Awaits a call, at most until its deadline.
-pub(crate) async fn within<T>(
+/// Awaits an RPC with a timeout.
+pub(crate) async fn with_timeout<T>(
     deadline: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
     match tokio::time::timeout(deadline, call).await {
-        Ok(answer) => answer.map(Response::into_inner),
+        Ok(result) => result.map(Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded(format!(
-            "no answer within {deadline:?}"
+            "no response within {deadline:?}"
         ))),
     }
 }
@@ -214,26 +212,26 @@ impl Connection {
     async fn open(&self, first: AppendEntriesRequest<TypeConfig>) -> Result<AppendStream, Status> {
         let mut client = self.client()?;
         let (outgoing, body) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
-        // There is room, and the other end is `body`.
+        // This send cannot fail: the channel is empty and `body` is its receiver.
         let _ = outgoing.send(first.into()).await;
         let opening = client.append(self.request(ReceiverStream::new(body)));
-        let responses = within(self.network.deadlines.call, opening).await?;
+        let responses = with_timeout(self.network.timeouts.call, opening).await?;
         Ok(AppendStream {
             outgoing,
             responses,
         })
     }
 
-    /// Sends a heartbeat on the stream of the one before, which spares the headers and the proof of
-    /// a new call. A heartbeat that fails or is given up ends the stream: its late answer must not
-    /// confirm a later one.
+    /// Sends a heartbeat, reusing the stream to save headers and authentication. A failed or
+    /// cancelled heartbeat drops the stream, so a late response cannot acknowledge a later
+    /// heartbeat.
     async fn heartbeat(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResult, Status> {
         let mut stream = match self.heartbeats.take() {
             Some(stream) => {
-                // If the stream has ended, its responses say why.
+                // If the stream has ended, reading the response returns the error.
                 let _ = stream.outgoing.send(request.into()).await;
                 stream
             }
@@ -244,23 +242,23 @@ impl Connection {
         Ok(result)
     }
 
-    /// Opens the replication stream once there is a request, and answers its responses in order.
+    /// Opens the replication stream on the first request and yields its responses in order.
     ///
-    /// openraft's pause after failures comes before a request. Whoever connects without waiting for one
-    /// connects to a peer that refuses as fast as it can refuse.
+    /// openraft backs off by delaying requests. Connecting before the first request would bypass
+    /// that backoff.
     async fn pipeline<S>(
         &mut self,
         mut requests: S,
-    ) -> Answer<stream::BoxStream<'_, Answer<AppendResult>>>
+    ) -> RpcResult<stream::BoxStream<'_, RpcResult<AppendResult>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let Some(first) = requests.next().await else {
             return Ok(stream::empty().boxed());
         };
-        let deadlines = Arc::clone(&self.network.deadlines);
+        let timeouts = Arc::clone(&self.network.timeouts);
         let failed =
-            |status: &Status| self.failed(RPCTypes::AppendEntries, deadlines.append, status);
+            |status: &Status| self.failed(RPCTypes::AppendEntries, timeouts.append, status);
         let mut in_flight = VecDeque::with_capacity(APPENDS_IN_FLIGHT_MAX);
         in_flight.push_back(InFlight::new(&first));
         let AppendStream {
@@ -272,7 +270,7 @@ impl Connection {
             outgoing: Some(outgoing),
             responses,
             in_flight,
-            deadline: deadlines.append,
+            deadline: timeouts.append,
         };
         let this = &*self;
         Ok(stream::unfold(Some(pipeline), move |pipeline| async move {
@@ -292,8 +290,8 @@ impl Connection {
     }
 }
 
-/// A replication stream. Requests are pulled only while this is polled: once openraft drops it, no
-/// request can get lost in a transport buffer that still pulls from openraft's log.
+/// A replication stream to one peer. It takes append requests from openraft only while polled. A
+/// dropped stream therefore cannot consume requests and lose them.
 struct Pipeline<S> {
     requests: Option<S>,
     outgoing: Option<mpsc::Sender<proto::AppendRequest>>,
@@ -302,7 +300,7 @@ struct Pipeline<S> {
     deadline: Duration,
 }
 
-/// An append that is not answered yet.
+/// An unacknowledged append.
 struct InFlight {
     sent: Instant,
     bytes: usize,
@@ -325,7 +323,7 @@ impl<S> Pipeline<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    /// The next answer; `None` when all requests are answered and there will be no more.
+    /// Returns the next response, or `None` once the requests have ended and all are answered.
     async fn next(&mut self) -> Option<Result<AppendResult, Status>> {
         loop {
             if self.requests.is_none() {
@@ -340,15 +338,15 @@ where
                 .front()
                 .map(|first| first.sent + self.deadline);
             let bytes: usize = self.in_flight.iter().map(|append| append.bytes).sum();
-            let room =
+            let has_capacity =
                 self.in_flight.len() < APPENDS_IN_FLIGHT_MAX && bytes < APPEND_BYTES_IN_FLIGHT;
             tokio::select! {
                 biased;
-                response = self.responses.message() => return Some(self.answer(response)),
+                response = self.responses.message() => return Some(self.handle_response(response)),
                 () = sleep_until(overdue) => {
-                    return Some(Err(Status::deadline_exceeded("appends are not confirmed")));
+                    return Some(Err(Status::deadline_exceeded("append timed out")));
                 }
-                request = next(&mut self.requests), if room => match request {
+                request = next(&mut self.requests), if has_capacity => match request {
                     None => self.requests = None,
                     Some(request) => {
                         let append = InFlight::new(&request);
@@ -357,9 +355,9 @@ where
                             None => false,
                         };
                         if !sent {
-                            // The response stream says why.
+                            // The send failed. The response stream carries the error.
                             let response = self.responses.message().await;
-                            return Some(self.answer(response));
+                            return Some(self.handle_response(response));
                         }
                         self.in_flight.push_back(append);
                     }
@@ -368,7 +366,7 @@ where
         }
     }
 
-    fn answer(
+    fn handle_response(
         &mut self,
         response: Result<Option<proto::AppendResponse>, Status>,
     ) -> Result<AppendResult, Status> {
@@ -409,7 +407,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let last = request
             .entries
             .last()
@@ -417,7 +415,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             .or(request.prev_log_id);
         let deadline = option.hard_ttl();
         let call = async { self.heartbeat(request).await.map(Response::new) };
-        match within(deadline, call).await {
+        match with_timeout(deadline, call).await {
             Ok(Ok(matched)) if matched == last => Ok(AppendEntriesResponse::Success),
             Ok(Ok(matched)) => Ok(AppendEntriesResponse::PartialSuccess(matched)),
             Ok(Err(StreamAppendError::Conflict(_))) => Ok(AppendEntriesResponse::Conflict),
@@ -432,7 +430,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> openraft::base::BoxFuture<'s, Answer<openraft::base::BoxStream<'s, Answer<AppendResult>>>>
+    ) -> openraft::base::BoxFuture<
+        's,
+        RpcResult<openraft::base::BoxStream<'s, RpcResult<AppendResult>>>,
+    >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -446,11 +447,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<VoteResponse<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let deadline = option.soft_ttl();
         let call = async {
             let request = self.request(proto::VoteRequest::from(request));
-            let response = within(deadline, self.client_on(Lane::Heartbeat)?.vote(request)).await?;
+            let response =
+                with_timeout(deadline, self.client_on(Lane::Heartbeat)?.vote(request)).await?;
             response.try_into()
         };
         call.await
@@ -461,12 +463,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<VoteResponse<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let deadline = option.soft_ttl();
         let call = async {
             let request = self.request(proto::VoteRequest::from(request));
             let response =
-                within(deadline, self.client_on(Lane::Heartbeat)?.pre_vote(request)).await?;
+                with_timeout(deadline, self.client_on(Lane::Heartbeat)?.pre_vote(request)).await?;
             response.try_into()
         };
         call.await
@@ -480,16 +482,16 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let deadline = self.network.deadlines.snapshot;
+        let deadline = self.network.timeouts.snapshot;
         let mut cancel = pin!(cancel);
         let call = async {
             let chunks = self.request(stream::iter(chunks(vote, snapshot)));
-            let response = within(deadline, self.client()?.install_snapshot(chunks)).await?;
+            let response = with_timeout(deadline, self.client()?.install_snapshot(chunks)).await?;
             response.try_into()
         };
         tokio::select! {
             closed = &mut cancel => Err(closed.into()),
-            answer = call => answer.map_err(|status: Status| {
+            result = call => result.map_err(|status: Status| {
                 self.failed(RPCTypes::InstallSnapshot, deadline, &status).into()
             }),
         }
@@ -499,12 +501,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<TransferLeaderResponse<TypeConfig>> {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let deadline = option.soft_ttl();
         let wire = self.request(proto::TransferRequest::from(&request));
         let call = async {
             let mut client = self.client_on(Lane::Heartbeat)?;
-            within(deadline, client.transfer_leader(wire)).await
+            with_timeout(deadline, client.transfer_leader(wire)).await
         };
         match call.await {
             Ok(response) if response.refused.is_empty() => Ok(Ok(())),
@@ -514,7 +516,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
                     reason = response.refused,
                     "leadership transfer refused"
                 );
-                // openraft only tells done from not done.
+                // Any error variant will do: openraft only distinguishes success from failure.
                 Ok(Err(TransferLeaderError::LogNotFlushed {
                     expected: request.last_log_id().copied(),
                     actual: None,
@@ -532,7 +534,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     }
 }
 
-/// The messages that carry a snapshot.
+/// Splits a snapshot into a header message and data chunks.
 fn chunks(vote: Vote, snapshot: Snapshot) -> impl Iterator<Item = proto::SnapshotChunk> + Send {
     use proto::snapshot_chunk::Part;
     let data = snapshot.snapshot;
@@ -564,7 +566,7 @@ mod tests {
     use crate::types::SnapshotMeta;
 
     #[tokio::test]
-    async fn a_peer_that_refuses_is_called_at_the_pace_of_the_requests() {
+    async fn replication_does_not_connect_before_the_first_request() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let identity = Identity {
             cluster: None,
@@ -584,8 +586,8 @@ mod tests {
                 incarnation: 1,
                 cluster: Cluster::new(storage),
             },
-            channels: Channels::dialed_by(ChannelsConfig::new("secret"), dialer),
-            deadlines: Arc::new(Deadlines {
+            channels: Channels::with_dialer(ChannelsConfig::new("secret"), dialer),
+            timeouts: Arc::new(Timeouts {
                 call: Duration::from_secs(30),
                 append: Duration::from_secs(30),
                 snapshot: Duration::from_secs(30),
@@ -610,7 +612,7 @@ mod tests {
             entries: Vec::new(),
             leader_commit: None,
         };
-        requests.send(request).await.expect("it is waited for");
+        requests.send(request).await.expect("receiver is open");
         let refused = opening.await.err();
         assert!(
             matches!(refused, Some(RPCError::Unreachable(_))),
@@ -620,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_cut_and_fits_together_again() {
+    fn snapshot_chunks_reassemble_to_the_original() {
         let bytes: Vec<u8> = (0..SNAPSHOT_CHUNK * 2 + 17).map(|n| n as u8).collect();
         let snapshot = Snapshot {
             meta: SnapshotMeta::default(),

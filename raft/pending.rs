@@ -1,10 +1,9 @@
-//! Callers that wait for their command to be applied on this node.
+//! Proposals that wait to be applied on this node.
 //!
-//! [`crate::proposer`] registers a command here before it goes anywhere; [`crate::machine`] answers
-//! it when the entry is applied *here*, whichever leader committed it. So an answer never has to
-//! travel, survives a change of leader, and the caller's own node shows the change when `propose`
-//! returns. The table has two owners (the tasks that propose and the state machine), hence the lock;
-//! it is taken once per command and once per applied batch.
+//! A command is registered here before [`crate::proposer`] sends it. [`crate::machine`] replies
+//! when it applies the entry locally. Replies therefore never cross the network, survive leader
+//! changes, and give read-your-writes consistency. Proposing tasks and the state machine share the
+//! table under a lock.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,19 +17,19 @@ use tokio::time::Instant;
 
 use crate::error::ProposeError;
 
-/// Commands of this node that may wait at once; more are refused as overload.
+/// Maximum number of pending commands. Further proposals fail as overloaded.
 pub(crate) const PENDING_MAX: usize = 16_384;
-/// Bytes of commands of this node that may wait at once. The largest command fits several times.
+/// Maximum total size of pending commands in bytes. The largest command fits several times.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// How long a caller waits beyond its deadline for the answer to a retry.
-const RETRY_ANSWER_MAX: Duration = Duration::from_millis(500);
+/// Extra time that a timed-out caller waits for the outcome of an in-flight retry.
+const RETRY_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) type CommandResult = Result<Reply, Rejection>;
-type Answer = Result<Reply, ProposeError>;
+type ProposeResult = Result<Reply, ProposeError>;
 
-/// A command on its way.
+/// An encoded command with its request id.
 #[derive(Clone, Debug)]
-pub(crate) struct Item {
+pub(crate) struct EncodedCommand {
     pub(crate) request: RequestId,
     pub(crate) command: Bytes,
 }
@@ -42,48 +41,48 @@ pub(crate) struct Pending {
 
 #[derive(Default)]
 struct Table {
-    by_request: HashMap<RequestId, Waiting>,
-    /// Bytes of their commands.
+    by_request: HashMap<RequestId, Proposal>,
+    /// Total size of the pending commands in bytes.
     bytes: usize,
 }
 
 impl Table {
-    fn remove(&mut self, request: &RequestId) -> Option<Waiting> {
+    fn remove(&mut self, request: &RequestId) -> Option<Proposal> {
         let removed = self.by_request.remove(request)?;
         self.bytes -= removed.command.len();
         Some(removed)
     }
 }
 
-struct Waiting {
-    callers: Vec<oneshot::Sender<Answer>>,
+struct Proposal {
+    callers: Vec<oneshot::Sender<ProposeResult>>,
     command: Bytes,
-    /// Sends whose entry may be in the log.
+    /// Number of attempts to send the command that may have appended it to the leader's log.
     uncertain: u32,
-    /// All sends before the last one were refused, and there was at least one.
+    /// Whether the command was sent before, and all earlier attempts were refused.
     was_refused: bool,
-    /// When the leader last said that the entry is applied there, and nobody sends it now.
+    /// When the leader reported the command as applied. Cleared on a resend.
     acknowledged: Option<Instant>,
 }
 
-/// A caller's place in the table; leaves it when dropped.
+/// A caller's registration in the pending table. Dropping it unregisters the caller.
 pub(crate) struct Ticket {
     pending: Arc<Pending>,
     request: RequestId,
-    pub(crate) answer: oneshot::Receiver<Answer>,
-    /// Whether this caller is the first with this request, and so has to send it.
+    pub(crate) reply: oneshot::Receiver<ProposeResult>,
+    /// Whether this caller registered the request id first, and therefore must send the command.
     pub(crate) first: bool,
 }
 
-impl Waiting {
-    fn answer(mut self, answer: Answer) {
+impl Proposal {
+    fn reply(mut self, reply: ProposeResult) {
         let last = self.callers.pop();
         for caller in self.callers {
-            // A caller that gave up meanwhile is of no concern.
-            let _ = caller.send(answer.clone());
+            // The caller may have stopped waiting.
+            let _ = caller.send(reply.clone());
         }
         if let Some(caller) = last {
-            let _ = caller.send(answer);
+            let _ = caller.send(reply);
         }
     }
 }
@@ -93,9 +92,9 @@ impl Pending {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A place for a caller; `None` if there are too many.
-    pub(crate) fn register(self: &Arc<Self>, item: &Item) -> Option<Ticket> {
-        let (sender, answer) = oneshot::channel();
+    /// Registers a caller for `item`. Returns `None` if the table is full.
+    pub(crate) fn register(self: &Arc<Self>, item: &EncodedCommand) -> Option<Ticket> {
+        let (sender, reply) = oneshot::channel();
         let mut guard = self.lock();
         let table = &mut *guard;
         let size = item.command.len();
@@ -105,7 +104,7 @@ impl Pending {
         let bytes = &mut table.bytes;
         let entry = table.by_request.entry(item.request).or_insert_with(|| {
             *bytes += size;
-            Waiting {
+            Proposal {
                 callers: Vec::with_capacity(1),
                 command: item.command.clone(),
                 uncertain: 0,
@@ -118,16 +117,16 @@ impl Pending {
         Some(Ticket {
             pending: Arc::clone(self),
             request: item.request,
-            answer,
+            reply,
             first,
         })
     }
 
     /// The command of a request, if a caller still waits for it.
-    pub(crate) fn item(&self, request: RequestId) -> Option<Item> {
+    pub(crate) fn item(&self, request: RequestId) -> Option<EncodedCommand> {
         let table = self.lock();
         let command = table.by_request.get(&request)?.command.clone();
-        Some(Item { request, command })
+        Some(EncodedCommand { request, command })
     }
 
     /// Answers the callers of applied commands.
@@ -138,23 +137,24 @@ impl Pending {
         }
         for (request, result) in results {
             if let Some(entry) = waiting.remove(&request) {
-                entry.answer(result.map_err(ProposeError::Rejected));
+                entry.reply(result.map_err(ProposeError::Rejected));
             }
         }
     }
 
     /// Answers the callers of commands that will not be applied.
-    pub(crate) fn fail(&self, items: &[Item], error: &ProposeError) {
+    pub(crate) fn fail(&self, items: &[EncodedCommand], error: &ProposeError) {
         let mut waiting = self.lock();
         for item in items {
             if let Some(entry) = waiting.remove(&item.request) {
-                entry.answer(Err(error.clone()));
+                entry.reply(Err(error.clone()));
             }
         }
     }
 
-    /// Notes that the items are being sent, and drops those nobody waits for any more.
-    pub(crate) fn sending(&self, items: &mut Vec<Item>) {
+    /// Records a send attempt for each command, and drops commands whose callers have stopped
+    /// waiting.
+    pub(crate) fn sending(&self, items: &mut Vec<EncodedCommand>) {
         let mut waiting = self.lock();
         items.retain(|item| match waiting.by_request.get_mut(&item.request) {
             None => false,
@@ -167,8 +167,8 @@ impl Pending {
         });
     }
 
-    /// Notes that the items are certainly not in the log from their last send.
-    pub(crate) fn refused(&self, items: &[Item]) {
+    /// Records that the last attempt to send these commands did not append them to the log.
+    pub(crate) fn refused(&self, items: &[EncodedCommand]) {
         let mut waiting = self.lock();
         for item in items {
             if let Some(entry) = waiting.by_request.get_mut(&item.request) {
@@ -178,8 +178,8 @@ impl Pending {
         }
     }
 
-    /// Notes that the items are applied at the leader.
-    pub(crate) fn acknowledged(&self, items: &[Item], now: Instant) {
+    /// Records that the leader has applied these commands.
+    pub(crate) fn acknowledged(&self, items: &[EncodedCommand], now: Instant) {
         let mut waiting = self.lock();
         for item in items {
             if let Some(entry) = waiting.by_request.get_mut(&item.request) {
@@ -188,9 +188,10 @@ impl Pending {
         }
     }
 
-    /// Items that the leader applied more than `age` ago and this node has not: it got them by a
-    /// snapshot, without their answers. Sent again, they are answered from the state.
-    pub(crate) fn overdue(&self, now: Instant, age: Duration) -> Vec<Item> {
+    /// Returns commands that the leader applied more than `age` ago but that are still pending
+    /// here. This node may have received their effects in a snapshot, which yields no replies.
+    /// Resending a command gets its reply from the deduplication table.
+    pub(crate) fn overdue(&self, now: Instant, age: Duration) -> Vec<EncodedCommand> {
         let mut waiting = self.lock();
         waiting
             .by_request
@@ -202,7 +203,7 @@ impl Pending {
             })
             .map(|(request, entry)| {
                 entry.acknowledged = None;
-                Item {
+                EncodedCommand {
                     request: *request,
                     command: entry.command.clone(),
                 }
@@ -210,7 +211,7 @@ impl Pending {
             .collect()
     }
 
-    /// Gives up on all callers; their `propose` reports that the group stopped.
+    /// Drops all pending proposals. Their callers get [`ProposeError::Stopped`].
     pub(crate) fn clear(&self) {
         *self.lock() = Table::default();
     }
@@ -221,18 +222,18 @@ impl Pending {
 }
 
 impl Ticket {
-    /// Gives the command up. Returns whether it is certainly not in the log, and is never sent again.
+    /// Cancels the proposal. Returns true if the command is not in the log and will not be resent.
     ///
-    /// A refused command is retried every few milliseconds, so a deadline often falls into a retry.
-    /// That retry's answer is waited for.
+    /// A refused command is retried every few milliseconds, so a retry is often in flight. This
+    /// method waits briefly for that retry's outcome.
     pub(crate) async fn withdraw(self) -> bool {
-        let until = Instant::now() + RETRY_ANSWER_MAX;
+        let until = Instant::now() + RETRY_GRACE;
         loop {
             {
                 let mut table = self.pending.lock();
                 let entry = table.by_request.get(&self.request);
                 let is_only_caller =
-                    |entry: &&Waiting| entry.callers.len() == 1 && self.answer.is_empty();
+                    |entry: &&Proposal| entry.callers.len() == 1 && self.reply.is_empty();
                 match entry.filter(is_only_caller) {
                     Some(entry) if entry.uncertain == 0 => {
                         table.remove(&self.request);
@@ -249,7 +250,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.answer.close();
+        self.reply.close();
         let mut waiting = self.pending.lock();
         if let Some(entry) = waiting.by_request.get_mut(&self.request) {
             entry.callers.retain(|caller| !caller.is_closed());
@@ -267,8 +268,8 @@ mod tests {
 
     use super::*;
 
-    fn item(n: u128) -> Item {
-        Item {
+    fn item(n: u128) -> EncodedCommand {
+        EncodedCommand {
             request: RequestId(n),
             command: Bytes::from_static(b"c"),
         }
@@ -282,34 +283,34 @@ mod tests {
     }
 
     #[test]
-    fn every_caller_of_a_request_is_answered_once() {
+    fn all_callers_with_the_same_request_id_get_the_reply() {
         let pending = Arc::new(Pending::default());
-        let mut first = pending.register(&item(1)).expect("room");
-        let mut second = pending.register(&item(1)).expect("room");
+        let mut first = pending.register(&item(1)).expect("not full");
+        let mut second = pending.register(&item(1)).expect("not full");
         assert!(first.first && !second.first);
         pending.complete([(RequestId(1), done()), (RequestId(2), done())].into_iter());
-        assert!(first.answer.try_recv().expect("answered").is_ok());
-        assert!(second.answer.try_recv().expect("answered").is_ok());
+        assert!(first.reply.try_recv().expect("answered").is_ok());
+        assert!(second.reply.try_recv().expect("answered").is_ok());
         assert_eq!(pending.len(), 0);
     }
 
     #[test]
-    fn a_dropped_ticket_leaves_the_table() {
+    fn pending_command_is_removed_when_its_last_caller_stops_waiting() {
         let pending = Arc::new(Pending::default());
-        let first = pending.register(&item(1)).expect("room");
-        let second = pending.register(&item(1)).expect("room");
+        let first = pending.register(&item(1)).expect("not full");
+        let second = pending.register(&item(1)).expect("not full");
         drop(first);
         assert_eq!(pending.len(), 1);
         drop(second);
         assert_eq!(pending.len(), 0);
         let mut items = vec![item(1)];
         pending.sending(&mut items);
-        assert!(items.is_empty(), "nobody waits for it");
+        assert!(items.is_empty(), "no caller waits");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_is_withdrawn_only_if_every_send_was_refused() {
-        // Before and after the deadline: s is a send, r a refusal, a the command's application.
+    async fn proposal_can_be_cancelled_only_if_every_send_attempt_was_refused() {
+        // Steps before and after the timeout: s = send, r = refuse, a = apply.
         for (before, after, is_withdrawn) in [
             ("", "", true),
             ("s", "", false),
@@ -321,7 +322,7 @@ mod tests {
             ("srs", "", false),
         ] {
             let pending = Arc::new(Pending::default());
-            let ticket = pending.register(&item(1)).expect("room");
+            let ticket = pending.register(&item(1)).expect("not full");
             let play = async |steps: &str| {
                 for step in steps.chars() {
                     match step {
@@ -342,9 +343,9 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_items_become_overdue_once() {
+    fn command_applied_only_on_the_leader_is_reported_overdue_once() {
         let pending = Arc::new(Pending::default());
-        let _ticket = pending.register(&item(1)).expect("room");
+        let _ticket = pending.register(&item(1)).expect("not full");
         let now = Instant::now();
         pending.acknowledged(&[item(1)], now);
         let age = Duration::from_secs(1);
@@ -354,9 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded_by_bytes() {
+    fn pending_proposals_are_limited_by_total_bytes() {
         let pending = Arc::new(Pending::default());
-        let large = |n| Item {
+        let large = |n| EncodedCommand {
             request: RequestId(n),
             command: Bytes::from(vec![0; PENDING_BYTES_MAX / 4]),
         };
@@ -364,7 +365,7 @@ mod tests {
         assert_eq!(tickets.len(), 4);
         assert!(pending.register(&item(9)).is_none());
         tickets.pop();
-        assert!(pending.item(RequestId(3)).is_none(), "nobody waits for it");
+        assert!(pending.item(RequestId(3)).is_none(), "no caller waits");
         assert!(pending.register(&item(9)).is_some());
         pending.complete([(RequestId(0), done())].into_iter());
         drop(tickets);
@@ -372,10 +373,10 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded() {
+    fn pending_proposals_are_limited_by_count() {
         let pending = Arc::new(Pending::default());
         let tickets: Vec<_> = (0..PENDING_MAX as u128)
-            .map(|n| pending.register(&item(n)).expect("room"))
+            .map(|n| pending.register(&item(n)).expect("not full"))
             .collect();
         assert!(pending.register(&item(u128::MAX)).is_none());
         drop(tickets);

@@ -1,14 +1,12 @@
-//! From `propose` to the leader's log: batches what callers ask for, and tries again until it is
-//! applied here or the callers give up.
+//! Batches proposals for the leader's log, and retries until they are applied locally or time out.
 //!
 //! ```text
 //! propose ─► queue ─► Driver ─► leads: one log entry per batch ─► openraft
 //!    ▲                   └────► follows: forward stream ─► leader's service ─► openraft there
 //!    └──────── pending ◄──────────────── machine (applied on this node)
 //! ```
-//! One driver per group owns the order: commands of one node reach the log in the order they were
-//! proposed, unless a leader is lost. Few batches are under way at a time, so that commands which
-//! arrive meanwhile share the next entry: the busier, the larger the batches.
+//! One driver per group preserves the order of this node's commands, unless the leader changes.
+//! Only a few batches are in flight, so batches grow with load.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -27,43 +25,44 @@ use openraft::impls::ProgressResponder;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::beat::beat;
 use crate::clock::Clock;
 use crate::error::ProposeError;
-use crate::forward::{Forwarder, Verdict};
+use crate::forward::{AppendOutcome, Forwarder};
+use crate::interval::aligned_interval;
 use crate::machine::Raft;
 use crate::network::Network;
-use crate::pending::{Item, Pending};
+use crate::pending::{EncodedCommand, Pending};
 use crate::stop::stopped;
 use crate::types::{Batch, Member};
 
-/// Most commands in an entry. Rises: fewer entries under load, longer wait behind a large one.
+/// Maximum number of commands per log entry. Higher values mean fewer entries but more latency
+/// under load.
 pub(crate) const BATCH_COMMANDS_MAX: usize = 512;
-/// Bytes of commands after which a batch is closed.
+/// Size in bytes at which a batch accepts no further commands.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
-/// Largest command: a failing node's participants move as one. A batch stays below the 8 MiB that the
-/// storage takes as one entry.
+/// Maximum command size in bytes. It fits the command that moves all participants of a lost node,
+/// and keeps a batch below the storage's 8 MiB entry limit.
 pub(crate) const COMMAND_MAX: usize = 6 << 20;
-/// Batches under way at once. With one, a command waits for up to two rounds; with many, batches
-/// get small and each costs an append and a round of its own.
+/// Maximum number of batches in flight. With one, a command waits up to two replication rounds.
+/// With many, batches shrink and overhead grows.
 const WINDOW: usize = 3;
-/// Wait after a refusal, when the leader is in doubt.
-const PAUSE: Duration = Duration::from_millis(10);
-/// How often to look for commands that the leader applied and this node did not see applied.
+/// Delay before retrying a batch that was refused or has an unknown outcome.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Interval between checks for commands that the leader applied but that are still pending locally.
 const OVERDUE_TICK: Duration = Duration::from_millis(500);
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
-/// Stamps batches with the leader's wall clock, which never falls nor jumps on one node. (Across leaders the
-/// state machine sees to it.)
+/// Generates monotonic batch timestamps on this node. The state machine enforces monotonicity
+/// across leaders.
 #[derive(Default)]
-pub(crate) struct Stamp {
+pub(crate) struct Timestamper {
     clock: Clock,
     last: AtomicU64,
 }
 
-impl Stamp {
+impl Timestamper {
     pub(crate) fn new(clock: Clock) -> Self {
-        // It goes on from the time at which the node starts.
+        // Read the slewed clock once, to initialize it from the wall clock at startup.
         let _ = clock.steady();
         Self {
             clock,
@@ -71,41 +70,41 @@ impl Stamp {
         }
     }
 
-    /// A time not before `applied`.
+    /// Returns a timestamp no earlier than `applied` or any previous result.
     pub(crate) fn next(&self, applied: UnixMillis) -> UnixMillis {
         let now = self.clock.steady().max(applied).0;
         UnixMillis(self.last.fetch_max(now, Ordering::Relaxed).max(now))
     }
 }
 
-/// Appends a batch to this node's log, if it leads, and waits until it is applied. The first
-/// future resolves when openraft has it, in order; the second with the verdict.
+/// Submits a batch to the local openraft instance, in call order. The returned future resolves once
+/// the batch is applied or fails.
 pub(crate) async fn append(
     raft: &Raft,
     batch: Batch,
-) -> impl Future<Output = Verdict> + Send + use<> {
+) -> impl Future<Output = AppendOutcome> + Send + use<> {
     let (responder, completed) = ProgressResponder::complete_only();
-    let taken = raft.client_write_ff(batch, Some(responder)).await;
+    let submitted = raft.client_write_ff(batch, Some(responder)).await;
     async move {
-        if taken.is_err() {
-            return Verdict::Refused;
+        if submitted.is_err() {
+            return AppendOutcome::Refused;
         }
         match completed.await {
-            Ok(Ok(_)) => Verdict::Applied,
-            Ok(Err(ClientWriteError::ForwardToLeader(_))) => Verdict::Refused,
-            Ok(Err(_)) | Err(_) => Verdict::Unknown,
+            Ok(Ok(_)) => AppendOutcome::Applied,
+            Ok(Err(ClientWriteError::ForwardToLeader(_))) => AppendOutcome::Refused,
+            Ok(Err(_)) | Err(_) => AppendOutcome::Unknown,
         }
     }
 }
 
-struct Settled {
-    items: Vec<Item>,
-    verdict: Verdict,
+struct CompletedBatch {
+    items: Vec<EncodedCommand>,
+    outcome: AppendOutcome,
 }
 
-type Under = Pin<Box<dyn Future<Output = Settled> + Send>>;
+type InFlightBatch = Pin<Box<dyn Future<Output = CompletedBatch> + Send>>;
 
-/// Who leads, as far as this node knows.
+/// The current leader, as known to this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Leader {
     Unknown,
@@ -132,17 +131,17 @@ pub(crate) struct Driver {
     pub(crate) raft: Raft,
     pub(crate) network: Network,
     pub(crate) pending: Arc<Pending>,
-    pub(crate) stamp: Arc<Stamp>,
+    pub(crate) stamp: Arc<Timestamper>,
     pub(crate) applied_at: Arc<dyn Fn() -> UnixMillis + Send + Sync>,
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-/// The driver at work.
+/// The state of a running [`Driver`].
 struct Running {
     driver: Driver,
     queue: mpsc::Receiver<RequestId>,
-    ready: VecDeque<Item>,
-    under_way: FuturesUnordered<Under>,
+    ready: VecDeque<EncodedCommand>,
+    in_flight: FuturesUnordered<InFlightBatch>,
     leader: Leader,
     forwarder: Option<Forwarder>,
     paused_until: Option<Instant>,
@@ -157,7 +156,7 @@ impl Driver {
             driver: self,
             queue,
             ready: VecDeque::new(),
-            under_way: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             leader,
             forwarder: None,
             paused_until: None,
@@ -174,15 +173,15 @@ impl Driver {
 impl Running {
     async fn run(mut self) {
         let mut leaders = self.driver.raft.server_metrics();
-        let mut overdue = beat(OVERDUE_TICK);
+        let mut overdue = aligned_interval(OVERDUE_TICK);
         loop {
             self.dispatch().await;
             let may_send = self.may_send();
             let paused = self.paused_until;
             tokio::select! {
                 biased;
-                Some(settled) = self.under_way.next(), if !self.under_way.is_empty() => {
-                    self.settle(settled);
+                Some(batch) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    self.complete(batch);
                 }
                 changed = leaders.changed() => {
                     if changed.is_err() {
@@ -205,7 +204,7 @@ impl Running {
     }
 
     fn may_send(&self) -> bool {
-        self.under_way.len() < WINDOW
+        self.in_flight.len() < WINDOW
             && self.leader != Leader::Unknown
             && self.paused_until.is_none()
     }
@@ -213,14 +212,14 @@ impl Running {
     fn set_leader(&mut self, leader: Leader) {
         if self.leader != leader {
             tracing::debug!(?leader, "leader changed");
-            // What the old leader has not answered becomes unknown, and is sent to the new one.
+            // Dropping the forwarder makes unanswered batches retry with the new leader.
             self.forwarder = None;
             self.paused_until = None;
             self.leader = leader;
         }
     }
 
-    /// Sends what is ready as far as the window allows.
+    /// Sends queued commands until the in-flight window is full.
     async fn dispatch(&mut self) {
         while self.may_send() {
             let items = self.collect();
@@ -232,7 +231,7 @@ impl Running {
         }
     }
 
-    fn collect(&mut self) -> Vec<Item> {
+    fn collect(&mut self) -> Vec<EncodedCommand> {
         let mut items = Vec::new();
         let mut bytes = 0;
         while items.len() < BATCH_COMMANDS_MAX && bytes < BATCH_BYTES {
@@ -248,7 +247,7 @@ impl Running {
     }
 
     /// The next command in the queue for which a caller still waits.
-    fn next_queued(&mut self) -> Option<Item> {
+    fn next_queued(&mut self) -> Option<EncodedCommand> {
         loop {
             let request = self.queue.try_recv().ok()?;
             let item = self.driver.pending.item(request);
@@ -258,20 +257,20 @@ impl Running {
         }
     }
 
-    async fn send(&mut self, items: Vec<Item>) {
+    async fn send(&mut self, items: Vec<EncodedCommand>) {
         let commands: Vec<Bytes> = items.iter().map(|item| item.command.clone()).collect();
         match &self.leader {
-            Leader::Unknown => self.settle(Settled {
+            Leader::Unknown => self.complete(CompletedBatch {
                 items,
-                verdict: Verdict::Refused,
+                outcome: AppendOutcome::Refused,
             }),
             Leader::This => {
                 let at = self.driver.stamp.next((self.driver.applied_at)());
-                let verdict = append(&self.driver.raft, Batch { at, commands }).await;
-                self.under_way.push(Box::pin(async move {
-                    Settled {
+                let outcome = append(&self.driver.raft, Batch { at, commands }).await;
+                self.in_flight.push(Box::pin(async move {
+                    CompletedBatch {
                         items,
-                        verdict: verdict.await,
+                        outcome: outcome.await,
                     }
                 }));
             }
@@ -284,35 +283,35 @@ impl Running {
                         member.clone(),
                     )),
                 };
-                let verdict = forwarder.send(commands).await;
-                self.under_way.push(Box::pin(async move {
-                    Settled {
+                let outcome = forwarder.send(commands).await;
+                self.in_flight.push(Box::pin(async move {
+                    CompletedBatch {
                         items,
-                        verdict: verdict.await,
+                        outcome: outcome.await,
                     }
                 }));
             }
         }
     }
 
-    fn settle(&mut self, settled: Settled) {
-        let Settled { items, verdict } = settled;
-        match verdict {
-            Verdict::Applied => {
+    fn complete(&mut self, batch: CompletedBatch) {
+        let CompletedBatch { items, outcome } = batch;
+        match outcome {
+            AppendOutcome::Applied => {
                 self.driver.pending.acknowledged(&items, Instant::now());
                 return;
             }
-            Verdict::Invalid(reason) => {
+            AppendOutcome::Invalid(reason) => {
                 self.driver
                     .pending
                     .fail(&items, &ProposeError::Refused(reason));
                 return;
             }
-            Verdict::Refused => self.driver.pending.refused(&items),
-            Verdict::Unknown => {}
+            AppendOutcome::Refused => self.driver.pending.refused(&items),
+            AppendOutcome::Unknown => {}
         }
-        self.paused_until = Some(Instant::now() + PAUSE);
-        // Back to the front, in their order.
+        self.paused_until = Some(Instant::now() + RETRY_DELAY);
+        // Requeue the commands at the front, preserving their order.
         for item in items.into_iter().rev() {
             self.ready.push_front(item);
         }
@@ -324,9 +323,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_never_fall() {
+    fn log_timestamps_never_decrease_when_the_clock_jumps_back() {
         let clock = Clock::default();
-        let stamp = Stamp::new(clock.clone());
+        let stamp = Timestamper::new(clock.clone());
         let first = stamp.next(UnixMillis(0));
         clock.set_offset(-3_600_000);
         let second = stamp.next(UnixMillis(0));

@@ -1,5 +1,6 @@
-//! The messages between nodes, generated from `proto/raft.proto`, and their conversion from and to
-//! openraft's types, so that the wire does not change when openraft does.
+//! Messages generated from `proto/raft.proto`, and conversions to and from openraft's types.
+//!
+//! Separate wire types keep the protocol stable across openraft upgrades.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ mod generated {
 
 pub(crate) use generated::*;
 
-/// The answer to a message that lacks a field it must have, or contradicts itself.
+/// Returns the error for an incomplete or inconsistent message.
 fn malformed(why: &str) -> Status {
     Status::invalid_argument(format!("malformed message: {why}"))
 }
@@ -125,7 +126,7 @@ impl TryFrom<MembershipConfig> for types::Membership {
             .collect();
         let members: BTreeMap<NodeId, types::Member> =
             config.members.into_iter().map(Member::into_parts).collect();
-        Self::new(voters, members).map_err(|_| malformed("membership contradicts itself"))
+        Self::new(voters, members).map_err(|_| malformed("inconsistent membership"))
     }
 }
 
@@ -186,14 +187,14 @@ impl TryFrom<AppendRequest> for AppendEntriesRequest<TypeConfig> {
             .map(Entry::into_entry)
             .collect::<Result<_, _>>()?;
         let previous: Option<types::LogId> = request.previous.map(Into::into);
-        // Entries must follow each other.
+        // Entry indices must be consecutive.
         let indices = previous.map_or(0, |id| id.index.saturating_add(1))..;
         if !entries
             .iter()
             .map(|entry| entry.log_id.index)
             .eq(indices.take(entries.len()))
         {
-            return Err(malformed("entries do not follow each other"));
+            return Err(malformed("entry indices are not consecutive"));
         }
         Ok(Self {
             vote: vote(request.vote)?,
@@ -310,7 +311,7 @@ impl SnapshotHeader {
     pub(crate) fn into_parts(self) -> Result<(types::Vote, types::SnapshotMeta), Status> {
         let meta = self
             .meta
-            .ok_or_else(|| malformed("snapshot without description"))?;
+            .ok_or_else(|| malformed("snapshot without metadata"))?;
         Ok((vote(self.vote)?, meta.try_into()?))
     }
 }
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_survive_the_wire() {
+    fn append_request_round_trips_through_protobuf() {
         let entry = |index, payload| types::Entry {
             log_id: log_id(3, 1, index),
             payload,
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_with_a_hole_are_refused() {
+    fn append_with_non_consecutive_log_indices_is_rejected() {
         let entry = |index| Entry {
             id: Some(LogId {
                 term: 1,
@@ -401,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_is_no_member_is_refused() {
+    fn membership_with_an_unknown_voter_is_rejected() {
         let config = MembershipConfig {
             voters: vec![Voters { ids: vec![1] }],
             members: Vec::new(),
@@ -410,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_headers_survive_the_wire() {
+    fn snapshot_header_round_trips_through_protobuf() {
         let meta = types::SnapshotMeta {
             last_log_id: Some(log_id(3, 1, 9)),
             last_membership: types::StoredMembership::new(Some(log_id(1, 1, 1)), membership()),

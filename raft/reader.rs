@@ -1,9 +1,8 @@
-//! Linearizable reads: which log index a read has to wait for.
+//! Linearizable reads with Raft's ReadIndex protocol.
 //!
-//! Reads that arrive while a round of confirmation runs share the next round, so their number does
-//! not matter. A round asks the leader (this node or another) for its read index; the leader
-//! confirms with a majority, after the question came, that it still leads. So a leader that was
-//! paused and woke up cannot answer with what it had before.
+//! Queued reads share one ReadIndex round. In each round, the leader confirms its leadership with a
+//! quorum after receiving the request. A deposed leader that resumes after a pause therefore cannot
+//! serve stale state.
 
 use std::time::Duration;
 
@@ -15,20 +14,20 @@ use tonic::Status;
 
 use crate::channels::Lane;
 use crate::machine::Raft;
-use crate::network::{Network, within};
+use crate::network::{Network, with_timeout};
 use crate::proposer::Leader;
 use crate::proto;
 use crate::stop::stopped;
 
-/// Reads that may wait on this node at once.
+/// Maximum number of queued reads on this node.
 pub(crate) const READS_MAX: usize = 16_384;
-/// Rounds of confirmation under way at once.
+/// Maximum number of concurrent ReadIndex rounds.
 const ROUNDS_MAX: usize = 2;
-/// Wait after a failed round.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Delay before retrying a failed ReadIndex round.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A read that waits for its index.
-pub(crate) type Waiting = oneshot::Sender<u64>;
+/// The channel on which a pending read receives its read index.
+pub(crate) type PendingRead = oneshot::Sender<u64>;
 
 #[derive(Clone)]
 pub(crate) struct Reader {
@@ -40,7 +39,7 @@ impl Reader {
     /// Runs until the group stops.
     pub(crate) async fn run(
         self,
-        mut queue: mpsc::Receiver<Waiting>,
+        mut queue: mpsc::Receiver<PendingRead>,
         mut stop: watch::Receiver<bool>,
     ) {
         let mut rounds = JoinSet::new();
@@ -61,15 +60,16 @@ impl Reader {
         }
     }
 
-    /// Finds an index for the reads; tries again while any of them still waits.
-    async fn round(self, mut waiting: Vec<Waiting>) {
-        // One receiver for all tries: a new one takes whatever happened before for a change.
+    /// Obtains one read index for all `waiting` reads, retrying while any still waits.
+    async fn round(self, mut waiting: Vec<PendingRead>) {
+        // Create the watch receiver outside the loop. A new receiver would report old updates as
+        // changes and skip the retry delay.
         let mut leaders = self.raft.server_metrics();
         loop {
             match self.index().await {
                 Ok(index) => {
                     for read in waiting {
-                        // A reader that gave up meanwhile is of no concern.
+                        // The reader may have stopped waiting.
                         let _ = read.send(index);
                     }
                     return;
@@ -81,8 +81,9 @@ impl Reader {
                 return;
             }
             tokio::select! {
-                () = tokio::time::sleep(PAUSE) => {}
-                // It fails at once when openraft has ended; the pause counts all the same.
+                () = tokio::time::sleep(RETRY_DELAY) => {}
+                // Match only `Ok`: after openraft stops, `changed` fails immediately, which would
+                // cause a busy loop.
                 Ok(()) = leaders.changed() => {}
             }
         }
@@ -91,23 +92,23 @@ impl Reader {
     async fn index(&self) -> Result<u64, Status> {
         match Leader::of(&self.raft, self.network.local.node) {
             Leader::Unknown => Err(Status::unavailable("no leader known")),
-            Leader::This => confirmed_index(&self.raft, self.network.deadlines.call).await,
+            Leader::This => confirmed_index(&self.raft, self.network.timeouts.call).await,
             Leader::Other(leader, member) => {
                 let mut client = self.network.client(&member.address, Lane::Consensus)?;
                 let request =
                     self.network
                         .local
                         .request(leader, &member, proto::ReadIndexRequest {});
-                let answer = within(self.network.deadlines.call, client.read_index(request));
-                Ok(answer.await?.index)
+                let response = with_timeout(self.network.timeouts.call, client.read_index(request));
+                Ok(response.await?.index)
             }
         }
     }
 }
 
-/// The index that a read which starts now has to wait for, if this node leads.
+/// Confirms leadership with a quorum and returns the read index. Fails if this node is not leader.
 pub(crate) async fn confirmed_index(raft: &Raft, deadline: Duration) -> Result<u64, Status> {
-    // No age: only an acknowledgement of a heartbeat sent after this moment counts.
+    // A maximum age of zero disables lease reads: only heartbeats sent from now on count.
     let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(deadline);
     raft.get_read_linearizer(option)
         .await

@@ -1,5 +1,5 @@
-//! The receiving end of calls between nodes: finds the group, checks that the message is for this
-//! node, and hands it to openraft, to the log or to [`crate::membership`].
+//! The gRPC server side of Raft. Checks each RPC's group and receiver, then dispatches it to
+//! openraft or [`crate::membership`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::envelope;
-use crate::forward::Verdict;
+use crate::forward::AppendOutcome;
 use crate::group::{Core, Group};
 use crate::groups::Groups;
 use crate::proposer::{BATCH_BYTES, BATCH_COMMANDS_MAX, COMMAND_MAX, append};
@@ -32,14 +32,14 @@ use crate::stop::stopped;
 use crate::timers::LeaderContact;
 use crate::types::{Batch, Snapshot, TypeConfig};
 
-/// Forwarded batches of one node that are under way; further ones wait in its stream.
+/// Maximum number of in-flight forwarded batches per follower. Further batches wait in the stream.
 const FORWARDED_MAX: usize = 16;
-/// Longest wait for the next part of a snapshot.
+/// Timeout for the next chunk of a snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Room made in advance for a snapshot.
+/// Maximum number of bytes preallocated for an incoming snapshot.
 const SNAPSHOT_RESERVE: usize = 64 << 20;
 
-/// All groups of this node, as other nodes call them.
+/// The gRPC service for all groups of this node.
 #[derive(Clone)]
 pub(crate) struct Service {
     groups: Groups,
@@ -56,7 +56,7 @@ impl Service {
         group.ok_or_else(|| Status::not_found(format!("this node has no group {name}")))
     }
 
-    /// The group a consensus message is for, and its sender.
+    /// Checks that an RPC is addressed to this node, and returns its group and sender.
     fn addressed(&self, metadata: &MetadataMap) -> Result<(Arc<Core>, NodeId), Status> {
         let core = self.group(metadata)?.core;
         let from = core.local.check(metadata)?;
@@ -136,7 +136,7 @@ impl Consensus for Service {
     ) -> Result<Response<proto::SnapshotResponse>, Status> {
         let (core, from) = self.addressed(request.metadata())?;
         let Ok(_one_at_a_time) = core.receiving.try_lock() else {
-            return Err(Status::unavailable("another snapshot is arriving"));
+            return Err(Status::unavailable("snapshot transfer already in progress"));
         };
         let (header, data) =
             receive_snapshot(request.into_inner(), core.config.snapshot_bytes_max).await?;
@@ -175,7 +175,7 @@ fn append_response(
     contact: &LeaderContact,
 ) -> proto::AppendResponse {
     if result.is_ok() {
-        contact.note();
+        contact.record();
     }
     let result = match result {
         Ok(id) => AppendResult::Matched(proto::Matched {
@@ -193,7 +193,7 @@ async fn receive_snapshot(
     mut chunks: Streaming<proto::SnapshotChunk>,
     bytes_max: u64,
 ) -> Result<(proto::SnapshotHeader, BytesMut), Status> {
-    let malformed = || Status::invalid_argument("snapshot does not fit its header");
+    let malformed = || Status::invalid_argument("snapshot does not match its header");
     let Some(Part::Header(header)) = next_part(&mut chunks).await? else {
         return Err(malformed());
     };
@@ -224,12 +224,12 @@ async fn next_part(chunks: &mut Streaming<proto::SnapshotChunk>) -> Result<Optio
     match timeout(CHUNK_TIMEOUT, chunks.message()).await {
         Ok(chunk) => Ok(chunk?.and_then(|chunk| chunk.part)),
         Err(_) => Err(Status::deadline_exceeded(
-            "the rest of the snapshot is missing",
+            "timed out waiting for a snapshot chunk",
         )),
     }
 }
 
-/// Appends what a follower forwards, in its order, and answers when it is applied or refused.
+/// Appends a follower's forwarded batches in order, and responds with each outcome.
 async fn serve_forwarded(
     core: Arc<Core>,
     from: NodeId,
@@ -237,15 +237,15 @@ async fn serve_forwarded(
     responses: mpsc::Sender<Result<proto::ProposeResponse, Status>>,
 ) {
     let mut stop = core.stop.subscribe();
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut open = true;
-    while open || !under_way.is_empty() {
+    while open || !in_flight.is_empty() {
         let response = tokio::select! {
             biased;
             () = stopped(&mut stop) => return,
             () = responses.closed() => return,
-            Some(response) = under_way.next(), if !under_way.is_empty() => response,
-            request = requests.message(), if open && under_way.len() < FORWARDED_MAX => {
+            Some(response) = in_flight.next(), if !in_flight.is_empty() => response,
+            request = requests.message(), if open && in_flight.len() < FORWARDED_MAX => {
                 let Ok(Some(request)) = request else {
                     open = false;
                     continue;
@@ -253,11 +253,11 @@ async fn serve_forwarded(
                 let sequence = request.sequence;
                 match admit(&core, from, request) {
                     Ok(batch) => {
-                        let verdict = append(&core.raft, batch).await;
-                        under_way.push(async move { respond(sequence, verdict.await) });
+                        let outcome = append(&core.raft, batch).await;
+                        in_flight.push(async move { respond(sequence, outcome.await) });
                         continue;
                     }
-                    Err(reason) => respond(sequence, Verdict::Invalid(reason)),
+                    Err(reason) => respond(sequence, AppendOutcome::Invalid(reason)),
                 }
             }
         };
@@ -267,7 +267,7 @@ async fn serve_forwarded(
     }
 }
 
-/// A batch of commands that a member may send and that every node can apply.
+/// Validates the sender, size and encoding of a forwarded batch, and timestamps it.
 fn admit(core: &Core, from: NodeId, request: proto::ProposeRequest) -> Result<Batch, String> {
     let metrics = core.metrics();
     if metrics.membership_config.get_node(&from).is_none() {
@@ -289,12 +289,12 @@ fn admit(core: &Core, from: NodeId, request: proto::ProposeRequest) -> Result<Ba
     })
 }
 
-fn respond(sequence: u64, verdict: Verdict) -> proto::ProposeResponse {
-    let (outcome, reason) = match verdict {
-        Verdict::Applied => (Outcome::Applied, String::new()),
-        Verdict::Refused => (Outcome::Refused, String::new()),
-        Verdict::Unknown => (Outcome::Unknown, String::new()),
-        Verdict::Invalid(reason) => (Outcome::Invalid, reason),
+fn respond(sequence: u64, outcome: AppendOutcome) -> proto::ProposeResponse {
+    let (outcome, reason) = match outcome {
+        AppendOutcome::Applied => (Outcome::Applied, String::new()),
+        AppendOutcome::Refused => (Outcome::Refused, String::new()),
+        AppendOutcome::Unknown => (Outcome::Unknown, String::new()),
+        AppendOutcome::Invalid(reason) => (Outcome::Invalid, reason),
     };
     proto::ProposeResponse {
         sequence,
@@ -338,7 +338,7 @@ impl Membership for Service {
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let (core, _) = self.addressed(request.metadata())?;
         let change = request.into_inner().change;
-        let change = change.ok_or_else(|| Status::invalid_argument("no change named"))?;
+        let change = change.ok_or_else(|| Status::invalid_argument("empty change request"))?;
         let done = core.change(change).await;
         Ok(Response::new(core.respond(done)))
     }

@@ -1,4 +1,4 @@
-//! What an operator wants to know about a group, as one node sees it.
+//! One node's view of a Raft group, for operators and monitoring.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use openraft::rt::WatchReceiver as _;
 use crate::group::Group;
 use crate::types::{LogId, Metrics};
 
-/// A place in the log.
+/// The term and index of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Position {
-    /// Term of the leader that wrote it.
+    /// Term of the leader that wrote the entry.
     pub term: u64,
-    /// Index.
+    /// Index of the entry.
     pub index: u64,
 }
 
@@ -28,59 +28,58 @@ impl From<LogId> for Position {
     }
 }
 
-/// What a node is in the group.
+/// A node's role in the Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// In no cluster yet.
+    /// The node is not in a cluster yet.
     None,
-    /// Follows, does not vote.
+    /// Replicates the log without voting.
     Learner,
-    /// Votes.
+    /// Replicates the log and votes.
     Follower,
-    /// Votes and stands for election.
+    /// Requests votes in an election.
     Candidate,
-    /// Leads.
+    /// Leads the group.
     Leader,
-    /// Stopped, by itself if the storage failed.
+    /// The group was shut down or failed on this node.
     Stopped,
 }
 
-/// A member as the asked node sees it.
+/// A member's status, as seen by the reporting node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's node id.
     pub node: NodeId,
-    /// Its cluster port.
+    /// Address of the member's cluster port.
     pub address: String,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// The last entry it has on disk; only the leader knows.
+    /// Last entry replicated to the member's disk. Only the leader reports it.
     pub matched: Option<Position>,
-    /// Entries it is behind the leader; only the leader knows.
+    /// Replication lag in entries. Only the leader reports it.
     pub lag: Option<u64>,
-    /// How long ago it last confirmed anything; only the leader knows.
+    /// Time since the member's last acknowledgement. Only the leader reports it.
     pub silent: Option<Duration>,
 }
 
 /// A group as one node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
-    /// Cluster, once the node is in one.
+    /// The cluster id, once the node is in a cluster.
     pub cluster: Option<String>,
-    /// Group's name.
+    /// The group's name.
     pub group: String,
-    /// The node that was asked.
+    /// The reporting node.
     pub node: NodeId,
-    /// What it is in the group.
+    /// The reporting node's role.
     pub role: Role,
-    /// Who leads, if the node knows.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
     /// The node's term.
     pub term: u64,
-    /// Members by id; voters and learners.
+    /// All voters and learners, ordered by id.
     pub members: Vec<MemberStatus>,
-    /// Whether a change of the members is under way: the node knows of one that is not committed,
-    /// or of two sets of voters that both have to agree.
+    /// Whether a membership change is uncommitted or in joint consensus.
     pub changing: bool,
     /// Last entry in the node's log.
     pub last_log: Option<u64>,
@@ -90,17 +89,17 @@ pub struct Status {
     pub applied: Option<Position>,
     /// Last entry in the node's newest snapshot.
     pub snapshot: Option<Position>,
-    /// Last entry that is gone from the node's log.
+    /// Last entry purged from the node's log.
     pub purged: Option<Position>,
     /// Revision of the applied state.
     pub revision: Revision,
     /// Time of the last applied command.
     pub applied_at: UnixMillis,
-    /// Commands of this node that wait to be applied.
+    /// Number of this node's proposals that are not yet applied.
     pub waiting: usize,
-    /// How long ago a majority last confirmed this leader; only the leader knows.
+    /// Time since the last acknowledgement by a quorum. Only the leader reports it.
     pub quorum_silent: Option<Duration>,
-    /// What stopped the group on this node, if something did.
+    /// The fatal error that stopped the group on this node, if any.
     pub fault: Option<String>,
 }
 
@@ -109,22 +108,22 @@ pub struct Status {
 pub struct StateHash {
     /// Revision of the state.
     pub revision: Revision,
-    /// Last log entry in it.
+    /// Index of the last log entry applied to the state.
     pub log_index: Option<u64>,
     /// The hash; nodes with equal log indices have equal hashes.
     pub hash: u64,
 }
 
 impl Group {
-    /// Now, and no earlier than anything that has happened here: the wall clock, unless the last applied command is
-    /// stamped later. What is to reach everything up to now must not go by a clock that is behind.
+    /// Returns the later of the wall clock and the last applied timestamp. Use it for cutoffs such
+    /// as token revocation, which a slow local clock would set too early.
     #[must_use]
     pub fn time(&self) -> UnixMillis {
         let applied = self.core.history.applied().at;
         self.core.config.clock.now().max(applied)
     }
 
-    /// Who leads, if this node knows, and who votes: for those that look many times a second.
+    /// Returns the leader, if known, and the voters. Cheap enough for frequent polling.
     #[must_use]
     pub fn voters(&self) -> (Option<NodeId>, BTreeSet<NodeId>) {
         let metrics = self.core.raft.metrics();

@@ -4,6 +4,6 @@ use tokio::sync::watch;
 
 /// Resolves when the group stops.
 pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // An error means that nobody is left to stop the group: it is gone.
+    // An error means that the group was dropped, which counts as stopped.
     let _ = stop.wait_for(|stopped| *stopped).await;
 }

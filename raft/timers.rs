@@ -1,11 +1,11 @@
-//! Heartbeats and election timeouts, without openraft's ticks while the group has a leader.
+//! Drives heartbeats and election timeouts with fewer wakeups than openraft's ticks.
 //!
-//! openraft looks at its timers five times per heartbeat. Here a leader sends its heartbeats on the
-//! node's [`crate::beat`], and a follower lets openraft tick only when its leader is silent.
-//! [`crate::service`] notes each message of a leader.
+//! openraft ticks five times per heartbeat. Here the leader sends heartbeats on aligned timers
+//! ([`crate::interval`]), and a follower enables ticks only when the leader is silent.
+//! [`crate::service`] records each message from the leader.
 //!
-//! While all members confirm in time, the group is calm, and the leader leaves out every second
-//! heartbeat. Election timeouts stay as they are.
+//! While all members acknowledge in time, the group is steady and the heartbeat interval doubles.
+//! Election timeouts do not change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,24 +15,27 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep_until};
 
-use crate::beat::next_beat;
 use crate::config::GroupConfig;
 use crate::group::Core;
+use crate::interval::next_aligned_tick;
 
-/// Heartbeats between two looks of a follower. It notices silence within twice as many. No election
-/// is due before that: openraft waits for two election timeouts, which are four heartbeats or more.
-const HEARTBEATS_PER_LOOK: u32 = 2;
-/// Fewest heartbeats of a calm group within the leader's lease, which is the greatest election timeout.
-const CALM_HEARTBEATS_PER_LEASE: u32 = 3;
-/// Time without a late confirmation after which a group is calm. Delays tend to come in series.
-const CALM_AFTER: Duration = Duration::from_secs(3);
+/// Number of heartbeat intervals between a follower's checks for messages from the leader.
+/// Detecting a silent leader takes up to two checks, or four intervals. openraft waits at least
+/// that long before an election, so none is delayed.
+const HEARTBEATS_PER_CHECK: u32 = 2;
+/// Minimum number of heartbeats that must fit in the maximum election timeout after the heartbeat
+/// interval is doubled.
+const STEADY_HEARTBEATS_PER_LEASE: u32 = 3;
+/// Time without a late acknowledgement before the heartbeat interval doubles. It spans many
+/// heartbeats, because delays tend to come in bursts.
+const STEADY_AFTER: Duration = Duration::from_secs(3);
 
-/// Whether this node has accepted a message of a leader since the last look.
+/// Whether this node has accepted an append or heartbeat since the last check.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderContact(Arc<AtomicBool>);
 
 impl LeaderContact {
-    pub(crate) fn note(&self) {
+    pub(crate) fn record(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
@@ -44,38 +47,42 @@ impl LeaderContact {
 /// The time between a leader's heartbeats.
 struct Interval {
     configured: Duration,
-    /// Twice the configured one, if the election timeouts leave room for that.
-    calm: Duration,
+    /// The steady-state interval: twice `configured`, if the election timeout allows it.
+    steady: Duration,
     current: Duration,
-    /// When a confirmation was last late.
+    /// Time of the last late acknowledgement.
     late: Instant,
 }
 
 impl Interval {
     fn new(config: &GroupConfig, now: Instant) -> Self {
         let (configured, doubled) = (config.heartbeat, config.heartbeat * 2);
-        let has_room = doubled * CALM_HEARTBEATS_PER_LEASE <= config.election.1;
+        let has_room = doubled * STEADY_HEARTBEATS_PER_LEASE <= config.election.1;
         Self {
             configured,
-            calm: if has_room { doubled } else { configured },
+            steady: if has_room { doubled } else { configured },
             current: configured,
             late: now,
         }
     }
 
-    /// The time until the next heartbeat. `silence` is that of [`longest_silence`], so it also
-    /// shows a delay of the leader itself.
+    /// Returns the next heartbeat interval. `silence` is the result of [`longest_silence`], which
+    /// also grows if the leader sent late.
     fn next(&mut self, now: Instant, silence: Duration) -> Duration {
         if silence > self.current + self.configured / 2 {
             self.late = now;
         }
-        let is_calm = now.duration_since(self.late) >= CALM_AFTER;
-        self.current = if is_calm { self.calm } else { self.configured };
+        let is_steady = now.duration_since(self.late) >= STEADY_AFTER;
+        self.current = if is_steady {
+            self.steady
+        } else {
+            self.configured
+        };
         self.current
     }
 }
 
-/// The age of the newest message that all other members have confirmed to this leader.
+/// Returns the age of the latest message that all other members have acknowledged.
 fn longest_silence(core: &Core) -> Duration {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -87,7 +94,7 @@ fn longest_silence(core: &Core) -> Duration {
         .unwrap_or(Duration::MAX)
 }
 
-/// Runs until openraft stops.
+/// Sends heartbeats as leader and checks for leader contact as follower, until openraft stops.
 pub(crate) async fn run(core: &Core) {
     let raft = &core.raft;
     let mut roles = raft.server_metrics();
@@ -100,18 +107,18 @@ pub(crate) async fn run(core: &Core) {
             let is_alone = members.all(|id| id == core.config.node);
             (role.state.is_leader(), is_alone)
         };
-        let is_led = core.leader_contact.take();
-        raft.runtime_config().tick(!leads && !is_led);
+        let has_contact = core.leader_contact.take();
+        raft.runtime_config().tick(!leads && !has_contact);
         let period = if leads {
             interval.next(Instant::now(), longest_silence(core))
         } else {
-            interval.calm * HEARTBEATS_PER_LOOK
+            interval.steady * HEARTBEATS_PER_CHECK
         };
         if leads && raft.trigger().heartbeat().await.is_err() {
             return;
         }
         tokio::select! {
-            () = sleep_until(next_beat(period)), if !(leads && is_alone) => {}
+            () = sleep_until(next_aligned_tick(period)), if !(leads && is_alone) => {}
             changed = roles.changed() => if changed.is_err() {
                 return;
             },
@@ -134,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_confirmation_brings_every_heartbeat_back() {
+    fn late_acknowledgement_restores_the_configured_heartbeat_interval() {
         let start = Instant::now();
         let mut interval = Interval::new(&defaults(), start);
         for (at, silence, next, why) in [
@@ -144,7 +151,7 @@ mod tests {
             (3_230, ms(130), 50, "the leader woke up late"),
             (6_200, ms(100), 50, "one heartbeat has no confirmation"),
             (9_150, ms(50), 50, "that was less than three seconds ago"),
-            (9_200, ms(50), 100, "calm again"),
+            (9_200, ms(50), 100, "steady again"),
             (9_300, Duration::MAX, 50, "a new member has not answered"),
         ] {
             assert_eq!(interval.next(start + ms(at), silence), ms(next), "{why}");
@@ -152,8 +159,8 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_ticks_before_an_election_is_due() {
-        for (heartbeat, least, most, calm) in [
+    fn follower_detects_a_silent_leader_before_an_election_is_due() {
+        for (heartbeat, least, most, steady) in [
             (50, 150, 300, 100),
             (50, 100, 300, 100),
             (50, 150, 299, 50),
@@ -165,8 +172,8 @@ mod tests {
                 ..defaults()
             };
             let interval = Interval::new(&config, Instant::now());
-            assert_eq!(interval.calm, ms(calm));
-            assert!(interval.calm * HEARTBEATS_PER_LOOK * 2 <= ms(least + most));
+            assert_eq!(interval.steady, ms(steady));
+            assert!(interval.steady * HEARTBEATS_PER_CHECK * 2 <= ms(least + most));
         }
     }
 }

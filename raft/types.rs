@@ -1,9 +1,8 @@
-//! The types that openraft is instantiated with, and the members of a group.
+//! openraft's type configuration, log payload and member record.
 //!
-//! A log entry carries a [`Batch`] of encoded commands rather than one: under load one entry, one
-//! append and one round of replication serve many writers, which is where most of the throughput
-//! comes from. Answers do not travel through openraft: every node applies every command, so each
-//! node answers its own callers from its own state (see [`crate::pending`]).
+//! A log entry carries a [`Batch`] of commands, so many writers share one append and one
+//! replication round. Replies bypass openraft: every node applies every command and replies to its
+//! own callers ([`crate::pending`]).
 
 use std::fmt;
 
@@ -12,7 +11,7 @@ use flotilla_model::id::{NodeId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// What a Flotilla group agrees on.
+    /// The openraft type configuration of a group.
     pub TypeConfig:
         D = Batch,
         R = (),
@@ -33,24 +32,25 @@ pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 /// A member of a group, voter or learner.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Member {
-    /// Where its cluster port is (`host:port`).
+    /// Address of the member's cluster port (`host:port`).
     pub address: String,
-    /// Drawn when its data folder was created. Messages for another incarnation are refused, so
-    /// that a node which lost its data can never vote under its old id.
+    /// Random id of the member's data folder. Messages for another incarnation are rejected, so a
+    /// wiped node cannot vote as the old member.
     pub incarnation: u64,
 }
 
 /// Commands that share one log entry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// Leader's wall clock when it accepted them.
+    /// The leader's wall-clock time when it accepted the batch.
     pub at: UnixMillis,
-    /// `flotilla_model::encoding::encode_entry` of each; its own `at` is not used.
+    /// Commands encoded by `flotilla_model::encoding::encode_entry`. The batch's `at` overrides
+    /// their timestamps.
     pub commands: Vec<Bytes>,
 }
 
 impl Batch {
-    /// Bytes of all commands.
+    /// Returns the total size of the commands in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.commands.iter().map(Bytes::len).sum()

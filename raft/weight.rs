@@ -1,27 +1,27 @@
-//! What a change keeps in memory as long as it is in the history ([`crate::feed`]).
+//! Estimates the memory that a change pins in the history ([`crate::feed`]).
 //!
-//! States share what is equal in them. A change replaces whole records, however little is new in
-//! them, and the history keeps the old ones. So a mute of a participant with large metadata weighs
-//! as much as that metadata.
+//! States share unchanged records, but any modification copies a whole record. Muting a participant
+//! with large metadata therefore costs as much as that metadata.
 
 use flotilla_model::State;
 use flotilla_model::command::Command;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::participant::Participant;
 
-/// Bytes of an event with an ordinary record.
-const EVENT: usize = 512;
-/// Bytes of an entry in a map beside its text: the allocation of the text, and its place in a map that
-/// is two thirds full.
-const ENTRY: usize = 96;
+/// Estimated size in bytes of an event with a typical record.
+const EVENT_BYTES: usize = 512;
+/// Estimated overhead of a map entry in bytes: its string allocation plus its share of a map at
+/// two-thirds load.
+const MAP_ENTRY_BYTES: usize = 96;
 
-/// Bytes that a change keeps in memory, those of its command aside. `state` is the one after it.
+/// Estimates the memory in bytes that a change retains in the feed's history, excluding the
+/// command. `state` is the state after the change.
 pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usize {
     let changed = events.iter().filter_map(|event| match event {
         Event::Room { change, .. } => record_of(change),
         _ => None,
     });
-    // These change records of which no event tells.
+    // These commands can modify a participant record without emitting an event that contains it.
     let unseen = match command {
         Command::UpdateSubscriptions { room, identity, .. }
         | Command::SetSubscriptionPermission { room, identity, .. }
@@ -38,15 +38,16 @@ pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usiz
         Event::Room { room, .. } => state.rooms.get(room),
         _ => None,
     });
-    events.len() * EVENT
+    events.len() * EVENT_BYTES
         + room.map_or(0, |room| room.metadata.len())
         + unseen.map_or(0, |record| record_bytes(record))
         + changed.map(record_bytes).sum::<usize>()
 }
 
-/// Bytes of the parts of a record whose size a client chooses.
+/// Estimates the size in bytes of a participant's client-controlled fields.
 fn record_bytes(participant: &Participant) -> usize {
-    let entries = |sizes: &mut dyn Iterator<Item = usize>| sizes.map(|size| ENTRY + size).sum();
+    let entries =
+        |sizes: &mut dyn Iterator<Item = usize>| sizes.map(|size| MAP_ENTRY_BYTES + size).sum();
     let attributes = participant.attributes.iter();
     let permitted = &participant.subscription_permission.allowed;
     let permitted_tracks = permitted.values().flatten().flatten();
@@ -56,13 +57,14 @@ fn record_bytes(participant: &Participant) -> usize {
         entries(&mut permitted.keys().map(|identity| identity.as_str().len())),
         entries(&mut permitted_tracks.map(|track| track.as_str().len())),
         entries(&mut explicit.map(|track| track.as_str().len())),
-        // The tracks and the contents of data blobs are shared by all copies of the record.
+        // Count only the keys: all copies of the record share the tracks and the contents of data
+        // blobs.
         entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
         entries(&mut participant.data_blobs.keys().map(Vec::len)),
     ];
     let other_entries = participant.data_tracks.len()
         + 2 * (participant.data_subscriptions.len() + participant.forwards.len());
-    participant.metadata.len() + other_entries * ENTRY + parts.iter().sum::<usize>()
+    participant.metadata.len() + other_entries * MAP_ENTRY_BYTES + parts.iter().sum::<usize>()
 }
 
 fn record_of(change: &RoomEvent) -> Option<&Participant> {
@@ -92,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// Applies a command and weighs it.
+    /// Applies a command and returns its estimated memory use.
     fn apply(state: &mut State, number: u128, command: Command) -> usize {
         let entry = LoggedCommand {
             at: UnixMillis(1),
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_change_of_a_large_record_is_heavy() {
+    fn memory_estimate_counts_the_whole_record_for_a_small_change() {
         let mut state = State::default();
         apply(&mut state, 1, Command::PutNode(node(1)));
         apply(&mut state, 2, join("r", "a", 1));
@@ -119,7 +121,7 @@ mod tests {
             },
         };
         let light = apply(&mut state, 3, rename("one"));
-        assert!(light < 2 * EVENT, "{light}");
+        assert!(light < 2 * EVENT_BYTES, "{light}");
         let names = (0..1000).map(|n| (n.to_string().as_str().into(), None));
         let permission = Command::SetSubscriptionPermission {
             room: "r".into(),
@@ -129,7 +131,7 @@ mod tests {
                 allowed: names.collect(),
             },
         };
-        let heavy = 1000 * ENTRY;
+        let heavy = 1000 * MAP_ENTRY_BYTES;
         assert!(apply(&mut state, 4, permission) > heavy);
         assert!(apply(&mut state, 5, rename("two")) > heavy);
     }

@@ -22,15 +22,15 @@ use crate::fault::{HealthCell, StoreError};
 use crate::keys::GroupId;
 use crate::tree::Tree;
 
-/// Exclusive upper bound on the number of commits that a simulated checkpoint takes.
+/// Exclusive upper bound on the duration of a simulated checkpoint, measured in journal commits.
 #[cfg(feature = "simulation")]
 const SIMULATED_DELAY_MAX: u64 = 12;
 
-/// Memtable size that triggers an early checkpoint, in bytes. Small commits fill a journal file
-/// first, so rotation rarely waits for an early checkpoint.
+/// Memtable size in bytes that triggers a checkpoint before the journal file is full. With small
+/// commits the file fills first, so such a checkpoint rarely delays the switch to the other file.
 const ACTIVE_BYTES: usize = 8 << 20;
 
-/// Writes by key; `None` deletes.
+/// The latest write for each database key. A `None` value deletes the key.
 type Memtable = BTreeMap<IVec, Option<Vec<u8>>>;
 
 /// Writes that are durable in the journal but not yet in the database.
@@ -70,9 +70,9 @@ struct Frozen {
 /// The journal and log positions that a checkpoint covers.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointMark {
-    /// Number of the journal's next record.
+    /// Sequence number of the first journal record that the checkpoint does not include.
     pub(crate) journal: u64,
-    /// Per group, the index after its last entry.
+    /// For each Raft group, the log index after the last entry that the checkpoint includes.
     pub(crate) next: BTreeMap<GroupId, u64>,
 }
 
@@ -164,8 +164,8 @@ impl Backlog {
         self.frozen = Some(Frozen { writes, mark });
     }
 
-    /// Records a log truncation at index `from`, so that readers ignore stale entries of the
-    /// running checkpoint.
+    /// Records that a group's log was truncated at index `from`. The running checkpoint may still
+    /// write the removed entries, and readers must not use them.
     pub(crate) fn truncated(&mut self, group: GroupId, from: u64) {
         if let Some(frozen) = &mut self.frozen
             && let Some(next) = frozen.mark.next.get_mut(&group)

@@ -27,15 +27,15 @@ use crate::tree::Tree;
 /// blob files, which sled never syncs. See [`VALUE_MAX`].
 const SEGMENT: usize = 2 * 1024 * 1024;
 
-/// Maximum size of a sled value, in bytes. Twenty values and their keys fit in a quarter of
-/// [`SEGMENT`].
+/// Maximum size of a sled value, in bytes. A full tree node (up to 19 values with their keys) must
+/// fit in a quarter of [`SEGMENT`], or sled stores it in an unsynced file.
 pub(crate) const VALUE_MAX: usize = 24 * 1024;
 
 /// Size of sled's page cache, in bytes. `LogStore` caches recent entries separately.
 const CACHE: u64 = 16 * 1024 * 1024;
 
-/// Maximum bytes and writes between two fdatasyncs. Larger values save syncs, but let sled reuse
-/// more unsynced space.
+/// Maximum number of bytes, and of writes, between two fdatasyncs of the database. Larger limits
+/// need fewer syncs, but let sled reuse more space that unsynced writes have freed.
 const BATCH_BYTES: usize = 1024 * 1024;
 const BATCH_WRITES: usize = 1024;
 
@@ -144,7 +144,7 @@ impl Database {
         self.plant = Some(plant);
     }
 
-    /// A handle for reading.
+    /// Returns a handle for reading the database.
     pub(crate) fn reader(&self) -> Tree {
         self.tree.clone()
     }
@@ -178,7 +178,7 @@ impl Database {
         Ok(())
     }
 
-    /// Makes everything applied so far durable.
+    /// Flushes and syncs the database, which makes all earlier writes durable.
     fn commit(&mut self) -> Result<(), StoreError> {
         let synced = match &self.tree {
             Tree::Sled(tree) => {
@@ -217,7 +217,7 @@ impl Database {
     }
 
     fn check_marker(&self, layout: &Layout) -> Result<(), OpenError> {
-        let damage = |problem| {
+        let corruption = |problem| {
             OpenError::Corrupt(Corruption {
                 record: Key::Marker.to_string(),
                 location: layout.database().display().to_string(),
@@ -227,10 +227,10 @@ impl Database {
         let key = Key::Marker.encode();
         let record = read(&self.tree, &key)?;
         // A missing marker record means that the database has lost all writes since its creation.
-        let record = record.ok_or_else(|| damage(RecordError::Missing))?;
-        let body = record::verify(Kind::Marker, &key, &record).map_err(damage)?;
+        let record = record.ok_or_else(|| corruption(RecordError::Missing))?;
+        let body = record::verify(Kind::Marker, &key, &record).map_err(corruption)?;
         if body != MARKER {
-            return Err(damage(RecordError::Contents(
+            return Err(corruption(RecordError::Contents(
                 "unexpected marker value".into(),
             )));
         }
@@ -285,9 +285,9 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     let tree = loop {
         match open() {
             Ok(tree) => break tree,
-            // This process holds the folder lock, so sled's lock belongs to a recently closed
-            // instance. One of its threads, or a child process before `exec`, still has the file
-            // open.
+            // This process holds the data folder's lock, so sled's file lock must belong to a
+            // recently closed sled instance. Retry until that instance's threads, or a forked child
+            // process, have closed the file.
             Err(reason) if reason.contains("could not acquire lock") => {
                 if began.elapsed() > UNLOCK_TIMEOUT {
                     return Err(refused(reason));
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn maximum_size_values_create_no_blob_files() {
+    fn sled_creates_no_blob_files_for_values_of_maximum_size() {
         let (_folder, layout) = layout();
         let mut database = Database::open(&layout, false).expect("a fresh folder");
         let key = |first| {
@@ -373,7 +373,7 @@ mod tests {
                 written.expect("a working disk");
             }
         }
-        // Purging makes sled merge nodes, which is when they are fullest.
+        // Delete most keys so that sled merges tree nodes. Merged nodes are the largest.
         for first in (0..400u64).filter(|first| first % 5 != 0) {
             database
                 .store([(&key(first), None)])

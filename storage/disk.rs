@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::handles::with_handle;
+use crate::handles::with_fd_reserve;
 #[cfg(feature = "simulation")]
 use crate::simulation::{SimulatedDisk, SimulatedFile};
 
@@ -87,7 +87,7 @@ impl Disk {
     /// Returns the full paths of a folder's entries.
     pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         match self {
-            Self::System => with_handle(|| fs::read_dir(path))?
+            Self::System => with_fd_reserve(|| fs::read_dir(path))?
                 .map(|entry| Ok(entry?.path()))
                 .collect(),
             #[cfg(feature = "simulation")]
@@ -97,7 +97,7 @@ impl Disk {
 
     pub(crate) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         match self {
-            Self::System => with_handle(|| fs::read(path)),
+            Self::System => with_fd_reserve(|| fs::read(path)),
             #[cfg(feature = "simulation")]
             Self::Simulated(disk) => disk.read(path),
         }
@@ -106,7 +106,7 @@ impl Disk {
     /// Creates an empty file, replacing any existing one.
     pub(crate) fn create(&self, path: &Path) -> io::Result<DiskFile> {
         match self {
-            Self::System => with_handle(|| File::create(path)).map(DiskFile::System),
+            Self::System => with_fd_reserve(|| File::create(path)).map(DiskFile::System),
             #[cfg(feature = "simulation")]
             Self::Simulated(disk) => disk.create(path).map(DiskFile::Simulated),
         }
@@ -116,7 +116,7 @@ impl Disk {
     pub(crate) fn open_to_write(&self, path: &Path) -> io::Result<DiskFile> {
         match self {
             Self::System => {
-                with_handle(|| File::options().write(true).open(path)).map(DiskFile::System)
+                with_fd_reserve(|| File::options().write(true).open(path)).map(DiskFile::System)
             }
             #[cfg(feature = "simulation")]
             Self::Simulated(disk) => disk.open(path).map(DiskFile::Simulated),
@@ -125,7 +125,7 @@ impl Disk {
 
     pub(crate) fn open_to_read(&self, path: &Path) -> io::Result<DiskFile> {
         match self {
-            Self::System => with_handle(|| File::open(path)).map(DiskFile::System),
+            Self::System => with_fd_reserve(|| File::open(path)).map(DiskFile::System),
             #[cfg(feature = "simulation")]
             Self::Simulated(disk) => disk.open(path).map(DiskFile::Simulated),
         }
@@ -134,7 +134,7 @@ impl Disk {
     /// Syncs a folder, which makes its directory entries durable.
     pub(crate) fn sync_folder(&self, path: &Path) -> io::Result<()> {
         match self {
-            Self::System => with_handle(|| File::open(path))?.sync_all(),
+            Self::System => with_fd_reserve(|| File::open(path))?.sync_all(),
             #[cfg(feature = "simulation")]
             Self::Simulated(disk) => disk.sync_folder(path),
         }

@@ -30,7 +30,7 @@ pub struct Corruption {
 }
 
 /// Returns the error for a corrupt record under `key`.
-pub(crate) fn damage(key: &Key, problem: RecordError) -> StoreError {
+pub(crate) fn corruption(key: &Key, problem: RecordError) -> StoreError {
     StoreError::Corrupt(describe(key, &key.encode(), problem))
 }
 
@@ -56,7 +56,7 @@ const REJOIN: &str = "this node must not vote with it. Keep a copy of the folder
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another process (or another part of this one) has the folder open.
+    /// The data folder is already open, in this process or in another process.
     #[error(
         "the data folder {} is in use by {holder}: stop that process, or give this one its own \
          data folder",
@@ -107,9 +107,9 @@ pub enum OpenError {
     Format {
         /// The data folder.
         path: PathBuf,
-        /// The folder's format.
+        /// The storage format version of the data folder.
         found: u64,
-        /// Format of this build.
+        /// The storage format version that this build supports.
         supported: u64,
     },
     /// A file or folder of an initialized store is missing.
@@ -120,7 +120,7 @@ pub enum OpenError {
         /// A description of the missing data.
         what: String,
     },
-    /// A record is damaged.
+    /// A stored record is corrupt.
     #[error("{0}; {REJOIN}")]
     Corrupt(#[from] Corruption),
     /// Entries are missing in the middle of a log.
@@ -187,7 +187,7 @@ pub enum StoreError {
     /// The store was closed.
     #[error("storage is closed")]
     Closed,
-    /// A record is damaged.
+    /// A stored record is corrupt.
     #[error("{0}; {REJOIN}")]
     Corrupt(#[from] Corruption),
     /// An append would leave a hole in the log.
@@ -276,8 +276,8 @@ pub struct Health {
     pub retries: u64,
 }
 
-/// The shared source of [`Health`] reports. Statistics are atomics, because every commit updates
-/// them. The failure is a watch channel, because it must wake the node.
+/// The shared state behind [`Health`] reports. Statistics are atomics, because every commit updates
+/// them. A fatal error is published on a watch channel, so that the node is notified immediately.
 #[derive(Debug)]
 pub(crate) struct HealthCell {
     failure: watch::Sender<Option<StoreError>>,
@@ -286,7 +286,8 @@ pub(crate) struct HealthCell {
     last_us: AtomicU64,
     mean_us: AtomicU64,
     max_us: AtomicU64,
-    /// Microseconds after `opened` at which the running commit began, plus one; 0 when none runs.
+    /// Start time of the commit in progress, as microseconds since `opened` plus one. Zero means
+    /// that no commit is in progress.
     began_us: AtomicU64,
     retries: AtomicU64,
 }
@@ -392,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_failure_is_recorded_and_wakes_watchers() {
+    fn watchers_are_notified_only_of_the_first_storage_failure() {
         let cell = HealthCell::new();
         let mut watch = cell.watch();
         assert_eq!(cell.check(), Ok(()));

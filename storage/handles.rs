@@ -14,7 +14,8 @@ const RESERVED: usize = 8;
 const ENFILE: i32 = 23;
 const EMFILE: i32 = 24;
 
-/// The reserve is global, because the descriptor limit applies to the whole process.
+/// Open files that reserve file descriptors for the store. The list is global, because the
+/// descriptor limit applies to the whole process.
 static RESERVE: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 fn lock() -> MutexGuard<'static, Vec<File>> {
@@ -26,7 +27,7 @@ pub(crate) fn are_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
-/// Refills the reserve, as far as descriptors are available.
+/// Opens placeholder files until `RESERVED` file descriptors are reserved or no more are available.
 pub(crate) fn reserve() {
     let mut reserve = lock();
     while reserve.len() < RESERVED {
@@ -38,7 +39,7 @@ pub(crate) fn reserve() {
 }
 
 /// Calls `open`. If descriptors are exhausted, releases a reserved one and retries.
-pub(crate) fn with_handle<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn with_fd_reserve<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match open() {
             Err(error) if are_exhausted(&error) => {

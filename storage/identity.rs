@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use crate::disk::Disk;
 use crate::fault::{Corruption, OpenError, RecordError};
 
-/// The format of the data folder. This build opens no other format.
+/// The storage format version of the data folder. This build opens no other version.
 pub const FORMAT: u64 = 3;
 
 /// Longest cluster id, in bytes.
@@ -107,7 +107,8 @@ pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
         let absolute =
             fs::canonicalize(&layout.root).map_err(failed("cannot find", &layout.root))?;
         for ancestor in absolute.ancestors().skip(1) {
-            // This process did not create an unreadable ancestor, so that ancestor needs no sync.
+            // Stop at a parent folder that cannot be opened. This process did not create that
+            // folder, so it needs no sync.
             if sync_folder(ancestor).is_err() {
                 break;
             }

@@ -31,17 +31,18 @@ const BLOCK: usize = 4096;
 /// longer crash recovery. Tests use a small size to force rotation.
 const SEGMENT: u64 = if cfg!(test) { 64 * 1024 } else { 16 << 20 };
 
-/// Bytes preallocated with zeros when a file grows. A larger step stalls fewer commits, but each
-/// for longer.
-const STEP: u64 = if cfg!(test) { 16 * 1024 } else { 2 << 20 };
+/// Number of zero bytes preallocated each time a journal file grows. With a larger value, fewer
+/// commits wait for preallocation, but each wait is longer.
+const PREALLOCATION_BYTES: u64 = if cfg!(test) { 16 * 1024 } else { 2 << 20 };
 
-/// Source buffer for preallocation. The allocator would retain a heap buffer of a whole step.
+/// Zeros that are written repeatedly to preallocate a journal file. A static buffer avoids a large
+/// heap allocation that the allocator would retain.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// Names of the two journal files.
 pub(crate) const FILES: [&str; 2] = ["first", "second"];
 
-/// The key that the checksum of every journal record includes.
+/// The constant that replaces a database key in the checksum of a journal record.
 const NAME: &[u8] = b"journal";
 
 /// Size of the record number and the checkpoint position that precede a record's writes.
@@ -54,9 +55,10 @@ pub(crate) struct Journal {
     files: [Segment; 2],
     /// Index of the active file in `files`.
     current: usize,
-    /// Number of the next record.
+    /// Sequence number of the next journal record.
     next: u64,
-    /// Records below this number are durable in the database.
+    /// The checkpoint position: journal records with a lower sequence number are durable in the
+    /// database.
     checkpointed: u64,
     /// The value of `checkpointed` in the newest durable record.
     recorded: u64,
@@ -79,11 +81,11 @@ struct Segment {
     position: u64,
     /// Length of the preallocated part of the file, in bytes.
     written: u64,
-    /// Number of the newest record in this file.
+    /// Sequence number of the newest journal record in this file.
     last: Option<u64>,
 }
 
-/// An intact record.
+/// A journal record with a valid checksum, found during recovery.
 struct ScannedRecord<'a> {
     file: usize,
     start: usize,
@@ -135,17 +137,18 @@ impl Journal {
         for (file, bytes) in contents.iter().enumerate() {
             search(file, bytes, &mut found);
         }
-        let damage = |record: String, location: String, problem| {
+        let corruption = |record: String, location: String, problem| {
             OpenError::Corrupt(Corruption {
                 record,
                 location,
                 problem,
             })
         };
-        // Creation writes a first record, so a valid journal always has an intact one.
+        // A new journal starts with an empty record, so a journal without any intact record is
+        // corrupt.
         let Some((&last, newest)) = found.last_key_value() else {
             let location = path.display().to_string();
-            return Err(damage("journal".into(), location, RecordError::Missing));
+            return Err(corruption("journal".into(), location, RecordError::Missing));
         };
         let mut writes = Vec::new();
         let mut before: Option<&ScannedRecord<'_>> = None;
@@ -160,7 +163,7 @@ impl Journal {
                     None => path.display().to_string(),
                 };
                 let why = format!("it is missing or damaged, and record {last} after it is intact");
-                return Err(damage(
+                return Err(corruption(
                     format!("record {number} of the journal"),
                     location,
                     RecordError::Contents(why),
@@ -168,7 +171,7 @@ impl Journal {
             };
             decode_writes(record.writes, &mut writes).map_err(|problem| {
                 let file = path.join(FILES[record.file]);
-                damage(
+                corruption(
                     format!("record {number} of the journal"),
                     format!("{}, byte {}", file.display(), record.start),
                     problem,
@@ -292,7 +295,7 @@ impl Journal {
         let segment = &self.files[self.current];
         let outcome = segment.file.write_all_at(&buffer, segment.position);
         buffer.clear();
-        buffer.shrink_to(4 * STEP as usize);
+        buffer.shrink_to(4 * PREALLOCATION_BYTES as usize);
         self.buffer = buffer;
         outcome.map_err(|error| self.failed("write", &error))?;
         let synced = self.fdatasync();
@@ -306,8 +309,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Preallocates and syncs zeros up to one step past `end`. The next record then needs no
-    /// metadata update.
+    /// Extends the active journal file with zeros, up to `step` bytes past `end`, and syncs it.
+    /// Writing the next record then changes no file metadata.
     fn grow(&mut self, end: u64) -> Result<(), StoreError> {
         let segment = &self.files[self.current];
         let from = segment.written;
@@ -363,9 +366,9 @@ fn segment(disk: &Disk) -> u64 {
 /// Returns the preallocation step for `disk`, in bytes.
 fn step(disk: &Disk) -> u64 {
     match disk {
-        Disk::System => STEP,
+        Disk::System => PREALLOCATION_BYTES,
         #[cfg(feature = "simulation")]
-        Disk::Simulated(_) => crate::simulation::STEP,
+        Disk::Simulated(_) => crate::simulation::PREALLOCATION_BYTES,
     }
 }
 
@@ -380,8 +383,8 @@ fn create(disk: &Disk, path: &Path) -> io::Result<()> {
     for (index, name) in FILES.into_iter().enumerate() {
         let mut bytes = Vec::new();
         if index == 0 {
-            // A random first number prevents clients from storing data that passes as a journal
-            // record.
+            // Start the record sequence numbers at a random value. Clients then cannot craft a
+            // payload that recovery mistakes for a journal record.
             let first = RandomState::new().hash_one(name) >> 2;
             encode(first, first + 1, &[], &mut bytes);
         }

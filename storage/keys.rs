@@ -12,12 +12,12 @@ use sled::IVec;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct GroupId(pub(crate) u32);
 
-/// A kind of metadata record. Each group has at most one record per slot.
+/// The kind of a Raft group's metadata record. Each group has at most one record of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Slot {
     /// The last vote.
     Vote = 1,
-    /// The last log id known to be committed; may lag.
+    /// The id of the last log entry known to be committed. It may lag behind Raft's commit index.
     Committed = 2,
     /// The last log id that was purged.
     Purged = 3,
@@ -30,15 +30,16 @@ pub(crate) enum Slot {
 pub(crate) enum Key {
     /// The marker record, written once when the database is created.
     Marker,
-    /// Maps a group's name to its number.
+    /// The key of the record that maps a Raft group's name to its [`GroupId`].
     Group(String),
     /// A metadata record of a group.
     Slot(GroupId, Slot),
-    /// A run of log entries, or one part of a run that is too large for one record.
+    /// The key of a run, which is a batch of consecutive log entries. An oversized run is split
+    /// into parts with one key each.
     Run {
         /// The group that owns the log.
         group: GroupId,
-        /// Index of the first entry in the run.
+        /// Log index of the first entry stored under this key.
         first: u64,
         /// The part number, starting at 0.
         part: u16,

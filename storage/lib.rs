@@ -54,10 +54,10 @@ pub use crate::snapshot::{SnapshotReader, SnapshotStore, SnapshotWriter, StoredS
 use crate::tree::Tree;
 use crate::writer::Writer;
 
-/// A node's data folder, open and locked. Clones share it.
+/// A node's open and locked data folder. Clones share it.
 ///
-/// The folder is closed by [`Storage::close`], or when the last clone and the last handle of a
-/// group are dropped; both wait for the disk.
+/// The folder closes on [`Storage::close`], or when all clones and all log and snapshot stores are
+/// dropped. Closing blocks until pending writes are durable.
 #[derive(Clone, Debug)]
 pub struct Storage {
     inner: Arc<Inner>,
@@ -86,7 +86,8 @@ pub(crate) struct Inner {
 enum WriterMode {
     /// A dedicated writer thread.
     Thread(JoinHandle<()>),
-    /// Under simulation, blocking callers run the writer inline, and a task handles all other jobs.
+    /// No writer thread, for simulation. Blocking calls run the writer themselves, and a tokio task
+    /// runs it for all other jobs.
     #[cfg(feature = "simulation")]
     Inline,
 }
@@ -141,7 +142,8 @@ impl Storage {
             disk,
         };
         if !layout.disk.is_simulated() {
-            // Locking writes to the folder, and a folder of another format must stay untouched.
+            // Check the format version before taking the lock. Taking the lock writes a file, and a
+            // folder with an unsupported format must stay unchanged.
             check_format(path, stored_format(path).unwrap_or(FORMAT))?;
             handles::reserve();
         }
@@ -254,16 +256,16 @@ impl Storage {
     ///
     /// Fails on an I/O error or an invalid checksum.
     pub fn read_metadata(&self, name: &str) -> io::Result<Option<String>> {
-        let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let corrupt = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let layout = &self.inner.layout;
         let bytes = match layout.disk.read(&layout.root.join(name)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let text = String::from_utf8(bytes).map_err(|error| damaged(error.to_string()))?;
+        let text = String::from_utf8(bytes).map_err(|error| corrupt(error.to_string()))?;
         let body =
-            identity::verify_checksum(&text).map_err(|problem| damaged(problem.to_string()))?;
+            identity::verify_checksum(&text).map_err(|problem| corrupt(problem.to_string()))?;
         Ok(Some(body.to_owned()))
     }
 
@@ -374,7 +376,7 @@ async fn run_simulated_writer(
     writer: Arc<Mutex<Writer>>,
 ) {
     loop {
-        let due = lock(&writer).lazy_due();
+        let due = lock(&writer).flush_deadline();
         let late = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due.into()).await,

@@ -19,16 +19,16 @@ use openraft::{OptionalSend, RaftLogReader, RaftTypeConfig};
 
 use crate::Inner;
 use crate::database;
-use crate::fault::{RecordError, StoreError, damage};
+use crate::fault::{RecordError, StoreError, corruption};
 use crate::keys::{GroupId, Key, Slot};
 use crate::queue::{Callback, Encoded, Job, Op, Progress};
 use crate::record::{self, Kind};
 use crate::run::{decode, encode, read_run};
 use crate::writer::ENTRY_MAX;
 
-/// Capacity of the entry cache, in encoded bytes. Older entries are read from the database.
+/// Capacity of the log entry cache, in encoded bytes. Older entries are read from the database.
 ///
-/// Tests use a small cache, so that one read spans both sources.
+/// Tests use a small capacity, so that a single read uses both the cache and the database.
 const CACHE_BYTES: usize = if cfg!(test) { 4096 } else { 8 * 1024 * 1024 };
 
 /// Maximum encoded bytes returned by `limited_get_log_entries`.
@@ -84,7 +84,7 @@ pub(crate) struct State<C: RaftTypeConfig> {
     pub(crate) last: Option<LogIdOf<C>>,
     /// Index of the first entry. Meaningless while the log is empty.
     pub(crate) first: u64,
-    /// A contiguous suffix of the log.
+    /// The newest log entries, with consecutive indices.
     cache: VecDeque<Cached<C>>,
     cache_bytes: usize,
     /// Number of truncations and purges. A reader retries if it changes during a read.
@@ -117,7 +117,7 @@ impl<C: RaftTypeConfig> State<C> {
         }
     }
 
-    /// Index after the last entry; `None` while the log has never held any.
+    /// Returns the index after the last entry, or `None` if the log has never had an entry.
     fn next(&self) -> Option<u64> {
         self.last.as_ref().map(|last| last.index + 1)
     }
@@ -214,7 +214,7 @@ impl<C: RaftTypeConfig> LogStore<C> {
                 records.next().transpose().map_err(failed)
             })?;
             for (index, entry) in (run.first..).zip(run.entries()) {
-                let entry = entry.map_err(|problem| damage(&run.key, problem))?;
+                let entry = entry.map_err(|problem| corruption(&run.key, problem))?;
                 if (from..to).contains(&index) {
                     if size > 0 && size + entry.len() > limit {
                         return Ok(entries);
@@ -271,7 +271,7 @@ impl<C: RaftTypeConfig> LogStore<C> {
                     first: read_to,
                     part: 0,
                 };
-                return Err(damage(&key, RecordError::Missing));
+                return Err(corruption(&key, RecordError::Missing));
             }
             if read_to == cold_to && cold_to < to && limit == usize::MAX {
                 if state.cache_first() > cold_to {

@@ -1,8 +1,9 @@
 //! Loads and verifies all records of a Raft group when it is opened.
 //!
-//! This runs on the caller's thread. The writer receives the index of entry runs, and the
-//! [`LogStore`] receives the log's metadata. Corrupt or missing records cause an error and are
-//! never repaired. The writer also deletes purged runs that the previous process left behind.
+//! Loading happens on the caller's thread. The writer receives an index of the stored entry batches
+//! (runs), and the [`LogStore`] receives the log's metadata. Corrupt or missing records cause an
+//! error and are never repaired. The writer also deletes purged batches that the previous process
+//! left behind.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +15,7 @@ use serde::de::DeserializeOwned;
 use sled::IVec;
 
 use crate::database::{self, sled_failed};
-use crate::fault::{OpenError, RecordError, damage, describe};
+use crate::fault::{OpenError, RecordError, corruption, describe};
 use crate::keys::{GroupId, Key, Slot};
 use crate::log::{GroupGuard, LogStore, Shared, State};
 use crate::queue::{Op, Progress, Run};
@@ -52,7 +53,8 @@ pub(crate) fn group<C: RaftTypeConfig>(
         group,
         name: name.to_owned(),
     });
-    // An earlier handle of this group may have left writes that are not in the database yet.
+    // If this group was open before, some of its writes may exist only in the journal. Run a
+    // checkpoint before reading the database.
     inner.run(Op::Checkpoint)?;
 
     let vote: Option<VoteOf<C>> = slot(&tree, group, Slot::Vote, Kind::Vote)?;
@@ -96,13 +98,13 @@ fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> 
     let mut next = 1;
     for found in tree.scan_prefix(Key::groups_prefix()) {
         let (bytes, value) = found.map_err(|error| sled_failed("read", &error))?;
-        let damaged = |key: &Key, problem| OpenError::Corrupt(describe(key, &bytes, problem));
+        let corrupt = |key: &Key, problem| OpenError::Corrupt(describe(key, &bytes, problem));
         let Some(key @ Key::Group(_)) = Key::decode(&bytes) else {
             let why = RecordError::Contents("its name is not text".into());
-            return Err(damaged(&Key::Group("?".into()), why));
+            return Err(corrupt(&Key::Group("?".into()), why));
         };
         let body = record::verify(Kind::Group, &bytes, &value)
-            .map_err(|problem| damaged(&key, problem))?;
+            .map_err(|problem| corrupt(&key, problem))?;
         let number: u32 = decode(&key, body).map_err(open_error)?;
         if key == Key::Group(name.to_owned()) {
             return Ok(GroupId(number));
@@ -114,7 +116,8 @@ fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> 
     encode(&next, &mut record)?;
     record::finish(&mut record, &key);
     inner.run(Op::Put { key, record })?;
-    // Checkpoint now, because the next id assignment scans the database.
+    // Write the new group id to the database now, because the next call scans the database to find
+    // a free id.
     inner.run(Op::Checkpoint)?;
     Ok(GroupId(next))
 }
@@ -154,7 +157,7 @@ fn scan<C: RaftTypeConfig>(
         garbage: Vec::new(),
         last: None,
     };
-    // Index that must come next; unknown only at the start of a log that was never purged.
+    // The expected index of the next log entry. It starts as `None` if the log was never purged.
     let mut expected = purged.map(|_| live);
     let failed = |error: sled::Error| sled_failed("read", &error);
     let mut records = tree.scan_prefix(Key::runs_prefix(group)).peekable();
@@ -223,7 +226,8 @@ fn is_part(found: &Result<(IVec, IVec), sled::Error>) -> bool {
     }
 }
 
-/// Decodes the log id of a run's last entry, and checks that it has the expected `index`.
+/// Decodes the log id of `entry`, the last entry of a stored batch, and checks that it has the
+/// expected `index`.
 fn last_log_id<C: RaftTypeConfig>(
     key: &Key,
     entry: &[u8],
@@ -233,7 +237,7 @@ fn last_log_id<C: RaftTypeConfig>(
     let found = entry.index();
     if found != index {
         let why = format!("the entry at index {index} says it is at index {found}");
-        let fault = damage(key, RecordError::Contents(why));
+        let fault = corruption(key, RecordError::Contents(why));
         return Err(open_error(fault));
     }
     Ok(entry.log_id())

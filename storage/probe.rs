@@ -47,7 +47,7 @@ pub struct Contents {
     pub entries: Vec<Entry>,
 }
 
-/// An open group. Clones share it.
+/// A test handle to an open Raft group's log and snapshots. Clones share the group.
 #[derive(Clone, Debug)]
 pub struct Probe {
     log: LogStore<Types>,

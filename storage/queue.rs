@@ -47,15 +47,16 @@ pub(crate) enum Op {
     Append { group: GroupId, entries: Encoded },
     /// Removes all entries with an index of at least `from`.
     Truncate { group: GroupId, from: u64 },
-    /// Purges entries up to and including `upto`. `record` is the framed purged log id.
+    /// Purges entries up to and including `upto`. `record` is the database record that stores the
+    /// last purged log id.
     Purge {
         group: GroupId,
         upto: u64,
         record: Vec<u8>,
     },
-    /// Write one framed record.
+    /// Writes one record, which already has its header and checksum, under `key`.
     Put { key: IVec, record: Vec<u8> },
-    /// Registers a newly opened group, with the entry runs found on disk.
+    /// Registers a newly opened Raft group, with the batches of log entries (runs) found on disk.
     Register {
         group: GroupId,
         progress: Arc<Progress>,
@@ -97,7 +98,8 @@ impl Job {
 /// Log positions shared between a group's `LogStore` and the writer.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// Entries below this index can be read from the database; the others are in the handle's cache.
+    /// The log index below which entries can be read from the database. Later entries are in the
+    /// `LogStore`'s cache.
     pub(crate) applied: AtomicU64,
     /// The encoded committed log id and its dirty flag. The `LogStore` updates it on every commit,
     /// and the writer persists it periodically.
@@ -107,7 +109,8 @@ pub(crate) struct Progress {
 /// The job queue between store handles and the writer thread.
 #[derive(Debug)]
 pub(crate) struct Queue {
-    /// Shared by handles and the writer. The lock is never held during I/O.
+    /// The queued jobs and flags, shared by the stores and the writer thread. The lock is never
+    /// held during I/O.
     state: Mutex<State>,
     wake: Condvar,
     /// Wakes the task that stands in for the writer thread under simulation.
@@ -121,7 +124,7 @@ pub(crate) struct Queue {
 struct State {
     jobs: VecDeque<Job>,
     /// Whether a group's committed index has changed and is not persisted yet.
-    lazy: bool,
+    committed_dirty: bool,
     closed: bool,
 }
 
@@ -181,8 +184,8 @@ impl Queue {
         self.woken.notified().await;
     }
 
-    /// Queues an operation, calls `work`, and blocks until the operation is durable. Do not call it
-    /// from async code.
+    /// Queues an operation and blocks until it is durable. Calls `work` before blocking, which lets
+    /// a simulation run the writer inline. Do not call this method from async code.
     pub(crate) fn run(&self, op: Op, work: impl FnOnce()) -> Result<(), StoreError> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let done: Callback = Box::new(move |outcome| {
@@ -202,8 +205,8 @@ impl Queue {
     /// Notifies the writer that a group's committed index has changed.
     pub(crate) fn mark_committed_dirty(&self) {
         let mut state = self.lock();
-        if !state.lazy {
-            state.lazy = true;
+        if !state.committed_dirty {
+            state.committed_dirty = true;
             drop(state);
             self.notify();
         }
@@ -225,9 +228,10 @@ impl Queue {
     }
 
     /// Waits for work until the optional `deadline`, and returns the jobs for one commit.
-    pub(crate) fn take(&self, deadline: Option<Instant>, knows_lazy: bool) -> Batch {
+    pub(crate) fn take(&self, deadline: Option<Instant>, flush_scheduled: bool) -> Batch {
         let mut state = self.lock();
-        while state.jobs.is_empty() && !state.closed && (knows_lazy || !state.lazy) {
+        while state.jobs.is_empty() && !state.closed && (flush_scheduled || !state.committed_dirty)
+        {
             let Some(deadline) = deadline else {
                 state = self
                     .wake
@@ -258,14 +262,14 @@ impl Queue {
         };
         Batch {
             jobs,
-            lazy: state.lazy,
+            committed_dirty: state.committed_dirty,
             closed: state.closed && state.jobs.is_empty(),
         }
     }
 
     /// Clears the flag that reports a changed committed index.
     pub(crate) fn clear_committed_dirty(&self) {
-        self.lock().lazy = false;
+        self.lock().committed_dirty = false;
     }
 }
 
@@ -273,7 +277,7 @@ impl Queue {
 pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
     /// Whether a committed index needs to be persisted.
-    pub(crate) lazy: bool,
+    pub(crate) committed_dirty: bool,
     /// Whether the queue is closed and this is its last batch.
     pub(crate) closed: bool,
 }

@@ -30,7 +30,7 @@ pub(crate) enum Kind {
     RunHead = 7,
     /// A subsequent part of an entry that spans several records.
     RunPart = 8,
-    /// Names the current snapshot file.
+    /// A pointer to the current snapshot file.
     Snapshot = 9,
     /// The first frame of a snapshot file, with the caller's metadata.
     SnapshotMeta = 10,
@@ -79,7 +79,7 @@ pub enum RecordError {
         /// The version byte.
         found: u8,
     },
-    /// The record type does not match its key or position.
+    /// The record's type is not the one expected for its database key or its position in a file.
     Type {
         /// The expected type code.
         expected: u8,
@@ -256,9 +256,9 @@ mod tests {
     fn every_bit_flip_is_detected() {
         let record = frame(Kind::Run, b"k", b"some log entries");
         for bit in 0..record.len() * 8 {
-            let mut damaged = record.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(verify(Kind::Run, b"k", &damaged).is_err(), "bit {bit}");
+            let mut corrupt = record.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(verify(Kind::Run, b"k", &corrupt).is_err(), "bit {bit}");
         }
     }
 

@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::fault::{RecordError, StoreError, damage};
+use crate::fault::{RecordError, StoreError, corruption};
 use crate::keys::Key;
 use crate::record::{self, Kind, split_entry};
 
@@ -40,23 +40,24 @@ impl ReadRun {
     }
 }
 
-/// Verifies a run's first record, given as key `bytes` and `value`. Fetches any further parts with
-/// `next`.
+/// Reads and verifies a stored batch of log entries. `bytes` and `value` are the key and value of
+/// its first record. `next` fetches the remaining records of a multi-part entry.
 pub(crate) fn read_run(
     bytes: &[u8],
     value: &[u8],
     mut next: impl FnMut() -> Result<Option<(sled::IVec, sled::IVec)>, StoreError>,
 ) -> Result<ReadRun, StoreError> {
-    let invalid_key = |key: &Key| damage(key, RecordError::Contents("not a log entry key".into()));
+    let invalid_key =
+        |key: &Key| corruption(key, RecordError::Contents("not a log entry key".into()));
     let key = Key::decode(bytes).ok_or_else(|| invalid_key(&Key::Marker))?;
     let Key::Run { group, first, part } = key else {
         return Err(invalid_key(&key));
     };
-    let damaged = |problem| damage(&key, problem);
+    let corrupt = |problem| corruption(&key, problem);
     if part != 0 {
-        return Err(damaged(RecordError::Contents("its head is missing".into())));
+        return Err(corrupt(RecordError::Contents("its head is missing".into())));
     }
-    let (kind, body) = record::verify_any(bytes, value).map_err(damaged)?;
+    let (kind, body) = record::verify_any(bytes, value).map_err(corrupt)?;
     if kind == Kind::Run as u8 {
         let body = body.to_vec();
         return Ok(ReadRun {
@@ -67,7 +68,7 @@ pub(crate) fn read_run(
         });
     }
     if kind != Kind::RunHead as u8 {
-        return Err(damaged(RecordError::Type {
+        return Err(corrupt(RecordError::Type {
             expected: Kind::Run as u8,
             found: kind,
         }));
@@ -76,16 +77,16 @@ pub(crate) fn read_run(
     let (parts, piece) = body
         .split_first_chunk::<2>()
         .ok_or_else(too_short)
-        .map_err(damaged)?;
+        .map_err(corrupt)?;
     let parts = u16::from_le_bytes(*parts);
     let mut whole = piece.to_vec();
     for part in 1..parts {
         let expected = Key::Run { group, first, part };
-        let damaged = |problem| damage(&expected, problem);
+        let corrupt = |problem| corruption(&expected, problem);
         let found = next()?.filter(|(bytes, _)| *bytes == expected.encode());
-        let (bytes, value) = found.ok_or_else(|| damaged(RecordError::Missing))?;
-        let body = record::verify(Kind::RunPart, &bytes, &value).map_err(damaged)?;
-        whole.extend_from_slice(body.get(2..).ok_or_else(too_short).map_err(damaged)?);
+        let (bytes, value) = found.ok_or_else(|| corrupt(RecordError::Missing))?;
+        let body = record::verify(Kind::RunPart, &bytes, &value).map_err(corrupt)?;
+        whole.extend_from_slice(body.get(2..).ok_or_else(too_short).map_err(corrupt)?);
     }
     Ok(ReadRun {
         key,
@@ -96,7 +97,7 @@ pub(crate) fn read_run(
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(key: &Key, bytes: &[u8]) -> Result<T, StoreError> {
-    let contents = |why: String| damage(key, RecordError::Contents(why));
+    let contents = |why: String| corruption(key, RecordError::Contents(why));
     let (value, rest) =
         postcard::take_from_bytes(bytes).map_err(|error| contents(error.to_string()))?;
     if rest.is_empty() {

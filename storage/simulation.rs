@@ -24,7 +24,7 @@ const SECTOR: usize = 512;
 /// Simulated journal file size, in bytes. It is small to force frequent rotation.
 pub(crate) const SEGMENT: u64 = 128 * 1024;
 /// Simulated journal preallocation step, in bytes.
-pub(crate) const STEP: u64 = 32 * 1024;
+pub(crate) const PREALLOCATION_BYTES: u64 = 32 * 1024;
 
 /// A disk in memory. Clones share it; it outlives the node that uses it.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ struct State {
     database_durable: Records,
     database_unsynced: Vec<(IVec, Option<IVec>)>,
     on: bool,
-    /// True after a power cut, false after a mere process crash.
+    /// Whether the disk stopped because of a power cut rather than a process crash.
     power_lost: bool,
     /// Number of operations until the scheduled power cut.
     left: Option<u64>,

@@ -30,14 +30,14 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum size of snapshot metadata, in bytes.
 const META_MAX: usize = 1024 * 1024;
 
-/// Bytes between two syncs of a snapshot file. A larger interval stalls the log's fdatasync for
-/// longer.
+/// Number of bytes written between two syncs of a snapshot file. A larger value makes each sync
+/// slower, which delays the fdatasync of the Raft log.
 const SYNC_EVERY: u64 = 4 * 1024 * 1024;
 
-/// Initial and maximum retry backoff.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
+/// Initial and maximum delay between retries of a failed snapshot save or load.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 
-/// Interval at which a retry backoff checks whether the store has closed.
+/// Interval between checks for a closed store while a snapshot operation waits to retry.
 const RETRY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Saves and loads the snapshots of one Raft group. Clones share the store.
@@ -50,7 +50,8 @@ pub struct SnapshotStore {
 struct Shared {
     guard: Arc<GroupGuard>,
     folder: PathBuf,
-    /// The lock prevents replacing the current snapshot while a reader opens it.
+    /// The store's mutable state. The lock prevents replacing the current snapshot while a reader
+    /// opens it.
     state: Mutex<State>,
 }
 
@@ -60,7 +61,7 @@ struct State {
     next: u64,
 }
 
-/// The record that names the current snapshot.
+/// The database record that identifies the current snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pointer {
     sequence: u64,
@@ -157,7 +158,7 @@ impl SnapshotStore {
         is_transient: impl Fn(&StoreError) -> bool,
     ) -> Result<T, StoreError> {
         let inner = &self.shared.guard.inner;
-        let (mut backoff, longest) = RETRY;
+        let (mut backoff, longest) = RETRY_BACKOFF;
         loop {
             let outcome = work();
             let is_simulated = inner.layout.disk.is_simulated();
@@ -241,7 +242,7 @@ impl SnapshotStore {
         let opened = self.disk().open_to_read(&path);
         let file = opened.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
-                StoreError::Corrupt(self.damage(&name, RecordError::Missing))
+                StoreError::Corrupt(self.corruption(&name, RecordError::Missing))
             }
             _ => StoreError::file(format!("cannot open {}", path.display()), &error),
         })?;
@@ -258,12 +259,12 @@ impl SnapshotStore {
             ended: false,
         };
         let failed = |error: io::Error| match error.downcast::<Corruption>() {
-            Ok(damage) => StoreError::Corrupt(damage),
+            Ok(corruption) => StoreError::Corrupt(corruption),
             Err(error) => StoreError::file(format!("cannot read {}", path.display()), &error),
         };
         if data.next_frame().map_err(failed)? != Kind::SnapshotMeta as u8 {
             let problem = RecordError::Contents("it does not begin with its metadata".into());
-            return Err(StoreError::Corrupt(data.damage(problem)));
+            return Err(StoreError::Corrupt(data.corruption(problem)));
         }
         let meta = std::mem::take(&mut data.chunk);
         Ok(Some(StoredSnapshot {
@@ -280,14 +281,14 @@ impl SnapshotStore {
         match io::copy(&mut snapshot.data, &mut io::sink()) {
             Ok(_) => Ok(()),
             Err(error) => Err(match error.downcast::<Corruption>() {
-                Ok(damage) => OpenError::Corrupt(damage),
+                Ok(corruption) => OpenError::Corrupt(corruption),
                 Err(source) => failed("cannot read a snapshot in", &self.shared.folder)(source),
             }),
         }
     }
 
-    fn damage(&self, name: &str, problem: RecordError) -> Corruption {
-        damage(&self.shared.guard.name, name, problem)
+    fn corruption(&self, name: &str, problem: RecordError) -> Corruption {
+        corruption(&self.shared.guard.name, name, problem)
     }
 
     fn disk(&self) -> &Disk {
@@ -305,7 +306,7 @@ impl SnapshotStore {
 /// Converts a runtime error into an [`OpenError`], mapping corruption to its own variant.
 pub(crate) fn open_error(fault: StoreError) -> OpenError {
     match fault {
-        StoreError::Corrupt(damage) => OpenError::Corrupt(damage),
+        StoreError::Corrupt(corruption) => OpenError::Corrupt(corruption),
         other => OpenError::StoreError(other),
     }
 }
@@ -318,13 +319,14 @@ pub struct SnapshotWriter {
     name: String,
     path: PathBuf,
     sequence: u64,
-    /// The frame under construction.
+    /// Buffer for the next checksummed frame of the snapshot file.
     frame: Vec<u8>,
-    /// Frames written.
+    /// Number of frames written to the snapshot file.
     chunks: u64,
     length: u64,
     unsynced: u64,
-    /// Whether the pointer to this file may have reached the disk.
+    /// Whether the database record that points to this file may be durable. If so, the file must
+    /// not be deleted.
     committed: bool,
 }
 
@@ -344,8 +346,8 @@ impl SnapshotWriter {
         record::finish(&mut record, &key);
 
         let mut state = self.store.state();
-        // The pointer may reach the disk even if the write reports an error, so never delete the
-        // file.
+        // Keep the snapshot file from here on. The database record that points to it may become
+        // durable even if the write reports an error.
         self.committed = true;
         inner.run(Op::Put { key, record })?;
         let previous = state.current.replace(pointer);
@@ -435,7 +437,7 @@ impl Drop for SnapshotWriter {
     }
 }
 
-/// Reads a snapshot's data. Damage is an `InvalidData` error that carries a [`Corruption`].
+/// Reads a snapshot's data. Corrupt data yields an `InvalidData` error that wraps a [`Corruption`].
 #[derive(Debug)]
 pub struct SnapshotReader {
     file: BufReader<DiskFile>,
@@ -453,7 +455,7 @@ impl SnapshotReader {
     /// Reads and checks the next frame into `chunk`; returns its type.
     fn next_frame(&mut self) -> io::Result<u8> {
         let mut header = [0; HEADER];
-        self.read_exact_or_damage(&mut header)?;
+        self.read_exact_or_corruption(&mut header)?;
         let length = record::announced_length(&header);
         let limit = CHUNK_BYTES.max(META_MAX);
         if length > limit {
@@ -465,7 +467,7 @@ impl SnapshotReader {
         }
         let mut frame = header.to_vec();
         frame.resize(HEADER + length, 0);
-        self.read_exact_or_damage(&mut frame[HEADER..])?;
+        self.read_exact_or_corruption(&mut frame[HEADER..])?;
         let key = frame_key(&self.name, self.frames);
         let kind = match record::verify_any(&key, &frame) {
             Ok((kind, _)) => kind,
@@ -478,7 +480,7 @@ impl SnapshotReader {
         Ok(kind)
     }
 
-    fn read_exact_or_damage(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+    fn read_exact_or_corruption(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         let result = self.file.read_exact(buffer);
         result.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => {
@@ -507,8 +509,8 @@ impl SnapshotReader {
         Ok(())
     }
 
-    fn damage(&self, problem: RecordError) -> Corruption {
-        damage(
+    fn corruption(&self, problem: RecordError) -> Corruption {
+        corruption(
             &self.group,
             &format!("{}, frame {}", self.name, self.frames),
             problem,
@@ -516,7 +518,7 @@ impl SnapshotReader {
     }
 
     fn error(&self, problem: RecordError) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, self.damage(problem))
+        io::Error::new(io::ErrorKind::InvalidData, self.corruption(problem))
     }
 }
 
@@ -570,7 +572,7 @@ fn frame_key(name: &str, frame: u64) -> Vec<u8> {
     key
 }
 
-fn damage(group: &str, location: &str, problem: RecordError) -> Corruption {
+fn corruption(group: &str, location: &str, problem: RecordError) -> Corruption {
     Corruption {
         record: format!("snapshot of group `{group}`"),
         location: location.into(),

@@ -13,7 +13,7 @@ use crate::simulation::SimulatedDisk;
 /// A key and its record, or a read error.
 type ScanItem = Result<(IVec, IVec), sled::Error>;
 
-/// An open map. Clones share it.
+/// A handle to the ordered key-value map that stores the records. Clones share the map.
 #[derive(Clone, Debug)]
 pub(crate) enum Tree {
     Sled(sled::Db),

@@ -22,7 +22,7 @@ use sled::IVec;
 
 use crate::checkpoint::{Backlog, CheckpointMark};
 use crate::database::{VALUE_MAX, Write, panic_text};
-use crate::fault::{HealthCell, RecordError, StoreError, damage};
+use crate::fault::{HealthCell, RecordError, StoreError, corruption};
 use crate::journal::Journal;
 use crate::keys::{GroupId, Key, Slot};
 use crate::queue::{Batch, Encoded, Job, Op, Progress, Queue, Run};
@@ -45,9 +45,9 @@ struct GroupLog {
     progress: Arc<Progress>,
     runs: BTreeMap<u64, Run>,
     open_run: Option<OpenRun>,
-    /// Index after the last entry staged.
+    /// Log index after the last entry that was prepared for the journal.
     next: u64,
-    /// Index after the last entry that has reached the backlog and is still in the log.
+    /// Log index after the last entry that is durable in the journal and has not been truncated.
     logged: u64,
 }
 
@@ -67,10 +67,11 @@ pub(crate) struct Writer {
     groups: BTreeMap<GroupId, GroupLog>,
     /// The ordered writes for the next journal record.
     staged: Vec<Write>,
-    /// Keys of purged runs, to be deleted from the database. None of them is written again.
+    /// Database keys of purged log entries, waiting for deletion. These keys are never written
+    /// again.
     garbage: Vec<IVec>,
-    /// Deadline for persisting deferred writes, or `None` if there are none.
-    lazy_due: Option<Instant>,
+    /// Deadline for persisting the committed index and purges, or `None` if neither is pending.
+    flush_deadline: Option<Instant>,
 }
 
 impl std::fmt::Debug for Writer {
@@ -94,14 +95,16 @@ impl Writer {
             groups: BTreeMap::new(),
             staged: Vec::new(),
             garbage: Vec::new(),
-            lazy_due: None,
+            flush_deadline: None,
         }
     }
 
     /// Commits batches until the queue is closed and empty.
     pub(crate) fn run(mut self) {
         loop {
-            let batch = self.queue.take(self.lazy_due, self.lazy_due.is_some());
+            let batch = self
+                .queue
+                .take(self.flush_deadline, self.flush_deadline.is_some());
             if self.process_batch(batch, Instant::now()) {
                 return;
             }
@@ -118,13 +121,13 @@ impl Writer {
 
     /// Returns the deadline for persisting deferred writes, if any.
     #[cfg(feature = "simulation")]
-    pub(crate) fn lazy_due(&self) -> Option<Instant> {
-        self.lazy_due
+    pub(crate) fn flush_deadline(&self) -> Option<Instant> {
+        self.flush_deadline
     }
 
     fn process_batch(&mut self, batch: Batch, now: Instant) -> bool {
-        if batch.lazy {
-            self.lazy_due.get_or_insert(now + FLUSH_DELAY);
+        if batch.committed_dirty {
+            self.flush_deadline.get_or_insert(now + FLUSH_DELAY);
         }
         self.process_jobs(batch.jobs, batch.closed, now);
         batch.closed
@@ -178,8 +181,8 @@ impl Writer {
         checkpoint: bool,
         now: Instant,
     ) -> Result<(), StoreError> {
-        let lazy = checkpoint || self.lazy_due.is_some_and(|due| due <= now);
-        let durable = lazy || jobs.iter().any(|job| job.durable);
+        let committed_dirty = checkpoint || self.flush_deadline.is_some_and(|due| due <= now);
+        let durable = committed_dirty || jobs.iter().any(|job| job.durable);
         if durable {
             self.health.commit_began(now);
         }
@@ -189,16 +192,16 @@ impl Writer {
             let op = std::mem::replace(&mut job.op, Op::Checkpoint);
             self.stage(op)?;
         }
-        if lazy {
+        if committed_dirty {
             self.stage_committed();
         }
         self.close_runs();
         if durable {
             self.write()?;
-            self.lazy_due = None;
+            self.flush_deadline = None;
             self.health.commit_ended(now, Instant::now());
         } else if !jobs.is_empty() {
-            self.lazy_due.get_or_insert(now + FLUSH_DELAY);
+            self.flush_deadline.get_or_insert(now + FLUSH_DELAY);
         }
         Ok(())
     }
@@ -242,7 +245,8 @@ impl Writer {
     fn checkpoint(&mut self) -> Result<(), StoreError> {
         self.freeze()?;
         self.poll_checkpoint(true)?;
-        // Also cover the empty records from `release_other`, which belong to no checkpoint.
+        // Mark all journal records as checkpointed. This includes the empty records that
+        // `Journal::release_other` writes, which no checkpoint contains.
         self.journal.mark_checkpointed(self.journal.next());
         self.journal.close()
     }
@@ -423,17 +427,17 @@ impl Writer {
     /// Returns the record under `key`, truncated to its first `count` entries.
     fn shortened(&self, key: &Key, count: u64) -> Result<Vec<u8>, StoreError> {
         let bytes = key.encode();
-        let damaged = |problem| damage(key, problem);
+        let corrupt = |problem| corruption(key, problem);
         let staged = self.staged.iter().rev().find(|(key, _)| *key == bytes);
         let record = match staged {
             Some((_, record)) => record.as_deref().map(IVec::from),
             None => self.backlog.get(&bytes)?,
         };
-        let record = record.ok_or_else(|| damaged(RecordError::Missing))?;
-        let body = record::verify(Kind::Run, &bytes, &record).map_err(damaged)?;
+        let record = record.ok_or_else(|| corrupt(RecordError::Missing))?;
+        let body = record::verify(Kind::Run, &bytes, &record).map_err(corrupt)?;
         let mut rest = body;
         for _ in 0..count {
-            (_, rest) = split_entry(rest).map_err(damaged)?;
+            (_, rest) = split_entry(rest).map_err(corrupt)?;
         }
         let kept = &body[..body.len() - rest.len()];
         Ok(record::frame(Kind::Run, &bytes, kept))
@@ -487,7 +491,8 @@ impl Writer {
         self.staged.push((key, None));
     }
 
-    /// Stages every group's open run, because a journal record holds only complete runs.
+    /// Finishes each group's partly filled batch of log entries (run), and adds it to the next
+    /// journal record.
     fn close_runs(&mut self) {
         let open = self.groups.iter();
         let open = open.filter_map(|(&group, log)| log.open_run.is_some().then_some(group));

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use livekit_protocol as proto;
-use proto::signal_request::Message as Ask;
-use proto::signal_response::Message as Told;
+use proto::signal_request::Message as Request;
+use proto::signal_response::Message as Response;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use webrtc::data_channel::DataChannel;
@@ -77,19 +77,19 @@ pub struct Options {
     pub token: String,
     /// Subscribes to all tracks automatically.
     pub auto_subscribe: bool,
-    /// Local addresses to gather from, e.g. `127.0.0.1:0`.
+    /// Local address on which ICE candidates are gathered, e.g. `127.0.0.1:0`.
     pub bind: String,
     /// Enables NACK, receiver reports and transport-wide feedback.
     pub feedback: bool,
     /// Opens the publisher connection and its data channels.
     pub publishes: bool,
     /// Keeps the peer connections open when the signal connection breaks, and does not resume.
-    pub stays: bool,
+    pub keeps_media: bool,
     /// For load tests: counts packets at the socket and decrypts only a sample.
     pub tap: Option<Arc<Tap>>,
     /// Carries media over TCP instead of UDP.
     pub tunnel: Option<Tunnel>,
-    /// How long to wait for the join and for the transport.
+    /// Timeout for the join response, and for establishing the peer connection.
     pub timeout: Duration,
     /// Base URLs to try in turn for a resume, in place of a load balancer. If empty, the session
     /// ends with the signal connection.
@@ -111,7 +111,7 @@ impl Options {
             bind: "127.0.0.1:0".to_owned(),
             feedback: true,
             publishes: true,
-            stays: false,
+            keeps_media: false,
             tap: None,
             tunnel: None,
             timeout: Duration::from_secs(15),
@@ -130,8 +130,8 @@ pub struct Client {
     pub packets: mpsc::Receiver<Packet>,
     /// Received data messages. New messages are dropped while 65,536 are queued.
     pub messages: mpsc::Receiver<Message>,
-    responses: broadcast::Sender<Arc<Told>>,
-    asks: mpsc::Sender<Ask>,
+    responses: broadcast::Sender<Arc<Response>>,
+    requests: mpsc::Sender<Request>,
     publishes: mpsc::Sender<Publish>,
     channels: peer::Channels,
     resumes: Arc<AtomicU32>,
@@ -162,26 +162,27 @@ impl Client {
         let (packet_in, packets) = mpsc::channel(QUEUE);
         let (message_in, messages) = mpsc::channel(QUEUE);
         let (responses, _) = broadcast::channel(1024);
-        let (asks, ask_out) = mpsc::channel(256);
+        let (requests, request_out) = mpsc::channel(256);
         let (publishes, publish_out) = mpsc::channel(16);
         let (up, is_up) = oneshot::channel();
         let peers = peer::Peers::new(&options, packet_in, message_in, up).await?;
         let channels = peers.channels.clone();
         let resumes = Arc::new(AtomicU32::new(0));
-        let asked = Duration::from_secs(u64::try_from(join.ping_interval.max(1)).unwrap_or(5));
-        let ping_every = options.ping_every.unwrap_or(asked);
+        let server_interval =
+            Duration::from_secs(u64::try_from(join.ping_interval.max(1)).unwrap_or(5));
+        let ping_every = options.ping_every.unwrap_or(server_interval);
         let sid = join.participant.as_ref().map(|own| own.sid.clone());
         let driver = tokio::spawn(drive(Driver {
             offers: options.publishes,
             options,
             sid: sid.unwrap_or_default(),
             resumes: resumes.clone(),
-            heard_at: Instant::now(),
-            up_by: None,
+            last_response_at: Instant::now(),
+            reconnect_deadline: None,
             socket,
             peers,
             responses: responses.clone(),
-            asks: ask_out,
+            requests: request_out,
             publishes: publish_out,
             waiting: HashMap::new(),
             ping: tokio::time::interval(ping_every),
@@ -191,7 +192,7 @@ impl Client {
             packets,
             messages,
             responses,
-            asks,
+            requests,
             publishes,
             channels,
             resumes,
@@ -209,7 +210,7 @@ impl Client {
 
     /// Subscribes to all later signal responses.
     #[must_use]
-    pub fn responses(&self) -> broadcast::Receiver<Arc<Told>> {
+    pub fn responses(&self) -> broadcast::Receiver<Arc<Response>> {
         self.responses.subscribe()
     }
 
@@ -217,9 +218,9 @@ impl Client {
     ///
     /// # Errors
     /// If the session has ended.
-    pub async fn ask(&self, ask: Ask) -> Result<()> {
-        self.asks
-            .send(ask)
+    pub async fn request(&self, request: Request) -> Result<()> {
+        self.requests
+            .send(request)
             .await
             .ok()
             .context("the session has ended")
@@ -295,7 +296,7 @@ impl Client {
             reason: proto::DisconnectReason::ClientInitiated as i32,
             ..Default::default()
         };
-        let _ = self.ask(Ask::Leave(leave)).await;
+        let _ = self.request(Request::Leave(leave)).await;
         let abort = self.driver.abort_handle();
         if tokio::time::timeout(Duration::from_secs(3), self.driver)
             .await
@@ -309,8 +310,8 @@ impl Client {
 struct Driver {
     socket: signal::Socket,
     peers: peer::Peers,
-    responses: broadcast::Sender<Arc<Told>>,
-    asks: mpsc::Receiver<Ask>,
+    responses: broadcast::Sender<Arc<Response>>,
+    requests: mpsc::Receiver<Request>,
     publishes: mpsc::Receiver<Publish>,
     waiting: HashMap<String, Publish>,
     ping: tokio::time::Interval,
@@ -319,25 +320,26 @@ struct Driver {
     sid: String,
     resumes: Arc<AtomicU32>,
     /// Arrival time of the last signal response.
-    heard_at: Instant,
+    last_response_at: Instant,
     /// Deadline for the peer connections to reconnect after a resume.
-    up_by: Option<Instant>,
+    reconnect_deadline: Option<Instant>,
 }
 
-/// Owns the negotiation: server messages, requests and publications, one at a time.
+/// Runs the client's session loop. Handles server messages, requests and publications one at a
+/// time, so that SDP negotiations do not interleave.
 async fn drive(mut driver: Driver) -> Result<()> {
-    // The data channels of the publisher connection need an offer of their own at the start.
+    // Send an initial SDP offer, to open the publisher connection's data channels.
     if driver.offers {
         let offer = driver.peers.offer().await?;
-        driver.socket.send(Ask::Offer(offer)).await?;
+        driver.socket.send(Request::Offer(offer)).await?;
     }
     let outcome = loop {
         match driver.step().await {
-            Step::Goes => {}
+            Step::Continue => {}
             Step::Left => break Ok(()),
             Step::Ended(why) => break Err(why),
             // Keep the peer connections open without signalling.
-            Step::Lost(_) if driver.options.stays => std::future::pending().await,
+            Step::Lost(_) if driver.options.keeps_media => std::future::pending().await,
             Step::Lost(why) if driver.options.resume_at.is_empty() => break why,
             Step::Lost(_) => {
                 if let Err(failure) = driver.resume().await {
@@ -353,7 +355,7 @@ async fn drive(mut driver: Driver) -> Result<()> {
 
 /// The outcome of one iteration of the session loop.
 enum Step {
-    Goes,
+    Continue,
     /// The client left voluntarily.
     Left,
     /// The session failed and cannot be resumed.
@@ -365,7 +367,7 @@ enum Step {
 impl Step {
     fn sent(outcome: Result<()>) -> Self {
         match outcome {
-            Ok(()) => Self::Goes,
+            Ok(()) => Self::Continue,
             Err(failure) => Self::Lost(Err(failure)),
         }
     }
@@ -375,17 +377,17 @@ impl Driver {
     /// Handles the next signal response, application request or ping tick.
     async fn step(&mut self) -> Step {
         tokio::select! {
-            told = self.socket.next() => match told {
-                Ok(Some(told)) => {
-                    self.heard_at = Instant::now();
-                    self.take(told).await
+            response = self.socket.next() => match response {
+                Ok(Some(response)) => {
+                    self.last_response_at = Instant::now();
+                    self.take(response).await
                 }
                 Ok(None) => Step::Lost(Ok(())),
                 Err(failure) => Step::Lost(Err(failure)),
             },
-            Some(ask) = self.asks.recv() => {
-                let leaving = matches!(ask, Ask::Leave(_));
-                match self.socket.send(ask).await {
+            Some(request) = self.requests.recv() => {
+                let leaving = matches!(request, Request::Leave(_));
+                match self.socket.send(request).await {
                     Ok(()) if leaving => Step::Left,
                     outcome => Step::sent(outcome),
                 }
@@ -393,10 +395,10 @@ impl Driver {
             Some(publish) = self.publishes.recv() => {
                 let request = publish.request.clone();
                 self.waiting.insert(request.cid.clone(), publish);
-                Step::sent(self.socket.send(Ask::AddTrack(request)).await)
+                Step::sent(self.socket.send(Request::AddTrack(request)).await)
             }
             _ = self.ping.tick() => {
-                if self.heard_at.elapsed() > self.options.silence_max {
+                if self.last_response_at.elapsed() > self.options.silence_max {
                     return Step::Lost(Err(anyhow::anyhow!("signal connection timed out")));
                 }
                 if self.is_overdue() {
@@ -405,22 +407,22 @@ impl Driver {
                 if self.peers.is_stuck().await {
                     return Step::Ended(anyhow::anyhow!("the server stopped acknowledging data messages"));
                 }
-                let ping = Ask::PingReq(proto::Ping::default());
+                let ping = Request::PingReq(proto::Ping::default());
                 Step::sent(self.socket.send(ping).await)
             }
         }
     }
 
-    async fn take(&mut self, told: Told) -> Step {
-        let leave = match &told {
-            Told::Leave(leave) => Some(leave.clone()),
+    async fn take(&mut self, response: Response) -> Step {
+        let leave = match &response {
+            Response::Leave(leave) => Some(leave.clone()),
             _ => None,
         };
-        if let Err(failure) = self.hear(told).await {
+        if let Err(failure) = self.apply_response(response).await {
             return Step::Ended(failure);
         }
         match leave {
-            None => Step::Goes,
+            None => Step::Continue,
             Some(leave) if leave.action() == proto::leave_request::Action::Resume => {
                 Step::Lost(Ok(()))
             }
@@ -428,15 +430,15 @@ impl Driver {
         }
     }
 
-    async fn hear(&mut self, told: Told) -> Result<()> {
-        match &told {
-            Told::Offer(offer) => {
+    async fn apply_response(&mut self, response: Response) -> Result<()> {
+        match &response {
+            Response::Offer(offer) => {
                 let answer = self.peers.answer(offer).await?;
-                self.socket.send(Ask::Answer(answer)).await?;
+                self.socket.send(Request::Answer(answer)).await?;
             }
-            Told::Answer(answer) => self.peers.answered(answer).await?,
-            Told::Trickle(trickle) => self.peers.trickled(trickle).await?,
-            Told::TrackPublished(published) => {
+            Response::Answer(answer) => self.peers.answered(answer).await?,
+            Response::Trickle(trickle) => self.peers.trickled(trickle).await?,
+            Response::TrackPublished(published) => {
                 if let Some(waiting) = self.waiting.remove(&published.cid) {
                     let Some(track) = published.track.clone() else {
                         bail!("track_published without a track");
@@ -444,14 +446,14 @@ impl Driver {
                     match self.peers.add_track(&waiting.mime, &published.cid).await {
                         Ok((sender, offer)) => {
                             self.peers.note_published(published.clone());
-                            self.socket.send(Ask::Offer(offer)).await?;
+                            self.socket.send(Request::Offer(offer)).await?;
                             let _ = waiting.done.send(Ok((track, sender)));
                         }
                         Err(failure) => drop(waiting.done.send(Err(failure))),
                     }
                 }
             }
-            Told::RequestResponse(refusal)
+            Response::RequestResponse(refusal)
                 if refusal.reason() != proto::request_response::Reason::Ok =>
             {
                 for (_, waiting) in self.waiting.drain() {
@@ -462,10 +464,10 @@ impl Driver {
             }
             _ => {}
         }
-        let _ = self.responses.send(Arc::new(told));
+        let _ = self.responses.send(Arc::new(response));
         Ok(())
     }
 }
 
-/// A data channel, shared between the peers and the senders.
+/// A reference-counted handle to a data channel.
 type SharedChannel = Arc<dyn DataChannel>;

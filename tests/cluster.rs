@@ -39,7 +39,7 @@ pub fn binary() -> Result<PathBuf> {
 
 /// The environment in which a test node runs.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct NodeSpec {
     /// Region name.
     pub region: &'static str,
     /// IP address of all the node's listeners.
@@ -56,7 +56,7 @@ pub struct Place {
     pub environment: Vec<(String, String)>,
 }
 
-impl Place {
+impl NodeSpec {
     /// Returns the default environment: loopback in the test's own namespace.
     #[must_use]
     pub fn here() -> Self {
@@ -84,7 +84,7 @@ pub struct Node {
     pub url: String,
     /// UDP port of the first shard. Further shards use consecutive ports.
     pub udp_port: u16,
-    place: Place,
+    spec: NodeSpec,
     cluster_address: String,
     admin_address: String,
     config: PathBuf,
@@ -97,20 +97,20 @@ impl Node {
         id: u64,
         folder: &Path,
         seeds: &[String],
-        place: Place,
+        spec: NodeSpec,
         settings: &Value,
     ) -> Result<Self> {
         let home = folder.join(format!("n{id}"));
         std::fs::create_dir_all(&home)?;
         // The default ports are free in a dedicated namespace.
-        let (port, cluster, admin, udp) = if place.namespace.is_some() {
+        let (port, cluster, admin, udp) = if spec.namespace.is_some() {
             (7880, 7890, 7891, 7882)
         } else {
             let shards = settings.pointer("/rtc/shards").and_then(Value::as_u64);
             let udp = free_udp(u16::try_from(shards.unwrap_or(1))?)?;
             (free_tcp()?, free_tcp()?, free_tcp()?, udp)
         };
-        let address = place.address;
+        let address = spec.address;
         let cluster_address = format!("{address}:{cluster}");
         let admin_address = format!("{address}:{admin}");
         let config = home.join("flotilla.yaml");
@@ -118,12 +118,12 @@ impl Node {
             "port": port,
             "bind_addresses": [address],
             "keys": { KEY: SECRET },
-            "region": place.region,
+            "region": spec.region,
             "rtc": { "udp_port": udp, "node_ip": address },
             "cluster": {
                 "name": "test",
                 "node_id": id,
-                "data_dir": place.data.clone().unwrap_or_else(|| home.join("data")),
+                "data_dir": spec.data.clone().unwrap_or_else(|| home.join("data")),
                 "bind": cluster_address,
                 "advertise": cluster_address,
                 "secret": CLUSTER_SECRET,
@@ -131,7 +131,7 @@ impl Node {
             },
             "admin": { "bind": admin_address, "token": ADMIN_TOKEN },
         });
-        if let Some(floating) = place.floating {
+        if let Some(floating) = spec.floating {
             merge(&mut text, &json!({ "rtc": { "floating_ip": floating } }));
         }
         merge(&mut text, settings);
@@ -140,7 +140,7 @@ impl Node {
             id,
             url: format!("http://{address}:{port}"),
             udp_port: udp,
-            place,
+            spec,
             cluster_address,
             admin_address,
             config,
@@ -153,7 +153,7 @@ impl Node {
     fn join(&mut self, peer: &str) -> Result<()> {
         let config = self.config.display().to_string();
         run(
-            &self.place.program()?,
+            &self.spec.program()?,
             &["cluster", "join", "--config", &config, "--peer", peer],
         )?;
         self.start()
@@ -165,8 +165,8 @@ impl Node {
     /// If it cannot be started.
     pub fn start(&mut self) -> Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let program = self.place.program()?;
-        let mut command = match &self.place.namespace {
+        let program = self.spec.program()?;
+        let mut command = match &self.spec.namespace {
             None => Command::new(program),
             Some(namespace) => {
                 // `ip` execs the program, so the child's pid is the node's pid.
@@ -180,7 +180,7 @@ impl Node {
             .arg(&self.config)
             .env("RUST_BACKTRACE", "1")
             .envs(
-                self.place
+                self.spec
                     .environment
                     .iter()
                     .map(|(name, value)| (name, value)),
@@ -195,7 +195,7 @@ impl Node {
 
     /// Sets the binary for the node's next start.
     pub fn set_binary(&mut self, program: &Path) {
-        self.place.binary = Some(program.to_owned());
+        self.spec.binary = Some(program.to_owned());
     }
 
     /// Returns the pid of the running process.
@@ -238,10 +238,10 @@ impl Node {
         self.signal("CONT")
     }
 
-    /// Sends the process a signal, such as `TERM`, and does not wait.
+    /// Sends the process a signal, such as `TERM`, without waiting for its effect.
     ///
     /// # Errors
-    /// The node does not run.
+    /// Fails if the process is not running.
     pub fn signal(&self, name: &str) -> Result<()> {
         let pid = self.pid().context("the node does not run")?;
         // The shell has `kill` built in, so the tests need no procps.
@@ -325,18 +325,18 @@ impl Cluster {
     /// # Errors
     /// Fails if a node does not start. The error includes the end of its log.
     pub fn start(count: u64) -> Result<Self> {
-        let places = vec![Place::here(); usize::try_from(count)?];
-        Self::start_at(&places, &json!({}))
+        let specs = vec![NodeSpec::here(); usize::try_from(count)?];
+        Self::start_at(&specs, &json!({}))
     }
 
-    /// Starts one node per given environment, with `settings` merged into each configuration.
+    /// Starts one node for each entry of `specs`, with `settings` merged into each configuration.
     ///
     /// # Errors
     /// Fails if a node does not start. The error includes the end of its log.
-    pub fn start_at(places: &[Place], settings: &Value) -> Result<Self> {
+    pub fn start_at(specs: &[NodeSpec], settings: &Value) -> Result<Self> {
         let folder = TempDir::with_prefix("flotilla-test-")?;
         let mut nodes: Vec<Node> = Vec::new();
-        for (id, place) in (1..).zip(places) {
+        for (id, spec) in (1..).zip(specs) {
             let seeds: Vec<String> = nodes
                 .first()
                 .map(|first| first.cluster_address.clone())
@@ -346,7 +346,7 @@ impl Cluster {
                 id,
                 folder.path(),
                 &seeds,
-                place.clone(),
+                spec.clone(),
                 settings,
             )?);
         }
@@ -357,7 +357,7 @@ impl Cluster {
             .clone();
         let mut cluster = Self { nodes, folder };
         let config = cluster.nodes[0].config.display().to_string();
-        let program = cluster.nodes[0].place.program()?;
+        let program = cluster.nodes[0].spec.program()?;
         run(&program, &["cluster", "init", "--config", &config])?;
         cluster.nodes[0].start()?;
         cluster.wait_for(0)?;
@@ -375,11 +375,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if `cluster join` fails or the node does not start.
-    pub fn add(&mut self, place: Place, settings: &Value) -> Result<u64> {
+    pub fn add(&mut self, spec: NodeSpec, settings: &Value) -> Result<u64> {
         let id = self.nodes.len() as u64 + 1;
         // Remove the folder that a refused earlier join may have left.
         let _ = std::fs::remove_dir_all(self.folder.path().join(format!("n{id}")));
-        let mut node = Node::new(id, self.folder.path(), &[], place, settings)?;
+        let mut node = Node::new(id, self.folder.path(), &[], spec, settings)?;
         node.join(&self.nodes[0].cluster_address)?;
         self.nodes.push(node);
         self.wait_until_answers(id)?;
@@ -387,11 +387,12 @@ impl Cluster {
         Ok(id)
     }
 
-    /// Waits until each region has its voters, and knows the nodes and the URL of each other region.
+    /// Waits until each region has all its Raft voters, and has learned the nodes and the URL of
+    /// every other region.
     fn wait_until_formed(&self) -> Result<()> {
         let mut regions: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for node in self.nodes.iter().filter(|node| node.process.is_some()) {
-            regions.entry(node.place.region).or_default().push(node.id);
+            regions.entry(node.spec.region).or_default().push(node.id);
         }
         let limit = Duration::from_secs(20);
         for nodes in regions.values() {
@@ -411,10 +412,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// A region as `flotilla admin regions` shows it at a node.
+    /// Runs `flotilla admin regions` against `node` and returns the entry of the region `name`.
     ///
     /// # Errors
-    /// The node does not answer, or does not know the region.
+    /// Fails if the node does not respond or does not list the region.
     pub fn region_at(&self, node: u64, name: &str) -> Result<Value> {
         let listed = self.admin_of(node, &["regions"])?;
         let mut regions = listed["regions"].as_array().into_iter().flatten();
@@ -424,11 +425,11 @@ impl Cluster {
             .context("the region is not listed")
     }
 
-    /// Checks with `flotilla admin routes` that tracks cross regions and that none enters a region
-    /// twice.
+    /// Checks that the room has relays between regions, and that no track is relayed into the same
+    /// region twice.
     ///
     /// # Errors
-    /// Fails with the list of routes otherwise.
+    /// Fails with the output of `flotilla admin routes` otherwise.
     pub fn check_crossings(&self, room: &str) -> Result<()> {
         let listed = self.admin(&["routes", room])?;
         let routes = listed["routes"].as_array().into_iter().flatten();
@@ -504,12 +505,12 @@ impl Cluster {
         Ok(serde_json::from_str(&flotilla(&all)?)?)
     }
 
-    /// Wipes the data folder of a stopped and removed node, and joins it again through node `at`.
+    /// Wipes the data folder of a stopped and removed node, and joins it again through node `seed_node`.
     ///
     /// # Errors
     /// Returns the output of `cluster join` if it fails.
-    pub fn join_anew(&mut self, id: u64, at: u64) -> Result<()> {
-        let peer = self.node(at).cluster_address.clone();
+    pub fn wipe_and_join(&mut self, id: u64, seed_node: u64) -> Result<()> {
+        let peer = self.node(seed_node).cluster_address.clone();
         let node = self.node(id);
         ensure!(!node.is_running(), "node {id} still runs");
         let text = std::fs::read(&node.config)?;
@@ -522,9 +523,9 @@ impl Cluster {
             _ => {}
         }
         let config = node.config.display().to_string();
-        let program = node.place.program()?;
+        let program = node.spec.program()?;
         let arguments = ["cluster", "join", "--config", &config, "--peer", &peer];
-        run_in(node.place.namespace.as_deref(), &program, &arguments)?;
+        run_in(node.spec.namespace.as_deref(), &program, &arguments)?;
         Ok(())
     }
 
@@ -534,10 +535,10 @@ impl Cluster {
         Ok(nodes.iter().filter(|node| node["role"] == "voter").count())
     }
 
-    /// The Raft leader's id.
+    /// Returns the Raft leader's node id.
     ///
     /// # Errors
-    /// If no node knows one.
+    /// Fails if `flotilla admin status` fails or reports no leader.
     pub fn leader(&self) -> Result<u64> {
         self.admin(&["status"])?["leader"]
             .as_u64()
@@ -670,10 +671,10 @@ pub fn merge(into: &mut Value, settings: &Value) {
     }
 }
 
-/// A TCP port that is free on loopback.
+/// Returns a TCP port that is free on loopback.
 ///
 /// # Errors
-/// If there is none.
+/// Fails if no port is free.
 pub fn free_tcp() -> Result<u16> {
     free_ports(1, |port| TcpListener::bind(("127.0.0.1", port)).is_ok())
 }

@@ -13,7 +13,7 @@ mod targets;
 const MUTATIONS: u32 = 200;
 
 #[test]
-fn every_target_survives_its_corpus_and_mutations_of_it() {
+fn fuzz_targets_do_not_panic_on_original_or_mutated_corpus_inputs() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     for (name, target) in targets::TARGETS {
         let mut inputs = Vec::new();
@@ -39,7 +39,7 @@ fn every_target_survives_its_corpus_and_mutations_of_it() {
 }
 
 #[test]
-fn every_target_has_a_libfuzzer_entry_point() {
+fn every_fuzz_target_has_a_libfuzzer_entry_point() {
     for (name, _) in targets::TARGETS {
         let _ = targets::target(name);
         let file =

@@ -1,8 +1,8 @@
-//! A disk whose power can be cut: ext4 on a loop file.
+//! A disk with simulated power cuts: ext4 on a loop device.
 //!
-//! The ioctl `EXT4_IOC_SHUTDOWN` with the flag "no log flush" stops the file system at once: what is
+//! The ioctl `EXT4_IOC_SHUTDOWN` with the flag "no log flush" stops the file system at once. Data
 //! in the page cache or in the running journal transaction never reaches the image. Needs root,
-//! loop devices and `mkfs.ext4`. Unmounts and removes what it made when dropped.
+//! loop devices and `mkfs.ext4`. Dropping a disk unmounts it and removes its image.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -15,10 +15,10 @@ use anyhow::{Context, bail};
 /// Image size in bytes, enough for all runs that reuse one disk.
 const SIZE: u64 = 768 * 1024 * 1024;
 
-/// `_IOR('X', 125, __u32)` of the kernel's ext4 header.
+/// The ioctl that shuts down an ext4 file system: `_IOR('X', 125, __u32)` in the kernel's header.
 const EXT4_IOC_SHUTDOWN: libc::c_ulong = 0x8004_587D;
 
-/// Neither flush the journal nor the data.
+/// Flag for `EXT4_IOC_SHUTDOWN` that flushes neither the journal nor the data.
 const NO_LOG_FLUSH: u32 = 2;
 
 /// Checks that this machine can mount ext4 loop devices.
@@ -141,7 +141,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         if self.mounted && self.unmount().is_err() {
-            // Last resort, so that no mount outlives the test.
+            // Fall back to a lazy unmount, so that no mount outlives the test.
             run(Command::new("umount").arg("-l").arg(&self.point)).ok();
         }
     }
@@ -151,19 +151,20 @@ impl Drop for Disk {
 /// namespaces. Without mount propagation, those namespaces would keep the old mount after a
 /// [`Disk::remount`].
 #[derive(Debug)]
-pub struct Rack {
+pub struct DiskSet {
     disks: Vec<Disk>,
     folder: tempfile::TempDir,
 }
 
-impl Rack {
+impl DiskSet {
     /// Creates and mounts `count` disks. Start the processes that use them afterwards.
     ///
     /// # Errors
     /// Fails if a disk cannot be created or mounted. Mounting requires root.
     pub fn new(count: usize) -> anyhow::Result<Self> {
         let folder = tempfile::TempDir::with_prefix("flotilla-disks-")?;
-        // Mounts and unmounts under a shared mount reach the namespaces that were copied from ours.
+        // Make the folder a shared mount, so that remounts under it propagate to the child
+        // processes' mount namespaces.
         run(Command::new("mount")
             .arg("--bind")
             .args([folder.path(), folder.path()]))?;
@@ -188,15 +189,16 @@ impl Rack {
     }
 }
 
-impl Drop for Rack {
+impl Drop for DiskSet {
     fn drop(&mut self) {
         self.disks.clear();
-        // Best effort: a folder in /tmp is all that would be left.
+        // Ignore errors: a failed unmount only leaves a temporary folder behind.
         run(Command::new("umount").arg(self.folder.path())).ok();
     }
 }
 
-/// Replaces `to` with a copy of `from`. Only removes `to` if `from` does not exist.
+/// Replaces the folder `to` with a copy of `from`. If `from` does not exist, `to` is removed and
+/// nothing is copied.
 ///
 /// # Errors
 /// Fails if the removal or the copy fails.

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// CPU time of each thread of a process, nanoseconds.
+/// Returns the CPU time of each thread of a process, in nanoseconds.
 ///
 /// # Errors
-/// The process has ended.
+/// Fails if the process has exited.
 pub fn cpu_ns(process: u32) -> Result<HashMap<String, u64>> {
     let mut threads = HashMap::new();
     for task in fs::read_dir(format!("/proc/{process}/task"))? {
@@ -25,6 +25,6 @@ pub fn cpu_ns(process: u32) -> Result<HashMap<String, u64>> {
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub fn processor_time(process: u32) -> Result<Duration> {
+pub fn cpu_time(process: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(cpu_ns(process)?.values().sum()))
 }

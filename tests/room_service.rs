@@ -16,10 +16,10 @@ pub fn agent() -> ureq::Agent {
         .into()
 }
 
-/// Calls `RoomService` of a node with every grant for `room`.
+/// Calls a `RoomService` method on a node, using a token with all admin grants for `room`.
 ///
 /// # Errors
-/// The Twirp error as `code: message`, or why there was no answer.
+/// Returns the Twirp error as `code: message`, or the transport error.
 pub fn call(url: &str, method: &str, room: &str, body: &Value) -> Result<Value> {
     let grants = json!({
         "roomCreate": true, "roomList": true, "roomAdmin": true, "room": room,

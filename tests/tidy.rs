@@ -1,28 +1,29 @@
-//! Holds the architecture: which crate may depend on which, what a pure core may name, and that
-//! every module says what it is and is reachable. Also checks the form of the changelog. The table is the one of `docs/architecture.md`.
+//! Checks the repository's structure and language by reading its sources as text.
 //!
-//! Reads the sources as text; `cargo test --package testkit --test tidy`.
-
-#[path = "tidy/docs.rs"]
-mod docs;
+//! This file enforces the crate layers of `docs/architecture.md`, the purity of the sans-IO crates,
+//! module headers and the changelog's format. Run it with `make verify`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+#[path = "tidy/docs.rs"]
+mod docs;
 #[path = "tidy/imports.rs"]
 mod imports;
+#[path = "tidy/words.rs"]
+mod words;
 
-/// A crate's folder, the crates of ours it may use, and whether it is a pure core.
+/// The dependency rules of one crate.
 struct Layer {
     folder: &'static str,
     ours: &'static [&'static str],
-    outside: Outside,
+    external: External,
     pure: bool,
 }
 
-/// Dependencies from outside: a closed list for the cores, a list of the forbidden for the rest.
-enum Outside {
+/// Third-party dependencies: an allowlist or a denylist.
+enum External {
     Only(&'static [&'static str]),
     Not(&'static [&'static str]),
 }
@@ -31,19 +32,19 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/model",
         ours: &[],
-        outside: Outside::Only(&["serde", "thiserror", "sha2", "imbl", "minicbor"]),
+        external: External::Only(&["serde", "thiserror", "sha2", "imbl", "minicbor"]),
         pure: true,
     },
     Layer {
         folder: "src/signal",
         ours: &["flotilla-model"],
-        outside: Outside::Not(&["tokio", "axum", "openraft", "sled", "tonic", "webrtc"]),
+        external: External::Not(&["tokio", "axum", "openraft", "sled", "tonic", "webrtc"]),
         pure: true,
     },
     Layer {
         folder: "src/media",
         ours: &["flotilla-model"],
-        outside: Outside::Not(&[
+        external: External::Not(&[
             "tokio",
             "axum",
             "openraft",
@@ -58,25 +59,25 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/control",
         ours: &["flotilla-model", "flotilla-media"],
-        outside: Outside::Only(&["ipnet", "thiserror", "tracing"]),
+        external: External::Only(&["ipnet", "thiserror", "tracing"]),
         pure: true,
     },
     Layer {
         folder: "storage",
         ours: &[],
-        outside: Outside::Not(&["tonic", "axum", "webrtc", "prost"]),
+        external: External::Not(&["tonic", "axum", "webrtc", "prost"]),
         pure: false,
     },
     Layer {
         folder: "raft",
         ours: &["flotilla-model", "flotilla-storage"],
-        outside: Outside::Not(&["axum", "webrtc", "sled", "livekit-protocol"]),
+        external: External::Not(&["axum", "webrtc", "sled", "livekit-protocol"]),
         pure: false,
     },
     Layer {
         folder: "src/net",
         ours: &["flotilla-media"],
-        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        external: External::Not(&["openraft", "sled", "webrtc"]),
         pure: false,
     },
     Layer {
@@ -87,13 +88,13 @@ const LAYERS: &[Layer] = &[
             "flotilla-signal",
             "flotilla-media",
         ],
-        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        external: External::Not(&["openraft", "sled", "webrtc"]),
         pure: false,
     },
     Layer {
         folder: "src/cli",
         ours: &["flotilla-config", "flotilla-node", "flotilla-signal"],
-        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        external: External::Not(&["openraft", "sled", "webrtc"]),
         pure: false,
     },
     Layer {
@@ -108,7 +109,7 @@ const LAYERS: &[Layer] = &[
             "flotilla-raft",
             "flotilla-storage",
         ],
-        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        external: External::Not(&["openraft", "sled", "webrtc"]),
         pure: false,
     },
     Layer {
@@ -121,18 +122,18 @@ const LAYERS: &[Layer] = &[
             "flotilla-raft",
             "flotilla-node",
         ],
-        outside: Outside::Not(&["openraft", "sled", "axum", "tonic", "rand", "webrtc"]),
+        external: External::Not(&["openraft", "sled", "axum", "tonic", "rand", "webrtc"]),
         pure: false,
     },
     Layer {
         folder: "jepsen",
         ours: &["testkit"],
-        outside: Outside::Not(&["openraft", "sled"]),
+        external: External::Not(&["openraft", "sled"]),
         pure: false,
     },
 ];
 
-/// Names that a pure core must not contain outside of comments, each with the reason.
+/// Names that the code of sans-IO crates must not use, each with the reason for the ban.
 const IMPURE: &[(&str, &str)] = &[
     ("Instant::now", "time is an argument"),
     ("SystemTime::now", "time is an argument"),
@@ -193,8 +194,8 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn crates_depend_only_downwards() {
-    let mut breaches = Vec::new();
+fn crates_depend_only_on_lower_layers() {
+    let mut violations = Vec::new();
     for layer in LAYERS {
         let manifest = fs::read_to_string(root().join(layer.folder).join("Cargo.toml"))
             .expect("every layer has a manifest");
@@ -203,28 +204,28 @@ fn crates_depend_only_downwards() {
             let allowed = if ours {
                 layer.ours.contains(&&*name)
             } else {
-                match layer.outside {
-                    Outside::Only(list) => list.contains(&&*name),
-                    Outside::Not(list) => !list.contains(&&*name),
+                match layer.external {
+                    External::Only(list) => list.contains(&&*name),
+                    External::Not(list) => !list.contains(&&*name),
                 }
             };
             if !allowed {
-                breaches.push(format!("{} must not depend on {name}", layer.folder));
+                violations.push(format!("{} must not depend on {name}", layer.folder));
             }
         }
     }
-    assert!(breaches.is_empty(), "{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn pure_cores_name_no_clock_socket_thread_or_lock() {
-    let mut breaches = Vec::new();
+fn sans_io_crates_use_no_clock_socket_thread_or_lock() {
+    let mut violations = Vec::new();
     for layer in LAYERS.iter().filter(|layer| layer.pure) {
         for path in sources(&root().join(layer.folder)) {
-            let shown = path.display().to_string();
-            if shown.contains("/benches/")
-                || shown.contains("/tests/")
-                || shown.ends_with("tests.rs")
+            let path_text = path.display().to_string();
+            if path_text.contains("/benches/")
+                || path_text.contains("/tests/")
+                || path_text.ends_with("tests.rs")
             {
                 continue;
             }
@@ -237,18 +238,18 @@ fn pure_cores_name_no_clock_socket_thread_or_lock() {
                 let code = line.split("//").next().unwrap_or_default();
                 for (name, reason) in IMPURE {
                     if code.contains(name) {
-                        breaches.push(format!("{shown}:{}: {name}: {reason}", number + 1));
+                        violations.push(format!("{path_text}:{}: {name}: {reason}", number + 1));
                     }
                 }
             }
         }
     }
-    assert!(breaches.is_empty(), "{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn every_file_says_what_it_is() {
-    let mut breaches = Vec::new();
+fn every_file_has_a_module_header_and_at_most_900_lines() {
+    let mut violations = Vec::new();
     for folder in [
         "src/model",
         "src/control",
@@ -270,19 +271,19 @@ fn every_file_says_what_it_is() {
         for path in sources(&root().join(folder)) {
             let text = fs::read_to_string(&path).expect("source is readable");
             if !text.starts_with("//!") {
-                breaches.push(format!("{}: does not open with //!", path.display()));
+                violations.push(format!("{}: does not open with //!", path.display()));
             }
             if text.lines().count() > 900 {
-                breaches.push(format!("{}: over 900 lines", path.display()));
+                violations.push(format!("{}: over 900 lines", path.display()));
             }
         }
     }
-    assert!(breaches.is_empty(), "{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn no_file_is_dead() {
-    let mut breaches = Vec::new();
+fn every_file_is_declared_as_a_module() {
+    let mut violations = Vec::new();
     for layer in LAYERS {
         let files = sources(&root().join(layer.folder));
         let all: String = files
@@ -312,16 +313,16 @@ fn no_file_is_dead() {
                 ["benches", "examples", "tests"].contains(&&*part.as_os_str().to_string_lossy())
             });
             if !entry && !named && !standalone {
-                breaches.push(format!("{}: no `mod` names it", path.display()));
+                violations.push(format!("{}: no `mod` names it", path.display()));
             }
         }
     }
-    assert!(breaches.is_empty(), "{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn nothing_ties_the_repository_to_one_machine() {
-    let mut breaches = Vec::new();
+fn sources_contain_no_machine_specific_paths() {
+    let mut violations = Vec::new();
     let folders = ["src", "storage", "raft", "tests", "jepsen", "docs"];
     for folder in folders {
         for path in sources(&root().join(folder)) {
@@ -331,20 +332,20 @@ fn nothing_ties_the_repository_to_one_machine() {
             let text = fs::read_to_string(&path).expect("source is readable");
             for mark in ["/root/", "/work/", "/home/"] {
                 if text.contains(mark) {
-                    breaches.push(format!("{}: names {mark}", path.display()));
+                    violations.push(format!("{}: names {mark}", path.display()));
                 }
             }
         }
     }
-    assert!(breaches.is_empty(), "{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
 fn changelog_entries_are_one_short_line() {
     let text = fs::read_to_string(root().join("CHANGELOG.md")).expect("the changelog is readable");
-    let breaches: Vec<_> = text
+    let violations: Vec<_> = text
         .lines()
         .filter(|line| line.starts_with("  ") || line.chars().count() > 160)
         .collect();
-    assert!(breaches.is_empty(), "{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -10,10 +10,10 @@ pub const KEY: &str = "devkey";
 /// API secret of test clusters.
 pub const SECRET: &str = "secret";
 
-/// A token that lets `identity` join `room`; `more` adds to or replaces video grants.
+/// Returns a token that lets `identity` join `room`. `more` adds or overrides video grants.
 ///
 /// # Panics
-/// If `more` is not a JSON object.
+/// Panics if `more` is not a JSON object.
 #[must_use]
 pub fn join(room: &str, identity: &str, more: &Value) -> String {
     let mut grants = Map::new();

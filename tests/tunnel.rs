@@ -1,6 +1,6 @@
 //! The client side of ICE-TCP and of TURN over TCP or TLS.
 //!
-//! Tests can send TURN requests directly on a [`Line`]. The test client's peer connections get a
+//! Tests can send TURN requests directly on a [`Connection`]. The test client's peer connections get a
 //! virtual UDP socket that tunnels their datagrams.
 
 use std::io::{self, IoSliceMut};
@@ -37,12 +37,12 @@ const CHANNEL: u16 = 0x4000;
 /// Queue capacity in datagrams, per direction. A full queue drops new datagrams.
 const QUEUE: usize = 4096;
 
-/// How to reach a node without UDP.
+/// Settings for tunnelling a client's media to a node over ICE-TCP or TURN.
 #[derive(Clone, Debug)]
 pub struct Tunnel {
-    /// An IPv4 address and TCP port.
+    /// The node's IPv4 address and TCP port.
     pub address: SocketAddr,
-    /// ICE or TURN.
+    /// Whether the stream uses ICE-TCP or TURN framing.
     pub framing: Framing,
     /// TLS configuration and server name (SNI).
     pub tls: Option<(Arc<ClientConfig>, String)>,
@@ -60,7 +60,7 @@ pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// An open ICE-TCP or TURN connection.
-pub struct Line {
+pub struct Connection {
     /// The underlying byte stream.
     pub io: Box<dyn Duplex>,
     tunnel: Tunnel,
@@ -86,7 +86,7 @@ impl Tunnel {
     ///
     /// # Errors
     /// Fails if the TCP or TLS handshake fails.
-    pub async fn open(&self) -> Result<Line> {
+    pub async fn open(&self) -> Result<Connection> {
         let socket = TcpSocket::new_v4()?;
         if self.read_rate.load(Ordering::Relaxed) > 0 {
             // Shrink the receive buffer to model a slow link. The default would absorb megabytes.
@@ -103,7 +103,7 @@ impl Tunnel {
             ),
             None => Box::new(stream),
         };
-        Ok(Line {
+        Ok(Connection {
             io,
             tunnel: self.clone(),
             unread: BytesMut::new(),
@@ -111,7 +111,8 @@ impl Tunnel {
         })
     }
 
-    /// Returns a virtual UDP socket that connects on its first send and keeps that destination.
+    /// Returns a virtual UDP socket. Its first send opens the tunnel, and all later datagrams go to
+    /// that first destination.
     pub(crate) fn socket(self, local: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
         let ((outgoing, to_send), (received, incoming)) =
             (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
@@ -129,22 +130,22 @@ impl Tunnel {
         received: mpsc::Sender<Addressed>,
     ) -> Result<()> {
         let (peer, first) = to_send.recv().await.context("never used")?;
-        let mut line = self.open().await?;
+        let mut connection = self.open().await?;
         if self.framing == Framing::Turn {
-            line.allocate().await?;
-            line.bind(peer).await?;
+            connection.allocate().await?;
+            connection.bind(peer).await?;
         }
-        line.send(&first).await?;
+        connection.send(&first).await?;
         let mut read_at = None;
         loop {
             let read = async {
                 if let Some(at) = read_at {
                     sleep_until(at).await;
                 }
-                line.frame().await
+                connection.frame().await
             };
             tokio::select! {
-                next = to_send.recv() => line.send(&next.context("closed")?.1).await?,
+                next = to_send.recv() => connection.send(&next.context("closed")?.1).await?,
                 frame = read => {
                     let datagram = frame?.slice(if self.framing == Framing::Turn { 4 } else { 0 }..);
                     let micros = (datagram.len() as u64 * 1_000_000).checked_div(self.read_rate.load(Ordering::Relaxed));
@@ -156,7 +157,7 @@ impl Tunnel {
     }
 }
 
-impl Line {
+impl Connection {
     /// Sends a TURN Allocate request.
     ///
     /// # Errors
@@ -264,7 +265,8 @@ type Addressed = (SocketAddr, Bytes);
 struct TunnelSocket {
     local: SocketAddr,
     outgoing: mpsc::Sender<Addressed>,
-    /// Only the peer connection's task reads, but through a shared reference.
+    /// Datagrams received from the tunnel. The mutex is needed only because `poll_recv` takes
+    /// `&self`.
     incoming: Mutex<mpsc::Receiver<Addressed>>,
 }
 
@@ -288,7 +290,8 @@ impl AsyncUdpSocket for TunnelSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
-        // A closed connection reports no error, like a dead UDP path.
+        // Stay pending after the tunnel has closed, because a real UDP socket reports no error when
+        // its path fails.
         let Poll::Ready(Some((from, datagram))) = incoming.poll_recv(cx) else {
             return Poll::Pending;
         };

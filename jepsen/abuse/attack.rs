@@ -21,7 +21,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::attacker_address;
 use super::process::limit_files;
 use super::scenario::Scenario;
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 /// Timeout for a TCP connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -69,7 +69,7 @@ impl Counter {
 }
 
 /// Runs the configured attack and prints a summary as JSON.
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     let config: AttackConfig = serde_json::from_str(&options.config)?;
     limit_files(u64::MAX)?;
     let time = Duration::from_secs_f64(config.seconds);
@@ -88,7 +88,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         }
     };
     print_line(&serde_json::to_string(&summary)?);
-    Ok(Verdict::Exit(Some(0)))
+    Ok(Validity::Exit(Some(0)))
 }
 
 /// Connects from one of the attacker's addresses.

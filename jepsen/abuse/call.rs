@@ -45,7 +45,7 @@ pub(super) struct Observations {
     pub(super) tracks: BTreeMap<u32, String>,
     /// Number of reliable messages sent.
     pub(super) sent: u32,
-    /// Number and arrival time of each received message, by sender.
+    /// Sequence number and arrival time of each received message, by sender.
     pub(super) received: BTreeMap<String, Vec<(u32, UnixSeconds)>>,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Observations {
 pub(super) struct Caller {
     pub(super) node: u64,
     pub(super) identity: String,
-    /// Shared by the participant's thread and the testbed.
+    /// The participant's recorded events. Its thread writes them and the testbed reads them.
     observations: Arc<Mutex<Observations>>,
 }
 

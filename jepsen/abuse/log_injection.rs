@@ -14,7 +14,7 @@ use super::testbed::Testbed;
 use crate::api::Api;
 
 /// Prefix of a forged log line.
-const MARK: &str = "FORGED";
+const FORGED_PREFIX: &str = "FORGED";
 
 /// Puts line breaks into every name that nodes may log, then searches the logs for forged lines.
 pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
@@ -22,7 +22,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     let mut names = 0;
     for (number, node) in (0..).zip(&nodes) {
         for line_break in ["\n", "\r\n", "\r", "\u{2028}", "\u{85}"] {
-            let name = format!("a{line_break}{MARK} {number}");
+            let name = format!("a{line_break}{FORGED_PREFIX} {number}");
             let handle = tokio::runtime::Handle::current();
             // The node may either reject the name or escape it.
             let _ = handle.block_on(join(number, node.http, &name));
@@ -37,7 +37,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
                 &name,
                 &json!({ "room": name, "metadata": name }),
             );
-            api.call(&format!("Unknown%0A{MARK}"), &name, &json!({}));
+            api.call(&format!("Unknown%0A{FORGED_PREFIX}"), &name, &json!({}));
             let closed = testbed.cluster.admin(&["close-room", &name]);
             names += 1 + usize::from(closed.is_ok());
         }
@@ -46,12 +46,12 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     let mut named = 0;
     for node in &testbed.cluster.nodes {
         let log = node.log();
-        named += log.matches(MARK).count();
+        named += log.matches(FORGED_PREFIX).count();
         // Each of these characters starts a new line in a terminal.
         let lines = log.split(['\n', '\r', '\u{2028}', '\u{85}']);
         forged.extend(
             lines
-                .filter(|line| line.starts_with(MARK))
+                .filter(|line| line.starts_with(FORGED_PREFIX))
                 .map(str::to_owned),
         );
     }
@@ -64,8 +64,8 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     Ok(vec![format!("{names} names, {named} times in the logs")])
 }
 
-/// Joins with `name` in the room name and identity, then sends an invalid offer to make the node
-/// log them.
+/// Joins with `name` in the room name and identity. Then sends an invalid SDP offer, so that the
+/// node logs both names.
 async fn join(number: u32, port: std::net::SocketAddr, name: &str) -> Result<()> {
     let token = token::join(name, &format!("guest {name}"), &json!({}));
     let joining = async {

@@ -16,7 +16,7 @@ use crate::wire::packet::PacketKind;
 /// Capture filter for the participants' RTP, excluding RTCP (RFC 5761 §4).
 const FILTER: &str =
     "udp and net 10.79.1.0/24 and udp[8] & 0xc0 = 0x80 and (udp[9] < 192 or udp[9] > 223)";
-/// A stream is measured only if it had a packet within this many seconds before the window.
+/// Seconds before a measurement in which a stream needs a packet to count as active.
 const ACTIVE_WINDOW: f64 = 1.0;
 /// Maximum delay from sender to receiver, in seconds. A sender's pause can appear this much later
 /// at the receiver.
@@ -34,10 +34,10 @@ pub(super) struct StreamPath {
 
 type Arrivals = BTreeMap<StreamPath, Vec<UnixSeconds>>;
 
-/// A running capture.
+/// A running tcpdump capture of the call's RTP packets.
 pub(super) struct MediaCapture {
     tcpdump: Child,
-    /// Shared by the capture thread and the testbed.
+    /// Packet arrival times per stream. The capture thread writes them and the testbed reads them.
     arrivals: Arc<Mutex<Arrivals>>,
 }
 
@@ -123,7 +123,8 @@ impl Drop for MediaCapture {
     }
 }
 
-/// Returns the intervals between packets in `from..to`, including those at both edges.
+/// Returns the intervals without packets in `from..to`, including before the first and after the
+/// last packet.
 fn pauses(
     times: &[UnixSeconds],
     from: UnixSeconds,
@@ -164,13 +165,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gap_of_an_ended_stream_lasts_until_the_window_ends() {
+    fn media_gap_of_a_stopped_stream_extends_to_the_end_of_the_measurement() {
         let found = silence(&[0.9, 1.1, 1.2, 5.0], 1.0, 3.0, |_, _| 0.0);
         assert!((found.own - 1.8).abs() < 1e-9, "{found:?}");
     }
 
     #[test]
-    fn discounted_stall_does_not_hide_another_gap() {
+    fn subtracting_a_machine_stall_from_one_media_gap_does_not_hide_another() {
         let discount = |begin: UnixSeconds, _| if begin < 1.5 { 0.5 } else { 0.0 };
         let found = silence(&[1.0, 1.6, 2.0, 2.3], 1.0, 2.3, discount);
         assert!((found.whole - 0.6).abs() < 1e-9, "{found:?}");

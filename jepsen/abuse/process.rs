@@ -2,7 +2,8 @@
 
 use anyhow::{Result, bail};
 
-/// Autogroup niceness that ranks the run above other sessions and services.
+/// Niceness of the harness's scheduler autogroup (sched(7)). It gives the test priority over other
+/// processes.
 const GROUP_NICENESS: &str = "-15";
 
 /// Gives this process and its children priority over the rest of the machine.
@@ -26,7 +27,7 @@ pub(super) fn limit_files(wanted: u64) -> Result<()> {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: the pointers are to a limit that lives across the calls.
+    // SAFETY: both pointers refer to `limit`, which outlives the calls.
     let failed = unsafe {
         let failed = libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);
         limit.rlim_cur = wanted.min(limit.rlim_max);

@@ -27,7 +27,7 @@ const PROXY: Ipv4Addr = Ipv4Addr::new(10, 79, 3, 1);
 const JOINER: &str = "10.79.0.9:7890";
 /// Path suffix of the gRPC method to record.
 const METHOD: &str = "/Enroll";
-/// Timeout for one gRPC call.
+/// Timeout for one RPC.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A recorded unary gRPC request.
@@ -53,7 +53,7 @@ impl Reply {
     }
 }
 
-/// Replays recorded calls. Fails if a node accepts one.
+/// Replays recorded cluster RPCs. Fails if a node accepts a replay.
 pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     let config = joiner_config(testbed)?;
     let nodes: Vec<SocketAddr> = testbed.targets()?.iter().map(|node| node.cluster).collect();
@@ -93,7 +93,7 @@ async fn replay(config: &Path, nodes: &[SocketAddr]) -> Result<Vec<(&'static str
     let [first, second, ..] = *nodes else {
         bail!("two nodes are needed");
     };
-    // Record a new call for each attempt, or a node could reject it merely as a duplicate.
+    // Record a new RPC for each attempt, or a node could reject it merely as a duplicate.
     let mut changed = Recording::capture(config, first).await?.call;
     changed.body = with_other_port(&changed.body)?;
     let changed = send(first, &changed).await?;
@@ -112,7 +112,7 @@ async fn replay(config: &Path, nodes: &[SocketAddr]) -> Result<Vec<(&'static str
     ])
 }
 
-/// An intercepted call, and the joining node that waits for the reply.
+/// An intercepted RPC, and the joining node that waits for its response.
 struct Recording {
     call: Call,
     deliver: Deliver,
@@ -163,7 +163,7 @@ impl Recording {
 
 type Deliver = tokio::sync::oneshot::Sender<Reply>;
 
-/// Proxies calls to `node`, but diverts the `Enroll` call to the `recorded` channel.
+/// Proxies RPCs to `node`, but diverts the `Enroll` RPC to the `recorded` channel.
 async fn serve(
     listener: TcpListener,
     node: SocketAddr,
@@ -181,7 +181,8 @@ async fn serve(
                     let (head, body) = request.into_parts();
                     let (body, _) = read(body).await?;
                     let request = Request::from_parts(head, ());
-                    // Callers first ask for the node's challenge, with the same path and no body.
+                    // Skip the request for the node's authentication challenge, which has the same
+                    // path but no body.
                     let is_recorded = request.uri().path().ends_with(METHOD) && !body.is_empty();
                     let call = Call { request, body };
                     let reply = if is_recorded {
@@ -207,7 +208,7 @@ async fn serve(
     }
 }
 
-/// Sends a call to a node.
+/// Sends a recorded RPC to a node and returns the response.
 async fn send(node: SocketAddr, call: &Call) -> Result<Reply> {
     let calling = async {
         let stream = TcpStream::connect(node).await?;
@@ -255,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_other_port_changes_only_the_port() -> Result<()> {
+    fn tampered_enroll_request_differs_only_in_the_port() -> Result<()> {
         let changed = with_other_port(b"\x3a\x0e10.79.0.9:7890\x3a")?;
         assert_eq!(changed[..], b"\x3a\x0e10.79.0.9:7891\x3a"[..]);
         Ok(())

@@ -18,11 +18,11 @@ pub(super) struct Measurements {
     pub(super) silence_ms: f64,
     /// Longest media gap, including machine stalls and sender pauses.
     pub(super) silence_with_machine_ms: f64,
-    /// Longest machine stall.
+    /// Longest time for which the test machine itself stalled, such as a descheduled VM.
     pub(super) stall_ms: f64,
     /// Greatest growth of a node's resident memory.
     pub(super) growth_mb: f64,
-    /// Acknowledged writes.
+    /// Number of acknowledged writes.
     pub(super) writes: usize,
     /// Longest interval between acknowledged writes.
     pub(super) write_pause_ms: f64,
@@ -43,12 +43,12 @@ pub(super) struct Measurements {
 impl Measurements {
     /// Formats the result for the terminal.
     pub(super) fn line(&self) -> String {
-        let verdict = match self.violations.len() {
+        let validity = match self.violations.len() {
             0 => "passed".to_owned(),
             count => format!("VIOLATED ({count})"),
         };
         let mut text = format!(
-            "{:17} {verdict:13} {}",
+            "{:17} {validity:13} {}",
             self.scenario.name(),
             self.summary.join(", ")
         );
@@ -86,11 +86,11 @@ impl AbuseReport {
     /// Formats all results as a Markdown table.
     pub(super) fn table(&self) -> String {
         let mut text = String::from(
-            "\n| scenario          | media gap, ms    | memory, MB | writes | longest pause, ms | joins, longest ms | log lines | signal, kB/s | verdict  |\
+            "\n| scenario          | media gap, ms    | memory, MB | writes | longest pause, ms | joins, longest ms | log lines | signal, kB/s | result  |\
              \n|-------------------|------------------|------------|--------|-------------------|-------------------|-----------|--------------|----------|\n",
         );
         for result in &self.results {
-            let verdict = if result.violations.is_empty() {
+            let validity = if result.violations.is_empty() {
                 "passed"
             } else {
                 "VIOLATED"
@@ -98,7 +98,7 @@ impl AbuseReport {
             let joins = format!("{}, {:.0}", result.newcomers, result.newcomer_ms);
             let _ = writeln!(
                 text,
-                "| {:17} | {:16.0} | {:10.0} | {:6} | {:17.0} | {joins:>17} | {:9} | {:12.0} | {verdict:8} |",
+                "| {:17} | {:16.0} | {:10.0} | {:6} | {:17.0} | {joins:>17} | {:9} | {:12.0} | {validity:8} |",
                 result.scenario.name(),
                 result.silence_ms,
                 result.growth_mb,

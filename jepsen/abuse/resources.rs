@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sum_received_adds_the_bytes_of_all_connections() {
+    fn received_bytes_are_summed_over_all_tcp_connections() {
         let listing = "ESTAB 0 0 10.79.1.1:4 10.79.0.1:5\n\t cubic bytes_sent:9 bytes_received:7 x\n bytes_received:5";
         assert_eq!(sum_received(listing), 12);
     }

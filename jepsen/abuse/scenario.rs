@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 pub(super) const SILENCE_MAX_MS: f64 = 100.0;
 /// Maximum growth of a node's resident memory.
 pub(super) const GROWTH_MAX_MB: f64 = 100.0;
-/// Longest time without an acknowledged write.
+/// Maximum allowed time without an acknowledged write.
 pub(super) const WRITE_PAUSE_MAX_MS: f64 = 5_000.0;
-/// Maximum log rate of a node. It leaves room for the joins in some attacks.
+/// Maximum allowed log rate of a node. It is this high because some attacks cause many logged
+/// joins.
 pub(super) const LOG_LINES_PER_SECOND_MAX: f64 = 300.0;
 /// Maximum signal traffic to one participant during an attack.
 pub(super) const SIGNAL_BYTES_PER_SECOND_MAX: f64 = 2e6;
@@ -23,7 +24,7 @@ pub(crate) enum Scenario {
     Idle,
     /// Idle connections on every port while the nodes take snapshots.
     IdleConnections,
-    /// Calls of unknown server API methods while metrics are scraped.
+    /// Requests for unknown server API methods while metrics are scraped.
     MethodNames,
     /// Unauthenticated requests with slow headers or bodies.
     SlowBodies,

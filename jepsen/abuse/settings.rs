@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use testkit::cluster::{Cluster, Place, binary, merge};
+use testkit::cluster::{Cluster, NodeSpec, binary, merge};
 use testkit::room_service::agent;
 
 use super::node_address;
@@ -18,7 +18,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a node to exit after a kill request.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns insecure settings, each with the key that the error must name.
+/// Returns insecure settings, each with the configuration key that the node's error must mention.
 fn insecure_settings() -> Vec<(Value, &'static str)> {
     vec![
         (json!({ "admin": { "token": "" } }), "admin.token"),
@@ -167,13 +167,13 @@ fn request_kill(url: &str, origin: Option<&str>) -> Result<u16> {
 
 /// Starts a demo node and checks that only a same-origin request can kill it.
 fn check_cross_origin_kill(testbed: &Testbed, violations: &mut Vec<String>) -> Result<usize> {
-    let place = Place {
+    let spec = NodeSpec {
         address: node_address(8).into(),
         binary: Some(testbed.folder.path().join("flotilla")),
-        ..Place::here()
+        ..NodeSpec::here()
     };
     let settings = json!({ "demo": { "enabled": true, "allow_kill": true } });
-    let mut demo = Cluster::start_at(&[place], &settings)?;
+    let mut demo = Cluster::start_at(&[spec], &settings)?;
     let url = demo.nodes[0].url.clone();
     let mut ended = |limit: Duration| {
         let begin = Instant::now();

@@ -50,7 +50,7 @@ impl StallProbe {
         Self { stop, cpus }
     }
 
-    /// Returns the total stall time of the worst CPU in `from..to`, in seconds.
+    /// Returns the largest total stall time of any one CPU in `from..to`, in seconds.
     pub(super) fn within(&self, from: UnixSeconds, to: UnixSeconds) -> f64 {
         let of = |stalls: &Stalls| {
             let stalls = stalls.lock().expect("lock is not poisoned");
@@ -104,8 +104,8 @@ fn allowed_cpus() -> Vec<usize> {
 /// Pins the calling thread to one CPU.
 #[expect(unsafe_code, reason = "affinity has no safe wrapper")]
 fn pin(cpu: usize) {
-    // SAFETY: all zeroes is an empty set, the number is within it, and the pointer is to a set of
-    // the size given.
+    // SAFETY: all zeroes is an empty CPU set, `cpu` is below `CPU_SETSIZE`, and the size argument
+    // matches the set.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(cpu, &mut set);
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlap_counts_only_stall_time_inside_the_window() {
+    fn stall_time_outside_the_measured_interval_is_not_counted() {
         let stalls = [(1.0, 2.0), (3.0, 3.5), (9.0, 10.0)];
         assert!((overlap(&stalls, 1.5, 4.0) - 1.0).abs() < 1e-9);
         assert!(overlap(&stalls, 4.0, 8.0) < 1e-9);

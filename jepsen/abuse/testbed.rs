@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, Place, binary, free_udp, wait};
+use testkit::cluster::{Cluster, NodeSpec, binary, free_udp, wait};
 
 use super::attack::{AttackConfig, Target};
 use super::call::{Caller, ROOM, newcomer};
@@ -34,7 +34,7 @@ use super::{UnixSeconds, node_address, now};
 use crate::lab::NODES;
 
 /// Soft open file limit, as in a typical shell.
-const FILES: u64 = 1024;
+const OPEN_FILES_MAX: u64 = 1024;
 /// Niceness of the nodes, relative to this process.
 const NODE_NICENESS: &str = "10";
 /// Niceness increment that gives the attacker the lowest priority.
@@ -47,7 +47,8 @@ const COOLDOWN: Duration = Duration::from_millis(1500);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a node to report three voters and a leader.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A machine stall of this many seconds may cause an election.
+/// Length of a machine stall, in seconds, from which a Raft election no longer counts as a
+/// violation.
 const LEADER_STALL_MAX: f64 = 0.3;
 /// Time by which the attacker may exceed its configured duration.
 const ATTACKER_GRACE: Duration = Duration::from_secs(20);
@@ -64,7 +65,7 @@ pub(super) struct Testbed {
     stalls: StallProbe,
     memory: Option<MemorySampler>,
     metrics_port: u16,
-    /// Number of measurements so far, used for unique names.
+    /// Number of measurements so far. It gives each measurement unique room and participant names.
     observed: u32,
     pub(super) folder: TempDir,
 }
@@ -72,20 +73,20 @@ pub(super) struct Testbed {
 impl Testbed {
     /// Starts the nodes, and a call with a participant at each.
     pub(super) fn start() -> Result<Self> {
-        limit_files(FILES)?;
+        limit_files(OPEN_FILES_MAX)?;
         let folder = TempDir::with_prefix("flotilla-abuse-")?;
         let program = write_nice_wrapper(folder.path())?;
-        let places: Vec<Place> = (1..=NODES)
-            .map(|id| Place {
+        let specs: Vec<NodeSpec> = (1..=NODES)
+            .map(|id| NodeSpec {
                 address: node_address(id).into(),
                 binary: Some(program.clone()),
-                ..Place::here()
+                ..NodeSpec::here()
             })
             .collect();
         let metrics_port = free_udp(1)?;
         let settings = json!({ "prometheus": { "port": metrics_port } });
         let capture = MediaCapture::start()?;
-        let cluster = Cluster::start_at(&places, &settings)?;
+        let cluster = Cluster::start_at(&specs, &settings)?;
         let mut callers = Vec::new();
         for node in &cluster.nodes {
             callers.push(Caller::join(node.id, &node.url)?);
@@ -154,7 +155,8 @@ impl Testbed {
                 return Ok(summary);
             }
             if scenario == Scenario::IdleConnections && begin.elapsed() > snapshot_at {
-                // A busy cluster takes a snapshot every few minutes.
+                // Trigger Raft snapshots during the attack, as a busy cluster would every few
+                // minutes.
                 for id in 1..=NODES {
                     let taken = self.cluster.admin_of(id, &["snapshot"]);
                     snapshots += u32::from(taken.is_ok());
@@ -247,7 +249,7 @@ impl Testbed {
             ));
         }
         for node in self.cluster.nodes.iter_mut() {
-            // A node that exited has already been reported.
+            // Skip nodes that exited, because their exit is already listed as a violation.
             if node.is_running() {
                 violations.extend(written.missing_at(&node.url));
             }
@@ -434,7 +436,7 @@ impl Testbed {
         std::fs::create_dir_all(folder)?;
         for node in &self.cluster.nodes {
             let log = node.log();
-            // Truncate a flooded log.
+            // Truncate the log, because an attack can make it very large.
             let end = log
                 .char_indices()
                 .nth(5_000_000)

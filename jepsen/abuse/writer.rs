@@ -15,11 +15,11 @@ use crate::api::{Api, CallOutcome};
 /// Number of rooms whose metadata is written in turn.
 const REGISTERS: usize = 8;
 /// Delay between writes.
-const PAUSE: Duration = Duration::from_millis(10);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the final read at a node.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running writer.
+/// Handle of the thread that writes room metadata during an attack.
 pub(super) struct Writer {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<WriteResults>,
@@ -110,7 +110,7 @@ fn write(name: &str, urls: &[String], stop: &AtomicBool) -> WriteResults {
                 written.last_failure = Some(text);
             }
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(WRITE_INTERVAL);
     }
     written
 }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_pause_includes_the_time_after_the_last_write() {
+    fn longest_write_outage_includes_the_time_after_the_last_write() {
         let written = WriteResults {
             acknowledged: vec![1.0, 2.0],
             ..WriteResults::default()

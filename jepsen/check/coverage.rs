@@ -5,13 +5,13 @@ use super::CheckResult;
 /// A minimum count that a run must reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Requirement {
-    /// Name of the count, such as "acknowledged writes during faults".
+    /// Description of the counted events, such as "acknowledged writes during faults".
     pub(crate) what: String,
     pub(crate) minimum: u64,
     pub(crate) seen: u64,
 }
 
-/// Marks the run as undecided for each requirement that it misses.
+/// Reports the run as undecided for each minimum count that it did not reach.
 pub(crate) fn check(requirements: &[Requirement]) -> CheckResult {
     let mut result = CheckResult::new("coverage");
     let counts: Vec<String> = requirements
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_below_minimum_coverage_is_undecided() {
+    fn too_few_operations_make_the_result_undecided() {
         let requirement = |seen| Requirement {
             what: "writes".to_owned(),
             minimum: 10,

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use super::{CheckResult, seconds};
 
-/// Messages sent up to this many nanoseconds before a power loss may be lost, because nodes buffer
-/// them only in memory.
+/// Period before a power loss in which sent messages may be lost, in nanoseconds. Nodes buffer
+/// messages only in memory.
 const LOSS_WINDOW_BEFORE: u64 = 5_000_000_000;
-/// Messages sent up to this many nanoseconds after recovery from a power loss may be lost. By then
-/// every client has resumed or rejoined.
+/// Period after recovery from a power loss in which sent messages may be lost, in nanoseconds. It
+/// gives every client time to resume or rejoin.
 const LOSS_WINDOW_AFTER: u64 = 5_000_000_000;
 
 /// The messages that one receiver got from one sender session, in arrival order.
@@ -22,7 +22,7 @@ pub(crate) struct Received {
     /// Inclusive range of message numbers sent while the receiver was connected. `None` if either
     /// side rejoined, which permits losses.
     pub(crate) expected: Option<(u64, u64)>,
-    /// Send time of each message from number 1, in nanoseconds of the history's clock.
+    /// Send time of each message, in nanoseconds since the run began. Index 0 is message number 1.
     pub(crate) sent: Arc<[u64]>,
 }
 
@@ -78,8 +78,9 @@ fn missing(received: &Received) -> Vec<u64> {
     expected.filter(|number| !seen.contains(number)).collect()
 }
 
-/// Checks all message streams. Losses around the `power` intervals (power loss to recovery) are
-/// only counted. `unread` lists streams that never resumed, which is always a violation.
+/// Checks all message streams. `power` holds the start and recovery time of each power loss, around
+/// which lost messages are allowed. `unread` lists streams that never resumed, which is always a
+/// violation.
 pub(crate) fn check(all: &[Received], power: &[(u64, u64)], unread: &[String]) -> CheckResult {
     let may_be_lost = |at: u64| {
         let within = |(from, to): &(u64, u64)| {
@@ -201,7 +202,7 @@ mod tests {
             stream.sent = stream.sent.iter().map(|sent| sent + at).collect();
             check(&[stream], &[(20 * second, 30 * second)], &[])
         };
-        // The third message is sent two seconds later than the first.
+        // The lost message (number 3) is sent at `at` + 2 seconds.
         for (at, violations) in [(12, 1), (13, 0), (32, 0), (33, 1)] {
             let result = after(at * second);
             assert_eq!(result.count, violations, "from {at} s on");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::history::{Kind, Operation};
 
-/// Values of acknowledged operations `f` that the final state lacks.
+/// Reports each value that an acknowledged operation named `f` wrote, but that `present` lacks.
 pub(crate) fn lost(history: &[Operation], f: &str, present: &BTreeSet<String>) -> Vec<String> {
     history
         .iter()
@@ -15,7 +15,7 @@ pub(crate) fn lost(history: &[Operation], f: &str, present: &BTreeSet<String>) -
         .collect()
 }
 
-/// How many operations `f` were acknowledged.
+/// Returns the number of acknowledged operations named `f`.
 pub(crate) fn acknowledged(history: &[Operation], f: &str) -> usize {
     history
         .iter()
@@ -23,7 +23,7 @@ pub(crate) fn acknowledged(history: &[Operation], f: &str) -> usize {
         .count()
 }
 
-/// Returns a violation for each value in the final state that no operation `f` submitted.
+/// Returns a violation for each value in the final state that no operation named `f` submitted.
 pub(crate) fn phantoms(history: &[Operation], f: &str, present: &BTreeSet<String>) -> Vec<String> {
     let invoked: BTreeSet<&str> = history
         .iter()
@@ -37,7 +37,8 @@ pub(crate) fn phantoms(history: &[Operation], f: &str, present: &BTreeSet<String
         .collect()
 }
 
-/// Nanoseconds from `fault` to the first acknowledgement of an `f` that was begun after it.
+/// Returns the nanoseconds from time `fault` until a later-invoked operation named `f` is first
+/// acknowledged.
 pub(crate) fn recovery_ns(history: &[Operation], f: &str, fault: u64) -> Option<u64> {
     let begun: BTreeSet<(&str, &str)> = history
         .iter()
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_is_neither_lost_nor_a_phantom() {
+    fn operation_with_unknown_outcome_may_be_present_or_absent_in_the_final_state() {
         let history = [
             operation(0, Kind::Invoke, "a"),
             operation(1, Kind::Info, "a"),

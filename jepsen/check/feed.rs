@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::CheckResult;
 
-/// One message of a feed.
+/// One message of a node's change feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FeedMessage {
     /// Number of commands applied up to this message.
@@ -20,7 +20,7 @@ pub(crate) struct FeedMessage {
 pub(crate) enum FeedContent {
     /// The full state, which restarts the feed.
     Snapshot,
-    /// The events of one command, as text without the position.
+    /// The events of one command as text, without the feed position.
     Change(String),
     /// No watched change occurred up to this revision.
     Progress,
@@ -97,7 +97,8 @@ fn split(feed: &Feed, result: &mut CheckResult) -> Vec<Segment> {
                     feed.node
                 ));
             }
-            // A snapshot in several parts has one revision.
+            // A snapshot can span several messages with the same revision. Only the first starts a
+            // segment.
             if segments.last().is_none_or(|last| last.until != *revision) {
                 segments.push(Segment {
                     after: *revision,
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_missing_revision() {
+    fn detects_a_change_feed_that_skips_a_revision() {
         let one = [begin(1), change(2, "a"), change(3, "b"), change(4, "c")];
         let other = [begin(1), change(2, "a"), change(4, "c")];
         let result = check_feeds(&[&one, &other]);

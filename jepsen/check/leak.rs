@@ -6,9 +6,9 @@ use super::CheckResult;
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub(crate) struct ResourceUsage {
     pub(crate) node: u64,
-    /// Process ID. It reveals a restart, which also lowers the usage.
+    /// Process ID, to detect a restart. A restart resets the usage and would hide a leak.
     pub(crate) process: u32,
-    /// Open descriptors.
+    /// Number of open file descriptors.
     pub(crate) descriptors: u64,
     pub(crate) threads: u64,
     /// Resident bytes.

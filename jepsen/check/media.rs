@@ -2,11 +2,11 @@
 
 use super::CheckResult;
 
-/// Maximum media gap beyond the longest overlapping fault, in nanoseconds. A client tries to resume
-/// for ten seconds and then rejoins.
+/// Time by which a media gap may exceed the longest overlapping fault, in nanoseconds. It covers a
+/// client's ten seconds of resume attempts plus a rejoin.
 const SILENT_MAX: u64 = 15_000_000_000;
 
-/// A packet that a probe received. Times are nanoseconds of the history's clock.
+/// A packet that a media probe received. Times are nanoseconds since the run began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arrival {
     /// The sender's packet counter, which starts at 0 and continues across sessions.
@@ -26,7 +26,7 @@ pub(crate) struct Stream {
     pub(crate) name: String,
     /// Nanoseconds between two packets.
     pub(crate) interval: u64,
-    /// When each packet was sent, by number.
+    /// Send time of each packet, indexed by packet number.
     pub(crate) sent: Vec<u64>,
     pub(crate) arrivals: Vec<Arrival>,
 }
@@ -36,7 +36,7 @@ impl Stream {
     /// sender's own pauses.
     pub(crate) fn gap(&self, from: u64, to: u64) -> u64 {
         let mut longest = 0;
-        // From the last arrival before the window to the first after it.
+        // Examine the packets from the last arrival before `from` to the first arrival after `to`.
         let first = self.arrivals.partition_point(|one| one.at < from);
         let last = self.arrivals.partition_point(|one| one.at <= to);
         let start = first.saturating_sub(1);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_is_reported_only_in_overlapping_windows() {
+    fn media_gap_is_reported_only_for_time_ranges_that_overlap_it() {
         let stream = stream(400, 100..140);
         assert_eq!(stream.gap(500 * MS, 800 * MS), 200 * MS);
         assert_eq!(stream.gap(600 * MS, 650 * MS), 200 * MS);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_of_an_ended_stream_lasts_until_the_window_ends() {
+    fn media_gap_of_a_stopped_stream_extends_to_the_end_of_the_measurement() {
         let stream = stream(400, 200..400);
         assert_eq!(stream.gap(900 * MS, 1996 * MS), (1996 - 996 - 5) * MS);
         let mut nothing = stream.clone();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_excludes_sender_pauses() {
+    fn media_gap_excludes_time_in_which_the_sender_paused() {
         let mut stream = stream(400, 0..0);
         for number in 200..400_usize {
             stream.sent[number] += 300 * MS;
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_corrupt_duplicate_and_early_packets_and_reused_sequence_numbers() {
+    fn detects_each_kind_of_packet_integrity_violation() {
         assert_eq!(check(&[stream(100, 0..0)]).count, 0);
         let mut corrupt = stream(100, 0..0);
         corrupt.arrivals[7].intact = false;

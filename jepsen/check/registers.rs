@@ -1,20 +1,22 @@
-//! Checks that room and participant metadata are linearizable registers. All keys are checked by
-//! version, and a sample also by search.
+//! Checks that room and participant metadata are linearizable registers. All keys are checked with
+//! the versions in the responses. A sample of keys also gets a linearizability search.
 
 use std::collections::BTreeMap;
 
 use super::CheckResult;
 use super::versioned::{self, Access, Versions};
-use super::wgl::{self, Verdict};
+use super::wgl::{self, Validity};
 use crate::history::{Kind, Operation, spans};
 
-/// Prefix of room keys, whose versions increase only through writes.
+/// Prefix of the history keys for room metadata. Only writes increase the version of such a key.
 pub(crate) const ROOMS: &str = "room ";
 /// The value recorded for a read of a missing key.
 pub(crate) const ABSENT: &str = "(absent)";
-/// Maximum number of operations on a key for the search. Larger keys are checked only by version.
+/// Maximum number of operations on a key for the linearizability search. Keys with more get only
+/// the version check.
 const SEARCHED_MAX: usize = 400;
-/// Step limit for the search of one key, which takes a few tenths of a second.
+/// Maximum number of steps in the linearizability search of one key. Reaching it takes a few tenths
+/// of a second.
 const STEPS_MAX: u64 = 400_000;
 
 /// Groups the history's `read` and `write` operations by key.
@@ -51,7 +53,7 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
     keys
 }
 
-/// Checks all keys by version, and about `searched` keys by search.
+/// Runs the version check on all keys, and the linearizability search on about `searched` keys.
 pub(crate) fn check(operations: &[Operation], searched: usize) -> [CheckResult; 2] {
     let keys = accesses(operations);
     let mut by_version = CheckResult::new("registers by version");
@@ -75,9 +77,9 @@ pub(crate) fn check(operations: &[Operation], searched: usize) -> [CheckResult; 
         tried += 1;
         tried_operations += accesses.len();
         match wgl::check(accesses, STEPS_MAX) {
-            Verdict::Linearizable => {}
-            Verdict::Violated(what) => by_search.violated(format!("{key}: {what}")),
-            Verdict::Undecided => by_search
+            Validity::Linearizable => {}
+            Validity::Violated(what) => by_search.violated(format!("{key}: {what}")),
+            Validity::Undecided => by_search
                 .undecided
                 .push(format!("{key}: the search reached its step limit")),
         }
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn both_checkers_detect_a_stale_read() {
+    fn version_check_and_linearizability_search_detect_a_stale_read() {
         let sound = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn both_checkers_detect_a_lost_key() {
+    fn version_check_and_linearizability_search_detect_a_lost_key() {
         let gone = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),

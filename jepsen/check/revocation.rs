@@ -15,11 +15,11 @@ use crate::history::{Kind, Operation, spans};
 /// nanoseconds. Time during a partition does not count.
 pub(crate) const FORWARDED_MAX: u64 = 2_000_000_000;
 
-/// The last message of a removed participant that was delivered.
+/// The last message from a removed participant that still reached a receiver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LastDelivered {
     pub(crate) identity: String,
-    /// Send time, in nanoseconds of the history's clock.
+    /// Send time, in nanoseconds since the run began.
     pub(crate) sent_at: u64,
 }
 
@@ -38,8 +38,8 @@ fn cut_between(cuts: &[(u64, u64)], from: u64, to: u64) -> u64 {
     total
 }
 
-/// Checks that `enter` fails after `revoke`, that `publish` fails after `forbid`, and that
-/// forwarding stops. `cuts` holds the start and recovery time of each partition.
+/// Checks that a removed participant cannot rejoin or send messages, and that publishing fails once
+/// its permission is revoked. `cuts` holds the start and recovery time of each partition.
 pub(crate) fn check(
     operations: &[Operation],
     forwarded: &[LastDelivered],
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn forwarding_limit_excludes_partitioned_time() {
+    fn partition_extends_the_deadline_to_stop_forwarding_after_removal() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let acknowledged = operations[1].time;
         let forwarded = |after| LastDelivered {

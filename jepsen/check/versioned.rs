@@ -26,7 +26,8 @@ pub(crate) struct Access {
     pub(crate) call: u64,
     /// Completion time, or [`u64::MAX`] for an unknown outcome.
     pub(crate) ret: u64,
-    /// The version in the response. `None` if there was no response, or it reflected a later write.
+    /// The key's version in the response. `None` without a response, or if the response already
+    /// showed a later write.
     pub(crate) version: Option<u64>,
     /// The node that received the request.
     pub(crate) node: u64,
@@ -61,7 +62,7 @@ impl Access {
 pub(crate) enum Versions {
     /// Only writes increase the version.
     Dense,
-    /// Other changes also increase the version, so gaps are normal.
+    /// Changes other than writes also increase the version, so writes may skip version numbers.
     Sparse,
 }
 

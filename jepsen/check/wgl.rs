@@ -10,10 +10,11 @@ use super::versioned::Access;
 
 /// Result of the linearizability search.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum Validity {
     /// A sequential order explains every response.
     Linearizable,
-    /// No valid order exists. Describes the operation that blocked the deepest attempt.
+    /// No valid order exists. Describes the operation at which the longest partial linearization
+    /// failed.
     Violated(String),
     /// The search reached its step limit.
     Undecided,
@@ -102,7 +103,7 @@ impl List {
 
 /// Searches for a linearization of one key's accesses, in at most `steps_max` steps. The register
 /// starts empty.
-pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
+pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Validity {
     let mut values: Vec<&str> = vec![""];
     let numbers: Vec<usize> = accesses
         .iter()
@@ -125,7 +126,7 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
     while missing > 0 {
         steps += 1;
         if steps > steps_max {
-            return Verdict::Undecided;
+            return Validity::Undecided;
         }
         let entry = list.entries[at];
         if at != HEAD && entry.is_call {
@@ -153,7 +154,7 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
             furthest = (stack.len(), entry.operation);
         }
         let Some((operation, before)) = stack.pop() else {
-            return Verdict::Violated(stuck(accesses, furthest.1));
+            return Validity::Violated(stuck(accesses, furthest.1));
         };
         linearized[operation / 64] &= !(1 << (operation % 64));
         state = before;
@@ -161,7 +162,7 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
         list.unlift(operation);
         at = list.entries[list.positions[operation].0].next;
     }
-    Verdict::Linearizable
+    Validity::Linearizable
 }
 
 fn stuck(accesses: &[Access], operation: usize) -> String {
@@ -195,7 +196,7 @@ mod tests {
             access(true, "b", 5, 15),
             access(false, "a", 16, 20),
         ];
-        assert_eq!(check(&history, STEPS), Verdict::Linearizable);
+        assert_eq!(check(&history, STEPS), Validity::Linearizable);
     }
 
     #[test]
@@ -205,7 +206,7 @@ mod tests {
             access(true, "b", 2, 3),
             access(false, "a", 4, 5),
         ];
-        assert!(matches!(check(&history, STEPS), Verdict::Violated(why) if why.contains("\"a\"")));
+        assert!(matches!(check(&history, STEPS), Validity::Violated(why) if why.contains("\"a\"")));
     }
 
     #[test]
@@ -215,21 +216,21 @@ mod tests {
             access(true, "b", 2, u64::MAX),
             access(false, "a", 4, 5),
         ];
-        assert_eq!(check(&never, STEPS), Verdict::Linearizable);
+        assert_eq!(check(&never, STEPS), Validity::Linearizable);
         let late = [
             access(true, "a", 0, 1),
             access(true, "b", 2, u64::MAX),
             access(false, "a", 4, 5),
             access(false, "b", 6, 7),
         ];
-        assert_eq!(check(&late, STEPS), Verdict::Linearizable);
+        assert_eq!(check(&late, STEPS), Validity::Linearizable);
         let back = [
             access(true, "a", 0, 1),
             access(true, "b", 2, u64::MAX),
             access(false, "b", 4, 5),
             access(false, "a", 6, 7),
         ];
-        assert!(matches!(check(&back, STEPS), Verdict::Violated(_)));
+        assert!(matches!(check(&back, STEPS), Validity::Violated(_)));
     }
 
     #[test]
@@ -242,17 +243,17 @@ mod tests {
         }
         // Each read overlaps the next write, so the history is linearizable.
         history.retain(|one| one.write || one.call % 20 == 3);
-        assert_eq!(check(&history, STEPS), Verdict::Linearizable);
+        assert_eq!(check(&history, STEPS), Validity::Linearizable);
         history.push(access(false, "v7", 900, 901));
-        assert!(matches!(check(&history, STEPS), Verdict::Violated(_)));
+        assert!(matches!(check(&history, STEPS), Validity::Violated(_)));
     }
 
     #[test]
-    fn search_is_undecided_at_the_step_limit() {
+    fn linearizability_search_is_undecided_at_its_step_limit() {
         let mut history: Vec<Access> = (0..40)
             .map(|number| access(true, &format!("v{number}"), 0, 100))
             .collect();
         history.push(access(false, "nothing", 200, 201));
-        assert_eq!(check(&history, 10_000), Verdict::Undecided);
+        assert_eq!(check(&history, 10_000), Validity::Undecided);
     }
 }

@@ -64,7 +64,7 @@ pub(crate) enum Media {
 impl Media {
     pub(crate) const ALL: [Self; 2] = [Self::Audio, Self::Video];
 
-    /// Returns the interval between progress timestamps of an undisturbed stream.
+    /// Returns the expected interval between an agent's receive timestamps for this media kind.
     pub(crate) fn interval_ms(self) -> Ms {
         match self {
             Self::Audio => 20.0,
@@ -108,9 +108,9 @@ pub(crate) struct Event {
     pub(crate) sid: Option<String>,
 }
 
-/// A numbered message and when it was sent or arrived.
+/// A data message's sequence number, with its send or arrival time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Numbered {
+pub(crate) struct TimedMessage {
     pub(crate) number: u64,
     pub(crate) at: Ms,
 }
@@ -119,12 +119,12 @@ pub(crate) struct Numbered {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Observations {
     pub(crate) events: Vec<Event>,
-    /// Times at which each stream made progress, by media kind and publisher.
-    pub(crate) stamps: BTreeMap<(Media, String), Vec<Ms>>,
-    pub(crate) received: BTreeMap<String, Vec<Numbered>>,
-    /// Messages that the SDK accepted.
-    pub(crate) sent: Vec<Numbered>,
-    /// Numbers of the messages that the SDK refused to send.
+    /// Times at which media was received, by media kind and publisher.
+    pub(crate) progress_times: BTreeMap<(Media, String), Vec<Ms>>,
+    pub(crate) received: BTreeMap<String, Vec<TimedMessage>>,
+    /// Data messages that the SDK accepted for sending.
+    pub(crate) sent: Vec<TimedMessage>,
+    /// Sequence numbers of the messages that the SDK refused to send.
     pub(crate) unsent: Vec<u64>,
 }
 
@@ -204,12 +204,12 @@ impl Agent {
         &mut self,
         url: &str,
         token: &str,
-        hears: Option<&[String]>,
+        publishers: Option<&[String]>,
         pause_ms: u64,
     ) -> Result<()> {
         let requested = now_ms();
         self.send(
-            &json!({ "do": "join", "url": url, "token": token, "hears": hears, "pause": pause_ms }),
+            &json!({ "do": "join", "url": url, "token": token, "hears": publishers, "pause": pause_ms }),
         )
         .await?;
         let event = self
@@ -290,12 +290,15 @@ impl Observations {
         let zip = |n: Vec<u64>, at: Vec<Ms>| {
             n.into_iter()
                 .zip(at)
-                .map(|(number, at)| Numbered { number, at })
+                .map(|(number, at)| TimedMessage { number, at })
         };
         match line {
             Line::Event(event) => self.events.push(event),
             Line::Stamps { media, sender, at } => {
-                self.stamps.entry((media, sender)).or_default().extend(at);
+                self.progress_times
+                    .entry((media, sender))
+                    .or_default()
+                    .extend(at);
             }
             Line::Data { sender, n, at } => {
                 self.received.entry(sender).or_default().extend(zip(n, at));
@@ -309,8 +312,8 @@ impl Observations {
 
     fn discard_before(&mut self, at: Ms) {
         self.events.retain(|event| event.at >= at);
-        for stamps in self.stamps.values_mut() {
-            stamps.retain(|stamp| *stamp >= at);
+        for progress_times in self.progress_times.values_mut() {
+            progress_times.retain(|stamp| *stamp >= at);
         }
         for numbers in self.received.values_mut() {
             numbers.retain(|message| message.at >= at);
@@ -319,11 +322,11 @@ impl Observations {
         self.unsent.clear();
     }
 
-    /// Returns the last time at which a publisher's stream made progress.
+    /// Returns the last time at which this kind of media was received from `sender`.
     pub(crate) fn last(&self, media: Media, sender: &str) -> Option<Ms> {
-        self.stamps
+        self.progress_times
             .get(&(media, sender.to_owned()))
-            .and_then(|stamps| stamps.last())
+            .and_then(|progress_times| progress_times.last())
             .copied()
     }
 }
@@ -349,7 +352,7 @@ mod tests {
         assert_eq!((seen.sent[0].number, &seen.unsent[..]), (7, &[8][..]));
         seen.discard_before(30.0);
         assert!(seen.events.is_empty());
-        assert_eq!(seen.stamps[&(Media::Audio, "b".to_owned())], [30.0]);
+        assert_eq!(seen.progress_times[&(Media::Audio, "b".to_owned())], [30.0]);
         assert_eq!(seen.received["b"].len(), 1);
         Ok(())
     }

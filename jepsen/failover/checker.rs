@@ -16,7 +16,7 @@ pub(crate) struct Client {
     pub(crate) kind: Kind,
     pub(crate) home: u64,
     /// Publishers that the client subscribes to, or `None` for all.
-    pub(crate) hears: Option<Vec<String>>,
+    pub(crate) publishers: Option<Vec<String>>,
     pub(crate) seen: Observations,
 }
 
@@ -76,7 +76,7 @@ impl Path {
     }
 }
 
-/// The longest gap of one stream at one receiver.
+/// The longest interruption of one media stream at one receiver.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Gap {
     pub(crate) media: Media,
@@ -87,9 +87,9 @@ pub(crate) struct Gap {
     pub(crate) to: String,
     /// Start of the gap relative to the fault. Negative if the gap began earlier.
     pub(crate) begins_ms: Ms,
-    /// Length of the gap, minus the stream's normal interval.
+    /// Length of the media gap, minus the normal interval between the stream's timestamps.
     pub(crate) ms: Ms,
-    /// Whether the stream was still stalled when the window ended.
+    /// Whether the stream was still stalled when the measurement ended.
     pub(crate) open: bool,
 }
 
@@ -140,8 +140,8 @@ impl Counts {
         self.messages_refused += other.messages_refused;
     }
 
-    /// Describes each count that is a violation. Messages that the SDK refused are none, because
-    /// the sender got an error.
+    /// Describes each count that is a violation. A message that the SDK refused to send is not a
+    /// violation, because the sender got an error.
     pub(crate) fn violated(&self) -> Vec<String> {
         self.named()
             .iter()
@@ -179,7 +179,7 @@ pub(crate) struct Reconnection {
     pub(crate) reconnected_ms: Option<Ms>,
 }
 
-/// The checker's result for one window.
+/// The media gaps, reconnections and anomalies found after one fault.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Analysis {
     pub(crate) gaps: Vec<Gap>,
@@ -200,11 +200,13 @@ pub(crate) struct LostMessage {
     pub(crate) sent_ms: Ms,
 }
 
-/// A stream that is stalled this long at the window's end counts as lost.
+/// Minimum stall at the end of a measurement for a stream to count as lost.
 const OPEN_AFTER: Ms = 2000.0;
-/// A gap this long across a cut link means that no detour was used. The link heals after 4 s.
+/// Media gap across a cut link from which the detour counts as failed. It is below the 4 s for
+/// which the link is cut.
 const STALLED_AFTER: Ms = 3000.0;
-/// Messages sent within this time of the window's end may still be in flight.
+/// Final period of a measurement whose messages are not checked for loss, because they may still be
+/// in flight.
 const IN_FLIGHT_MARGIN: Ms = 1500.0;
 
 /// Analyzes the clients' observations in one window.
@@ -214,8 +216,9 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
     let mut counts = Counts::default();
     for to in clients {
         for from in clients.iter().filter(|from| from.identity != to.identity) {
-            let subscribed = to.hears.as_ref();
-            let is_subscribed = subscribed.is_none_or(|hears| hears.contains(&from.identity));
+            let subscribed = to.publishers.as_ref();
+            let is_subscribed =
+                subscribed.is_none_or(|publishers| publishers.contains(&from.identity));
             for media in Media::ALL.into_iter().filter(|_| is_subscribed) {
                 let gap = gap_of(window, from, to, media);
                 counts.tracks_lost += usize::from(gap.open);
@@ -261,12 +264,12 @@ fn events(window: &Window, clients: &[Client]) -> Vec<(String, Event)> {
 
 fn gap_of(window: &Window, from: &Client, to: &Client, media: Media) -> Gap {
     let none = Vec::new();
-    let stamps = to
+    let progress_times = to
         .seen
-        .stamps
+        .progress_times
         .get(&(media, from.identity.clone()))
         .unwrap_or(&none);
-    let Silence { begins, ms, open } = longest_silence(stamps, window.fault, window.end);
+    let Silence { begins, ms, open } = longest_silence(progress_times, window.fault, window.end);
     Gap {
         media,
         path: Path::of(window.scope, from.home, to.home),
@@ -282,17 +285,17 @@ fn gap_of(window: &Window, from: &Client, to: &Client, media: Media) -> Gap {
 
 /// An interval in which a stream made no progress.
 struct Silence {
-    /// The last progress timestamp before the gap.
+    /// The last time at which media was received before the gap.
     begins: Ms,
     ms: Ms,
-    /// Whether the stream was still stalled when the window ended.
+    /// Whether the stream was still stalled when the measurement ended.
     open: bool,
 }
 
 /// Returns the longest interval between timestamps that ends after `fault`. A stream without
 /// timestamps counts as stalled since the fault.
-fn longest_silence(stamps: &[Ms], fault: Ms, end: Ms) -> Silence {
-    let mut last = stamps
+fn longest_silence(progress_times: &[Ms], fault: Ms, end: Ms) -> Silence {
+    let mut last = progress_times
         .iter()
         .copied()
         .filter(|stamp| *stamp <= fault)
@@ -305,7 +308,7 @@ fn longest_silence(stamps: &[Ms], fault: Ms, end: Ms) -> Silence {
         ms: 0.0,
         open: false,
     };
-    for stamp in stamps
+    for stamp in progress_times
         .iter()
         .filter(|stamp| **stamp > fault && **stamp <= end)
     {

@@ -15,7 +15,8 @@ pub(crate) fn from_logs(logs: &[String], victim: u64, fault: Ms) -> Option<Ms> {
         .filter(|line| line.split_whitespace().any(|word| word == peer))
         .filter_map(parse_timestamp)
         .map(|at| at - began)
-        // A log line is stamped to the microsecond, the fault to the millisecond.
+        // Allow 1 ms of rounding error, because log timestamps are more precise than the fault's
+        // time.
         .filter(|after| *after > -1.0)
         .min_by(f64::total_cmp)
         .map(|after| after.max(0.0))

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde_json::{Value, json};
-use testkit::cluster::{Place, merge, wait};
+use testkit::cluster::{NodeSpec, merge, wait};
 
 use super::testbed::{MEDIA_TIMEOUT, ROOM, Testbed};
 use crate::lab::load;
@@ -24,7 +24,7 @@ pub(crate) enum MediaPath {
 impl MediaPath {
     /// Returns the node settings for this path. For TURN, writes a hosts file and a certificate to
     /// `home`.
-    pub(super) fn settings(self, places: &mut [Place], home: &Path) -> Result<Value> {
+    pub(super) fn settings(self, specs: &mut [NodeSpec], home: &Path) -> Result<Value> {
         let mut turn = json!({ "enabled": true, "domain": "node1.test", "allow_restricted_peer_cidrs": ["10.0.0.0/8"] });
         match self {
             Self::Tcp => return Ok(json!({})),
@@ -32,13 +32,12 @@ impl MediaPath {
             Self::TurnTls => turn["tls_port"] = json!(443),
         }
         let (mut hosts, mut names) = ("127.0.0.1 localhost\n".to_owned(), Vec::new());
-        for (id, place) in (1..).zip(places) {
+        for (id, spec) in (1..).zip(specs) {
             let name = format!("node{id}.test");
             // Chromium first resolves the name with a trailing dot.
-            hosts += &format!("{} {name} {name}.\n", place.address);
+            hosts += &format!("{} {name} {name}.\n", spec.address);
             names.push(format!("DNS:{name}"));
-            place
-                .environment
+            spec.environment
                 .push(("FLOTILLA_TURN_DOMAIN".to_owned(), name));
         }
         std::fs::write(home.join("hosts"), hosts)?;
@@ -46,7 +45,7 @@ impl MediaPath {
         Ok(json!({ "turn": turn }))
     }
 
-    /// Installs firewall rules that silently drop packets of higher-priority paths.
+    /// Installs firewall rules that drop the media transports which ICE would prefer to this one.
     pub(super) fn enforce(self, testbed: &Testbed) -> Result<()> {
         let tcp = if self == Self::Tcp { "accept" } else { "drop" };
         let rule = "add rule bridge chaos between iifname \"c*\"";

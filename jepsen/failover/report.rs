@@ -57,7 +57,7 @@ impl Round {
     }
 }
 
-/// Whether a row groups gaps by the receiver's SDK or the publisher's.
+/// Whether a report row groups media gaps by the receiver's SDK or the publisher's SDK.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Side {
@@ -74,7 +74,7 @@ struct Row {
     side: Side,
     kind: Kind,
     ms: Percentiles,
-    /// Number of streams still stalled when the window ended.
+    /// Number of streams still stalled when the measurement ended.
     open: usize,
 }
 
@@ -87,7 +87,7 @@ struct Section {
     detection_ms: Option<Percentiles>,
     balancer_marks_down_ms: Option<Percentiles>,
     reconnected_ms: Vec<(Kind, Option<Percentiles>, usize)>,
-    /// Longest gaps, by the receiver's SDK.
+    /// Longest media gaps, grouped by the receiver's SDK.
     down: Vec<Row>,
     /// Longest gaps of streams published at the target node, by the publisher's SDK.
     up: Vec<Row>,

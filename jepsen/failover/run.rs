@@ -13,15 +13,15 @@ use super::checker::FaultScope;
 use super::detection;
 use super::faults::Fault;
 use super::report::{self, Report, Round};
-use super::testbed::{MEDIA_TIMEOUT, PRE_FAULT_WINDOW, Testbed, places};
+use super::testbed::{MEDIA_TIMEOUT, PRE_FAULT_WINDOW, Testbed, specs};
 use crate::clock::now_ms;
 use crate::lab::{NODES, Names, floating_address, node_address};
 use crate::wire::capture::{Capture, Reader};
 use crate::wire::checker::{Findings, WireChecker};
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 /// Runs all rounds inside the network namespaces.
-pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) -> Result<Verdict> {
+pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) -> Result<Validity> {
     let faults: Vec<Fault> = options
         .faults
         .iter()
@@ -35,13 +35,13 @@ pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) ->
         })
         .collect();
     if faults.is_empty() || options.rounds == 0 {
-        return Ok(Verdict::Inconclusive("no fault was injected".to_owned()));
+        return Ok(Validity::Inconclusive("no fault was injected".to_owned()));
     }
     let mut testbed = Testbed::start_on_path(
         options.path,
         options.client_mix(),
         names,
-        places(names, None, options.floating),
+        specs(names, None, options.floating),
     )
     .await?;
     let outcome = testbed.run_plan(&options, &faults, out.as_deref()).await;
@@ -134,8 +134,8 @@ impl Testbed {
         Ok(round)
     }
 
-    /// Assigns homes to the few browser clients. The first is on the target node in two of three
-    /// rounds, and the others on the following nodes.
+    /// Assigns a home node to each browser client. The first client uses the fault's target node in
+    /// two of three rounds. The other clients use the next node IDs.
     fn place_browsers(&mut self, scope: FaultScope, round: u32) {
         let first = match scope {
             FaultScope::Node(id) | FaultScope::Link(id, _) => id,

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
 use serde_json::json;
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, Place, wait};
+use testkit::cluster::{Cluster, NodeSpec, wait};
 use testkit::token;
 
 use super::agents::{Agent, Kind, Media};
@@ -22,24 +22,24 @@ use super::report::{self, Baseline, Report};
 use crate::balancer::LoadBalancer;
 use crate::clock::{Ms, now_ms};
 use crate::lab::{NODES, Names, Network, SWITCH_ADDRESS, floating_address, node_address};
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 /// The room that all clients join.
 pub(crate) const ROOM: &str = "failover";
 /// Timeout for all subscribed streams to flow before a fault.
 pub(crate) const MEDIA_TIMEOUT: Duration = Duration::from_secs(45);
-/// Minimum window length after a fault is injected or healed. The browser SDK takes over 2 s to
-/// report `reconnected`.
+/// Minimum measurement time after a fault is injected or healed. It must cover the 2 s or more that
+/// the browser SDK takes to report `reconnected`.
 const WINDOW_MIN: Ms = 5_000.0;
-/// Maximum window length after a fault is injected or healed.
+/// Maximum measurement time after a fault is injected or healed.
 const WINDOW_MAX: Ms = 25_000.0;
-/// Time for which all streams must flow before a window ends.
-const SETTLED: Ms = 1_500.0;
-/// Timeout for in-flight messages to arrive after a window.
+/// Time for which all media streams must flow again before a measurement ends.
+const STABLE_FLOW_MIN: Ms = 1_500.0;
+/// Timeout for in-flight data messages to arrive after a measurement ends.
 const DELIVERY_TIMEOUT: Ms = 5_000.0;
-/// Length of the recording before a fault.
+/// Time for which client observations are recorded before a fault.
 pub(crate) const PRE_FAULT_WINDOW: Ms = 3_000.0;
-/// Time to allow for agents' reports, which are sent every 250 ms.
+/// Time to wait for the client processes to report their observations, which they do every 250 ms.
 const REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// The number of clients per SDK, and their load.
@@ -52,7 +52,7 @@ pub(crate) struct ClientMix {
     /// Clients in Chromium.
     pub(crate) chromium: usize,
     /// Number of publishers that each client subscribes to, or 0 for all.
-    pub(crate) hears: usize,
+    pub(crate) subscriptions: usize,
     /// Milliseconds between two messages of a client.
     pub(crate) pause_ms: u64,
 }
@@ -65,22 +65,22 @@ impl ClientMix {
 }
 
 /// Returns the address and namespace of each node. All nodes run `binary`.
-pub(crate) fn places(names: Names, binary: Option<&Path>, floating: bool) -> Vec<Place> {
+pub(crate) fn specs(names: Names, binary: Option<&Path>, floating: bool) -> Vec<NodeSpec> {
     (1..=NODES)
-        .map(|id| Place {
+        .map(|id| NodeSpec {
             binary: binary.map(Path::to_owned),
             floating: floating.then(|| floating_address(id).into()),
-            ..place(names, id)
+            ..spec(names, id)
         })
         .collect()
 }
 
 /// Returns the address and namespace of one node.
-pub(crate) fn place(names: Names, id: u64) -> Place {
-    Place {
+pub(crate) fn spec(names: Names, id: u64) -> NodeSpec {
+    NodeSpec {
         address: node_address(id).into(),
         namespace: Some(names.node(id)),
-        ..Place::here()
+        ..NodeSpec::here()
     }
 }
 
@@ -102,9 +102,9 @@ impl Testbed {
     pub(crate) async fn start(
         client_mix: ClientMix,
         names: Names,
-        places: &[Place],
+        specs: &[NodeSpec],
     ) -> Result<Self> {
-        Self::start_on_path(None, client_mix, names, places.to_vec()).await
+        Self::start_on_path(None, client_mix, names, specs.to_vec()).await
     }
 
     /// Starts the nodes and clients, optionally behind a firewall that allows only `path`.
@@ -112,13 +112,13 @@ impl Testbed {
         path: Option<MediaPath>,
         client_mix: ClientMix,
         names: Names,
-        mut places: Vec<Place>,
+        mut specs: Vec<NodeSpec>,
     ) -> Result<Self> {
         let folder = TempDir::new()?;
         let settings = path.map_or(Ok(json!({})), |path| {
-            path.settings(&mut places, folder.path())
+            path.settings(&mut specs, folder.path())
         })?;
-        let cluster = tokio::task::block_in_place(|| Cluster::start_at(&places, &settings))?;
+        let cluster = tokio::task::block_in_place(|| Cluster::start_at(&specs, &settings))?;
         let homes = (1..=NODES).cycle().take(client_mix.clients()).collect();
         let testbed = Self::with_cluster((cluster, folder), client_mix, names, homes).await?;
         path.map_or(Ok(()), |path| path.enforce(&testbed))?;
@@ -189,7 +189,7 @@ impl Testbed {
             } else {
                 None
             };
-            if flowing_since.is_some_and(|since| now_ms() > since + SETTLED) {
+            if flowing_since.is_some_and(|since| now_ms() > since + STABLE_FLOW_MIN) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -217,7 +217,7 @@ impl Testbed {
                 identity: agent.identity.clone(),
                 kind: agent.kind,
                 home: self.homes[agent.index],
-                hears: self.hears(agent.index),
+                publishers: self.publishers(agent.index),
                 seen: agent.with(Clone::clone),
             })
             .collect();
@@ -298,8 +298,8 @@ impl Testbed {
     }
 
     async fn join(&mut self, which: &[bool]) -> Result<()> {
-        let hears: Vec<_> = (0..self.agents.len())
-            .map(|index| self.hears(index))
+        let publishers: Vec<_> = (0..self.agents.len())
+            .map(|index| self.publishers(index))
             .collect();
         let (balancer, homes, pause_ms) = (&self.balancer, &self.homes, self.client_mix.pause_ms);
         let joining = self
@@ -312,21 +312,23 @@ impl Testbed {
                 let url = format!("http://{SWITCH_ADDRESS}:{}", balancer.port(agent.index));
                 let token = token::join(ROOM, &agent.identity, &json!({}));
                 agent
-                    .join(&url, &token, hears[agent.index].as_deref(), pause_ms)
+                    .join(&url, &token, publishers[agent.index].as_deref(), pause_ms)
                     .await
             });
         join_all(joining).await.into_iter().collect()
     }
 
-    /// Returns the publishers that a client subscribes to, or `None` for all. Each client takes its
-    /// successors, so every publisher has a subscriber.
-    fn hears(&self, index: usize) -> Option<Vec<String>> {
+    /// Returns the publishers that client `index` subscribes to, or `None` for all. Each client
+    /// subscribes to the next clients by index, so every publisher has a subscriber.
+    fn publishers(&self, index: usize) -> Option<Vec<String>> {
         let count = self.agents.len();
-        (self.client_mix.hears > 0 && self.client_mix.hears < count - 1).then(|| {
-            (1..=self.client_mix.hears)
-                .map(|step| self.agents[(index + step) % count].identity.clone())
-                .collect()
-        })
+        (self.client_mix.subscriptions > 0 && self.client_mix.subscriptions < count - 1).then(
+            || {
+                (1..=self.client_mix.subscriptions)
+                    .map(|step| self.agents[(index + step) % count].identity.clone())
+                    .collect()
+            },
+        )
     }
 
     /// Returns publisher and receiver of each stream that made no progress in the last second.
@@ -334,11 +336,11 @@ impl Testbed {
         let now = now_ms();
         let mut found = Vec::new();
         for to in &self.agents {
-            let hears = self.hears(to.index);
+            let publishers = self.publishers(to.index);
             let is_subscribed = |from: &Agent| {
-                hears
+                publishers
                     .as_ref()
-                    .is_none_or(|hears| hears.contains(&from.identity))
+                    .is_none_or(|publishers| publishers.contains(&from.identity))
             };
             let others = self.agents.iter().filter(|from| from.index != to.index);
             for from in others.filter(|from| is_subscribed(from)) {
@@ -382,10 +384,10 @@ impl Testbed {
         };
         for agent in self.agents.iter().filter(concerns) {
             lines.push(agent.with(|seen| {
-                let stamps: Vec<_> = seen
-                    .stamps
+                let progress_times: Vec<_> = seen
+                    .progress_times
                     .iter()
-                    .map(|((media, from), stamps)| (media, from, stamps.len()))
+                    .map(|((media, from), progress_times)| (media, from, progress_times.len()))
                     .collect();
                 let received: Vec<_> = seen
                     .received
@@ -393,7 +395,7 @@ impl Testbed {
                     .map(|(from, messages)| (from, messages.len()))
                     .collect();
                 format!(
-                    "{}: events {:?}; streams {stamps:?}; messages sent {} refused {} received {received:?}",
+                    "{}: events {:?}; streams {progress_times:?}; messages sent {} refused {} received {received:?}",
                     agent.identity,
                     seen.events,
                     seen.sent.len(),
@@ -450,7 +452,7 @@ impl Testbed {
         json: &Path,
         wants_logs: bool,
         report_only: bool,
-    ) -> Result<Verdict> {
+    ) -> Result<Validity> {
         if let Err(failure) = &outcome {
             print_line(&format!("the run failed: {failure:#}"));
         }
@@ -463,7 +465,7 @@ impl Testbed {
         stopped?;
         report.write(json)?;
         report::print(&report);
-        Ok(Verdict::of(violations, report_only))
+        Ok(Validity::of(violations, report_only))
     }
 
     /// Copies the node and agent logs next to the report.

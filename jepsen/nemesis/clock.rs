@@ -12,7 +12,8 @@ use crate::shim::{Field, Page};
 
 /// Clock jumps in seconds: a second, a minute, an hour and a day, in both directions.
 const JUMPS_S: [i64; 8] = [1, -1, 60, -60, 3600, -3600, 86_400, -86_400];
-/// Clock drift rates in ppm: that of a bad oscillator, and an extreme one.
+/// Clock drift rates to choose from, in ppm: ±0.5% for a bad oscillator and ±20% as an extreme
+/// case.
 const DRIFTS_PPM: [i64; 4] = [5_000, -5_000, 200_000, -200_000];
 
 /// Restores a node's wall clock on drop.

@@ -43,7 +43,8 @@ pub(super) fn power(world: &mut World, hit: &[u64]) -> Result<Injected> {
     Ok(injected)
 }
 
-/// Tears the node's next write and kills the node.
+/// Injects a torn write: only some sectors of the node's next write are stored, and the node is
+/// killed.
 pub(super) fn torn_tail(world: &mut World, target: u64, rng: &mut Rng) -> Result<Injected> {
     let page = world.page(target)?;
     page.set(Field::WriteTorn, 1)?;
@@ -106,7 +107,8 @@ fn flip(path: &Path, rng: &mut Rng) -> Result<Option<u64>> {
 fn files_below(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let path = entry?.path();
-        // Skip the files written only at node creation. Losing them is a different fault.
+        // Skip the identity and lock files, which are written only at node creation and hold no
+        // Raft data.
         let is_identity = path
             .file_name()
             .is_some_and(|name| name == "identity" || name == "lock");
@@ -119,7 +121,7 @@ fn files_below(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Clears a field of the shim's control page on drop.
+/// Ends an injected disk fault on drop, by clearing its field in the shim's shared memory.
 struct FieldGuard(Arc<Page>, Field);
 
 impl Drop for FieldGuard {
@@ -162,7 +164,7 @@ pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
     let path = world.disk(target)?.join("filler");
     let mut file = File::create(&path)?;
     let filler = Filler(path);
-    // Allocate in shrinking steps, down to the last block.
+    // Allocate ever smaller extents until no 4 KiB block is free.
     let mut step: libc::off_t = 64 << 20;
     let mut length: libc::off_t = 0;
     while step >= 4096 {
@@ -177,7 +179,8 @@ pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
         "{target}: the disk is full ({} MiB of filler)",
         length >> 20
     );
-    // The journal's preallocated space would hide the fault, so the shim also returns ENOSPC.
+    // The journal is preallocated, so its writes succeed on a full disk. Make the shim fail them
+    // with ENOSPC.
     let page = world.page(target)?;
     page.set(Field::WriteEnospc, 1)?;
     let mut injected = Injected::of(vec![target], description)

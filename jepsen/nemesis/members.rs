@@ -14,7 +14,8 @@ use crate::run::world::{RECOVERY_TIMEOUT, World};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of writes attempted while a node is down, so that its log falls far behind.
 const ENTRIES: usize = 480;
-/// Minimum number of purged log entries that the stopped node must lack.
+/// Minimum number of log entries that the stopped node must miss and that the other nodes must
+/// purge.
 const MISSING_MIN: u64 = 100;
 /// Number of concurrent writers that grow the log.
 const WRITERS: usize = 24;
@@ -54,7 +55,7 @@ pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
 
 fn rejoin(world: &mut World, id: u64) -> Result<()> {
     let at = world.another(id)?;
-    world.cluster.join_anew(id, at)?;
+    world.cluster.wipe_and_join(id, at)?;
     world.start(id)
 }
 

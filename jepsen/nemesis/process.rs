@@ -160,7 +160,7 @@ impl Drop for Cgroup {
 
 /// Limits a node to a few percent of a CPU until the fault is healed.
 pub(super) fn starve_cpu(world: &World, target: u64, rng: &mut Rng) -> Result<Injected> {
-    /// CPU quotas per 50 ms period.
+    /// CPU quotas to choose from, in microseconds per 50 ms period.
     const QUOTAS_US: [u64; 3] = [1000, 2000, 4000];
     let quota = *rng.pick(&QUOTAS_US);
     let pid = world.pid(target).context("the node is not running")?;

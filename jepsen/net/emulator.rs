@@ -21,10 +21,11 @@ use crate::clock::now_ms;
 use crate::wire::packet::{Datagram, MacAddress};
 
 /// Poll timeout, which bounds the delay of a shutdown.
-const IDLE_NS: u64 = 20_000_000;
+const POLL_TIMEOUT_NS: u64 = 20_000_000;
 /// Maximum number of packets read from one device per poll.
 const BATCH: usize = 64;
-/// Capacity of the tap queue. An overflow is counted and makes the wire check undecided.
+/// Maximum number of captured datagrams queued for the wire checker. An overflow makes its result
+/// undecided.
 const TAPPED_MAX: usize = 100_000;
 /// Capacity of the delay queue. Further packets are dropped.
 const DELAYED_MAX: usize = 200_000;
@@ -56,9 +57,10 @@ pub(crate) struct Stats {
     pub(crate) duplicated: u64,
     pub(crate) corrupted: u64,
     pub(crate) reordered: u64,
-    /// Datagrams not copied because the tap queue was full.
+    /// Datagrams that the wire checker missed because its queue was full.
     pub(crate) untapped: u64,
-    /// Maximum delivery delay beyond the scheduled time, since the previous snapshot.
+    /// Maximum time by which a packet was delivered later than scheduled, since the counters were
+    /// last read.
     pub(crate) late_max_ms: f64,
 }
 
@@ -108,7 +110,7 @@ impl Control {
         }
     }
 
-    /// Whether nothing is impaired.
+    /// Returns true if no link has an active impairment.
     pub(crate) fn is_fault_free(&self) -> bool {
         self.0
             .effects
@@ -117,7 +119,7 @@ impl Control {
             .is_empty()
     }
 
-    /// Returns the counters and resets the maximum lateness.
+    /// Returns the packet counters and resets `late_max_ms`.
     pub(crate) fn stats(&self) -> Stats {
         let counters = &self.0.counters;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -142,7 +144,7 @@ impl Control {
         receiver
     }
 
-    /// Stops the tap and closes its channel.
+    /// Stops copying datagrams to the channel from `tap`, and closes that channel.
     pub(crate) fn untap(&self) {
         *self.0.tap.lock().expect("lock is not poisoned") = None;
         self.0.version.fetch_add(1, Ordering::Release);
@@ -220,7 +222,7 @@ type Delayed = Reverse<(u64, u64, usize, usize)>;
 struct Router {
     shared: Arc<Shared>,
     tuns: Vec<Tun>,
-    /// Device of each address.
+    /// Index of each host's TUN device, by the last octet of the host's address.
     device: [Option<u8>; 256],
     links: BTreeMap<(Host, Host), Link>,
     version: u64,
@@ -272,7 +274,9 @@ impl Router {
         while !self.shared.stop.load(Ordering::Acquire) {
             self.deliver_due(now_ns());
             let next = self.delayed.peek().map(|Reverse((due, ..))| *due);
-            let wait = next.map_or(IDLE_NS, |due| due.saturating_sub(now_ns()).min(IDLE_NS));
+            let wait = next.map_or(POLL_TIMEOUT_NS, |due| {
+                due.saturating_sub(now_ns()).min(POLL_TIMEOUT_NS)
+            });
             tun::wait(&mut polled, wait);
             self.refresh();
             for (index, poll) in polled.iter_mut().enumerate() {
@@ -332,7 +336,8 @@ impl Router {
         let count = |counter: &AtomicU64| counter.fetch_add(1, Ordering::Relaxed);
         let known = self.links.get(&(from, to));
         if !known.is_some_and(|link| link.impairment.cut) {
-            // Tap before impairing, so that the checker sees the packet as it was sent.
+            // Capture the packet before applying impairments, so that the wire checker sees it as
+            // sent.
             self.copy(from, to, packet);
         }
         let Some(link) = self.links.get_mut(&(from, to)) else {
@@ -364,7 +369,7 @@ impl Router {
         }
         due += fault.delay_ns;
         if fault.jitter_ns > 0 {
-            let shift = self.rng.bell() * fault.jitter_ns as f64;
+            let shift = self.rng.approximate_normal() * fault.jitter_ns as f64;
             due = due.saturating_add_signed(shift as i64).max(now);
         }
         if self.rng.hits(fault.reorder) {
@@ -494,8 +499,8 @@ impl Rng {
         probability > 0.0 && self.uniform() < probability
     }
 
-    /// Returns a roughly normal number in `-1.0..1.0`.
-    fn bell(&mut self) -> f64 {
+    /// Returns a random number in `-1.0..1.0` with an approximately normal distribution.
+    fn approximate_normal(&mut self) -> f64 {
         (self.uniform() + self.uniform() + self.uniform() + self.uniform() - 2.0) / 2.0
     }
 

@@ -70,7 +70,7 @@ impl Impairment {
 /// Directed links, as (source, destination).
 pub(crate) type Pairs = Vec<(Host, Host)>;
 
-/// Both directions between each of `some` and each of `others`.
+/// Returns the links in both directions between each host in `some` and each host in `others`.
 pub(crate) fn between(some: &[Host], others: &[Host]) -> Pairs {
     let pairs = some
         .iter()
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn combined_rate_limit_has_the_lower_rate_and_a_default_queue() {
+    fn combining_two_rate_limits_keeps_the_lower_rate() {
         let rate = Impairment {
             rate_bps: 1000,
             ..Impairment::default()

@@ -104,7 +104,7 @@ pub(crate) fn inside<T: Send + 'static>(
 
 #[expect(unsafe_code, reason = "setns has no safe wrapper")]
 fn enter(namespace: &File) -> io::Result<()> {
-    // SAFETY: the descriptor is open; only the calling thread moves.
+    // SAFETY: the descriptor is open, and only the calling thread changes its namespace.
     match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -145,7 +145,8 @@ pub(crate) fn wait(polled: &mut [libc::pollfd], nanoseconds: u64) {
         tv_sec: libc::time_t::try_from(nanoseconds / 1_000_000_000).unwrap_or(1),
         tv_nsec: libc::c_long::try_from(nanoseconds % 1_000_000_000).unwrap_or(0),
     };
-    // SAFETY: the slice is valid for its length, the time lives across the call, no signal mask is given.
+    // SAFETY: the slice is valid for its length, the timeout outlives the call, and the signal mask
+    // may be null.
     unsafe {
         let count = polled.len() as libc::nfds_t;
         libc::ppoll(

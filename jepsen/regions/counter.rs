@@ -14,14 +14,14 @@ use crate::clock::{Ms, now_ms};
 /// How long the writer runs before a fault.
 const WARM_UP: Duration = Duration::from_millis(1500);
 
-/// The running writer.
+/// Handle of the worker that writes an increasing counter to a room's metadata.
 pub(super) struct CounterWriter {
     /// The writer ends when this is dropped.
     _alive: Arc<()>,
     writer: JoinHandle<Acknowledged>,
 }
 
-/// The acknowledged counter values, each with its response time.
+/// The acknowledged counter values, each with the time of its acknowledgement.
 pub(super) struct Acknowledged {
     room: String,
     writes: Vec<(u64, Ms)>,

@@ -16,14 +16,14 @@ use tokio::time::sleep;
 use super::{NODES, ONE_WAY, TARGET_NODES, Wan};
 use crate::failover::checker::Percentiles;
 use crate::lab::{self, Names};
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 const PACKET_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Options of the benchmark.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Duration of each of the two measurements, in seconds.
+    /// Duration of the CPU measurement and of the latency measurement, in seconds each.
     #[arg(long, default_value_t = 20)]
     seconds: u32,
     /// ID of the network namespaces, set by the parent process.
@@ -31,16 +31,15 @@ pub(crate) struct Options {
     lab: Option<u32>,
 }
 
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     let Some(names) = options.lab.map(Names) else {
         return lab::reexec_emulated(NODES, 0).await;
     };
     let (_wan, cluster) = Wan::start(names, 0)?;
     let duration = Duration::from_secs(options.seconds.into());
-    let before = processor_time(&cluster)?;
+    let before = cpu_time(&cluster)?;
     sleep(duration).await;
-    let idle =
-        (processor_time(&cluster)? - before).div_duration_f64(duration) * 100.0 / NODES as f64;
+    let idle = (cpu_time(&cluster)? - before).div_duration_f64(duration) * 100.0 / NODES as f64;
     print_line(&format!(
         "\nAn idle node, of nine in three regions, takes {idle:.2} % of a core.\n"
     ));
@@ -71,7 +70,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         "| listener | network | added, median | added, p99 | packets |\n|---|---|---|---|---|",
     );
     for (node, mut listener) in listeners {
-        let (place, network) = match node {
+        let (location, network) = match node {
             1 => ("on the publisher's node", Duration::ZERO),
             _ if *gateway == node => ("other region, on the gateway", ONE_WAY),
             _ => ("other region, behind the gateway", ONE_WAY),
@@ -90,11 +89,11 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
             sent.len()
         );
         print_line(&format!(
-            "| {place} | {network:?} | {:.2} ms | {:.2} ms | {} |",
+            "| {location} | {network:?} | {:.2} ms | {:.2} ms | {} |",
             added.p50, added.p99, added.n
         ));
     }
-    Ok(Verdict::Exit(Some(0)))
+    Ok(Validity::Exit(Some(0)))
 }
 
 async fn connect(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {
@@ -102,9 +101,9 @@ async fn connect(cluster: &Cluster, node: u64, identity: &str) -> Result<Client>
     lab::connect(&cluster.nodes[node as usize - 1].url, token).await
 }
 
-fn processor_time(cluster: &Cluster) -> Result<Duration> {
+fn cpu_time(cluster: &Cluster) -> Result<Duration> {
     let nodes = cluster.nodes.iter();
     nodes
-        .map(|node| testkit::process::processor_time(node.pid().context("a node has ended")?))
+        .map(|node| testkit::process::cpu_time(node.pid().context("a node has ended")?))
         .sum()
 }

@@ -13,7 +13,7 @@ use crate::failover::agents::{Kind, Media};
 use crate::failover::checker::{Analysis, Path as Route, Percentiles};
 use crate::print_line;
 
-/// Messages that a region accepted within this time before its failure may be lost.
+/// Period before a region's failure in which its accepted data messages may be lost.
 const LOSS_WINDOW: Ms = 300.0;
 
 /// Results of one region fault.
@@ -37,8 +37,8 @@ impl Round {
                         && matches!(gap.path, Route::HitToOthers | Route::OthersToHit)
                         && [&gap.from, &gap.to].contains(&&client.identity)
                 });
-                // A region that is still running forwards media until the client moves, so the
-                // whole gap counts.
+                // Count only the part of the media gap after the client's first reconnect attempt.
+                // If the old region forwarded media until then, that is the whole gap.
                 let times = gaps.filter_map(|gap| {
                     let before_arrival = (client.first_attempt_ms? - gap.begins_ms).max(0.0);
                     Some((gap.ms + media.interval_ms() - before_arrival).max(0.0))

@@ -1,26 +1,26 @@
-//! Renders a run as a self-contained HTML page: verdict, statistics, checker results, and a
+//! Renders a run as a self-contained HTML page: result, statistics, checker results, and a
 //! timeline of faults, operations and media gaps.
 
 use std::fmt::Write as _;
 
 use super::table;
-use crate::Verdict;
+use crate::Validity;
 use crate::check::CheckResult;
 use crate::history::Kind;
 use crate::run::executor::Outcome;
 use crate::run::timeline::{Fault, Outcome as Installation};
 
 /// Pixels per second on the timeline.
-const SECOND: f64 = 16.0;
+const PIXELS_PER_SECOND: f64 = 16.0;
 /// Width of the lane labels, in pixels.
-const LEFT: f64 = 120.0;
+const LABEL_WIDTH: f64 = 120.0;
 /// Height of a timeline lane, in pixels.
-const LANE: f64 = 20.0;
+const LANE_HEIGHT: f64 = 20.0;
 const GAP: f64 = 4.0;
 /// Height of the operations chart, in pixels.
-const CHART: f64 = 90.0;
+const CHART_HEIGHT: f64 = 90.0;
 /// Bucket width of the operations chart, in nanoseconds.
-const STEP: u64 = 250_000_000;
+const BUCKET_NS: u64 = 250_000_000;
 /// Shortest media gap that is drawn.
 const SILENCE_MIN_MS: f64 = 40.0;
 
@@ -33,7 +33,7 @@ body { font: 15px/1.5 system-ui, sans-serif; color: var(--ink); background: var(
   padding: 0 1.5rem; }
 h1 { font-size: 1.5rem; margin: 0; } h2 { font-size: 1.1rem; margin: 2rem 0 .6rem; }
 .sub { color: var(--dim); margin: .2rem 0 1.2rem; }
-.verdict { display: inline-block; padding: .3rem .8rem; border-radius: 6px; color: #fff; font-weight: 600; }
+.result { display: inline-block; padding: .3rem .8rem; border-radius: 6px; color: #fff; font-weight: 600; }
 .good { background: var(--good); } .bad { background: var(--bad); } .doubt { background: var(--doubt); }
 .scroll { overflow-x: auto; border: 1px solid var(--line); border-radius: 8px; background: var(--card); }
 table { border-collapse: collapse; width: 100%; font-size: .9rem; } th { text-align: left; color: var(--dim); font-weight: 600; }
@@ -48,14 +48,14 @@ svg text { font: 11px system-ui, sans-serif; fill: var(--dim); } svg .name { fil
 /// Renders the HTML report.
 pub(crate) fn of(outcome: &Outcome) -> String {
     let plan = &outcome.plan;
-    let (class, word) = match outcome.verdict() {
-        Verdict::Passed => ("good", "all checks passed"),
-        Verdict::Violated(_) => ("bad", "violated"),
+    let (class, word) = match outcome.validity() {
+        Validity::Passed => ("good", "all checks passed"),
+        Validity::Violated(_) => ("bad", "violated"),
         _ => ("doubt", "inconclusive"),
     };
     let mut page = format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
-         <title>{name}: {word}</title><style>{STYLE}</style><h1>{name} <span class=\"verdict {class}\">{word}</span></h1>\
+         <title>{name}: {word}</title><style>{STYLE}</style><h1>{name} <span class=\"result {class}\">{word}</span></h1>\
          <p class=sub>seed {}, {} nodes, {} faults, {:.0} s, {:.0} operations per second before the first fault, \
          {} sessions resumed, {} rejoined</p>",
         plan.seed,
@@ -118,7 +118,7 @@ fn violations(page: &mut String, results: &[CheckResult]) {
 }
 
 fn x(ns: u64) -> f64 {
-    LEFT + ns as f64 / 1e9 * SECOND
+    LABEL_WIDTH + ns as f64 / 1e9 * PIXELS_PER_SECOND
 }
 
 /// Draws the timeline: operations, each node's faults and each probe's media gaps.
@@ -126,8 +126,8 @@ fn timeline(page: &mut String, outcome: &Outcome) {
     let end = outcome.operations.last().map_or(0, |last| last.time);
     let nodes = outcome.plan.nodes as usize;
     let lanes = nodes + 1 + outcome.probes.len();
-    let top = CHART + 24.0;
-    let height = top + lanes as f64 * (LANE + GAP) + 24.0;
+    let top = CHART_HEIGHT + 24.0;
+    let height = top + lanes as f64 * (LANE_HEIGHT + GAP) + 24.0;
     let width = x(end) + 40.0;
     let _ = write!(
         page,
@@ -135,7 +135,7 @@ fn timeline(page: &mut String, outcome: &Outcome) {
     );
     seconds(page, end, height);
     chart(page, outcome, end);
-    let y = |lane: usize| top + lane as f64 * (LANE + GAP);
+    let y = |lane: usize| top + lane as f64 * (LANE_HEIGHT + GAP);
     let name = |page: &mut String, lane: usize, text: &str| {
         let _ = write!(
             page,
@@ -202,7 +202,7 @@ fn bar(page: &mut String, from: u64, to: u64, y: f64, colour: &str, description:
     let width = (x(to) - x(from)).max(1.5);
     let _ = write!(
         page,
-        "<rect x={:.1} y={y:.0} width={width:.1} height={LANE} rx=2 fill=\"{colour}\" opacity=0.85><title>{}</title></rect>",
+        "<rect x={:.1} y={y:.0} width={width:.1} height={LANE_HEIGHT} rx=2 fill=\"{colour}\" opacity=0.85><title>{}</title></rect>",
         x(from),
         escaped(description)
     );
@@ -223,7 +223,7 @@ fn seconds(page: &mut String, end: u64, height: f64) {
 
 /// Draws the completed operations per time bucket, stacked by outcome.
 fn chart(page: &mut String, outcome: &Outcome, end: u64) {
-    let steps = (end / STEP + 1) as usize;
+    let steps = (end / BUCKET_NS + 1) as usize;
     let mut counts = vec![[0_u32; 3]; steps];
     for operation in &outcome.operations {
         let kind = match operation.kind {
@@ -232,27 +232,27 @@ fn chart(page: &mut String, outcome: &Outcome, end: u64) {
             Kind::Fail => 2,
             _ => continue,
         };
-        counts[(operation.time / STEP) as usize][kind] += 1;
+        counts[(operation.time / BUCKET_NS) as usize][kind] += 1;
     }
     // Scale to the 97th percentile, or the burst of final reads would dwarf the other bars.
     let mut sums: Vec<u32> = counts.iter().map(|one| one.iter().sum()).collect();
     sums.sort_unstable();
     let usual = sums.get(sums.len() * 97 / 100).copied().unwrap_or(1);
     let most = f64::from(usual.max(1)) * 1.2;
-    let width = STEP as f64 / 1e9 * SECOND;
+    let width = BUCKET_NS as f64 / 1e9 * PIXELS_PER_SECOND;
     for (step, kinds) in counts.iter().enumerate() {
         let mut below = 0.0;
         for (count, colour) in kinds
             .iter()
             .zip(["var(--ok)", "var(--info)", "var(--fail)"])
         {
-            let height = (f64::from(*count) / most * CHART).min(CHART - below);
+            let height = (f64::from(*count) / most * CHART_HEIGHT).min(CHART_HEIGHT - below);
             if height > 0.0 {
                 let _ = write!(
                     page,
                     "<rect x={:.1} y={:.1} width={:.1} height={height:.1} fill=\"{colour}\"/>",
-                    x(step as u64 * STEP),
-                    8.0 + CHART - below - height,
+                    x(step as u64 * BUCKET_NS),
+                    8.0 + CHART_HEIGHT - below - height,
                     width - 0.6
                 );
             }
@@ -262,7 +262,7 @@ fn chart(page: &mut String, outcome: &Outcome, end: u64) {
     let _ = write!(
         page,
         "<text class=name x=8 y=20>operations</text><text x=8 y=36>top: {:.0}/s</text>",
-        most * 1e9 / STEP as f64
+        most * 1e9 / BUCKET_NS as f64
     );
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Row {
     pub(crate) recovery: Percentiles,
     /// Longest gap of each media probe, minus the packet interval, in milliseconds.
     pub(crate) media: Percentiles,
-    /// Violations of runs that had this fault.
+    /// Number of violations in the runs that included this fault.
     pub(crate) violations: usize,
 }
 

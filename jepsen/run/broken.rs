@@ -13,7 +13,7 @@ use super::{CommonOptions, execute_and_report};
 use crate::doctor::Doctor;
 use crate::lab::{self, Names};
 use crate::nemesis::FaultClass;
-use crate::{Verdict, porcupine, print_line};
+use crate::{Validity, porcupine, print_line};
 
 /// A planted server bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -84,8 +84,8 @@ pub(crate) struct Options {
     common: CommonOptions,
 }
 
-/// Starts a child process for each selected bug. Inside the namespaces, tests one bug.
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+/// Tests that each selected bug is detected. The parent process starts one child process per bug.
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     if let (Some(lab), Some(plant)) = (options.common.lab, options.plant) {
         return tokio::task::block_in_place(|| test_bug(&options, plant, Names(lab)));
     }
@@ -100,8 +100,8 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         let begun = Instant::now();
         let more = ["--plant".to_owned(), plant.name()];
         let environment = [("FLOTILLA_PLANTED", plant.name())];
-        let verdict = lab::reexec_bare_with(3, &more, &environment).await?;
-        let found = matches!(verdict, Verdict::Exit(Some(0)));
+        let validity = lab::reexec_bare_with(3, &more, &environment).await?;
+        let found = matches!(validity, Validity::Exit(Some(0)));
         let status = if found { "FOUND" } else { "ESCAPED" };
         print_line(&format!(
             "{status}: {} within {:.0} s",
@@ -118,13 +118,13 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         plants.len()
     ));
     Ok(if escaped.is_empty() {
-        Verdict::Passed
+        Validity::Passed
     } else {
-        Verdict::Violated(escaped)
+        Validity::Violated(escaped)
     })
 }
 
-fn test_bug(options: &Options, plant: PlantedBug, names: Names) -> Result<Verdict> {
+fn test_bug(options: &Options, plant: PlantedBug, names: Names) -> Result<Validity> {
     let doctor = Doctor::examine();
     let outcome = execute_and_report(plant.plan(options.seed), names, &options.common, &doctor)?;
     let found: Vec<&str> = outcome
@@ -138,8 +138,11 @@ fn test_bug(options: &Options, plant: PlantedBug, names: Names) -> Result<Verdic
         .iter()
         .any(|checker| plant.checkers().contains(checker))
     {
-        Ok(Verdict::Passed)
+        Ok(Validity::Passed)
     } else {
-        Ok(Verdict::Violated(vec![format!("{} escaped", plant.name())]))
+        Ok(Validity::Violated(vec![format!(
+            "{} escaped",
+            plant.name()
+        )]))
     }
 }

@@ -23,14 +23,14 @@ use crate::lab::Names;
 use crate::nemesis::{FaultClass, Guarantee, Injected, Role};
 use crate::net::emulator::{Rng, Stats};
 use crate::workers::stream::ProbeResult;
-use crate::{Verdict, print_line};
+use crate::{Validity, print_line};
 
 /// Duration of the baseline before the first fault.
 const BASELINE: Duration = Duration::from_secs(3);
 /// Minimum baseline rate of acknowledged operations per second. A lower rate indicates a broken
 /// harness.
 const BASELINE_RATE_MIN: f64 = 10.0;
-/// Fault-free pause before each part of a plan.
+/// Fault-free delay before each group of faults (`Part`) in a plan.
 const PART_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of keys that are also checked by linearizability search.
 const SEARCHED: usize = 40;
@@ -58,7 +58,8 @@ pub(crate) struct Outcome {
     pub(crate) history: History,
     #[serde(skip)]
     pub(crate) operations: Vec<Operation>,
-    /// Distinct errors in the node logs, with counts. Disk faults cause some.
+    /// Distinct error messages in the node logs, with counts. Injected disk faults are expected to
+    /// cause errors.
     pub(crate) errors: Vec<(String, usize)>,
     /// Faults that this machine cannot inject.
     pub(crate) not_covered: Vec<String>,
@@ -69,13 +70,14 @@ impl Outcome {
     pub(crate) fn forget_details(&mut self) {
         self.probes.clear();
         self.history = History::new();
-        // The table needs the times of acknowledged writes.
+        // Keep the acknowledged writes, from which the `chaos matrix` table computes
+        // unavailability.
         self.operations
             .retain(|one| one.kind == Kind::Ok && one.f == "write");
     }
 
-    /// Combines the checker results into a verdict.
-    pub(crate) fn verdict(&self) -> Verdict {
+    /// Combines the results of all checkers into the run's overall result.
+    pub(crate) fn validity(&self) -> Validity {
         let describe = |checker: &str, what: &String| format!("{checker}: {what}");
         let violations: Vec<String> = self
             .results
@@ -87,7 +89,7 @@ impl Outcome {
             })
             .collect();
         if !violations.is_empty() {
-            return Verdict::Violated(violations);
+            return Validity::Violated(violations);
         }
         let undecided: Vec<String> = self
             .results
@@ -95,9 +97,9 @@ impl Outcome {
             .flat_map(|one| one.undecided.iter().map(|what| describe(one.checker, what)))
             .collect();
         if undecided.is_empty() {
-            Verdict::Passed
+            Validity::Passed
         } else {
-            Verdict::Inconclusive(undecided.join("; "))
+            Validity::Inconclusive(undecided.join("; "))
         }
     }
 }
@@ -211,7 +213,7 @@ impl Executor {
         Ok(rate)
     }
 
-    /// Injects and heals the faults of one part. Returns false if the cluster did not recover.
+    /// Injects and heals one group of faults. Returns false if the cluster did not recover.
     fn part(
         &mut self,
         world: &mut World,
@@ -337,7 +339,7 @@ impl Executor {
             Err(failure) => {
                 fault.outcome = Installation::Indeterminate(format!("{failure:#}"));
                 for id in world.ids() {
-                    // A partial injection may have stopped a node.
+                    // Restart the node, in case the failed injection stopped it.
                     if let Err(failure) = world.start(id) {
                         fault.remarks.push(format!("{failure:#}"));
                     }

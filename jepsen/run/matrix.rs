@@ -15,7 +15,7 @@ use crate::doctor::Doctor;
 use crate::lab::{self, Names};
 use crate::nemesis::FaultClass;
 use crate::report::table::{self, Row};
-use crate::{Verdict, porcupine, print_line};
+use crate::{Validity, porcupine, print_line};
 
 /// Options of `chaos matrix`.
 #[derive(Args, Clone, Debug)]
@@ -116,9 +116,9 @@ const FAMILIES: [(&str, &[FaultClass]); 8] = [
 const COMBINED_PARTS: u32 = 6;
 
 impl Options {
-    /// Returns this cluster size's share of `all` injections, split among the sizes that support
-    /// `class`. Earlier sizes get the remainder. Rolling restarts take 30 s on five nodes, so later
-    /// sizes give half of theirs to the first.
+    /// Returns how many of `all` injections run on clusters of `size` nodes. They are split evenly
+    /// among the sizes that support `class`. Rolling restarts take 30 s on five nodes, so the first
+    /// listed size runs more of them.
     fn share(&self, all: u32, size: u64, class: Option<FaultClass>) -> u32 {
         let eligible: Vec<u64> = self
             .sizes
@@ -182,24 +182,24 @@ impl Options {
     }
 }
 
-/// Starts a child process for each cluster size. Inside the namespaces, runs one size.
-pub(crate) async fn run(options: Options) -> Result<Verdict> {
+/// Runs the fault matrix. The parent process starts one child process per cluster size.
+pub(crate) async fn run(options: Options) -> Result<Validity> {
     if let (Some(lab), Some(size)) = (options.common.lab, options.size) {
         return tokio::task::block_in_place(|| one_size(&options, size, Names(lab)));
     }
     porcupine::build()?;
     std::fs::create_dir_all(&options.common.reports)?;
-    let mut worst = Verdict::Passed;
+    let mut worst = Validity::Passed;
     for size in &options.sizes {
         let more = ["--size".to_owned(), size.to_string()];
-        let verdict = lab::reexec_bare(*size, &more).await?;
-        let code = |verdict: &Verdict| match verdict {
-            Verdict::Exit(Some(0)) | Verdict::Passed => 0,
-            Verdict::Exit(Some(1)) => 2,
+        let validity = lab::reexec_bare(*size, &more).await?;
+        let code = |validity: &Validity| match validity {
+            Validity::Exit(Some(0)) | Validity::Passed => 0,
+            Validity::Exit(Some(1)) => 2,
             _ => 1,
         };
-        if code(&verdict) > code(&worst) {
-            worst = verdict;
+        if code(&validity) > code(&worst) {
+            worst = validity;
         }
     }
     let mut rows: Vec<Row> = Vec::new();
@@ -216,7 +216,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     Ok(worst)
 }
 
-fn one_size(options: &Options, size: u64, names: Names) -> Result<Verdict> {
+fn one_size(options: &Options, size: u64, names: Names) -> Result<Validity> {
     let doctor = Doctor::examine();
     let mut outcomes = Vec::new();
     let mut violations = Vec::new();
@@ -225,11 +225,11 @@ fn one_size(options: &Options, size: u64, names: Names) -> Result<Verdict> {
         let name = plan.name.clone();
         match execute_and_report(plan, names, &options.common, &doctor) {
             Ok(mut outcome) => {
-                match outcome.verdict() {
-                    Verdict::Violated(found) => {
+                match outcome.validity() {
+                    Validity::Violated(found) => {
                         violations.extend(found.iter().map(|what| format!("{name}: {what}")));
                     }
-                    Verdict::Inconclusive(why) => undecided.push(format!("{name}: {why}")),
+                    Validity::Inconclusive(why) => undecided.push(format!("{name}: {why}")),
                     _ => {}
                 }
                 outcome.forget_details();
@@ -246,11 +246,11 @@ fn one_size(options: &Options, size: u64, names: Names) -> Result<Verdict> {
         print_line(&format!("undecided: {what}"));
     }
     Ok(if !violations.is_empty() {
-        Verdict::Violated(violations)
+        Validity::Violated(violations)
     } else if undecided.is_empty() && !outcomes.is_empty() {
-        Verdict::Passed
+        Validity::Passed
     } else {
-        Verdict::Inconclusive(undecided.join("; "))
+        Validity::Inconclusive(undecided.join("; "))
     })
 }
 
@@ -267,7 +267,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         options: Options,
     }
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn default_matrix_has_twenty_injections_per_class_and_ten_combined_runs() {
-        let options = Line::parse_from(["matrix"]).options;
+        let options = CommandLine::parse_from(["matrix"]).options;
         let plans: Vec<Plan> = options
             .sizes
             .iter()

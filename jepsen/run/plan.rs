@@ -12,7 +12,7 @@ use crate::net::emulator::Rng;
 /// One scheduled fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
-    /// Injection time, relative to the start of the step's part.
+    /// Injection time, relative to the start of the enclosing `Part`.
     pub(crate) at_ms: u64,
     pub(crate) class: FaultClass,
     pub(crate) role: Role,
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn combined_plan_is_determined_by_its_seed() {
+    fn same_seed_generates_the_same_plan_of_overlapping_faults() {
         let plan = |seed| Plan::combined(seed, 5, &FaultClass::all(), 10);
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1).parts, plan(2).parts);

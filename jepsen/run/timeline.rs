@@ -17,7 +17,7 @@ pub(crate) enum Outcome {
     Indeterminate(String),
 }
 
-/// One fault of a run. Times are nanoseconds of the history's clock.
+/// One injected fault. Times are nanoseconds since the run began.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Fault {
     pub(crate) class: FaultClass,
@@ -29,9 +29,10 @@ pub(crate) struct Fault {
     pub(crate) outcome: Outcome,
     pub(crate) at: u64,
     pub(crate) healed: u64,
-    /// Time at which every node accepted writes again. All faults of a part share it.
+    /// Time at which every node accepted writes again. It is the same for faults that were injected
+    /// as a group.
     pub(crate) recovered: u64,
-    /// Whether the fault's part had other faults.
+    /// Whether the fault was injected in a group with other faults.
     pub(crate) combined: bool,
     pub(crate) remarks: Vec<String>,
 }

@@ -30,7 +30,7 @@ use crate::workers::registers::{self, Registers};
 use crate::workers::stream::{self, ProbeConfig, ProbeResult, Progress};
 use crate::workers::{WorkerContext, churn, revoke, watch};
 
-/// Register workers per node.
+/// Number of workers per node that read and write metadata registers.
 const REGISTERS_PER_NODE: u64 = 2;
 /// Timeout for the rooms to empty. Participants may remain for LiveKit's departure timeout.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -38,9 +38,10 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(40);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for in-flight requests after the workers stop.
 const DRAIN: Duration = Duration::from_secs(2);
-/// Time to wait for media before the next fault. The checker reports longer gaps.
+/// Timeout for media to flow again before the next fault. On expiry the run continues, and the
+/// media checker reports the gap.
 const MEDIA_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for messages that a publisher buffered while its node was unreachable.
+/// Timeout for the delivery of messages that a publisher buffered while its node was unreachable.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The workers of a run.
@@ -61,7 +62,7 @@ pub(crate) struct Workload {
 /// The workers' observations that are not in the history.
 pub(crate) struct Observations {
     pub(crate) probes: Vec<ProbeResult>,
-    /// Progress descriptions of the message streams that never resumed.
+    /// A description of each data message stream that never resumed after a fault.
     unread: Vec<String>,
     stayed: BTreeSet<String>,
     scans: Vec<Scan>,
@@ -417,7 +418,8 @@ fn resource_usage(world: &World) -> Result<Vec<ResourceUsage>> {
                 participants: own
                     .and_then(|node| node["participants"].as_u64())
                     .unwrap_or(0),
-                // Tracks are counted per room, so attribute them all to node 1.
+                // The admin API counts tracks per room, not per node. Report the total once, under
+                // node 1.
                 tracks: if id == 1 { sum(&rooms, "tracks") } else { 0 },
                 routes: all.filter(of_node).count() as u64,
             })

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, Place, wait};
-use testkit::disk::Rack;
+use testkit::cluster::{Cluster, NodeSpec, wait};
+use testkit::disk::DiskSet;
 
 use crate::api::{Api, CallOutcome};
 use crate::lab::Names;
@@ -34,9 +34,10 @@ pub(crate) struct World {
     names: Names,
     count: u64,
     pages: Vec<Arc<Page>>,
-    rack: Option<Rack>,
+    rack: Option<DiskSet>,
     _folder: TempDir,
-    // Dropped after the cluster, which needs the network for a graceful shutdown.
+    // Declared after `cluster` so that it is dropped later: nodes need the network to shut down
+    // gracefully.
     _emulator: Emulator,
 }
 
@@ -61,10 +62,10 @@ impl World {
         let emulator = Emulator::start(&namespaces, seed)?;
         let shim = Shim::build(folder.path())?;
         let mut rack = match crate::nemesis::disk_available() {
-            Ok(()) => Some(Rack::new(usize::try_from(count)?)?),
+            Ok(()) => Some(DiskSet::new(usize::try_from(count)?)?),
             Err(_) => None,
         };
-        let mut places = Vec::new();
+        let mut specs = Vec::new();
         let mut pages = Vec::new();
         for id in 1..=count {
             let page = shim.page(id)?;
@@ -74,17 +75,17 @@ impl World {
                     .to_owned(),
                 None => folder.path().join(format!("disk-{id}")),
             };
-            places.push(Place {
+            specs.push(NodeSpec {
                 address: Host::node(id).address().into(),
                 namespace: Some(names.node(id)),
                 data: Some(disk.join("data")),
                 environment: shim.environment(&page, &disk),
-                ..Place::here()
+                ..NodeSpec::here()
             });
             pages.push(Arc::new(page));
         }
         let cluster = Cluster::start_at(
-            &places,
+            &specs,
             &json!({
                 "cluster": { "voters": if count >= 5 { 5 } else { 3 } },
                 "signal": { "ping_interval": 1, "ping_timeout": 3 },
@@ -308,7 +309,7 @@ impl World {
         leader.context("a leader was found")
     }
 
-    /// Returns the shim control page for a node's clock and disk faults.
+    /// Returns the shared memory page that controls a node's clock and disk faults.
     pub(crate) fn page(&self, id: u64) -> Result<Arc<Page>> {
         self.pages.get(Self::index(id)).cloned().context("a page")
     }
@@ -382,7 +383,8 @@ impl World {
     /// # Errors
     /// Fails if a node does not reach the index in time.
     pub(crate) fn hashes(&self) -> Result<(u64, Vec<(u64, String)>)> {
-        // Retry, because a node that catches up by snapshot has no earlier states.
+        // Retry at a newer log index: a node that installed a snapshot cannot hash the states
+        // before it.
         let deadline = Instant::now() + HASHES_TIMEOUT;
         loop {
             match self.hashes_at_present() {

@@ -1,5 +1,5 @@
-//! Captures media as it leaves the bridge, with tcpdump, and reads the file back (pcap, link type
-//! LINUX_SLL2, either byte order, either resolution of time).
+//! Captures media on the bridge with tcpdump, and reads the pcap file. The reader supports link
+//! type LINUX_SLL2, both byte orders, and microsecond or nanosecond timestamps.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -13,8 +13,8 @@ use anyhow::{Context, Result, bail, ensure};
 use super::packet::{Datagram, MacAddress};
 use crate::lab::Names;
 
-/// Snapshot length in bytes. It covers whole audio and RTCP packets, and the start of video
-/// packets.
+/// Number of bytes captured per packet. It covers whole audio and RTCP packets, and the start of
+/// video packets.
 const SNAPLEN: usize = 400;
 /// Maximum record length. A longer record indicates a corrupt file.
 const RECORD_MAX: usize = 256 * 1024;
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_parses_addresses_payload_and_timestamp() -> Result<()> {
+    fn pcap_reader_parses_addresses_payload_and_timestamp() -> Result<()> {
         let bytes = file(&[1, 2, 3]);
         let mut reader = Reader::new(&bytes[..])?;
         let datagram = reader.next()?.context("one datagram")?;
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_record_is_treated_as_end_of_file() -> Result<()> {
+    fn truncated_pcap_record_is_treated_as_end_of_file() -> Result<()> {
         let bytes = file(&[1, 2, 3]);
         for length in 24..bytes.len() {
             assert!(Reader::new(&bytes[..length])?.next()?.is_none());

@@ -29,31 +29,33 @@ use serde::Serialize;
 
 use super::packet::{BindingRequest, Datagram, MacAddress, PacketKind};
 
-/// Maximum number of descriptions per list. Further findings are only counted.
+/// Maximum number of descriptions in each list of `Findings`. Further findings are only counted.
 const LISTED_MAX: usize = 20;
 
 /// Number of a client's recent events that are printed with a violation.
 const TRACE_LENGTH: usize = 12;
 
-/// Index jump that identifies a new home's packets. A new home skips 2^13 SRTP indices, and more
-/// for SRTCP. Half of that still exceeds any loss burst.
+/// Minimum jump in the SRTP or SRTCP index that indicates a takeover. A new home skips at least
+/// 2^13 indices. This threshold is half of that, and exceeds any burst of lost packets.
 const INDEX_JUMP: u64 = 1 << 12;
 
-/// DTLS sequence number jump that identifies a new home, which skips 2^24 records.
+/// Minimum jump in the DTLS sequence number that indicates a takeover: half of the 2^24 that a new
+/// home skips.
 const RECORD_JUMP: u64 = 1 << 23;
 
 /// Results of the wire checker.
 #[derive(Clone, Default, Debug, Serialize)]
 pub(crate) struct Findings {
-    /// Protected packets from nodes to clients.
+    /// Number of encrypted packets from nodes to clients.
     pub(crate) packets: u64,
-    /// Number of DTLS handshakes. Each starts a key generation.
+    /// Number of DTLS handshakes. Each creates a new set of SRTP keys, called a generation.
     pub(crate) generations: u64,
-    /// Number of client addresses that inherited keys without a handshake.
+    /// Number of new client addresses that continued with existing SRTP keys, without a DTLS
+    /// handshake.
     pub(crate) continued: u64,
-    /// Descriptions of the first addresses that inherited keys.
+    /// Descriptions of the first client addresses that continued with existing SRTP keys.
     pub(crate) inherited_keys: Vec<String>,
-    /// Number of packets with an unknown key generation.
+    /// Number of packets whose SRTP keys cannot be attributed to a captured DTLS handshake.
     pub(crate) unattributed: u64,
     /// Number of truncated SRTCP packets, whose index is unknown.
     pub(crate) unreadable: u64,
@@ -68,7 +70,8 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// Returns true if no index was reused and no previous home sent after a new one.
+    /// Returns true if no SRTP index was reused and no previous home sent packets after the new
+    /// home.
     pub(crate) fn passed(&self) -> bool {
         self.index_reused == 0 && self.older_after_newer == 0
     }
@@ -77,7 +80,7 @@ impl Findings {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Generation(usize);
 
-/// An index space. SRTP and SRTCP of one SSRC count separately.
+/// An SRTP or SRTCP stream, identified by SSRC. Each has its own packet index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Stream {
     Rtp(u32),
@@ -87,7 +90,7 @@ enum Stream {
 /// A client's current home node.
 struct Home {
     node: MacAddress,
-    /// Number of the datagram with which the node became the home.
+    /// Position in the capture of the datagram with which the node became the home.
     since: u64,
 }
 
@@ -95,7 +98,7 @@ struct Home {
 struct Sessions {
     known: HashSet<String>,
     newest: String,
-    /// Datagram number of the ICE check that began the newest session.
+    /// Position in the capture of the connectivity check that began the newest ICE session.
     begun: u64,
 }
 
@@ -104,34 +107,36 @@ pub(crate) struct WireChecker {
     is_node: fn(Ipv4Addr) -> bool,
     findings: Findings,
     datagrams: u64,
-    /// Key generation of each client address, with the ClientHello random that began it.
+    /// The SRTP key generation in use at each client address, with the ClientHello random of its
+    /// handshake.
     generations: HashMap<SocketAddrV4, (Generation, Option<[u8; 32]>)>,
-    /// Placeholder generation for each client's RTP under unknown keys.
+    /// Placeholder key generation per client, for RTP whose DTLS handshake is unknown.
     unknown: HashMap<Ipv4Addr, Generation>,
     unknown_reports: HashMap<SocketAddrV4, Generation>,
-    /// Number of key generations, including placeholders.
+    /// Number of SRTP key generations so far, including placeholders for unknown keys.
     count: usize,
     /// The key generation in which each stream to a client was last seen.
     last_seen: HashMap<(Ipv4Addr, Stream), Generation>,
-    /// Highest index of a stream.
+    /// Highest SRTP or SRTCP index, per key generation and stream.
     highest: HashMap<(Generation, Stream), u64>,
-    /// Digest of the packet sent with each index.
+    /// Hash of the packet sent with each SRTP index, to tell retransmissions from index reuse.
     digests: HashMap<(Generation, Stream, u64), u64>,
-    /// ICE checks without a response yet, with their session and datagram number.
+    /// Unanswered ICE checks, each with its ufrag and its position in the capture.
     unanswered: HashMap<(SocketAddrV4, [u8; 12]), (String, u64)>,
     /// The ICE sessions between a client's and a node's address.
     sessions: HashMap<(SocketAddrV4, SocketAddrV4), Sessions>,
     /// The nodes that responded in each ICE session, in order.
     answered: HashMap<(Ipv4Addr, String), Vec<MacAddress>>,
     homes: HashMap<Ipv4Addr, (Home, Vec<MacAddress>)>,
-    /// Per node and stream, the highest index that the node sent itself and the first that it
-    /// proxied.
+    /// Per node and stream: the highest SRTP index that the node sent as home, and the first index
+    /// that it proxied.
     sent: HashMap<(MacAddress, Generation, Stream), SentRange>,
     /// Highest DTLS sequence number sent to each client address.
     records: HashMap<SocketAddrV4, u64>,
     /// RTCP streams, each with the node that first sent it.
     first_reporters: HashSet<(MacAddress, Generation, Stream)>,
-    /// The datagram number from which a node proxies a client's path.
+    /// Per node and client, the position in the capture from which the node proxies the client's
+    /// packets.
     proxies: HashMap<(MacAddress, Ipv4Addr), u64>,
     /// Each client's recent events, and whether they have been reported.
     traces: HashMap<Ipv4Addr, (VecDeque<String>, bool)>,
@@ -210,7 +215,8 @@ impl WireChecker {
     }
 
     fn answer(&mut self, datagram: &Datagram, transaction: [u8; 12]) {
-        let Some((session, asked)) = self.unanswered.remove(&(datagram.to, transaction)) else {
+        let Some((session, request_number)) = self.unanswered.remove(&(datagram.to, transaction))
+        else {
             return;
         };
         let key = (datagram.to, datagram.from);
@@ -221,7 +227,7 @@ impl WireChecker {
         }
         let sessions = self.sessions.entry(key).or_default();
         if sessions.known.insert(session.clone()) {
-            sessions.begun = asked;
+            sessions.begun = request_number;
             sessions.newest.clone_from(&session);
             self.trace_event(datagram, &format!("answers in session {session}"));
         }
@@ -375,7 +381,8 @@ impl WireChecker {
         generation
     }
 
-    /// Records that a client address inherits a key generation without a handshake.
+    /// Records that a new client address continues with existing SRTP keys, without a DTLS
+    /// handshake.
     fn inherit_keys(&mut self, datagram: &Datagram, stream: Stream, generation: Generation) {
         self.findings.continued += 1;
         if self.findings.inherited_keys.len() < LISTED_MAX {
@@ -407,8 +414,8 @@ impl WireChecker {
         }
     }
 
-    /// Handles an index jump. If the sender is not the current home, makes it the home and returns
-    /// true.
+    /// Treats a jump in the packet index as a takeover. If the sender is not the current home,
+    /// makes it the home and returns true.
     fn takes_over(&mut self, datagram: &Datagram) -> bool {
         let home = self.homes.get(datagram.to.ip());
         let takes_over = home.is_some_and(|(home, _)| home.node != datagram.mac);
@@ -476,8 +483,8 @@ impl WireChecker {
         later().unwrap_or(false)
     }
 
-    /// Returns true if the sender proxies the client's path. Responding after the current home in
-    /// the same ICE session marks a proxy.
+    /// Returns true if the sender is a proxy for the client's home. A node counts as a proxy if it
+    /// answered ICE checks after the home, in the same ICE session.
     fn is_proxy(&mut self, datagram: &Datagram) -> bool {
         let path = (datagram.mac, *datagram.to.ip());
         if self.proxies.contains_key(&path) {
@@ -491,8 +498,8 @@ impl WireChecker {
         is_proxy
     }
 
-    /// Records a violation if the sender is a previous home that the client has not returned to.
-    /// Otherwise the sender is the home.
+    /// Records a violation if the sender is a previous home and the client has not reconnected to
+    /// it. Otherwise records the sender as the client's home.
     fn check_sender(&mut self, datagram: &Datagram) {
         let client = *datagram.to.ip();
         if let Some((home, earlier)) = self.homes.get(&client) {

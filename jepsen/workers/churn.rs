@@ -20,7 +20,7 @@ use crate::net::Host;
 /// Number of participants that stay connected per node.
 const CONNECTED_PER_NODE: usize = 2;
 /// Delay between joins at a node.
-const PAUSE: Duration = Duration::from_millis(350);
+const JOIN_INTERVAL: Duration = Duration::from_millis(350);
 /// Timeout for a leave to become visible in the server API.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -72,7 +72,7 @@ impl Worker {
             {
                 self.leave(&identity, client).await;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(JOIN_INTERVAL).await;
         }
         let stayed = self
             .connected

@@ -19,15 +19,15 @@ use crate::check::registers::{ABSENT, ROOMS};
 use crate::history::Kind;
 use crate::net::emulator::Rng;
 
-/// Number of operations after which a room key is replaced.
+/// Number of operations on one room's metadata before a new room replaces it.
 const OPERATIONS_PER_KEY: u64 = 130;
-/// Room keys in use at a time.
+/// Number of rooms that serve as registers at the same time.
 const KEYS: usize = 4;
 /// Mean time between two operations of a worker.
-const PAUSE_MS: u64 = 45;
+const OPERATION_INTERVAL_MS: u64 = 45;
 
-/// The current register keys. All workers share them, because any worker may replace an exhausted
-/// key.
+/// The rooms and participants whose metadata currently serves as a register. All workers share this
+/// set, and replace rooms that reach `OPERATIONS_PER_KEY`.
 pub(crate) struct Registers {
     prefix: String,
     rooms: Mutex<Vec<Arc<RoomKey>>>,
@@ -81,7 +81,7 @@ impl Registers {
         participants.remove(identity);
     }
 
-    /// Takes the final read of every room key through each node, to reveal lost writes.
+    /// Reads every room's metadata through each node at the end of a run, to reveal lost writes.
     pub(crate) fn read_all(&self, context: &WorkerContext, urls: &[(u64, String)]) {
         let created = self.created.load(Ordering::Relaxed);
         for (node, url) in urls {
@@ -140,7 +140,8 @@ impl Registers {
         format!("v{}", self.written.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Picks a random room key. Returns `None` if the caller should create one first.
+    /// Picks a random room to use as a register. Returns `None` if the caller should create a room
+    /// first.
     fn room(&self, rng: &mut Rng) -> Option<Arc<RoomKey>> {
         let mut rooms = self.rooms.lock().expect("lock is not poisoned");
         rooms.retain(|key| key.used.load(Ordering::Relaxed) < OPERATIONS_PER_KEY);
@@ -201,12 +202,13 @@ impl Worker {
                     None => self.create(),
                 },
             }
-            let pause = PAUSE_MS / 2 + self.rng.below(PAUSE_MS);
+            let pause = OPERATION_INTERVAL_MS / 2 + self.rng.below(OPERATION_INTERVAL_MS);
             self.context.pause(Duration::from_millis(pause));
         }
     }
 
-    /// Creates a room key, and shares it with the other workers once it is acknowledged.
+    /// Creates a room as a new register. Other workers can use it once the creation is
+    /// acknowledged.
     fn create(&mut self) {
         let number = self.registers.created.fetch_add(1, Ordering::Relaxed);
         let name = self.registers.name(number);
@@ -342,10 +344,10 @@ impl Worker {
     fn finish_write(
         &mut self,
         action: &crate::history::Action,
-        shown: &Value,
+        response: &Value,
         version: Option<u64>,
     ) {
-        let is_own = text(&shown["metadata"]) == action.value;
+        let is_own = text(&response["metadata"]) == action.value;
         self.process
             .end(action, Kind::Ok, version.filter(|_| is_own), None);
     }

@@ -19,7 +19,7 @@ use crate::history::{History, Kind};
 use crate::net::Host;
 use crate::net::emulator::Rng;
 
-const PAUSE: Duration = Duration::from_millis(400);
+const REVOCATION_INTERVAL: Duration = Duration::from_millis(400);
 /// Timeout for a join to succeed or be rejected.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -68,7 +68,7 @@ impl Worker {
             } else {
                 self.revoke(&format!("mallory-{count}")).await;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(REVOCATION_INTERVAL).await;
         }
         let _ = listener.await;
         let forwarded = forwarded.lock().expect("lock is not poisoned");
@@ -138,7 +138,8 @@ impl Worker {
                 client.leave().await;
             }
         }
-        // A client that is not disconnected keeps sending, and the listener records that.
+        // If the server fails to disconnect the client, it keeps sending and the listener task
+        // records its messages.
         if let Ok(Ok(client)) = tokio::time::timeout(Duration::from_secs(5), sending).await {
             client.leave().await;
         }
@@ -229,7 +230,7 @@ async fn listen(
     }
 }
 
-/// Returns a message's send time, in nanoseconds of the history's clock.
+/// Returns a message's send time, in nanoseconds since the run began.
 fn sent_at(message: &Message) -> Option<u64> {
     message.user()?.try_into().ok().map(u64::from_le_bytes)
 }

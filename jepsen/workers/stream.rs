@@ -50,17 +50,17 @@ pub(crate) type Probe = JoinHandle<Result<ProbeResult>>;
 /// Live counters of a probe's media and message delivery.
 #[derive(Default, Debug)]
 pub(crate) struct Progress {
-    /// Arrival time of the last media packet, on the history's clock.
+    /// Arrival time of the last media packet, in nanoseconds since the run began.
     arrived: AtomicU64,
     sent: AtomicU64,
     read: AtomicU64,
-    /// Number of the last message that must be delivered.
+    /// Sequence number of the last data message that must be delivered.
     due: AtomicU64,
 }
 
 impl Progress {
-    /// Marks all messages sent so far as due. The publisher keeps sending, so that a reader that
-    /// rejoins later also receives messages.
+    /// Requires the delivery of all messages sent so far. The publisher keeps sending, so that a
+    /// reader that rejoins later also receives messages.
     pub(crate) fn close(&self) {
         self.due
             .store(self.sent.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -71,7 +71,7 @@ impl Progress {
         self.arrived.load(Ordering::Relaxed) > time
     }
 
-    /// Returns true once the reader has received a message beyond the last due one.
+    /// Returns true once the reader has received a message numbered above `due`.
     pub(crate) fn is_all_read(&self) -> bool {
         self.read.load(Ordering::Relaxed) > self.due.load(Ordering::Relaxed)
     }
@@ -98,7 +98,8 @@ pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, host: Ho
     options.bind = format!("{}:0", host.address());
     options.resume_at = in_turn;
     options.timeout = CONNECT_TIMEOUT;
-    // Fast pings replace the load balancer health checks that detect failures for real SDKs.
+    // Ping often to detect a failed node quickly. These clients have no load balancer that would
+    // reset their connections.
     options.ping_every = Some(Duration::from_millis(200));
     options.silence_max = Duration::from_millis(700);
     options
@@ -116,7 +117,7 @@ pub(crate) struct ProbeConfig {
     pub(crate) to: u64,
     pub(crate) seed: u64,
     pub(crate) hz: u32,
-    /// Reliable messages a second.
+    /// Number of reliable data messages sent per second.
     pub(crate) message_hz: u32,
     pub(crate) progress: Arc<Progress>,
 }
@@ -199,7 +200,8 @@ impl ProbeConfig {
     }
 }
 
-/// Keeps a publisher in the room. Returns the numbers of resumes and rejoins.
+/// Runs the probe's publisher, rejoining whenever its session is lost. Returns the numbers of
+/// resumes and rejoins.
 async fn publish(config: Arc<ProbeConfig>, current: watch::Sender<Session>) -> (u64, u64) {
     let (mut count, mut resumes, mut joined) = (0, 0, 0);
     while !config.context.is_released() {
@@ -232,7 +234,7 @@ async fn publish(config: Arc<ProbeConfig>, current: watch::Sender<Session>) -> (
 async fn send_leave(client: &Client) {
     let leave = livekit_protocol::LeaveRequest::default();
     let leave = livekit_protocol::signal_request::Message::Leave(leave);
-    let _ = client.ask(leave).await;
+    let _ = client.request(leave).await;
 }
 
 /// Sends media packets at the probe's rate. Returns each packet's send time.
@@ -299,7 +301,7 @@ fn arrival(stream: u32, packet: &Packet, now: u64) -> Arrival {
 struct SentMessages {
     /// First and last accepted message number of each publisher session.
     bounds: Vec<(u64, u64)>,
-    /// Send time of each message, from number 1.
+    /// Send time of each message. Index 0 is message number 1.
     times: Vec<u64>,
 }
 
@@ -337,7 +339,8 @@ async fn send_data(config: Arc<ProbeConfig>, session: watch::Receiver<Session>) 
                     last.1 = number;
                 }
             }
-            // The send failed, so this message may be lost. Start a new range after it.
+            // The send failed, so this message may be lost. Start a new range of expected message
+            // numbers after it.
             Err(_) => bounds.push((number + 1, number)),
         }
     }
@@ -352,7 +355,7 @@ struct Record {
     rejoins: u64,
 }
 
-/// Keeps a receiver of media in the room.
+/// Runs the probe's media receiver, rejoining whenever its session is lost.
 async fn receive(config: Arc<ProbeConfig>) -> Record {
     let history = config.context.history.clone();
     let mut record = Record::default();
@@ -395,9 +398,9 @@ struct ReaderSession {
     numbers: Vec<u64>,
 }
 
-/// Keeps a message reader in the room. The `webrtc` crate does not support a restored SCTP
-/// association, so the reader rejoins after each resume. Delivery is therefore checked within each
-/// reader session, but across the publisher's resumes.
+/// Runs the client that receives the probe's data messages. It rejoins after each resume, because
+/// the `webrtc` crate does not support a restored SCTP association. Delivery is therefore checked
+/// separately for each of its sessions.
 async fn read(config: Arc<ProbeConfig>) -> Vec<ReaderSession> {
     let progress = &config.progress;
     let mut sessions = Vec::new();
@@ -435,11 +438,13 @@ async fn read(config: Arc<ProbeConfig>) -> Vec<ReaderSession> {
     sessions
 }
 
-/// A new reader must receive one of this many messages (10 s at the default rate).
+/// Number of messages that may be sent before a newly joined reader must receive any (10 s at the
+/// default 20 per second).
 const FIRST_MESSAGE_GRACE: u64 = 200;
 
-/// Computes the expected message range for each pair of reader and publisher sessions. It spans the
-/// first to the last received message. For the final pair, it ends at the last due message.
+/// Computes the messages that each reader session must have received from each publisher session.
+/// The range spans the first to the last received message. For the final sessions, it ends at
+/// `Progress::due`.
 fn expected_deliveries(
     config: &ProbeConfig,
     sessions: &[ReaderSession],

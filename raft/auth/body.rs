@@ -1,12 +1,11 @@
-//! The body of a call between nodes: records, each with a tag that only a node of the cluster can
-//! make.
+//! Authenticates the body of an RPC between nodes as a sequence of tagged records.
 //!
 //! ```text
 //! length (4 bytes, big endian) │ data │ tag (16 bytes)
 //! ```
-//! The tag is the beginning of an HMAC-SHA-256 of the record's number and data. An empty record ends
-//! the body, so that a body that was cut off is refused. Records do not follow the borders of gRPC
-//! messages or HTTP/2 frames.
+//! The tag is a truncated HMAC-SHA-256 of the record's sequence number and data. An empty record
+//! ends the body, so truncation is detected. Records are not aligned with gRPC messages or HTTP/2
+//! frames.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,12 +17,12 @@ use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Most data of a record: what a receiver holds before it can check it.
+/// Maximum payload of a record in bytes. Bounds the unverified data that a receiver buffers.
 const RECORD_MAX: usize = 256 << 10;
 const LENGTH: usize = 4;
 const TAG: usize = 16;
 
-/// Tags records in their order.
+/// Computes the HMAC tags of consecutive records.
 struct Tagger {
     key: hmac::Key,
     number: u64,
@@ -41,11 +40,11 @@ impl Tagger {
     }
 }
 
-/// A body on its way out.
+/// Splits an outgoing request body into records, each with an HMAC tag.
 pub(super) struct Sealed {
     inner: Body,
     tagger: Tagger,
-    /// What is not in a record yet.
+    /// Data not yet written to a record.
     rest: Bytes,
     is_ended: bool,
 }
@@ -87,7 +86,7 @@ impl http_body::Body for Sealed {
                 return Poll::Ready(None);
             }
             match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
-                // gRPC's callers send no trailers.
+                // gRPC clients send no trailers.
                 Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => {
@@ -99,11 +98,11 @@ impl http_body::Body for Sealed {
     }
 }
 
-/// A body that arrives.
+/// Verifies the records of an incoming body and yields their payloads.
 pub(super) struct Opened {
     inner: Body,
     tagger: Tagger,
-    arrived: BytesMut,
+    buffer: BytesMut,
     is_ended: bool,
 }
 
@@ -112,32 +111,32 @@ impl Opened {
         Self {
             inner,
             tagger: Tagger { key, number: 0 },
-            arrived: BytesMut::new(),
+            buffer: BytesMut::new(),
             is_ended: false,
         }
     }
 
-    /// The data of the next record, if it is there as a whole.
+    /// Verifies the next record and returns its payload, or `None` if it is incomplete.
     fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let wrong = || Status::unauthenticated("the body is not the one that was sent");
-        if self.is_ended && !self.arrived.is_empty() {
+        let wrong = || Status::unauthenticated("body authentication failed");
+        if self.is_ended && !self.buffer.is_empty() {
             return Err(wrong());
         }
-        let Some(length) = self.arrived.first_chunk::<LENGTH>() else {
+        let Some(length) = self.buffer.first_chunk::<LENGTH>() else {
             return Ok(None);
         };
         let length = u32::from_be_bytes(*length) as usize;
         if length > RECORD_MAX {
             return Err(wrong());
         }
-        if self.arrived.len() < LENGTH + length + TAG {
-            self.arrived
-                .reserve(LENGTH + length + TAG - self.arrived.len());
+        if self.buffer.len() < LENGTH + length + TAG {
+            self.buffer
+                .reserve(LENGTH + length + TAG - self.buffer.len());
             return Ok(None);
         }
-        self.arrived.advance(LENGTH);
-        let data = self.arrived.split_to(length).freeze();
-        let tag = self.arrived.split_to(TAG);
+        self.buffer.advance(LENGTH);
+        let data = self.buffer.split_to(length).freeze();
+        let tag = self.buffer.split_to(TAG);
         verify_slices_are_equal(&tag, &self.tagger.next(&data)).map_err(|_| wrong())?;
         Ok(Some(data))
     }
@@ -159,12 +158,12 @@ impl http_body::Body for Opened {
                 Ok(None) => match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
                     Some(Ok(frame)) => {
                         let data = frame.into_data().unwrap_or_default();
-                        self.arrived.extend_from_slice(&data);
+                        self.buffer.extend_from_slice(&data);
                     }
                     Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                     None if self.is_ended => return Poll::Ready(None),
                     None => {
-                        let status = Status::unauthenticated("the body has no end");
+                        let status = Status::unauthenticated("truncated body");
                         return Poll::Ready(Some(Err(status)));
                     }
                 },

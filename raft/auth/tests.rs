@@ -1,4 +1,4 @@
-//! Proofs of calls: each is good for one node, one body and one time, and bodies arrive as they were sent.
+//! Tests RPC authentication against replay, tampering and wrong secrets.
 
 use std::pin::Pin;
 
@@ -9,7 +9,7 @@ use super::*;
 
 const PATH: &str = "/flotilla.raft.v1.Consensus/Vote";
 
-/// Answers with the body of the request, or with the status that reading it gave.
+/// A service that echoes the request body, or returns the error from reading it.
 #[derive(Clone)]
 struct Echo;
 
@@ -25,7 +25,7 @@ impl Service<http::Request<Body>> for Echo {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         Box::pin(async move {
             Ok(match read(request.into_body()).await {
-                Ok(bytes) => http::Response::new(of(bytes)),
+                Ok(bytes) => http::Response::new(body_from(bytes)),
                 Err(status) => status.into_http(),
             })
         })
@@ -54,13 +54,13 @@ impl http_body::Body for Once {
     }
 }
 
-fn of(bytes: impl Into<Bytes>) -> Body {
+fn body_from(bytes: impl Into<Bytes>) -> Body {
     Body::new(Once(Some(bytes.into())))
 }
 
 fn request(body: impl Into<Bytes>) -> http::Request<Body> {
     let request = http::Request::post(PATH).header("flotilla-to", "2");
-    request.body(of(body)).expect("valid")
+    request.body(body_from(body)).expect("valid")
 }
 
 fn node(secret: &str) -> Guarded<Echo> {
@@ -71,23 +71,23 @@ async fn call<S>(service: &mut S, request: http::Request<Body>) -> Result<Bytes,
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let Ok(answer) = service.call(request).await;
-    match Status::from_header_map(answer.headers()) {
+    let Ok(response) = service.call(request).await;
+    match Status::from_header_map(response.headers()) {
         Some(status) => Err(status),
-        None => read(answer.into_body()).await,
+        None => read(response.into_body()).await,
     }
 }
 
-/// A call as it can be read on its way.
+/// A signed RPC as captured on the network.
 struct Recorded {
     head: http::request::Parts,
     body: Bytes,
 }
 
 impl Recorded {
-    /// The call that a node of the cluster makes at `node`.
-    async fn at(node: &Guarded<Echo>, body: &'static str) -> Self {
-        let challenge = node.guard.calls().challenge();
+    /// Signs a valid RPC to `node` and captures it.
+    async fn capture(node: &Guarded<Echo>, body: &'static str) -> Self {
+        let challenge = node.guard.replay_filter().challenge();
         let caller = Caller::new(Secret::new("secret"));
         let signed = caller.sign(request(body), challenge);
         let (head, body) = signed.into_parts();
@@ -95,43 +95,45 @@ impl Recorded {
         Self { head, body }
     }
 
-    fn again(&self) -> http::Request<Body> {
-        http::Request::from_parts(self.head.clone(), of(self.body.clone()))
+    fn replay(&self) -> http::Request<Body> {
+        http::Request::from_parts(self.head.clone(), body_from(self.body.clone()))
     }
 }
 
 #[tokio::test]
-async fn calls_arrive_as_they_were_made() {
+async fn authenticated_bodies_arrive_unchanged() {
     let mut channel = Authenticated::new(node("secret"), Secret::new("secret"));
     let long = vec![7; 1_000_000];
     for body in [&b""[..], b"ballot", &long] {
-        let answer = call(&mut channel, request(body.to_vec())).await;
-        assert!(answer.expect("served") == body);
+        let response = call(&mut channel, request(body.to_vec())).await;
+        assert!(response.expect("served") == body);
     }
 }
 
 #[tokio::test]
-async fn a_call_is_taken_once() {
+async fn replayed_rpc_is_rejected() {
     let mut node = node("secret");
-    let recorded = Recorded::at(&node, "ballot").await;
-    let answer = call(&mut node, recorded.again()).await;
-    assert_eq!(answer.expect("served"), "ballot");
-    let refused = call(&mut node, recorded.again()).await.expect_err("again");
-    assert_eq!(refused.message(), "this call has been made before");
+    let recorded = Recorded::capture(&node, "ballot").await;
+    let response = call(&mut node, recorded.replay()).await;
+    assert_eq!(response.expect("served"), "ballot");
+    let refused = call(&mut node, recorded.replay()).await.expect_err("again");
+    assert_eq!(refused.message(), "replayed call");
 }
 
 #[tokio::test]
-async fn a_call_is_for_one_node() {
+async fn rpc_signed_for_another_node_is_rejected() {
     let (one, mut other) = (node("secret"), node("secret"));
-    let recorded = Recorded::at(&one, "ballot").await;
-    let refused = call(&mut other, recorded.again()).await.expect_err("other");
+    let recorded = Recorded::capture(&one, "ballot").await;
+    let refused = call(&mut other, recorded.replay())
+        .await
+        .expect_err("other");
     assert!(refused.message().contains("another node"), "{refused}");
 
-    // With the other node's challenge, the proof does not fit.
-    let mut forged = recorded.again();
+    // Substituting the other node's challenge invalidates the proof.
+    let mut forged = recorded.replay();
     let own = forged.headers()[CALL].to_str().expect("text").to_owned();
     let (_, rest) = own.split_once('-').expect("three parts");
-    let challenge = other.guard.calls().challenge();
+    let challenge = other.guard.replay_filter().challenge();
     let call_header = header(&format!("{challenge:x}-{rest}"));
     forged.headers_mut().insert(CALL, call_header);
     let refused = call(&mut other, forged).await.expect_err("forged");
@@ -142,11 +144,11 @@ async fn a_call_is_for_one_node() {
 }
 
 #[tokio::test]
-async fn a_call_has_one_method_receiver_and_body() {
+async fn rpc_with_a_tampered_path_destination_or_body_is_rejected() {
     let mut node = node("secret");
     for change in 0..5 {
-        let recorded = Recorded::at(&node, "ballot").await;
-        let mut changed = recorded.again();
+        let recorded = Recorded::capture(&node, "ballot").await;
+        let mut changed = recorded.replay();
         match change {
             0 => *changed.uri_mut() = http::Uri::from_static("/flotilla.raft.v1.Consensus/Append"),
             1 => {
@@ -155,12 +157,12 @@ async fn a_call_has_one_method_receiver_and_body() {
             2 => {
                 let mut body = recorded.body.to_vec();
                 body[5] ^= 1;
-                *changed.body_mut() = of(body);
+                *changed.body_mut() = body_from(body);
             }
-            3 => *changed.body_mut() = of(recorded.body.slice(..recorded.body.len() - 20)),
+            3 => *changed.body_mut() = body_from(recorded.body.slice(..recorded.body.len() - 20)),
             _ => {
-                let other = Recorded::at(&node, "letter").await;
-                *changed.body_mut() = of(other.body);
+                let other = Recorded::capture(&node, "letter").await;
+                *changed.body_mut() = body_from(other.body);
             }
         }
         let refused = call(&mut node, changed).await.expect_err("changed");
@@ -173,7 +175,7 @@ async fn a_call_has_one_method_receiver_and_body() {
 }
 
 #[tokio::test]
-async fn a_wrong_secret_is_named() {
+async fn wrong_secret_is_reported_as_unauthenticated() {
     let mut channel = Authenticated::new(node("correct horse"), Secret::new("battery staple"));
     let refused = call(&mut channel, request("ballot"))
         .await
@@ -186,11 +188,11 @@ async fn a_wrong_secret_is_named() {
 }
 
 #[tokio::test]
-async fn a_caller_follows_a_node_that_starts_anew() {
+async fn caller_learns_the_new_challenge_after_a_peer_restart() {
     let mut channel = Authenticated::new(node("secret"), Secret::new("secret"));
     assert!(call(&mut channel, request("ballot")).await.is_ok());
     channel.inner = node("secret");
-    // The caller has heard the node a moment ago, and does not ask.
+    // The first RPC still uses the cached, stale challenge.
     let refused = call(&mut channel, request("ballot"))
         .await
         .expect_err("once");
@@ -199,7 +201,7 @@ async fn a_caller_follows_a_node_that_starts_anew() {
 }
 
 #[tokio::test]
-async fn caller_sends_no_request_to_a_peer_without_a_challenge() {
+async fn rpc_fails_if_the_peer_returns_no_authentication_challenge() {
     let mut channel = Authenticated::new(Echo, Secret::new("secret"));
     let error = call(&mut channel, request("ballot"))
         .await
@@ -211,7 +213,7 @@ async fn caller_sends_no_request_to_a_peer_without_a_challenge() {
 }
 
 #[tokio::test]
-async fn proof_that_covers_only_the_path_is_refused() {
+async fn hmac_that_covers_only_the_method_path_is_rejected() {
     let proof = Secret::new("secret").prove(format!("flotilla cluster call 1\n{PATH}").as_bytes());
     let mut request = request("ballot");
     request.headers_mut().insert(PROOF, header(&proof));
@@ -222,7 +224,7 @@ async fn proof_that_covers_only_the_path_is_refused() {
 }
 
 #[test]
-fn malformed_proofs_are_refused() {
+fn malformed_hmac_is_rejected() {
     let secret = Secret::new("s");
     let long = "0".repeat(66);
     let wrong = "g".repeat(64);
@@ -232,6 +234,6 @@ fn malformed_proofs_are_refused() {
 }
 
 #[test]
-fn debug_hides_the_secret() {
+fn debug_output_omits_the_cluster_secret() {
     assert_eq!(format!("{:?}", Secret::new("hush")), "Secret(…)");
 }

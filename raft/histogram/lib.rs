@@ -1,13 +1,12 @@
-//! Stands in for the crate `base2histogram`, in which openraft counts the sizes of its batches.
+//! A no-op replacement for `base2histogram`, which openraft uses for batch size statistics.
 //!
-//! Without its feature `runtime-stats`, openraft never shows what it counted. The first histogram of
-//! the original fills tables of 26 MB, which is more than the rest of an idle node takes. Here are the
-//! names that openraft compiles against; they keep nothing. See
-//! `docs/adr/2026-12-24-idle-memory.md`.
+//! openraft never reports these without its `runtime-stats` feature. The original crate allocates
+//! 26 MB of tables, more than the rest of an idle node. This stub provides only the API that
+//! openraft compiles against. See `docs/adr/2026-12-24-idle-memory.md`.
 
 use std::fmt::{self, Display};
 
-/// Forgets what it is told.
+/// A histogram that records nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Histogram<T = ()>(T);
 
@@ -18,22 +17,22 @@ impl Histogram {
         Self(())
     }
 
-    /// Takes a value and forgets it.
+    /// Discards the sample.
     pub const fn record(&mut self, _value: u64) {}
 
-    /// The same for a value that came several times.
+    /// Discards the repeated sample.
     pub const fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// All zeros.
+    /// Returns statistics that are all zero.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
     }
 }
 
-/// Values below which a share of all recorded values lies, in per cent; `p0_1` means 0.1 %.
+/// Percentiles of the recorded values. `p0_1` is the 0.1th percentile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the field names are the percentiles")]
 pub struct PercentileStats {
     /// How many values were recorded.
     pub samples: u64,
@@ -64,7 +63,7 @@ impl AsciiChart {
         Self
     }
 
-    /// The same chart.
+    /// Ignores the histogram and returns the chart unchanged.
     #[must_use]
     pub fn add(self, _name: &str, _histogram: Histogram) -> Self {
         self

@@ -11,8 +11,8 @@ use std::ptr;
 
 use mimalloc::MiMalloc;
 
-/// Minimum block size for `mmap`, in bytes. A lower value adds system calls and page faults to
-/// large log entries and snapshot chunks.
+/// Minimum size of an allocation that uses `mmap`, in bytes. With a lower value, allocating large
+/// log entries and snapshot chunks would cost extra system calls and page faults.
 const MAPPED_MIN: usize = 2 << 20;
 /// Minimum alignment of a mapping, in bytes.
 const PAGE: usize = 4096;

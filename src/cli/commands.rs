@@ -50,7 +50,7 @@ enum Command {
     /// Drain a node or return it to service.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// List, fail, return or remove regions.
+    /// List regions, take one out of service, return it to service, or remove it.
     #[command(subcommand)]
     Region(region::RegionCommand),
     /// Inspect or change a running cluster through a node's admin port.
@@ -63,7 +63,7 @@ enum Command {
     /// Print the configuration reference.
     #[command(hide = true)]
     ConfigReference {
-        /// Print the table of LiveKit's keys instead of the reference.
+        /// Print the table of LiveKit's configuration keys instead of the configuration reference.
         #[arg(long)]
         livekit: bool,
     },
@@ -269,9 +269,9 @@ fn require_keys(config: &Config) -> anyhow::Result<()> {
 fn serve(config: flotilla_config::Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let ended = runtime.block_on(flotilla_node::run::run(config, bootstrap));
-    // Leak the runtime, so that blocked disk I/O cannot delay the exit. Dropping a session task
-    // would also release its pending receipts, which acknowledges undelivered messages to the
-    // client.
+    // Leak the runtime, so that blocked disk I/O cannot delay the exit. Dropping the runtime would
+    // also drop the session tasks and their pending delivery receipts. Clients would then get
+    // acknowledgements for data messages that were never delivered.
     std::mem::forget(runtime);
     ended
 }

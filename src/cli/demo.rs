@@ -143,7 +143,8 @@ async fn keep_running(
     members[0].child = Some(start(&members[0])?);
     for index in 1..members.len() {
         if args.has_regions() {
-            // A new region joins through a running one, so wait for the previous node.
+            // A new region joins the cluster through a running region, so wait until the previously
+            // started node is up.
             while !load_balancer::is_up(ports.http[index - 1]).await {
                 restart_if_exited(&mut members[index - 1], false)?;
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -230,8 +231,8 @@ fn start(member: &Member) -> anyhow::Result<Child> {
         .arg(&member.config)
         .stdin(Stdio::null())
         .kill_on_drop(true)
-        // A separate process group keeps Ctrl-C from the nodes. The supervisor stops them with
-        // SIGTERM.
+        // A separate process group prevents Ctrl-C from sending SIGINT to the nodes. The supervisor
+        // stops them with SIGTERM.
         .process_group(0)
         .spawn()
         .with_context(|| format!("starting node {}", member.number))
@@ -393,7 +394,8 @@ fn configuration(
         },
         "signal": { "ping_interval": 2, "ping_timeout": 6 },
         "cluster": {
-            // Three processes and a browser share one machine, which may be small and busy.
+            // Use a generous failure detection timeout, because the nodes and a browser share one
+            // machine that may be overloaded.
             "failure_detection": "2s",
             "name": "demo",
             "node_id": number,

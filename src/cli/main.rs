@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use allocator::{Allocator, use_small_pages};
 
-/// Allocation speed matters, because each commit allocates hundreds of times per node. See
-/// `docs/adr/2026-11-24-mimalloc.md`.
+/// The global allocator, based on mimalloc. Allocation speed matters, because each Raft commit
+/// allocates hundreds of times per node. See `docs/adr/2026-11-24-mimalloc.md`.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 

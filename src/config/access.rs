@@ -18,7 +18,7 @@ const API_SECRET_MIN: usize = 6;
 const PUBLIC_API_SECRET_MIN: usize = 16;
 /// Minimum length of the cluster secret, from which encryption keys are derived.
 const CLUSTER_SECRET_MIN: usize = 16;
-/// Minimum length of the admin token. It can be short, because each guess needs a call to the admin
+/// Minimum length of the admin token. It can be short, because each guess needs an RPC to the admin
 /// port.
 const ADMIN_TOKEN_MIN: usize = 8;
 /// LiveKit's development API key, which SDK test suites assume.
@@ -26,7 +26,8 @@ pub const DEV_KEY: &str = "devkey";
 /// The API secret of [`DEV_KEY`].
 pub const DEV_SECRET: &str = "secret";
 
-/// Keys that enable authentication or TLS. An empty value would silently disable that protection.
+/// Configuration keys that enable authentication or TLS. An empty value would silently disable that
+/// protection.
 const SECURITY_KEYS: &[&str] = &[
     "key_file",
     "prometheus.username",
@@ -105,7 +106,7 @@ fn is_private(address: &IpAddr) -> bool {
     };
     // 100.64.0.0/10 is for carriers and overlay networks (RFC 6598).
     let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
-    // Test networks use the documentation ranges (RFC 5737).
+    // The documentation ranges (RFC 5737) count as private, because test networks use them.
     is_local(address) || is_shared || ip.is_documentation()
 }
 
@@ -129,7 +130,7 @@ pub(crate) fn check_demo(demo: &Demo) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Returns the credentials of the metrics port. Fails if only one of the two is set.
+/// Returns the username and password of the metrics port. Fails if only one of them is set.
 pub(crate) fn metrics_credentials(
     username: Option<String>,
     password: Option<String>,

@@ -18,7 +18,7 @@ const EXTERNAL_TTL_S: u32 = 4 * 3600;
 pub struct Connectivity {
     /// ICE-TCP port. `None` selects the default.
     pub tcp_port: Option<u16>,
-    /// Offer no UDP candidates.
+    /// Whether to omit UDP candidates, which forces clients to use TCP.
     pub force_tcp: bool,
     /// HTTPS port.
     pub tls_port: u16,
@@ -267,8 +267,8 @@ impl TurnConfig {
             && (!is_restricted || is_in(&self.allow_restricted_peer_cidrs))
     }
 
-    /// Returns the TURN URLs. Uses one address per IP family, because a client allocates at every
-    /// URL.
+    /// Returns the TURN URLs. Uses one address per IP family, because a client creates a TURN
+    /// allocation for every URL.
     fn urls(&self, own: &[IpAddr]) -> Vec<String> {
         let best = |is_ipv6| {
             own.iter()
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_settings_are_refused_with_their_key() {
+    fn invalid_turn_or_tls_setting_error_names_the_config_key() {
         for (text, key) in [
             ("turn: {enabled: true}", "turn.enabled"),
             ("turn: {enabled: true, tls_port: 443}", "turn.domain"),

@@ -37,13 +37,13 @@ pub struct Key {
     pub path: &'static str,
     /// YAML structure of the value.
     pub shape: Shape,
-    /// Type and unit, as shown in the reference.
+    /// Type and unit, as shown in `docs/config.md`.
     pub kind: &'static str,
-    /// Default value, as shown in the reference.
+    /// Default value, as shown in `docs/config.md`.
     pub default: &'static str,
     /// Whether the value must be equal on all nodes.
     pub scope: Scope,
-    /// Description for the reference.
+    /// Description of the key in `docs/config.md`.
     pub doc: &'static str,
 }
 

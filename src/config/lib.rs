@@ -93,7 +93,7 @@ pub struct ClusterConfig {
     pub name: String,
     /// Media threads per node.
     pub shards: u16,
-    /// Voters per region.
+    /// Number of Raft voters per region.
     pub voters: u16,
     /// Raft heartbeat interval.
     pub heartbeat: Duration,
@@ -212,7 +212,7 @@ pub struct Config {
     pub prometheus_port: Option<u16>,
     /// User and password of the metrics port.
     pub prometheus_auth: Option<(String, Secret)>,
-    /// First UDP port of media.
+    /// UDP media port of the first shard. Further shards use the following ports.
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
     pub media_ips: Vec<IpAddr>,
@@ -234,7 +234,7 @@ pub struct Config {
     pub cluster_advertise: Option<String>,
     /// Address to which other nodes relay media.
     pub relay_ip: Option<IpAddr>,
-    /// First UDP port at `relay_ip`.
+    /// UDP port of the first shard at `relay_ip`.
     pub relay_port: Option<u16>,
     /// URL at which clients reach this node.
     pub client_url: Option<String>,
@@ -248,7 +248,7 @@ pub struct Config {
     pub admin_bind: SocketAddr,
     /// Admin address advertised to operators.
     pub admin_advertise: Option<String>,
-    /// Bearer token that admin calls must carry.
+    /// Bearer token that admin RPCs must carry.
     pub admin_token: Option<Secret>,
     /// TLS of the admin port.
     pub admin_tls: Option<TlsFiles>,
@@ -642,8 +642,8 @@ impl ClusterConfig {
     /// Returns the hash that nodes compare to detect a configuration mismatch.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        // `Debug` of these plain values is stable within a version, and nodes of different versions
-        // compare versions first.
+        // Hashing the `Debug` output is safe, because it is stable within a software version. Nodes
+        // compare their versions before their hashes.
         Sha256::digest(format!("{self:?}")).into()
     }
 }
@@ -687,8 +687,8 @@ fn parse_cluster(file: &File, shards: u16) -> Result<ClusterConfig, ConfigError>
             "must be greater than cluster.election_timeout_min",
         ));
     }
-    // A shorter timeout mistakes scheduling delays for failures. Clients give up before a longer
-    // one expires.
+    // Below this range, scheduling delays are mistaken for failures. Above it, clients disconnect
+    // before a failure is detected.
     let sane = Duration::from_millis(100)..=Duration::from_secs(60);
     if !sane.contains(&cluster.failure_detection) {
         return Err(ConfigError::value(

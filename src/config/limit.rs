@@ -31,7 +31,8 @@ pub struct LimitConfig {
     pub signal_message_size_limit: usize,
     /// Maximum size of a server API request body, in bytes.
     pub max_api_request_body_size: usize,
-    /// Parsed here for [`crate::Config::participants_max`], and excluded from the cluster hash.
+    /// Maximum participants on this node. Parsed here for [`crate::Config::participants_max`], and
+    /// excluded from the cluster hash.
     #[serde(rename = "num_participants")]
     pub(crate) participants_max: u32,
 }
@@ -89,7 +90,8 @@ pub struct NodeLimits {
     pub api_change_bytes_per_second: u32,
     /// Maximum SDP offers answered per second for each client.
     pub offers_per_second: u32,
-    /// Maximum bytes per second of updates about one participant to each other client.
+    /// Maximum rate at which a client receives updates about any one other participant, in bytes
+    /// per second.
     pub update_bytes_per_second: u32,
     /// Maximum data messages per second from each client.
     pub data_messages_per_second: u32,

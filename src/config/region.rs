@@ -1,4 +1,5 @@
-//! The keys `cluster.region_*`. The values on the region's Raft leader take effect.
+//! Multi-region settings (`cluster.region_*`). If a region's nodes have different values, those of
+//! its Raft leader apply.
 
 use std::time::Duration;
 

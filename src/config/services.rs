@@ -34,7 +34,7 @@ pub struct Webhooks {
     /// One webhook per configured URL.
     #[serde(skip)]
     pub all: BTreeSet<Webhook>,
-    /// The API key that signs events, unless a room's webhook names another.
+    /// The API key that signs webhook events, unless a room's webhook names a different key.
     pub api_key: String,
     urls: Vec<String>,
     filter_params: FilterParams,
@@ -140,15 +140,16 @@ impl Webhooks {
         url.host()?.trim_matches(['[', ']']).parse().ok()
     }
 
-    /// Checks whether webhooks may be sent to `ip`. `own` lists node addresses that are on no local
-    /// interface.
+    /// Checks whether webhooks may be sent to `ip`. `own` lists further addresses of this node,
+    /// which no local interface has (for example behind NAT).
     ///
     /// # Errors
     /// Returns a message that names the configuration key that blocks the address.
     pub fn check(&self, ip: IpAddr, own: &[IpAddr]) -> Result<(), String> {
         let ip = ip.to_canonical();
         let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
-        // Clouds serve a machine's credentials at a link-local address.
+        // Link-local addresses count as this node's own, because cloud metadata services expose
+        // credentials there.
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
@@ -183,7 +184,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn invalid_or_blocked_webhook_is_refused_with_its_key() {
+    fn invalid_or_blocked_webhook_error_names_the_config_key() {
         for (webhook, refusal) in [
             ("urls: ['http://10.9.8.7/hook', 'https://example.org']", ""),
             ("urls: ['example.org']", "http://"),

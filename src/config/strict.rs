@@ -97,7 +97,8 @@ pub fn nearest(path: &str) -> Option<String> {
         .map(|key| key.path)
         .chain(keys::ignored().map(|(path, _)| path))
         .map(|known| {
-            // Suggest both for typos and for correct names in the wrong section.
+            // Score the full path to catch typos, and the last segment to catch a correct name in
+            // the wrong section.
             let whole = strsim::jaro_winkler(path, known);
             let leaf = strsim::jaro_winkler(&name, &last(known)) - 0.02;
             (whole.max(leaf), known)
@@ -138,7 +139,7 @@ pub fn scalar(text: &str) -> Value {
     }
 }
 
-/// Sets one key unless it has a value.
+/// Sets the key at `path`, unless the key already has a value.
 pub fn set_default(root: &mut Value, path: &str, value: Value) {
     let given = path
         .split('.')
@@ -202,5 +203,6 @@ pub fn value_of(shape: Shape, text: &str) -> Value {
     }
 }
 
-/// The variable that turns the error for an unknown key into a warning.
+/// Name of the environment variable that turns the error for an unknown configuration key into a
+/// warning.
 pub const LENIENT: &str = "LIVEKIT_DISABLE_STRICT_CONFIG";

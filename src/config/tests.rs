@@ -94,7 +94,10 @@ fn invalid_value_error_names_the_key() {
         ("port: many\n", "`port`"),
         ("rtc:\n  shards: 0\n", "`rtc.shards`"),
         ("rtc:\n  udp_port: 70000\n", "`rtc.udp_port`"),
-        ("rtc:\n  udp_port: 7882-7883\n  shards: 4\n", "4 ports"),
+        (
+            "rtc:\n  udp_port: 7882-7883\n  shards: 4\n",
+            "4 consecutive ports",
+        ),
         ("cluster:\n  voters: 2\n", "1, 3, 5 or 7"),
         ("cluster:\n  heartbeat: 50\n", "`cluster.heartbeat`"),
         ("cluster:\n  heartbeat: 100ms\n", "twice"),
@@ -228,7 +231,7 @@ fn environment_overrides_file_and_flags_override_environment() {
 }
 
 #[test]
-fn hash_covers_only_cluster_settings() {
+fn config_hash_covers_only_cluster_wide_settings() {
     let base = load("").expect("valid").cluster.hash();
     assert_eq!(
         base,
@@ -300,7 +303,8 @@ fn documented_defaults_equal_real_defaults() {
     };
     let mut checked = 0;
     for key in keys::all() {
-        // A default starts with a literal or with prose such as "none". `[::]` depends on the host.
+        // Compare only documented defaults that start with a literal value. Skip prose such as
+        // "none", and `[::]`, which depends on the host.
         let word = key
             .default
             .split([' ', ','])
@@ -325,7 +329,7 @@ fn documented_defaults_equal_real_defaults() {
 }
 
 #[test]
-fn parse_duration_accepts_go_syntax() {
+fn durations_are_parsed_in_golang_syntax() {
     for (text, expected) in [
         ("50ms", Some(50)),
         ("1.5s", Some(1500)),
@@ -387,7 +391,10 @@ fn documented_limits_match_keys_and_metrics() {
     for key in keys::all().filter(|key| key.path.starts_with("limit.")) {
         assert!(named.contains(key.path), "{} is not in the table", key.path);
     }
-    let metrics = include_str!("../node/telemetry.rs");
+    let metrics = concat!(
+        include_str!("../node/telemetry.rs"),
+        include_str!("../node/telemetry/media.rs")
+    );
     let folder = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
     let sources = ["net", "node", "signal", "media"].map(|name| sources(&folder(name)));
     for row in &rows {
@@ -421,7 +428,7 @@ fn migration_guide_key_table_is_up_to_date() {
 }
 
 #[test]
-fn environment_sets_lists_and_reports_ignored_keys() {
+fn environment_variables_set_lists_and_ignored_ones_are_reported() {
     let variables = [
         (
             "LIVEKIT_WEBHOOK_URLS",

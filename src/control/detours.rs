@@ -13,13 +13,13 @@ use flotilla_model::id::NodeId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Interval for rechecking that a detour's next hop reaches the target. Routes are also resent to
-/// the shards, whose engines may have restarted.
+/// Interval for rechecking that a detour's next hop reaches the target. At this interval, detours
+/// are also resent to the shards, in case a media engine has restarted.
 pub const CONFIRM_INTERVAL: Duration = Duration::from_millis(1000);
 /// How long the direct link must be healthy before it is used again.
-const WELL_FOR: Duration = Duration::from_millis(1000);
+const HEALTHY_FOR: Duration = Duration::from_millis(1000);
 /// Maximum number of indirect pings for one node per failure timeout.
-const ASKS_PER_BOUND: u32 = 5;
+const PROBES_PER_TIMEOUT: u32 = 5;
 
 /// The state of the direct link to another node.
 #[derive(Clone, Copy, Debug)]
@@ -32,11 +32,11 @@ pub struct Peer {
     pub round_trip: Duration,
 }
 
-/// An action for the detour driver.
+/// An action that [`Detours`] asks its caller to perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Ping the node indirectly through these candidates, listed by increasing RTT.
-    Ask(NodeId, Vec<NodeId>),
+    IndirectPing(NodeId, Vec<NodeId>),
     /// Route packets for the node through this next hop, or directly if `None`.
     Packets(NodeId, Option<NodeId>),
     /// Route connections to the node through this next hop, or directly if `None`.
@@ -44,141 +44,149 @@ pub enum Step {
 }
 
 #[derive(Debug)]
-struct Way {
+struct Route {
     via: Option<NodeId>,
     /// Whether connections are detoured in addition to packets.
-    is_whole: bool,
+    includes_connections: bool,
     /// Whether an indirect ping is in flight.
-    is_asked: bool,
+    is_probing: bool,
     /// Earliest time of the next indirect ping.
-    ask_at: Instant,
+    probe_at: Instant,
     /// When the direct link became healthy again.
-    well_since: Option<Instant>,
+    healthy_since: Option<Instant>,
 }
 
 /// Chooses a next hop for each node whose direct link has failed.
 #[derive(Debug)]
 pub struct Detours {
-    bound: Duration,
-    ways: BTreeMap<NodeId, Way>,
+    failure_timeout: Duration,
+    routes: BTreeMap<NodeId, Route>,
 }
 
 impl Detours {
-    /// Starts with direct routes only. A node that is silent for `bound` is unreachable.
+    /// Creates a table without detours. A node that is silent for `failure_timeout` is unreachable.
     #[must_use]
-    pub fn new(bound: Duration) -> Self {
+    pub fn new(failure_timeout: Duration) -> Self {
         Self {
-            bound,
-            ways: BTreeMap::new(),
+            failure_timeout,
+            routes: BTreeMap::new(),
         }
     }
 
-    /// Returns the silence after which packets are detoured: two or three missed pings.
-    fn suspicious(&self) -> Duration {
-        self.bound * 3 / 5
+    /// Returns how long a direct link may be silent before its packets are detoured. This equals
+    /// two or three missed pings.
+    fn detour_after(&self) -> Duration {
+        self.failure_timeout * 3 / 5
     }
 
     /// Returns the active detours as (destination, next hop).
-    pub fn ways(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
-        let ways = self.ways.iter();
-        ways.filter_map(|(node, way)| Some((*node, way.via?)))
+    pub fn routes(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        let routes = self.routes.iter();
+        routes.filter_map(|(node, route)| Some((*node, route.via?)))
     }
 
     /// Returns whether every direct link was healthy at the last tick.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.ways.is_empty()
+        self.routes.is_empty()
     }
 
     /// Checks all links and returns the resulting indirect pings and route changes.
-    pub fn look(&mut self, now: Instant, peers: &BTreeMap<NodeId, Peer>) -> Vec<Step> {
+    pub fn tick(&mut self, now: Instant, peers: &BTreeMap<NodeId, Peer>) -> Vec<Step> {
         let mut steps = Vec::new();
-        self.ways.retain(|node, way| {
+        self.routes.retain(|node, route| {
             let is_known = peers.contains_key(node);
-            if !is_known && way.via.is_some() {
+            if !is_known && route.via.is_some() {
                 steps.push(Step::Packets(*node, None));
             }
             is_known
         });
-        let suspicious = self.suspicious();
+        let detour_after = self.detour_after();
         for (node, peer) in peers {
-            if peer.silence < suspicious && !self.ways.contains_key(node) {
+            if peer.silence < detour_after && !self.routes.contains_key(node) {
                 continue;
             }
-            let way = self.ways.entry(*node).or_insert(Way {
+            let route = self.routes.entry(*node).or_insert(Route {
                 via: None,
-                is_whole: false,
-                is_asked: false,
-                ask_at: now,
-                well_since: None,
+                includes_connections: false,
+                is_probing: false,
+                probe_at: now,
+                healthy_since: None,
             });
-            if peer.silence < self.bound / 2 {
-                let since = *way.well_since.get_or_insert(now);
-                if way.via.is_none() && !way.is_asked {
-                    self.ways.remove(node);
-                } else if now.saturating_duration_since(since) >= WELL_FOR && !way.is_asked {
+            if peer.silence < self.failure_timeout / 2 {
+                let since = *route.healthy_since.get_or_insert(now);
+                if route.via.is_none() && !route.is_probing {
+                    self.routes.remove(node);
+                } else if now.saturating_duration_since(since) >= HEALTHY_FOR && !route.is_probing {
                     steps.push(Step::Packets(*node, None));
-                    if way.is_whole {
+                    if route.includes_connections {
                         steps.push(Step::Connections(*node, None));
                     }
-                    self.ways.remove(node);
+                    self.routes.remove(node);
                 }
                 continue;
             }
-            way.well_since = None;
-            if let Some(via) = way.via
-                && !way.is_whole
-                && peer.silence >= self.bound
+            route.healthy_since = None;
+            if let Some(via) = route.via
+                && !route.includes_connections
+                && peer.silence >= self.failure_timeout
             {
-                way.is_whole = true;
+                route.includes_connections = true;
                 steps.push(Step::Connections(*node, Some(via)));
             }
-            let others = carriers(peers, *node, suspicious);
-            let has_lost_carrier = way.via.is_some_and(|via| !others.contains(&via));
-            if way.is_asked || (now < way.ask_at && !has_lost_carrier) {
+            let others = next_hops(peers, *node, detour_after);
+            let has_lost_next_hop = route.via.is_some_and(|via| !others.contains(&via));
+            if route.is_probing || (now < route.probe_at && !has_lost_next_hop) {
                 continue;
             }
             if !peer.is_gone && !others.is_empty() {
-                way.is_asked = true;
-                steps.push(Step::Ask(*node, others));
+                route.is_probing = true;
+                steps.push(Step::IndirectPing(*node, others));
             } else {
-                steps.extend(way.leave(*node));
+                steps.extend(route.clear(*node));
             }
         }
         steps
     }
 
-    /// Handles the result of an indirect ping. `hearing` lists the candidates that reach `node`.
-    pub fn heard(&mut self, now: Instant, node: NodeId, hearing: &[NodeId]) -> Vec<Step> {
-        let Some(way) = self.ways.get_mut(&node) else {
+    /// Handles the result of an indirect ping. `reachable_via` lists the candidates that reach `node`.
+    pub fn handle_ping_result(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        reachable_via: &[NodeId],
+    ) -> Vec<Step> {
+        let Some(route) = self.routes.get_mut(&node) else {
             return Vec::new();
         };
-        way.is_asked = false;
-        way.ask_at = now + self.bound / ASKS_PER_BOUND;
-        let Some(best) = hearing.first() else {
-            return way.leave(node);
+        route.is_probing = false;
+        route.probe_at = now + self.failure_timeout / PROBES_PER_TIMEOUT;
+        let Some(best) = reachable_via.first() else {
+            return route.clear(node);
         };
-        way.ask_at = now + CONFIRM_INTERVAL;
-        if way.via.is_some_and(|via| hearing.contains(&via)) || way.well_since.is_some() {
+        route.probe_at = now + CONFIRM_INTERVAL;
+        if route.via.is_some_and(|via| reachable_via.contains(&via))
+            || route.healthy_since.is_some()
+        {
             return Vec::new();
         }
-        way.via = Some(*best);
+        route.via = Some(*best);
         let mut steps = vec![Step::Packets(node, Some(*best))];
-        if way.is_whole {
+        if route.includes_connections {
             steps.push(Step::Connections(node, Some(*best)));
         }
         steps
     }
 }
 
-impl Way {
+impl Route {
     /// Removes the detour and restores the direct routes.
-    fn leave(&mut self, node: NodeId) -> Vec<Step> {
+    fn clear(&mut self, node: NodeId) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.via.take().is_some() {
             steps.push(Step::Packets(node, None));
         }
-        if std::mem::take(&mut self.is_whole) {
+        if std::mem::take(&mut self.includes_connections) {
             steps.push(Step::Connections(node, None));
         }
         steps
@@ -186,14 +194,14 @@ impl Way {
 }
 
 /// Returns the candidate next hops for `node`, by increasing RTT.
-fn carriers(peers: &BTreeMap<NodeId, Peer>, node: NodeId, suspicious: Duration) -> Vec<NodeId> {
-    let mut carriers: Vec<_> = peers
+fn next_hops(peers: &BTreeMap<NodeId, Peer>, node: NodeId, detour_after: Duration) -> Vec<NodeId> {
+    let mut next_hops: Vec<_> = peers
         .iter()
-        .filter(|(id, peer)| **id != node && peer.silence < suspicious)
+        .filter(|(id, peer)| **id != node && peer.silence < detour_after)
         .map(|(id, peer)| (peer.round_trip, *id))
         .collect();
-    carriers.sort_unstable();
-    carriers.into_iter().map(|(_, id)| id).collect()
+    next_hops.sort_unstable();
+    next_hops.into_iter().map(|(_, id)| id).collect()
 }
 
 #[cfg(test)]

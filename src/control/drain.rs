@@ -13,12 +13,12 @@ use flotilla_model::command::Rehome;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
 /// Interval at which a serving node checks whether it should drain.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often participants are picked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between two batches of participant moves during a drain.
 const STEP: Duration = Duration::from_millis(50);
-/// Timeout after which an incomplete move is retried.
-const AGAIN: Duration = Duration::from_secs(10);
-/// Moves per command.
+/// Time after which a participant that has not left this node is asked to move again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of participant moves in one `Rehome` command.
 const MOVES_MAX: usize = 256;
 
 /// Schedules the participant moves of a drain.
@@ -29,11 +29,12 @@ pub struct Plan {
     notice: Duration,
     /// Start time of the drain.
     since: Option<Instant>,
-    /// Token bucket level, in fractional moves.
-    earned: f64,
+    /// Number of moves that the rate limit currently allows: the level of a token bucket.
+    tokens: f64,
     picked_at: Option<Instant>,
-    /// The epoch and time of each requested move.
-    asked: BTreeMap<(RoomName, ParticipantSid), (Epoch, Instant)>,
+    /// For each participant that was asked to move, its epoch at that point and the time of the
+    /// request.
+    requested: BTreeMap<(RoomName, ParticipantSid), (Epoch, Instant)>,
 }
 
 impl Plan {
@@ -46,20 +47,21 @@ impl Plan {
             per_second,
             notice,
             since: None,
-            earned: 0.0,
+            tokens: 0.0,
             picked_at: None,
-            asked: BTreeMap::new(),
+            requested: BTreeMap::new(),
         }
     }
 
     /// Time between two calls of [`Self::pick`].
     #[must_use]
     pub fn period(&self) -> Duration {
-        self.since.map_or(LOOK_INTERVAL, |_| STEP)
+        self.since.map_or(POLL_INTERVAL, |_| STEP)
     }
 
-    /// Returns the next moves, if this node is draining and a target exists. A move to this node
-    /// itself means that the client should go to another region.
+    /// Returns the next participant moves, if this node is draining and another node or region can
+    /// accept them. A move whose new home is this node means that the client should resume in
+    /// another region.
     pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Rehome> {
         let is_draining = state
             .nodes
@@ -68,8 +70,8 @@ impl Plan {
         if !is_draining && !state.regions.is_closed() {
             self.since = None;
             self.picked_at = None;
-            self.earned = 0.0;
-            self.asked.clear();
+            self.tokens = 0.0;
+            self.requested.clear();
             return Vec::new();
         }
         let since = *self.since.get_or_insert(now);
@@ -77,14 +79,15 @@ impl Plan {
             return Vec::new();
         }
         let rate = f64::from(self.per_second);
-        // The first pick gets one step's tokens. The bucket holds at most one second's worth.
+        // Refill the token bucket for the time since the last call, up to one second. The first
+        // call counts as one `STEP`.
         let since = self
             .picked_at
             .replace(now)
             .map_or(STEP, |before| now.saturating_duration_since(before));
-        self.earned = (self.earned + since.as_secs_f64() * rate).min(rate.max(1.0));
-        self.asked
-            .retain(|_, (_, at)| now.saturating_duration_since(*at) < AGAIN);
+        self.tokens = (self.tokens + since.as_secs_f64() * rate).min(rate.max(1.0));
+        self.requested
+            .retain(|_, (_, at)| now.saturating_duration_since(*at) < RETRY_INTERVAL);
         let mut moves = Vec::new();
         let rooms = state.rooms.values();
         let rooms = rooms.filter(|room| room.homes.contains_key(&self.node));
@@ -92,13 +95,13 @@ impl Plan {
             let present = room.participants.values();
             present.map(move |participant| (room, participant))
         }) {
-            if self.earned < 1.0 || moves.len() >= MOVES_MAX {
+            if self.tokens < 1.0 || moves.len() >= MOVES_MAX {
                 break;
             }
             let key = (room.name.clone(), participant.sid.clone());
-            let asked = self.asked.get(&key);
+            let requested = self.requested.get(&key);
             if participant.home != self.node
-                || asked.is_some_and(|(epoch, _)| *epoch == participant.epoch)
+                || requested.is_some_and(|(epoch, _)| *epoch == participant.epoch)
             {
                 continue;
             }
@@ -107,8 +110,8 @@ impl Plan {
             else {
                 break;
             };
-            self.earned -= 1.0;
-            self.asked.insert(key, (participant.epoch, now));
+            self.tokens -= 1.0;
+            self.requested.insert(key, (participant.epoch, now));
             moves.push(Rehome {
                 room: room.name.clone(),
                 identity: participant.identity.clone(),
@@ -147,8 +150,8 @@ mod tests {
     use super::*;
     use crate::fixture::World;
 
-    /// A hundred participants at node 1, which is draining.
-    fn crowd() -> World {
+    /// Returns a state with 100 participants on node 1, which is draining.
+    fn loaded_node() -> World {
         let mut world = World::new();
         for number in 1..100 {
             world.join(&format!("p{number}"));
@@ -166,7 +169,7 @@ mod tests {
 
     #[test]
     fn drain_moves_all_participants_at_the_configured_rate() {
-        let mut world = crowd();
+        let mut world = loaded_node();
         let mut plan = Plan::new(NodeId(1), 40, Duration::ZERO);
         let start = Instant::now();
         let mut moved = 0;
@@ -187,18 +190,21 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_move_is_retried() {
-        let world = crowd();
+    fn drain_retries_a_move_that_did_not_complete() {
+        let world = loaded_node();
         let mut plan = Plan::new(NodeId(1), 100_000, Duration::ZERO);
         let start = Instant::now();
         assert_eq!(plan.pick(start, &world.state).len(), 100);
-        assert_eq!(plan.pick(start + AGAIN / 2, &world.state), []);
-        assert_eq!(plan.pick(start + AGAIN * 2, &world.state).len(), 100);
+        assert_eq!(plan.pick(start + RETRY_INTERVAL / 2, &world.state), []);
+        assert_eq!(
+            plan.pick(start + RETRY_INTERVAL * 2, &world.state).len(),
+            100
+        );
     }
 
     #[test]
     fn drain_waits_for_load_balancers_before_the_first_move() {
-        let mut world = crowd();
+        let mut world = loaded_node();
         let notice = Duration::from_secs(2);
         let mut plan = Plan::new(NodeId(1), 100_000, notice);
         let start = Instant::now();
@@ -214,8 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn moves_require_a_draining_node_and_a_successor() {
-        let mut world = crowd();
+    fn participants_move_only_while_draining_and_another_node_serves() {
+        let mut world = loaded_node();
         let mut plan = Plan::new(NodeId(1), 1000, Duration::ZERO);
         let start = Instant::now();
         set(&mut world, NodeState::Serving);

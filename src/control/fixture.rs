@@ -12,12 +12,12 @@ use flotilla_model::id::{BootId, Epoch, Identity, NodeId, RequestId, RoomName, U
 use flotilla_model::{State, fixture};
 
 use crate::liveness::detector::View;
-use crate::liveness::table::{Ailment, SignBook};
+use crate::liveness::table::{HealthFault, LivenessTable};
 
 /// Builds a view of a cluster whose leader is node 1.
 pub fn view<'a>(
     now: Instant,
-    signs: &'a SignBook,
+    liveness: &'a LivenessTable,
     voters: &'a BTreeSet<NodeId>,
     state: &'a State,
 ) -> View<'a> {
@@ -26,18 +26,18 @@ pub fn view<'a>(
         leader: Some(NodeId(1)),
         voters,
         state,
-        signs,
+        liveness,
     }
 }
 
 /// Builds a liveness table in which `nodes` last responded at `start`.
-pub fn heard_at(start: Instant, nodes: [NodeId; 2]) -> SignBook {
-    let mut signs = SignBook::default();
+pub fn table_with_replies_at(start: Instant, nodes: [NodeId; 2]) -> LivenessTable {
+    let mut liveness = LivenessTable::default();
     for node in nodes {
-        signs.insert(node, start);
-        signs.answered(node, BootId(1), start, Ailment::None, start);
+        liveness.insert(node, start);
+        liveness.record_reply(node, BootId(1), start, HealthFault::None, start);
     }
-    signs
+    liveness
 }
 
 /// A state machine that generates request ids for test commands.
@@ -48,7 +48,7 @@ pub struct World {
 }
 
 impl World {
-    /// Participant `a` in room `r` at node 1; node 2 exists.
+    /// Creates a state with nodes 1 and 2, and participant `a` of room `r` on node 1.
     pub fn new() -> Self {
         let mut world = Self {
             state: State::default(),

@@ -26,27 +26,27 @@ pub struct Plan {
 
 /// The floating IPs that [`Plan`] assigns to this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Wanted {
-    /// The addresses to hold.
+pub struct Assignment {
+    /// The floating IPs that this node should hold.
     pub held: Vec<IpAddr>,
     /// The held addresses to release soon, because their owner has returned.
-    pub owed: Vec<IpAddr>,
+    pub to_release: Vec<IpAddr>,
 }
 
 impl Plan {
     /// Returns the addresses that this node should hold in `state`.
     #[must_use]
-    pub fn wanted(&self, state: &State) -> Wanted {
+    pub fn assignment(&self, state: &State) -> Assignment {
         let record = state.nodes.get(&self.node);
         let Some(record) = record.filter(|own| own.boot == self.boot && !own.state.is_lost())
         else {
-            return Wanted::default();
+            return Assignment::default();
         };
         let is_named_elsewhere = |address: &IpAddr| {
             let mut others = state.nodes.values().filter(|other| other.id != self.node);
             others.any(|other| !other.state.is_lost() && other.floating_ips.contains(address))
         };
-        let (mut held, mut owed) = (Vec::new(), Vec::new());
+        let (mut held, mut to_release) = (Vec::new(), Vec::new());
         for &address in &record.floating_ips {
             let is_elsewhere = is_named_elsewhere(&address);
             if address == self.own && is_elsewhere {
@@ -54,10 +54,10 @@ impl Plan {
             }
             held.push(address);
             if is_elsewhere {
-                owed.push(address);
+                to_release.push(address);
             }
         }
-        Wanted { held, owed }
+        Assignment { held, to_release }
     }
 }
 
@@ -103,22 +103,22 @@ mod tests {
         };
         with(&mut world, 1, 1, NodeState::Serving, &[one]);
         with(&mut world, 2, 1, NodeState::Serving, &[two]);
-        let held = |world: &World, plan: Plan| plan.wanted(&world.state).held;
+        let held = |world: &World, plan: Plan| plan.assignment(&world.state).held;
         assert_eq!(held(&world, plan(1, 1, one)), [IpAddr::from(one)]);
         assert_eq!(held(&world, plan(2, 1, two)), [IpAddr::from(two)]);
         assert!(held(&world, plan(1, 2, one)).is_empty(), "another boot id");
-        // Node 1 is lost, and node 2 has its address.
+        // Node 1 is lost, and node 2 has taken over node 1's floating IP.
         with(&mut world, 1, 1, lost, &[]);
         with(&mut world, 2, 1, NodeState::Serving, &[two, one]);
         assert!(held(&world, plan(1, 1, one)).is_empty());
-        let wanted = plan(2, 1, two).wanted(&world.state);
-        assert_eq!(wanted.held, [two, one].map(IpAddr::from));
-        assert!(wanted.owed.is_empty());
+        let assignment = plan(2, 1, two).assignment(&world.state);
+        assert_eq!(assignment.held, [two, one].map(IpAddr::from));
+        assert!(assignment.to_release.is_empty());
         // Node 1 restarts and waits until node 2 releases the address.
         with(&mut world, 1, 2, NodeState::Serving, &[one]);
         assert!(held(&world, plan(1, 2, one)).is_empty());
         assert_eq!(
-            plan(2, 1, two).wanted(&world.state).owed,
+            plan(2, 1, two).assignment(&world.state).to_release,
             [IpAddr::from(one)]
         );
         with(&mut world, 2, 1, NodeState::Serving, &[two]);

@@ -18,13 +18,13 @@ use flotilla_model::id::{NodeId, Region, Revision, UnixMillis};
 use flotilla_model::region::{Bootstrap, Import};
 use thiserror::Error;
 
-/// Size at which an import stops adding records. Larger log entries delay joins.
+/// Size in bytes at which an `Import` command is full. Larger log entries delay joins.
 const IMPORT_BYTES: usize = 256 * 1024;
-/// Retry interval for records that lost a conflict, because the winning record may have been
-/// removed.
+/// Interval at which records that lost a merge conflict are imported again. The winning record may
+/// have been removed since.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The reason why a batch was rejected.
+/// Why a batch of another region's exported records was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BatchError {
     /// A batch is missing. The feed has to be opened again.
@@ -54,7 +54,7 @@ pub enum BatchError {
     },
 }
 
-/// The copy of one region's export.
+/// The leader's in-memory copy of another region's export.
 #[derive(Debug)]
 pub struct Mirror {
     region: Region,
@@ -62,13 +62,13 @@ pub struct Mirror {
     revision: Revision,
     changed: Revision,
     records: BTreeMap<Key, Record>,
-    /// Keys that have not been compared with the state since they changed.
+    /// Keys of changed records that have not yet been compared with this region's state.
     pending: BTreeSet<Key>,
     retry_at: Option<Instant>,
 }
 
 impl Mirror {
-    /// An empty copy.
+    /// Creates an empty copy of the export of `region`.
     #[must_use]
     pub fn new(region: Region, bootstrap: Bootstrap) -> Self {
         Self {
@@ -126,8 +126,8 @@ impl Mirror {
             self.pending.insert(record.key());
             self.records.insert(record.key(), record);
         }
-        // Retry only when a batch proves the copy fresh. A stale copy would restore departed
-        // participants.
+        // Retry records that lost a conflict only now, when a batch proves the mirror up to date. A
+        // stale mirror would restore participants that have left.
         if self.retry_at.is_none_or(|at| at <= now) {
             self.retry_at = Some(now + RETRY_INTERVAL);
             let lost = self
@@ -173,7 +173,7 @@ impl Mirror {
     }
 
     /// Returns the next import to propose, or `None` if the state is up to date. `state` must
-    /// include the previous import. `at` is the log's time.
+    /// include the previous import. `at` is the leader's wall clock time.
     pub fn next_import(&mut self, at: UnixMillis, state: &State) -> Option<Import> {
         let mut trial = state.clone();
         let (mut records, mut withdrawn, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -211,10 +211,11 @@ impl Mirror {
             .filter(|id| self.records.contains_key(&Key::Node(*id)))
     }
 
-    /// Whether a participant's room is deleted, which the exporting region does not know yet.
+    /// Returns whether the record belongs to a room that this region has deleted but the other
+    /// region still exports.
     fn is_in_deleted_room(&self, state: &State, key: &Key) -> bool {
         if let Key::Dispatch(room, _) | Key::Webhooks(room) = key {
-            // Regions agree on the sid of a room, unless one still lists a former room of that name.
+            // A different sid means that one region still has an earlier room of the same name.
             let (header, own) = (
                 self.records.get(&Key::Room(room.clone())),
                 state.rooms.get(room),

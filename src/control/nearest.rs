@@ -1,4 +1,4 @@
-//! Ranks the regions that a client can use by distance.
+//! Sorts the available regions by their distance from a client.
 
 use std::net::IpAddr;
 
@@ -17,8 +17,9 @@ pub struct Choice<'a> {
     pub distance_ms: u32,
 }
 
-/// Returns the open regions sorted by RTT from the client's region. That region is found by longest
-/// prefix match on `address`. It defaults to this region, which DNS chose for the client.
+/// Returns the regions that accept clients, sorted by RTT from the client's region. The client's
+/// region is found by longest prefix match on `address`. Without a match it is the local region,
+/// which DNS chose for the client.
 #[must_use]
 pub fn nearest(regions: &Regions, address: Option<IpAddr>) -> Vec<Choice<'_>> {
     let address = address.map(|address| address.to_canonical());

@@ -26,7 +26,7 @@ pub struct Orphan {
 impl Orphan {
     /// Returns whether the participant still has the same sid and epoch, and `node` as its home.
     #[must_use]
-    pub fn is_still(&self, state: &State, node: NodeId) -> bool {
+    pub fn is_unchanged(&self, state: &State, node: NodeId) -> bool {
         state
             .rooms
             .get(&self.room)
@@ -57,15 +57,15 @@ impl Orphans {
         }
     }
 
-    /// Returns the number of orphans.
+    /// Returns the number of local participants without a session.
     #[must_use]
     pub fn count(&self) -> usize {
         self.since.len()
     }
 
-    /// Returns the orphans that have timed out. Each tick returns them again until they leave or
-    /// get a session.
-    pub fn look(
+    /// Returns the participants that have had no session for the resume timeout. Each tick returns
+    /// them again until they leave or get a session.
+    pub fn tick(
         &mut self,
         now: Instant,
         state: &State,
@@ -116,49 +116,50 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
-    fn orphan_is_reported_after_the_resume_timeout() {
+    fn participant_without_a_session_is_reported_after_the_resume_timeout() {
         let world = World::new();
         let mut orphans = Orphans::new(NodeId(1), TIMEOUT);
         let start = Instant::now();
-        let mut look = |after, has: bool| orphans.look(start + after, &world.state, |_, _| has);
-        assert_eq!(look(Duration::ZERO, false), []);
-        assert_eq!(look(TIMEOUT - Duration::from_millis(1), false), []);
-        let due = look(TIMEOUT, false);
+        let mut tick = |after, has: bool| orphans.tick(start + after, &world.state, |_, _| has);
+        assert_eq!(tick(Duration::ZERO, false), []);
+        assert_eq!(tick(TIMEOUT - Duration::from_millis(1), false), []);
+        let due = tick(TIMEOUT, false);
         assert_eq!(due.len(), 1);
-        assert!(due[0].is_still(&world.state, NodeId(1)));
-        // A temporary session restarts the timeout.
-        assert_eq!(look(TIMEOUT, true), []);
-        assert_eq!(look(TIMEOUT, false), []);
-        assert_eq!(look(TIMEOUT * 2, false).len(), 1);
+        assert!(due[0].is_unchanged(&world.state, NodeId(1)));
+        // The timeout restarts if the participant has a session in between, however briefly.
+        assert_eq!(tick(TIMEOUT, true), []);
+        assert_eq!(tick(TIMEOUT, false), []);
+        assert_eq!(tick(TIMEOUT * 2, false).len(), 1);
         assert_eq!(orphans.count(), 1);
     }
 
     #[test]
-    fn rehome_cancels_the_orphan_timeout() {
+    fn move_to_another_node_cancels_the_resume_timeout() {
         let mut world = World::new();
         let mut orphans = Orphans::new(NodeId(1), TIMEOUT);
         let start = Instant::now();
-        assert_eq!(orphans.look(start, &world.state, |_, _| false), []);
-        let due = orphans.look(start + TIMEOUT, &world.state, |_, _| false);
+        assert_eq!(orphans.tick(start, &world.state, |_, _| false), []);
+        let due = orphans.tick(start + TIMEOUT, &world.state, |_, _| false);
         world.rehome(2);
-        assert!(!due[0].is_still(&world.state, NodeId(1)));
+        assert!(!due[0].is_unchanged(&world.state, NodeId(1)));
         assert_eq!(
-            orphans.look(start + TIMEOUT, &world.state, |_, _| false),
+            orphans.tick(start + TIMEOUT, &world.state, |_, _| false),
             []
         );
         assert_eq!(orphans.count(), 0);
-        // Moving back under a newer epoch starts a full timeout, and the old result stays stale.
+        // When the participant moves back under a newer epoch, the timeout starts again, and the
+        // earlier `Orphan` stays outdated.
         world.rehome(1);
-        assert!(!due[0].is_still(&world.state, NodeId(1)));
+        assert!(!due[0].is_unchanged(&world.state, NodeId(1)));
         assert_eq!(
-            orphans.look(start + TIMEOUT, &world.state, |_, _| false),
+            orphans.tick(start + TIMEOUT, &world.state, |_, _| false),
             []
         );
         let after = start + TIMEOUT * 2;
-        assert_eq!(orphans.look(after, &world.state, |_, _| false).len(), 1);
+        assert_eq!(orphans.tick(after, &world.state, |_, _| false).len(), 1);
         // A node ignores participants whose home is another node.
         let mut others = Orphans::new(NodeId(2), TIMEOUT);
-        assert_eq!(others.look(after, &world.state, |_, _| false), []);
+        assert_eq!(others.tick(after, &world.state, |_, _| false), []);
         assert_eq!(others.count(), 0);
     }
 }

@@ -13,14 +13,16 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
 use tracing::warn;
 
-/// How often loads are compared.
+/// Interval at which this node compares its participant count with the region's average.
 pub const STEP: Duration = Duration::from_secs(1);
-/// Time after which a client that was asked to move and is still here counts as having stayed.
-const SETTLE: Duration = Duration::from_secs(10);
-/// Minimum interval between move requests to one client. Rebalancing also pauses this long if most
-/// clients return.
-const AGAIN: Duration = Duration::from_secs(600);
-/// Tolerated load above the average, as a fraction. `TOLERANCE_MIN` is the minimum in participants.
+/// Timeout for a requested move. If the client is still on this node afterwards, the move counts as
+/// failed.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between move requests to one client. Rebalancing also pauses this long if the
+/// load balancer routes most clients back to this node.
+const RETRY_INTERVAL: Duration = Duration::from_secs(600);
+/// Fraction by which a node's participant count may exceed the average without rebalancing. An
+/// excess of `TOLERANCE_MIN` participants is always tolerated.
 const TOLERANCE: f64 = 0.2;
 const TOLERANCE_MIN: f64 = 2.0;
 /// Number of trial moves that test whether the load balancer routes clients to other nodes. Further
@@ -29,7 +31,7 @@ const TRIALS: u32 = 8;
 
 /// A participant selected to move to another node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Chosen {
+pub struct SelectedParticipant {
     /// The participant's room.
     pub room: RoomName,
     /// The participant's identity.
@@ -47,13 +49,13 @@ pub struct Plan {
     after: Duration,
     uneven_since: Option<Instant>,
     /// Time of the last move request to each participant.
-    asked: BTreeMap<ParticipantSid, Instant>,
+    requested: BTreeMap<ParticipantSid, Instant>,
     /// Requested moves whose outcome is not known yet.
-    moving: BTreeMap<Chosen, Instant>,
+    moving: BTreeMap<SelectedParticipant, Instant>,
     moved: u32,
     stayed: u32,
     /// Whether at least half of the last trial moves reached another node.
-    is_proven: bool,
+    trials_succeeded: bool,
     paused_until: Option<Instant>,
 }
 
@@ -67,21 +69,21 @@ impl Plan {
             per_second,
             after,
             uneven_since: None,
-            asked: BTreeMap::new(),
+            requested: BTreeMap::new(),
             moving: BTreeMap::new(),
             moved: 0,
             stayed: 0,
-            is_proven: false,
+            trials_succeeded: false,
             paused_until: None,
         }
     }
 
     /// Returns the participants to move now. Call it about once per second.
-    pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Chosen> {
+    pub fn pick(&mut self, now: Instant, state: &State) -> Vec<SelectedParticipant> {
         if self.per_second == 0 {
             return Vec::new();
         }
-        self.settle(now, state);
+        self.record_outcomes(now, state);
         // Once started, rebalancing continues until the load is down to the average.
         let has_begun = |since: Instant| now.saturating_duration_since(since) >= self.after;
         let Some(surplus) = self.surplus(state, self.uneven_since.is_some_and(has_begun)) else {
@@ -95,7 +97,7 @@ impl Plan {
         }
         let mut wanted = surplus.saturating_sub(self.moving.len());
         wanted = wanted.min(self.per_second as usize);
-        if !self.is_proven {
+        if !self.trials_succeeded {
             let tried = (self.moved + self.stayed) as usize + self.moving.len();
             wanted = wanted.min((TRIALS as usize).saturating_sub(tried));
         }
@@ -106,34 +108,34 @@ impl Plan {
             let here = here.filter(|participant| participant.home == self.node);
             here.map(|participant| (&room.name, participant))
         });
-        let chosen: Vec<Chosen> = served
-            .filter(|(_, participant)| !self.asked.contains_key(&participant.sid))
+        let chosen: Vec<SelectedParticipant> = served
+            .filter(|(_, participant)| !self.requested.contains_key(&participant.sid))
             .take(wanted)
-            .map(|(room, participant)| Chosen {
+            .map(|(room, participant)| SelectedParticipant {
                 room: room.clone(),
                 identity: participant.identity.clone(),
                 sid: participant.sid.clone(),
             })
             .collect();
         for one in &chosen {
-            self.asked.insert(one.sid.clone(), now);
+            self.requested.insert(one.sid.clone(), now);
             self.moving.insert(one.clone(), now);
         }
         chosen
     }
 
-    /// Counts the outcomes of requested moves. Pauses if most clients returned, because further
-    /// resumes would be useless.
-    fn settle(&mut self, now: Instant, state: &State) {
-        self.asked
-            .retain(|_, at| now.saturating_duration_since(*at) < AGAIN);
+    /// Counts which requested moves succeeded. Pauses rebalancing if the load balancer routed most
+    /// clients back to this node.
+    fn record_outcomes(&mut self, now: Instant, state: &State) {
+        self.requested
+            .retain(|_, at| now.saturating_duration_since(*at) < RETRY_INTERVAL);
         let node = self.node;
         let (mut moved, mut stayed) = (0, 0);
         self.moving.retain(|one, at| {
             let room = state.rooms.get(&one.room);
             let present = room.and_then(|room| room.participants.get(&one.identity));
             let is_here = present.is_some_and(|p| p.sid == one.sid && p.home == node);
-            let is_over = now.saturating_duration_since(*at) >= SETTLE;
+            let is_over = now.saturating_duration_since(*at) >= MOVE_TIMEOUT;
             moved += u32::from(!is_here);
             stayed += u32::from(is_here && is_over);
             is_here && !is_over
@@ -143,15 +145,15 @@ impl Plan {
         if self.moved + self.stayed < TRIALS {
             return;
         }
-        self.is_proven = self.stayed <= self.moved;
-        if !self.is_proven {
+        self.trials_succeeded = self.stayed <= self.moved;
+        if !self.trials_succeeded {
             warn!(
                 moved = self.moved,
                 stayed = self.stayed,
                 "rebalancing paused: the load balancer does not route resuming clients to \
                  nodes with fewer connections"
             );
-            self.paused_until = Some(now + AGAIN);
+            self.paused_until = Some(now + RETRY_INTERVAL);
         }
         (self.moved, self.stayed) = (0, 0);
     }
@@ -196,7 +198,7 @@ mod tests {
     const AFTER: Duration = Duration::from_secs(30);
 
     /// Returns a state with `count` participants on node 1 and none on node 2.
-    fn crowd(count: u32) -> World {
+    fn loaded_node(count: u32) -> World {
         let mut world = World::new();
         for number in 1..count {
             world.join(&format!("p{number}"));
@@ -204,7 +206,7 @@ mod tests {
         world
     }
 
-    fn go(world: &mut World, chosen: &[Chosen]) {
+    fn apply_moves(world: &mut World, chosen: &[SelectedParticipant]) {
         let moves = chosen.iter().map(|one| {
             let participant = &world.state.rooms[&one.room].participants[&one.identity];
             Rehome {
@@ -221,7 +223,7 @@ mod tests {
 
     #[test]
     fn half_of_the_participants_move_to_an_empty_second_node() {
-        let mut world = crowd(40);
+        let mut world = loaded_node(40);
         let mut plan = Plan::new(NodeId(1), 6, AFTER);
         let mut idle = Plan::new(NodeId(2), 6, AFTER);
         let start = Instant::now();
@@ -234,7 +236,7 @@ mod tests {
             assert!(chosen.len() <= 6);
             moved += chosen.len();
             if !chosen.is_empty() {
-                go(&mut world, &chosen);
+                apply_moves(&mut world, &chosen);
             }
         }
         assert_eq!(moved, 20);
@@ -242,31 +244,35 @@ mod tests {
 
     #[test]
     fn imbalance_within_the_tolerance_causes_no_moves() {
-        let mut world = crowd(20);
+        let mut world = loaded_node(20);
         let chosen: Vec<_> =
             Plan::new(NodeId(1), 9, Duration::ZERO).pick(Instant::now(), &world.state);
-        go(&mut world, &chosen);
+        apply_moves(&mut world, &chosen);
         let mut plan = Plan::new(NodeId(1), 100, Duration::ZERO);
         assert_eq!(plan.pick(Instant::now(), &world.state), [], "12 and 8");
     }
 
     #[test]
     fn rebalancing_pauses_when_clients_return_to_the_same_node() {
-        let world = crowd(100);
+        let world = loaded_node(100);
         let mut plan = Plan::new(NodeId(1), 5, Duration::ZERO);
         let start = Instant::now();
-        let mut asked = Vec::new();
+        let mut requested = Vec::new();
         for second in 0..300 {
-            asked.extend(plan.pick(start + STEP * second, &world.state));
+            requested.extend(plan.pick(start + STEP * second, &world.state));
         }
-        let all: BTreeSet<_> = asked.iter().collect();
-        assert_eq!((all.len(), asked.len()), (8, 8));
-        assert!(!plan.pick(start + AGAIN * 2, &world.state).is_empty());
+        let all: BTreeSet<_> = requested.iter().collect();
+        assert_eq!((all.len(), requested.len()), (8, 8));
+        assert!(
+            !plan
+                .pick(start + RETRY_INTERVAL * 2, &world.state)
+                .is_empty()
+        );
     }
 
     #[test]
     fn no_moves_when_disabled_or_without_another_serving_node() {
-        let mut world = crowd(100);
+        let mut world = loaded_node(100);
         let now = Instant::now();
         let mut off = Plan::new(NodeId(1), 0, Duration::ZERO);
         assert_eq!(off.pick(now, &world.state), []);

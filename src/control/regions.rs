@@ -12,60 +12,63 @@ use flotilla_model::id::Region;
 use flotilla_model::region::{RegionCommand, RegionStatus, Regions, Report};
 
 /// Time for a silent region's participants to resume in another region before they are evicted.
-pub const GRACE: Duration = Duration::from_secs(60);
-/// A longer gap between ticks means that this process was paused. The gap does not count as
-/// silence.
-const PAUSE: Duration = Duration::from_secs(2);
+pub const EVICTION_GRACE: Duration = Duration::from_secs(60);
+/// Maximum normal time between two ticks. A longer time means that this process was paused, and
+/// does not count toward any region's failure timeout.
+const TICK_GAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between updates of the reported RTTs.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A leader's measurements of the other regions.
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
-    /// When each region's feed last delivered a batch to this leader.
-    pub heard: BTreeMap<Region, Instant>,
+    /// When this leader last received a batch of exported records from each region.
+    pub last_batch_at: BTreeMap<Region, Instant>,
     /// The lowest current RTT to each region.
     pub round_trips: BTreeMap<Region, Duration>,
 }
 
 /// Detects the loss and recovery of regions.
 #[derive(Debug)]
-pub struct RegionJudge {
+pub struct RegionDetector {
     detection: Duration,
-    /// URL and networks of this region.
+    /// This region's client URL and client networks, which every report includes.
     profile: Report,
     /// Start of this leader's uninterrupted monitoring of each region.
-    listening: BTreeMap<Region, Instant>,
-    looked: Instant,
+    monitored_since: BTreeMap<Region, Instant>,
+    last_tick: Instant,
     round_trips_at: Instant,
     /// When this region regained contact after it was declared lost.
     back_since: Option<Instant>,
 }
 
-impl RegionJudge {
-    /// Creates the detector of a new leader. A region is silent after `detection` without a batch.
+impl RegionDetector {
+    /// Creates the detector of a new leader. A region counts as silent if none of its export
+    /// batches arrives for the time `detection`.
     #[must_use]
     pub fn new(now: Instant, detection: Duration, profile: Report) -> Self {
         Self {
             detection,
             profile,
-            listening: BTreeMap::new(),
-            looked: now,
+            monitored_since: BTreeMap::new(),
+            last_tick: now,
             round_trips_at: now,
             back_since: None,
         }
     }
 
     /// Returns the commands to propose. Call it several times per second.
-    pub fn look(&mut self, now: Instant, state: &State, seen: &Observations) -> Vec<RegionCommand> {
+    pub fn tick(&mut self, now: Instant, state: &State, seen: &Observations) -> Vec<RegionCommand> {
         let regions = &state.regions;
         let Some(own) = regions.own_name() else {
             return Vec::new();
         };
-        if now.saturating_duration_since(std::mem::replace(&mut self.looked, now)) > PAUSE {
-            self.listening.clear();
+        if now.saturating_duration_since(std::mem::replace(&mut self.last_tick, now)) > TICK_GAP_MAX
+        {
+            self.monitored_since.clear();
         }
-        self.listening.retain(|name, _| state.region(name).is_ok());
+        self.monitored_since
+            .retain(|name, _| state.region(name).is_ok());
         let before = regions.reports.get(own).map(|report| &**report);
         let mut report = Report {
             round_trips_ms: self.round_trips(now, before, seen),
@@ -73,26 +76,30 @@ impl RegionJudge {
         };
         let mut commands = Vec::new();
         for (name, _) in regions.others() {
-            let listening = *self.listening.entry(name.clone()).or_insert(now);
-            let heard = seen.heard.get(name).filter(|heard| **heard >= listening);
-            let silence = now.saturating_duration_since(*heard.unwrap_or(&listening));
-            // A new leader keeps the previous leader's silent regions until a batch arrives.
-            if silence >= self.detection || heard.is_none() && regions.is_silent(name) {
+            let monitored_since = *self.monitored_since.entry(name.clone()).or_insert(now);
+            let last_batch_at = seen
+                .last_batch_at
+                .get(name)
+                .filter(|last_batch_at| **last_batch_at >= monitored_since);
+            let silence = now.saturating_duration_since(*last_batch_at.unwrap_or(&monitored_since));
+            // A region that the previous leader reported as silent stays silent until this leader
+            // receives a batch from it.
+            if silence >= self.detection || last_batch_at.is_none() && regions.is_silent(name) {
                 report.silent.insert(name.clone());
             }
-            if silence >= self.detection + GRACE && state.participants_in(name) > 0 {
+            if silence >= self.detection + EVICTION_GRACE && state.participants_in(name) > 0 {
                 commands.push(RegionCommand::Evict(name.clone()));
             }
         }
         if before == Some(&report) {
-            commands.extend(self.verdicts(now, regions, own, seen));
+            commands.extend(self.status_changes(now, regions, own, seen));
         } else {
             commands.push(RegionCommand::Report(report));
         }
         commands
     }
 
-    fn verdicts(
+    fn status_changes(
         &mut self,
         now: Instant,
         regions: &Regions,
@@ -100,15 +107,16 @@ impl RegionJudge {
         seen: &Observations,
     ) -> Vec<RegionCommand> {
         // Ignore the reports of silent regions, which may be stale.
-        let is_heard = |name: &Region| {
-            let heard = seen.heard.get(name);
+        let is_reachable = |name: &Region| {
+            let last_batch_at = seen.last_batch_at.get(name);
             name == own
-                || heard.is_some_and(|at| now.saturating_duration_since(*at) < self.detection)
+                || last_batch_at
+                    .is_some_and(|at| now.saturating_duration_since(*at) < self.detection)
         };
         let witnesses: Vec<_> = regions
             .reports
             .iter()
-            .filter(|(name, _)| is_heard(name))
+            .filter(|(name, _)| is_reachable(name))
             .collect();
         let missing = |name| {
             witnesses

@@ -13,13 +13,14 @@ pub mod credit;
 /// How a participant's connections continue on the new home.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// The previous home still runs, and proxies the client's path.
+    /// The previous home still runs, and proxies packets between the client and the new home.
     Proxied,
-    /// The address of the client's path has moved to the new home.
+    /// The floating IP that the client sends to has moved to the new home.
     FloatingIp,
-    /// A checkpoint has the keys. The client restarts ICE and receives new SSRCs.
+    /// A checkpoint has the connection's DTLS and SRTP keys. The client restarts ICE and receives
+    /// new SSRCs.
     IceRestart,
-    /// No node has the keys. The client makes a new DTLS handshake.
+    /// No node has the connection's DTLS and SRTP keys. The client makes a new DTLS handshake.
     Handshake,
     /// The client joins again with new connections, and keeps its sid.
     Rejoin,
@@ -46,16 +47,18 @@ pub enum Trigger {
     Resume {
         /// The participant's epoch when the resume arrived.
         previous: Epoch,
-        /// The epoch that the move replaced. `None` if the session missed the move's event.
+        /// The participant's epoch immediately before the move. `None` if the session missed the
+        /// `ParticipantMoved` event.
         replaced: Option<Epoch>,
-        /// The epoch of the snapshot that a proxy offers, if one does.
+        /// The epoch of the connection snapshot from a previous home that offers to proxy, if there
+        /// is one.
         proxied: Option<Epoch>,
     },
-    /// A floating IP moved to the new home, which has a checkpoint of a path on that address.
+    /// A floating IP moved to the new home, which has a checkpoint of a connection on that address.
     FloatingIp {
         /// The last epoch at which another node may have become the home.
         moved_elsewhere: Epoch,
-        /// Time since that checkpoint arrived.
+        /// Time since the new home received the connection's checkpoint.
         age: Duration,
     },
     /// The client joined again.
@@ -69,23 +72,26 @@ pub struct CheckpointInfo {
     pub epoch: Epoch,
     /// The checkpoint's sequence number within that epoch.
     pub number: u64,
-    /// Whether the checkpoint has the keys of a connection.
+    /// Whether the checkpoint has the DTLS and SRTP keys of a connection.
     pub has_keys: bool,
 }
 
 /// The result of [`choose_mode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Decision {
-    /// The fastest safe mode.
+    /// The fastest takeover mode that is safe.
     pub mode: Mode,
-    /// The index of the checkpoint whose keys the new home may use.
+    /// Position, in the input of [`choose_mode`], of the checkpoint whose encryption keys the new
+    /// home may use.
     pub checkpoint: Option<usize>,
 }
 
-/// Maximum age of a restorable path. In an older snapshot, the address and streams may be outdated.
+/// Maximum age of a checkpoint for [`Mode::FloatingIp`]. In an older checkpoint, the client's
+/// address and the RTP streams may be outdated.
 const PATH_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Chooses the mode for a new home at `epoch`, given the checkpoints that it knows.
+/// Chooses the takeover mode. `epoch` is the participant's epoch on the new home, and `checkpoints`
+/// lists the available checkpoints.
 #[must_use]
 pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo]) -> Decision {
     let newest = checkpoints.iter().enumerate();
@@ -93,19 +99,22 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
     let usable = newest.filter(|(_, newest)| {
         newest.has_keys
             && match trigger {
-                // The client may have negotiated new keys since an earlier term.
+                // Ignore a checkpoint from before a rejoin or region change (an earlier term): the
+                // client may have negotiated new keys since.
                 Trigger::Resume { previous, .. } => newest.epoch.term() >= previous.term(),
                 Trigger::FloatingIp { .. } => true,
                 Trigger::Rejoin => false,
             }
     });
-    // The log proves that no home followed the proxy if this move replaced the proxy's epoch. A copy of
-    // another region's record can be stale, so no checkpoint may show such a home either.
+    // The proxying node must be the most recent home: this move must have replaced its epoch. A
+    // record imported from another region can be stale, so also check that no checkpoint has an
+    // epoch in between.
     let is_current = |proxied: Epoch, replaced| {
         let is_between = |other: &CheckpointInfo| proxied < other.epoch && other.epoch < epoch;
         replaced == Some(proxied) && !checkpoints.iter().any(is_between)
     };
-    // A later home, or this node at its current epoch, may have used the indices after the checkpoint.
+    // A checkpoint is superseded if the SRTP indices that follow it may be in use: by a later home,
+    // or by this node at its current epoch.
     let is_superseded = |made: Epoch, moved_elsewhere| made < moved_elsewhere || made >= epoch;
     let mode = match (trigger, usable) {
         (Trigger::Rejoin, _) => Mode::Rejoin,
@@ -154,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_is_used_only_if_the_move_replaced_its_epoch() {
+    fn proxied_takeover_is_chosen_only_if_the_proxy_was_the_most_recent_home() {
         let uses = |proxied, replaced: Option<u64>, stored| {
             let trigger = Trigger::Resume {
                 previous: Epoch(17),
@@ -172,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_floating_ip_needs_a_recent_checkpoint_of_the_last_home() {
+    fn floating_ip_takeover_needs_a_recent_checkpoint_from_the_last_home() {
         let mode = |stored, moved_elsewhere, age| {
             let trigger = Trigger::FloatingIp {
                 moved_elsewhere: Epoch(moved_elsewhere),
@@ -196,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_an_earlier_term_are_not_used() {
+    fn takeover_does_not_use_keys_from_before_a_rejoin() {
         let (later, stored) = (1 << 62, [checkpoint(5, 1)]);
         assert!(Epoch(later).term() > Epoch(5).term());
         assert_eq!(resume(later, &stored), (Mode::Handshake, None));

@@ -14,15 +14,17 @@ use flotilla_model::webhook::QueuedEvent;
 
 /// Maximum number of requests in flight to one receiver.
 const POSTS_MAX: usize = 16;
-const PAUSE_FIRST: Duration = Duration::from_millis(250);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Maximum retry backoff. It also caps `Retry-After`.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// After this many failures in a row the receiver counts as down, and gets one post per [`PROBE_INTERVAL`].
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Number of consecutive failures after which a webhook receiver counts as down. It then gets one
+/// request per [`PROBE_INTERVAL`].
 const DOWN_AFTER: usize = 16;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns whether an HTTP error status is retried. Most 4xx statuses are not, because the event
-/// would block its room. Proxies may return 401, 403 or 404 during an outage.
+/// Returns whether a webhook is retried after this HTTP status. Most 4xx statuses are final,
+/// because endless retries would block the room's later events. 401, 403 and 404 are retried,
+/// because proxies may return them during an outage.
 #[must_use]
 pub const fn is_temporary(status: u16) -> bool {
     status / 100 != 4 || matches!(status, 401 | 403..=405 | 408 | 425 | 429)
@@ -34,7 +36,8 @@ pub const fn is_temporary(status: u16) -> bool {
 pub struct Delivery {
     events: Map<u64, Arc<QueuedEvent>>,
     rooms: BTreeMap<RoomName, RoomQueue>,
-    /// Rooms with fewer failures go first, and then older events.
+    /// Rooms whose next event can be sent now, ordered by failure count and then by the event's
+    /// sequence number.
     ready: BTreeSet<(u32, u64, RoomName)>,
     waiting: BTreeSet<(Instant, RoomName)>,
     posts: usize,
@@ -98,19 +101,19 @@ impl Delivery {
     pub fn handle_failure(&mut self, now: Instant, room: RoomName, retry_after: Duration) {
         (self.posts, self.failures) = (self.posts - 1, self.failures + 1);
         let queue = self.rooms.entry(room.clone()).or_default();
-        let pause = PAUSE_FIRST * (1 << queue.failures.min(16));
+        let pause = BACKOFF_MIN * (1 << queue.failures.min(16));
         queue.failures += 1;
         self.waiting
-            .insert((now + pause.max(retry_after).min(PAUSE_MAX), room));
+            .insert((now + pause.max(retry_after).min(BACKOFF_MAX), room));
     }
 
-    /// Whether the last post has failed.
+    /// Returns whether the last HTTP request to the receiver failed.
     #[must_use]
     pub const fn is_failing(&self) -> bool {
         self.failures > 0
     }
 
-    /// When to poll again.
+    /// Returns when to call [`Self::poll`] again.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.waiting
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_that_was_down_for_an_hour_gets_everything_in_order() {
+    fn webhooks_are_delivered_in_order_after_a_one_hour_receiver_outage() {
         let (mut delivered, failed, seconds) = run(delivery(1000, 100), |_, second| second >= 3600);
         assert!(
             failed <= 3600 + DOWN_AFTER && seconds <= 3630,
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_event_holds_up_only_its_room() {
+    fn failing_webhook_event_delays_only_its_own_room() {
         let (delivered, failed, _) =
             run(delivery(6, 2), |number, second| number != 0 || second >= 60);
         assert_eq!((delivered, failed), (vec![1, 3, 5, 0, 2, 4], 8));

@@ -12,7 +12,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Per-message overhead in bytes, because small messages also cost memory and CPU.
+/// Bytes added to each message's length in the backlog, because even an empty message costs memory
+/// and CPU.
 const MESSAGE_BYTES: usize = 256;
 
 /// The total size of one client's messages that are queued for receivers. Cheap to clone.
@@ -23,7 +24,8 @@ impl Backlog {
     /// Backlog in bytes at which the client's SCTP window closes.
     pub const FULL: usize = 256 * 1024;
 
-    /// Counts a message of this length until the share and all its clones are dropped.
+    /// Adds a message of `bytes` bytes to the backlog. It counts until the returned guard and all
+    /// its clones are dropped.
     #[must_use]
     pub fn add(&self, bytes: usize) -> Share {
         let bytes = bytes + MESSAGE_BYTES;
@@ -34,7 +36,8 @@ impl Backlog {
         }))
     }
 
-    /// Closes the client's SCTP window until the returned share is dropped.
+    /// Fills the backlog, which closes the client's SCTP receive window until the returned guard is
+    /// dropped.
     #[must_use]
     pub fn stop(&self) -> Share {
         self.add(Self::FULL)

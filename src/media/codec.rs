@@ -22,9 +22,10 @@ pub enum Codec {
     Vp8 = 2,
     /// H.264 (RFC 6184).
     H264 = 3,
-    /// VP9 (RFC 9628); whole streams only, no spatial layers.
+    /// VP9 (RFC 9628). The stream is forwarded as a whole, without SVC layer selection.
     Vp9 = 4,
-    /// AV1 (AOM RTP specification); whole streams only.
+    /// AV1 (AOM RTP specification). The stream is forwarded as a whole, without SVC layer
+    /// selection.
     Av1 = 5,
     /// Opus in RED (RFC 2198). Used towards clients only: nodes store and relay plain Opus.
     Red = 6,
@@ -48,7 +49,7 @@ impl Codec {
             .map_or(Self::Other, |(_, codec)| codec)
     }
 
-    /// Returns the codec for its number in relay messages.
+    /// Decodes the codec number used in relay messages. Returns `None` for an unknown number.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         [
@@ -76,8 +77,8 @@ pub struct Inspection {
     /// Whether the payload is identifiable as part of a key frame. May be false after the frame's
     /// first packet.
     pub is_key_frame: bool,
-    /// Whether the payload marks the start of a frame. If not, the ring finds the start by
-    /// comparing RTP timestamps.
+    /// Whether the payload marks the start of a frame. Without this mark, the packet buffer finds
+    /// frame starts by comparing RTP timestamps.
     pub is_frame_start: bool,
     /// Picture size, if this packet starts a key frame that declares it.
     pub size: Option<Size>,

@@ -1,4 +1,4 @@
-//! What the engine can be told. Fed by the shard thread, from sessions and from the reconciler.
+//! Commands to the engine. The shard thread passes them in from sessions and from the reconciler.
 
 use std::net::SocketAddr;
 
@@ -12,71 +12,76 @@ use crate::peer::sdp::Parsed;
 use crate::takeover::credit::SendCredit;
 use crate::takeover::snapshot::{ParsedSnapshot, TransportSnapshot};
 
-/// One peer connection, chosen by the shell; unique within a process.
+/// Identifies a peer connection. The engine's caller assigns the id, which is unique within a
+/// process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerId(pub u64);
 
 /// Which peer connection of LiveKit's protocol this is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerRole {
-    /// v0: the client offers and sends its tracks.
+    /// v0 publisher connection: the client offers and sends its tracks.
     Publisher,
-    /// v0: the server offers and sends others' tracks; it opens the data channels.
+    /// v0 subscriber connection: the server offers, sends subscribed tracks and opens the data
+    /// channels.
     Subscriber,
-    /// v1: one connection for both, the client always offers.
+    /// v1: one connection for publishing and subscribing. The client always offers.
     Single,
 }
 
-/// What a peer connection had at its former home. The client keeps its end of it: sections, data
-/// channels, and as long as the fingerprint in our description is the same, its DTLS session.
+/// The state of a peer connection at its previous home.
+///
+/// The client keeps its media sections and data channels. It also keeps its DTLS session, unless
+/// the server's fingerprint changes.
 #[derive(Clone, Debug)]
 pub struct Restore {
-    /// The DTLS session with its indices. `None`: the keys are not at hand; the connection starts
-    /// with a handshake under a certificate that the client has not seen
-    /// (`EngineConfig::fresh_certificate`), because a client keeps its old session as long as the
-    /// fingerprint is the same.
+    /// The DTLS and SRTP state, or `None` if the keys are unavailable. Without keys, the engine
+    /// forces a new handshake by presenting `EngineConfig::fresh_certificate`.
     pub transport: Option<TransportSnapshot>,
-    /// Last offer and answer that client and former home agreed on for this connection. v0
-    /// subscriber: the server's offer, the client's answer; v1: the client's offer, the server's
-    /// answer. `None` for a v0 publisher, whose next offer says everything, or if nothing was
-    /// agreed on yet.
+    /// The last SDP offer and answer between the client and its previous home. `None` if no
+    /// exchange completed. Also `None` for a v0 publisher, whose next offer describes all its media
+    /// sections.
     pub descriptions: Option<(Parsed, Parsed)>,
     /// Data channels that are open at the client, with their SCTP stream ids.
     pub channels: Vec<(Channel, u16)>,
-    /// Number of the client's reliable messages up to which they have been passed on. The message
-    /// behind it shows where the client stands.
+    /// Sequence number of the last reliable data message forwarded from this client. When the next
+    /// message in that sequence arrives, the engine learns the client's position in the SCTP
+    /// stream.
     pub sequence: u32,
 }
 
-/// An order to the engine.
+/// A command to the engine.
 #[derive(Clone, Debug)]
 pub enum Command {
     /// Creates a peer connection.
     CreatePeer {
-        /// Its id.
+        /// The id of the new peer connection.
         peer: PeerId,
-        /// Its role.
+        /// The role of the connection.
         role: PeerRole,
-        /// v1 clients of protocol 18 and up negotiate data channels by fixed id (100 reliable, 101
-        /// lossy, 102 data track) instead of in-band.
+        /// Whether data channels have fixed SCTP stream ids (100 reliable, 101 lossy, 102 data
+        /// track) instead of being opened in-band. True for v1 clients of protocol 18 and up.
         negotiated_channels: bool,
-        /// What to heed with codecs.
+        /// The client's codec limitations.
         quirks: Quirks,
-        /// The client has this peer connection already, with a node that no longer serves it.
-        /// Nothing is offered to a v0 subscriber before [`Command::RestartIce`] then.
+        /// The state at the previous home, if this is a takeover. A restored v0 subscriber receives
+        /// no offer before [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
-    /// Restores a peer connection on its existing path and SSRCs. The previous home must be fenced.
-    /// Subscriptions are restored; published tracks still need [`Command::Publish`]. Data channels wait for
-    /// [`Command::CreatePeer`] with the same id, which keeps the connection if the media sections match.
+    /// Restores a peer connection on its existing network path and SSRCs. The previous home must be
+    /// fenced.
+    ///
+    /// Subscriptions are restored, but published tracks still need [`Command::Publish`]. Data
+    /// channels are restored by a later [`Command::CreatePeer`] with the same id. That command
+    /// reuses this connection if the media sections match.
     RestorePeer {
-        /// Its id.
+        /// The id of the restored peer connection.
         peer: PeerId,
-        /// Its role.
+        /// The role of the connection.
         role: PeerRole,
-        /// As with [`Command::CreatePeer`].
+        /// Whether data channels have fixed stream ids, as in [`Command::CreatePeer`].
         negotiated_channels: bool,
-        /// What its client does badly.
+        /// The client's codec limitations.
         quirks: Quirks,
         /// The previous home, if it proxies the path ([`crate::engine::Engine::start_proxy`]).
         /// `None` if this node has taken over the floating IP.
@@ -84,195 +89,203 @@ pub enum Command {
         /// The state to restore.
         from: Box<ParsedSnapshot>,
     },
-    /// Reports at once what another node needs to continue a peer connection
-    /// ([`crate::event::Event::Checkpoint`]); nothing happens before it is connected.
+    /// Emits a [`crate::event::Event::Checkpoint`] immediately. Does nothing if the peer is not
+    /// connected.
     Export {
-        /// Which.
+        /// The peer connection to checkpoint.
         peer: PeerId,
     },
-    /// Ends a peer connection: its tracks, subscriptions and memory.
+    /// Closes a peer connection and removes its tracks and subscriptions.
     ClosePeer {
-        /// Which.
+        /// The peer connection to close.
         peer: PeerId,
     },
     /// A client's offer; answered by `Event::Answer` or `Event::DescriptionRefused`.
     Offer {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// The client's number for it, echoed.
+        /// The client's offer id, echoed in the answer.
         id: u32,
-        /// SDP.
+        /// The parsed SDP offer.
         sdp: Box<Parsed>,
     },
     /// A client's answer to `Event::Offer`.
     Answer {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Number of the offer it answers.
+        /// The id of the answered offer.
         id: u32,
-        /// SDP.
+        /// The parsed SDP answer.
         sdp: Box<Parsed>,
     },
-    /// v0 subscriber: offer again with new ICE credentials, after the client resumed its session.
+    /// Sends a v0 subscriber an SDP offer with new ICE credentials, after the client has resumed
+    /// its session.
     RestartIce {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
     },
-    /// The client of a taken-over session says only now which data channels it has open: they go on.
+    /// Restores data channels that the client reported only after its connection was taken over.
     RestoreChannels {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// As [`Restore::channels`].
+        /// The client's open data channels, with their SCTP stream ids.
         channels: Vec<(Channel, u16)>,
-        /// As [`Restore::sequence`].
+        /// Sequence number of the last reliable data message forwarded from this client; see
+        /// [`Restore::sequence`].
         sequence: u32,
     },
-    /// Nothing is sent to a client any more that another node may serve by now, and none of its data messages is taken; or
-    /// all of it again, what waited included.
+    /// Suspends or resumes a peer that another node may have taken over.
+    ///
+    /// The engine sends nothing to a suspended peer and drops its data messages. Queued data is
+    /// sent on resumption.
     SetQuiet {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Nothing is sent.
+        /// True to suspend the peer, false to resume it.
         quiet: bool,
     },
-    /// A client's trickled candidate (`a=candidate` value). ICE-lite learns addresses from checks,
-    /// so this is only checked and counted.
+    /// A client's trickled ICE candidate. An ICE-lite agent learns addresses from connectivity
+    /// checks, so the engine only validates and counts it.
     Candidate {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Candidate line.
+        /// The candidate in SDP syntax (`candidate:...`).
         candidate: String,
     },
-    /// A track that the peer is going to publish. Matched to a media section by msid track id
-    /// against `track.codecs[].cid`, else by the first free section of its kind.
+    /// Registers a track that the peer is about to publish. The track gets the media section whose
+    /// msid track id equals a `track.codecs[].cid`, or else the first free section of its kind.
     Publish {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
         /// The track as announced by the client.
         track: Box<Track>,
-        /// The publisher's epoch, carried on relays.
+        /// The publisher's epoch. Relay packets include it, so that other nodes can reject a
+        /// previous home's packets.
         epoch: Epoch,
     },
-    /// Ends a local or relayed track: subscriptions and relays of it end.
+    /// Removes a local or relayed track, with its subscriptions and relays.
     Unpublish {
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
     },
     /// Mutes or unmutes a track. A muted track is neither forwarded nor relayed.
     SetMuted {
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// State.
+        /// True to mute the track.
         muted: bool,
     },
     /// Sends a track (local or relayed here) to a peer. Triggers negotiation.
     Subscribe {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
         /// Stream id for `a=msid`, e.g. `PA_xxx|TR_xxx`.
         stream: String,
-        /// What is wanted.
+        /// The subscriber's track settings.
         settings: Settings,
     },
-    /// Stops that; its media section becomes inactive and free.
+    /// Stops sending a track to a peer. The media section becomes inactive and reusable.
     Unsubscribe {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
     },
-    /// Changes what is wanted.
+    /// Changes the settings of a subscription.
     SetSettings {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// What is wanted.
+        /// The new track settings.
         settings: Settings,
     },
     /// Sends a message on a data channel.
     SendData {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which channel.
+        /// The data channel.
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// Of the message, if a client sent it ([`crate::event::Event::Data`]). Dropped once this
-        /// client has taken the message, so that the sender may go on.
+        /// Guard that counts the message in its sender's backlog, if a client sent it
+        /// ([`crate::event::Event::Data`]). The engine drops the guard on delivery, which lets the
+        /// sender send more.
         share: Option<Share>,
     },
-    /// A message that arrived ([`crate::event::Event::Data`]) is kept elsewhere too: the client is told that
-    /// it arrived, and forgets it. Without it that is said after [`crate::peer::sctp::DataLimits::hold_max`].
-    DataSafe {
-        /// Which peer.
+    /// Confirms that a received data message ([`crate::event::Event::Data`]) is replicated, so that
+    /// SCTP may acknowledge it. Without this command, the acknowledgement is delayed by
+    /// [`crate::peer::sctp::DataLimits::hold_max`].
+    DataReplicated {
+        /// The peer connection.
         peer: PeerId,
-        /// The message's number.
+        /// The message number from the data event.
         number: u64,
     },
-    /// Advances a peer's SRTP index limits, once no node can restore a checkpoint older than the credit's.
+    /// Raises the highest SRTP indices that may be sent to a peer. Send this command for a
+    /// checkpoint once no node can restore an older checkpoint.
     GrantCredit {
-        /// The peer that made the checkpoint.
+        /// The peer connection that the checkpoint belongs to.
         peer: PeerId,
-        /// The checkpoint's credit.
+        /// The new SRTP index limits, as emitted with the checkpoint.
         credit: SendCredit,
     },
-    /// Another node (this start of it) can be reached for relays at this address: the one of its
-    /// shards that serves the same rooms. Replaces what was known of the node.
+    /// Creates or replaces the relay link to another node.
     SetLink {
-        /// Which node.
+        /// The remote node.
         node: NodeId,
-        /// Its start.
+        /// The remote node's boot id.
         boot: BootId,
-        /// Where.
+        /// The address of the remote shard that serves the same rooms.
         address: SocketAddr,
     },
-    /// Packets to a node go by way of another one, or directly again.
+    /// Sets or clears the detour for packets to a node.
     SetDetour {
-        /// Which node.
+        /// The destination node.
         node: NodeId,
-        /// By which other one.
+        /// The transit node, or `None` for the direct route.
         via: Option<NodeId>,
     },
-    /// Forgets a node: relays from and to it end.
+    /// Removes the link to a node and ends the relays in both directions.
     RemoveLink {
-        /// Which node.
+        /// The remote node.
         node: NodeId,
     },
-    /// Another node is lost. Peers whose TURN allocation was there fail now, without waiting for ICE.
+    /// Reports that another node was declared lost. Peers with a TURN allocation on that node fail
+    /// immediately, without waiting for the ICE timeout.
     NodeLost {
-        /// That node.
+        /// The lost node.
         node: NodeId,
     },
     /// Sends a local track to another node.
     RelayTo {
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// Which node.
+        /// The remote node.
         node: NodeId,
     },
-    /// Stops that.
+    /// Stops relaying a track to a node.
     StopRelayTo {
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// Which node.
+        /// The remote node.
         node: NodeId,
     },
-    /// Expects a track from another node; makes it available for `Subscribe` here. A lower epoch
-    /// than seen before is refused. Repeated with another node or epoch it moves the relay.
+    /// Accepts a relayed track and makes it available for `Subscribe`. A stale epoch is refused.
+    /// Repeating the command with another node or epoch changes the relay's source.
     RelayFrom {
-        /// The track as replicated: codecs, layers, sizes.
+        /// The track's record in the replicated state, with its codecs, layers and resolutions.
         track: Box<Track>,
-        /// Which node.
+        /// The remote node.
         node: NodeId,
         /// Publisher's epoch.
         epoch: Epoch,
     },
 }
 
-/// A track's kind and codec as its description says.
+/// Returns the MIME type of a track's first codec. The default is Opus for audio and VP8 for video.
 #[must_use]
 pub fn primary_mime(track: &Track) -> &str {
     track.codecs.first().map_or(

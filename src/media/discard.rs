@@ -1,53 +1,54 @@
-//! Why a packet was not used. Every per-packet refusal is one of these: a value that is counted,
-//! never an error that is logged or a panic. Returned by the transport, the router and the relay;
-//! counted by whoever owns the [`DiscardCounts`] and shown in the metrics.
+//! Reasons for discarding a packet.
+//!
+//! The transport, the router and the relay return these instead of logging or panicking. The caller
+//! counts them in [`DiscardCounts`] for the metrics.
 
 /// Reason for a discarded packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum Discard {
-    /// Shorter than its headers say.
+    /// The packet is shorter than its headers declare.
     Truncated,
-    /// Breaks the format of its protocol.
+    /// The packet violates its protocol's format.
     Malformed,
-    /// First byte belongs to no protocol we speak.
+    /// The first byte matches no supported protocol.
     UnknownProtocol,
-    /// No peer at this address or with this name.
+    /// No peer has this address or ICE username fragment.
     UnknownPeer,
     /// STUN without a valid username, integrity or fingerprint.
     StunRefused,
-    /// DTLS that does not fit the session or its fingerprint.
+    /// A DTLS record that does not match the session or its fingerprint.
     DtlsRefused,
-    /// Media before the keys are there, or to a peer that is gone.
+    /// The peer has no SRTP keys yet, or has disconnected.
     NotConnected,
     /// SRTP or relay authentication failed.
     Unauthenticated,
-    /// Seen before, or too old to tell.
+    /// The packet is a replay, or older than the replay window.
     Replayed,
-    /// RTP stream that no negotiated section claims.
+    /// The RTP stream matches no negotiated media section.
     UnknownStream,
     /// Payload type that was not negotiated.
     UnknownPayloadType,
     /// Media packet that arrived already.
     Duplicate,
-    /// Older than the window kept of its stream.
+    /// The packet is older than its stream's receive window.
     TooOld,
-    /// Larger than a slot of the packet ring.
+    /// The packet exceeds a size limit, such as the slot size of the packet ring buffer.
     TooLarge,
-    /// Relay packet of a link that is not known (yet), or of an earlier start of its node.
+    /// Relay packet from an unknown link, or from an earlier boot of its node.
     UnknownLink,
-    /// Relay packet of a track that is not expected (yet) from its node.
+    /// Relay packet for a track that this node has no route for from the sending node.
     UnknownTrack,
-    /// Relay packet of a lower epoch than seen for its track.
+    /// Relay packet whose publisher epoch is lower than the highest epoch seen for the track.
     StaleEpoch,
     /// A fixed limit (streams per peer, layers per track) is reached.
     LimitReached,
-    /// Retransmission that carries nothing (a probe of the sender's bandwidth estimator).
+    /// An empty retransmission, sent as a bandwidth probe.
     Probe,
 }
 
 impl Discard {
-    /// All reasons, in counting order.
+    /// All reasons, in discriminant order.
     pub const ALL: [Self; 19] = [
         Self::Truncated,
         Self::Malformed,
@@ -70,7 +71,7 @@ impl Discard {
         Self::Probe,
     ];
 
-    /// Name for metrics: stable, lower case.
+    /// Returns the reason's stable metric label.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -104,7 +105,7 @@ pub struct DiscardCounts {
 }
 
 impl DiscardCounts {
-    /// Counts one.
+    /// Increments the counter for `reason`.
     pub fn add(&mut self, reason: Discard) {
         self.counts[reason as usize] += 1;
     }
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_its_own_counter_and_name() {
+    fn every_discard_reason_has_its_own_counter_and_name() {
         let mut counts = DiscardCounts::default();
         let mut names = std::collections::BTreeSet::new();
         for (index, reason) in Discard::ALL.into_iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The engine: one shard's peers, tracks and relays behind one `handle`/`poll` face.
+//! The sans-IO engine, which owns one shard's peers, tracks and relays.
 //!
 //! ```text
 //! datagram ─► demux ┬─ STUN  ─► ufrag table  ─► peer/transport ─► events, datagrams
@@ -6,12 +6,12 @@
 //!                   ├─ (S)RTP, (S)RTCP ─► address table ─► unprotect ─► router ─► Wire ─► transmits
 //!                   └─ relay ─► router
 //! command ─► negotiation, router, transport          (engine/commands.rs)
-//! time    ─► whoever is due                          (engine/schedule.rs)
+//! time    ─► expired timers                          (engine/schedule.rs)
 //! ```
 //!
-//! The shell calls one `handle_*`, sends everything in [`Engine::transmits`] and clears it, polls
-//! events to the end, and waits for input or [`Engine::deadline`]. The engine owns all its state; a
-//! peer whose client misbehaves fails alone.
+//! The shard calls one `handle_*` method, sends and clears [`Engine::transmits`], and drains the
+//! events. It then waits for input or [`Engine::deadline`]. A misbehaving client fails only its own
+//! peer connection.
 
 mod addresses;
 mod commands;
@@ -48,7 +48,7 @@ use crate::relay::proxy::Direction;
 use crate::rtp::rtcp;
 use crate::stats::Stats;
 use crate::takeover::proxy::ProxyTable;
-use crate::tick::LEAD;
+use crate::tick::TICK_ADVANCE_MAX;
 use crate::transmit::TransmitQueue;
 
 use addresses::Addresses;
@@ -57,59 +57,61 @@ use schedule::Schedule;
 use tracks::Tracks;
 use wire::PeerWire;
 
-/// Events kept for the shell at most. It polls after every call, so that more means that it does
-/// not; the newest are dropped and counted then.
+/// Maximum number of queued events, reached only if the caller stops polling. Further events are
+/// dropped and counted.
 const EVENTS_MAX: usize = 1 << 16;
 
-/// Datagrams that may wait for [`Engine::forward`] before it must be called: large frames to large
-/// rooms are sent whole below it, and what comes in waits no longer than a few milliseconds above.
+/// Number of pending datagrams at which [`Engine::forward`] must be called. It is enough to send
+/// one large frame to a large room. Sending this many delays input by only a few milliseconds.
 const OUTGOING_MAX: usize = 12_288;
 
-/// What an engine is made from.
+/// Configuration of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// This node.
+    /// The local node's id.
     pub node: NodeId,
-    /// This start of it.
+    /// The local node's boot id.
     pub boot: BootId,
-    /// Which of the node's shards this is. Part of the relay keys: no two may be equal.
+    /// The shard's index. It must be unique within the node, because relay keys are derived from
+    /// it.
     pub shard: u16,
     /// Secret shared by the cluster's nodes, from which relay keys are derived.
     pub relay_secret: [u8; 32],
-    /// Certificate of the whole cluster.
+    /// The DTLS certificate that all nodes share.
     pub certificate: Arc<Certificate>,
-    /// A certificate that no client has seen from another node: to begin a new DTLS session where the
-    /// keys of the former one are not at hand. [`EngineConfig::new`] sets the cluster's, with which
-    /// such clients stay silent.
+    /// A DTLS certificate unique to this node. If a takeover lacks the session keys, presenting
+    /// this certificate makes the client start a new handshake. [`EngineConfig::new`] sets it to
+    /// the shared certificate, which has no such effect.
     pub fresh_certificate: Arc<Certificate>,
-    /// The shard's addresses as clients see them, best first.
+    /// The shard's local ICE candidates, highest priority first.
     pub candidates: Vec<Candidate>,
-    /// Where the counters of packets to other nodes begin. To rise by at least one for each packet that
-    /// an earlier engine of the same start and shard sent; its age in nanoseconds does.
+    /// Initial value of the relay packet counters. It must exceed all counters used by earlier
+    /// engines of this boot and shard. The uptime in nanoseconds satisfies this.
     pub counters_from: u64,
-    /// Seed of everything random; to be drawn from the operating system.
+    /// Seed of the engine's random number generator. It must come from the operating system.
     pub seed: [u8; 32],
-    /// How long a connection's checkpoint may be out of date, while packets come.
+    /// Interval between checkpoints of a connection that has traffic.
     pub checkpoint_interval: Duration,
-    /// The node's address may move to another: checkpoints say all that is needed to go on without a
-    /// word to the client ([`Command::RestorePeer`]), and no more is sent between two than that allows.
-    pub moves: bool,
-    /// How long a peer may be silent.
+    /// Whether the node has a floating IP. If so, checkpoints contain all state for
+    /// [`Command::RestorePeer`], and each stream may use only the SRTP indices granted by
+    /// [`Command::GrantCredit`].
+    pub has_floating_ip: bool,
+    /// ICE timeouts for unresponsive peers.
     pub timeouts: IceTimeouts,
     /// Limits of data channels.
     pub data: DataLimits,
-    /// Most peer connections; further ones fail at once.
+    /// Maximum number of peer connections. Further connections fail immediately.
     pub peers_max: usize,
     /// Limits of one peer connection.
     pub limits: Limits,
     /// Media packets that one peer connection may send per second; more are dropped. 0: no limit.
     pub packets_per_second: u32,
-    /// Datagrams that fit into the transmit queue.
+    /// Capacity of the transmit queue, in datagrams.
     pub transmits_max: usize,
 }
 
 impl EngineConfig {
-    /// Usual limits and timeouts.
+    /// Creates a configuration with default limits and timeouts.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -130,7 +132,7 @@ impl EngineConfig {
             counters_from: 0,
             seed,
             checkpoint_interval: Duration::from_secs(1),
-            moves: false,
+            has_floating_ip: false,
             timeouts: IceTimeouts::default(),
             data: DataLimits::default(),
             peers_max: 10_000,
@@ -144,35 +146,35 @@ impl EngineConfig {
 /// Counters and states for metrics and the admin interface.
 #[derive(Clone, Debug, Default)]
 pub struct EngineStats {
-    /// Peer connections.
+    /// Number of peer connections.
     pub peers: usize,
-    /// Those whose transport is up.
+    /// Number of peer connections with an established transport.
     pub peers_connected: usize,
-    /// Candidates that clients sent; of no use to a lite agent.
+    /// Number of trickled ICE candidates received. ICE-lite does not use them.
     pub candidates: u64,
     /// Data-channel messages that could not be sent: channel closed, message too long.
     pub data_refused: u64,
-    /// Messages that clients missed, and senders slowed down.
+    /// Counters of dropped data messages and throttled senders.
     pub data: DataCounts,
-    /// Paths of former clients that other nodes use.
+    /// Number of client paths that this engine proxies for other nodes.
     pub paths_proxied: usize,
-    /// Events dropped because the shell did not poll.
+    /// Number of events dropped because the event queue was full.
     pub events_dropped: u64,
-    /// Datagrams dropped because the shell did not send.
+    /// Number of outgoing datagrams dropped because they did not fit into the transmit queue.
     pub transmits_dropped: u64,
     /// Datagrams refused before they reached the router.
     pub discards: DiscardCounts,
-    /// Tracks, subscriptions, relays, links, and the packets the router refused.
+    /// The router's statistics: tracks, subscriptions, relays, links and discarded packets.
     pub router: Stats,
 }
 
-/// See the module's documentation.
+/// The sans-IO media engine of one shard. The module documentation describes how to drive it.
 pub struct Engine {
     pub(crate) config: EngineConfig,
     pub(crate) started: Instant,
     pub(crate) rng: ChaCha12Rng,
     pub(crate) peers: IdMap<PeerId, Box<Peer>>,
-    /// Our ICE user name fragments.
+    /// Peers by local ICE username fragment.
     pub(crate) ufrags: IdMap<String, PeerId>,
     pub(crate) addresses: Addresses,
     schedule: Schedule,
@@ -184,13 +186,13 @@ pub struct Engine {
     pub(crate) discards: DiscardCounts,
     candidates: u64,
     data_refused: u64,
-    /// Of closed peers.
+    /// Accumulated data channel counters of closed peers.
     data: DataCounts,
     events_dropped: u64,
 }
 
 impl Engine {
-    /// An engine without peers.
+    /// Creates an engine without peers.
     #[must_use]
     pub fn new(now: Instant, config: EngineConfig) -> Self {
         let mut rng = ChaCha12Rng::from_seed(config.seed);
@@ -228,14 +230,13 @@ impl Engine {
         }
     }
 
-    /// Takes a datagram from a path. Media is decrypted in place; subscribers get it with
-    /// [`Self::forward`].
+    /// Handles a received datagram. Media is decrypted in place and queued for [`Self::forward`].
     pub fn handle_datagram(&mut self, now: Instant, from: impl Into<Path>, bytes: &mut [u8]) {
         let from = from.into();
         let outcome = match classify(bytes) {
             Class::Relay if matches!(from.kind, PathKind::Udp(_)) => {
                 let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-                // The router counts what it refuses.
+                // Ignore the error, because the router has already counted the discarded packet.
                 let _ = self
                     .router
                     .handle_relay(now, from.remote(), bytes, &mut wire);
@@ -251,8 +252,11 @@ impl Engine {
         }
     }
 
-    /// As [`Self::handle_datagram`], for a receiver report that has waited in a socket since `arrived`.
-    /// Returns whether the datagram was urgent: a client's request for a repair, or a client's packet that is not RTCP.
+    /// Handles a datagram, usually an RTCP receiver report, that has been in a socket buffer since
+    /// `arrived`.
+    ///
+    /// Returns true if the datagram was latency-sensitive: a client's NACK, PLI, FIR or non-RTCP
+    /// packet.
     pub fn handle_report(
         &mut self,
         now: Instant,
@@ -277,7 +281,7 @@ impl Engine {
         }
     }
 
-    /// A datagram of a client's. Whatever is of an unknown one is left as it was.
+    /// Handles a client's datagram. Leaves `bytes` unchanged if the client is unknown.
     pub(crate) fn handle_client(
         &mut self,
         now: Instant,
@@ -294,7 +298,8 @@ impl Engine {
         }
     }
 
-    /// Whose address this is. Also after a panic, when nothing else may be asked any more.
+    /// Returns the peer that owns an address. This is safe to call even after the engine has
+    /// panicked.
     #[must_use]
     pub fn peer_at(&self, address: Path) -> Option<PeerId> {
         self.addresses.get(address)
@@ -315,11 +320,16 @@ impl Engine {
         connected.filter_map(|(id, peer)| Some((*id, peer.transport.destination()?)))
     }
 
-    /// A connection has dropped video, because its client reads too slowly. That client's video pauses,
-    /// and goes on with key frames of lower layers.
+    /// Reports that the TCP send queue of `path` dropped video, because the client reads too
+    /// slowly. Video to that client pauses, then resumes at key frames of lower layers.
     pub fn handle_congestion(&mut self, now: Instant, path: Path) {
         match self.addresses.get(path) {
-            Some(id) if self.peers.get(&id).is_some_and(|peer| peer.lives_at(path)) => {
+            Some(id)
+                if self
+                    .peers
+                    .get(&id)
+                    .is_some_and(|peer| peer.is_connected_at(path)) =>
+            {
                 self.router.peer_stalled(now, id)
             }
             Some(_) => {}
@@ -327,14 +337,15 @@ impl Engine {
         }
     }
 
-    /// Takes an order.
+    /// Executes a command.
     pub fn handle_command(&mut self, now: Instant, command: Command) {
         self.execute(now, command);
     }
 
-    /// Lets time pass. To be called no later than [`Self::deadline`]; harmless before.
+    /// Runs expired timers. Call it no later than [`Self::deadline`]; an earlier call is harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
-        // Whoever is due again at once waits for the next call, after the shell has sent.
+        // Bound the loop, so that the caller gets to send output even if a peer's timer expires
+        // again immediately.
         for _ in 0..self.schedule.len() {
             let Some(id) = self.schedule.pop_due(now) else {
                 break;
@@ -342,7 +353,7 @@ impl Engine {
             let Some(peer) = self.peers.get_mut(&id) else {
                 continue;
             };
-            // An entry that a later one replaced.
+            // Skip the timer entry if the peer has been rescheduled since it was added.
             if !peer.take_scheduled(now) {
                 continue;
             }
@@ -361,7 +372,7 @@ impl Engine {
         }
     }
 
-    /// An entry of the schedule that no longer counts would wake the shard in vain.
+    /// Drops superseded schedule entries, which would cause spurious wakeups.
     fn drop_stale_entries(&mut self) {
         self.schedule.drop_first_while(|at, id| {
             self.peers
@@ -370,21 +381,22 @@ impl Engine {
         });
     }
 
-    /// Whether [`Self::tick_early`] would do anything.
+    /// Returns whether the next periodic tick is close enough for [`Self::tick_early`] to run it.
     #[must_use]
     pub fn is_near_tick(&self, now: Instant) -> bool {
-        self.router.next_tick() <= now + LEAD
+        self.router.next_tick() <= now + TICK_ADVANCE_MAX
     }
 
-    /// Does the periodic work that is due within 35 ms, so that the shard need not wake up for it.
-    /// It costs least right after [`Self::forward`], while the subscribers are in the processor's cache.
+    /// Runs periodic work that is due within 35 ms, which saves a wakeup. It is cheapest right
+    /// after [`Self::forward`], while subscriber state is in the CPU cache.
     pub fn tick_early(&mut self, now: Instant) {
         if !self.is_near_tick(now) {
             return;
         }
         let tick = self.router.next_tick().max(now);
         for _ in 0..self.schedule.len() {
-            // Any other deadline must not come early. The checkpoints behind it then wait for their time.
+            // Only checkpoints, which are scheduled on the tick, may run early. Stop at the first
+            // timer with a different deadline.
             self.drop_stale_entries();
             let Some(id) = self.schedule.pop_at(tick) else {
                 break;
@@ -400,13 +412,13 @@ impl Engine {
         self.router.tick_early(now, &mut wire);
     }
 
-    /// Whether media waits for [`Self::forward`].
+    /// Returns whether received media packets are queued for [`Self::forward`].
     #[must_use]
     pub fn has_media_waiting(&self) -> bool {
-        self.router.waiting() > 0
+        self.router.pending() > 0
     }
 
-    /// When [`Self::handle_timeout`] is due; `None`: only input can change anything.
+    /// Returns when [`Self::handle_timeout`] is due, or `None` if no timer is set.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         [self.schedule.next(), self.router.deadline()]
@@ -415,7 +427,7 @@ impl Engine {
             .min()
     }
 
-    /// Something that happened; to be called until `None`.
+    /// Returns the next event. Call it until it returns `None`.
     pub fn poll_event(&mut self) -> Option<Event> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -437,39 +449,40 @@ impl Engine {
         }
     }
 
-    /// Writes the media that waits for subscribers into [`Self::transmits`], a frame for one after the
-    /// other. Returns `false` if there is more than goes there at once: send, clear, and call again
-    /// before the engine is given anything else.
+    /// Writes pending media packets into [`Self::transmits`], subscriber by subscriber.
+    ///
+    /// Returns false if packets remain. The caller must then send and clear the transmit queue, and
+    /// call again before passing other input.
     pub fn forward(&mut self) -> bool {
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
         self.router.forward(&mut wire)
     }
 
-    /// Datagrams that are queued or that [`Self::forward`] would queue, about.
+    /// Estimates the number of datagrams that are queued or waiting for [`Self::forward`].
     #[must_use]
     pub fn outgoing(&self) -> usize {
-        self.transmits.datagrams().len() + self.router.waiting()
+        self.transmits.datagrams().len() + self.router.pending()
     }
 
-    /// A video frame waits for [`Self::forward`], and its last packet has not come.
+    /// Returns true if a video frame waiting for [`Self::forward`] still lacks its last packet.
     #[must_use]
     pub fn awaits_end_of_frame(&self) -> bool {
         self.router.awaits_end_of_frame()
     }
 
-    /// So much is to be sent that nothing more should be taken in before.
+    /// Returns true if the caller should send pending output before passing more input.
     #[must_use]
     pub fn is_backed_up(&self) -> bool {
         self.transmits.is_nearly_full() || self.outgoing() >= OUTGOING_MAX
     }
 
-    /// Datagrams to send. The shell sends them all, then clears the queue.
+    /// Returns the queue of outgoing datagrams. The caller sends them all, then clears the queue.
     pub fn transmits(&mut self) -> &mut TransmitQueue {
         self.wrap_proxied();
         &mut self.transmits
     }
 
-    /// Counters and states. Allocates: not for the hot path.
+    /// Returns the engine's statistics. This allocates, so avoid it on the hot path.
     #[must_use]
     pub fn stats(&self, now: Instant) -> EngineStats {
         EngineStats {
@@ -502,7 +515,7 @@ impl Engine {
         }
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
         let len = receiver.unprotect_rtp(bytes)?;
-        if receiver.take_news() {
+        if receiver.take_roc_changed() {
             self.checkpoint_soon(now, id);
         }
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
@@ -512,7 +525,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns the length of the packet, which is decrypted in place.
+    /// Decrypts an SRTCP packet in place and passes it to the router. Returns the plaintext length.
     fn handle_rtcp(
         &mut self,
         now: Instant,
@@ -538,13 +551,13 @@ impl Engine {
     fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let ufrag = request_ufrag(bytes).ok_or(Discard::StunRefused)?;
         let id = *self.ufrags.get(ufrag).ok_or(Discard::UnknownPeer)?;
-        // A client that forges its source address must not take over that of a live one.
+        // A client with a spoofed source address must not displace a connected peer.
         if let Some(owner) = self.addresses.get(from)
             && owner != id
             && self
                 .peers
                 .get(&owner)
-                .is_some_and(|owner| owner.lives_at(from))
+                .is_some_and(|owner| owner.is_connected_at(from))
         {
             return Err(Discard::StunRefused);
         }
@@ -568,16 +581,18 @@ impl Engine {
         outcome
     }
 
-    /// Moves on what a call into a peer has caused: events, datagrams, negotiation, deadline.
+    /// Drives a peer after input: drains its events and datagrams, negotiates, and updates its
+    /// deadline.
     pub(crate) fn advance(&mut self, now: Instant, id: PeerId) {
-        self.take_transport_events(now, id);
+        self.drain_transport_events(now, id);
         self.negotiate(now, id);
         self.checkpoint_if_due(now, id);
         self.release_proxy(id);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        // What does not fit waits in the transport: the deadline is now.
+        // If the transmit queue fills up, the remaining datagrams stay in the transport, and the
+        // peer is scheduled to run again immediately.
         let mut is_backed_up = self.transmits.is_nearly_full() && !peer.quiet;
         while !is_backed_up
             && !peer.quiet
@@ -604,7 +619,7 @@ impl Engine {
         }
     }
 
-    fn take_transport_events(&mut self, now: Instant, id: PeerId) {
+    fn drain_transport_events(&mut self, now: Instant, id: PeerId) {
         while let Some(event) = self
             .peers
             .get_mut(&id)
@@ -624,7 +639,8 @@ impl Engine {
                     self.push_event(Event::Failed { peer: id, reason });
                 }
                 TransportEvent::ChannelOpen(channel) => {
-                    // Where its association stands is not in the checkpoint of the connection.
+                    // Schedule a checkpoint, because opening a channel changed the SCTP
+                    // association's state.
                     self.checkpoint_soon(now, id);
                     self.push_event(Event::ChannelOpen { peer: id, channel });
                 }
@@ -682,7 +698,7 @@ impl Engine {
         }
     }
 
-    /// Tells the router and the session what a peer's sections are now.
+    /// Propagates a peer's negotiated media sections to the router and the session.
     pub(crate) fn sync(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;

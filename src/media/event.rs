@@ -1,4 +1,4 @@
-//! What the engine reports. Goes to the peer's session or to the reconciler.
+//! Events from the engine, for a peer's session or for the reconciler.
 
 use std::collections::BTreeMap;
 
@@ -11,157 +11,162 @@ use crate::command::{Channel, PeerId};
 use crate::takeover::credit::SendCredit;
 use crate::takeover::snapshot::ConnectionSnapshot;
 
-/// Something that happened.
+/// An event emitted by the engine.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// Answer to a client's offer.
     Answer {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Number of the offer.
+        /// The id of the answered offer.
         id: u32,
-        /// SDP.
+        /// The SDP answer.
         sdp: String,
-        /// Media section → track sent on it.
+        /// The track sent on each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
     /// Offer to a client (v0 subscriber).
     Offer {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Our number for it.
+        /// The server's offer id.
         id: u32,
-        /// SDP.
+        /// The SDP offer.
         sdp: String,
-        /// Media section → track sent on it.
+        /// The track sent on each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
-    /// v1: the client must offer again, with this many more receiving sections ({0, 0}: the spare
-    /// ones are enough).
+    /// A v1 client must send a new SDP offer, with this many additional media sections for
+    /// receiving. `audio` and `video` are both 0 if the client already has enough unused sections.
     SectionsNeeded {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// More audio sections.
+        /// Number of additional audio sections.
         audio: u32,
-        /// More video sections.
+        /// Number of additional video sections.
         video: u32,
     },
-    /// A description could not be used.
+    /// The engine rejected a client's offer or answer.
     DescriptionRefused {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Number of the offer or answer.
+        /// The id of the offer or answer.
         id: u32,
-        /// Why.
+        /// The reason for the rejection.
         reason: String,
     },
     /// ICE and DTLS are up (first time or again after an ICE restart).
     Connected {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
     },
-    /// The client has closed its end, as it does when it leaves.
+    /// The client closed the peer connection, usually because it left the room.
     Closed {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
     },
-    /// No consent for longer than the timeout, or the DTLS handshake failed.
+    /// The connection failed, for example because ICE consent expired or the DTLS handshake failed.
     Failed {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Why.
+        /// The cause of the failure.
         reason: &'static str,
     },
-    /// A published track's sections are negotiated, or its SSRCs became known. Sent whenever
-    /// `codecs` gained something; the first time with `first` set.
+    /// A published track's encodings changed, because its media section was negotiated or an SSRC
+    /// was learned.
     TrackDescribed {
         /// Publisher's peer.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// Its encodings as known now.
+        /// The track's current encodings.
         codecs: Vec<TrackCodec>,
     },
     /// First media packet of a track arrived.
     TrackStarted {
         /// Publisher's peer.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
     },
     /// The client no longer sends a published track: its section went inactive in a later offer.
     TrackEnded {
         /// Publisher's peer.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
     },
     /// First media packet of a subscription was sent.
     SubscriptionStarted {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
     },
-    /// A subscribed track is not sent: the client does not take its codec.
+    /// A subscribed track is not sent, because the client does not support its codec.
     CodecUnsupported {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
     },
     /// A data channel is open both ways.
     ChannelOpen {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which channel.
+        /// The data channel.
         channel: Channel,
     },
     /// A message arrived on a data channel.
     Data {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Which channel.
+        /// The data channel.
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// Number to be given to [`crate::command::Command::DataSafe`] once the message is kept elsewhere
-        /// too, or known not to matter; 0: that is not waited for.
+        /// The number to pass to [`crate::command::Command::DataReplicated`] once the message is
+        /// replicated or needs no replication. 0 if no confirmation is expected.
         number: u64,
-        /// To be kept until all readers have the message ([`crate::command::Command::SendData`]).
-        /// The client is slowed down when too many bytes are on their way.
+        /// Guard that counts the message in its sender's backlog. Hold it until all recipients have
+        /// the message ([`crate::command::Command::SendData`]). The sender is throttled while its
+        /// backlog is too large.
         share: Share,
     },
-    /// Loudness of local audio tracks that are or were just active, a few times a second.
+    /// Audio levels of recently active local tracks, emitted a few times per second.
     AudioLevels {
-        /// Track → level, 0 (silent) to 1 (loudest); 0 means it fell silent.
+        /// The level of each track, from 0 (became silent) to 1 (loudest).
         levels: Vec<(TrackSid, f32)>,
     },
-    /// Best quality that anybody here or behind a relay wants of a local video track changed.
+    /// The highest requested quality of a locally published video track has changed. Subscribers on
+    /// all nodes count.
     QualityWanted {
         /// Publisher's peer.
         peer: PeerId,
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// Best quality; `Off`: nobody watches.
+        /// The highest requested quality, or `Off` if no subscriber needs the video.
         quality: Quality,
     },
-    /// What another node needs to continue this peer connection: when it connects, when something new
-    /// appears (an SSRC, a rollover of a sequence number), and at least every
-    /// `EngineConfig::checkpoint_interval` while packets come. Holds keys.
+    /// The state that another node needs to restore this connection, including its keys.
+    ///
+    /// Emitted on connect, on a new SSRC or sequence number rollover, and every
+    /// `EngineConfig::checkpoint_interval` during traffic.
     Checkpoint {
-        /// Which peer.
+        /// The peer connection.
         peer: PeerId,
-        /// Its state.
+        /// The state of the connection.
         snapshot: Box<ConnectionSnapshot>,
-        /// The credit to return in [`Command::GrantCredit`](crate::command::Command::GrantCredit).
+        /// The SRTP index limits that this checkpoint allows. Pass them back in
+        /// [`Command::GrantCredit`](crate::command::Command::GrantCredit).
         credit: SendCredit,
     },
-    /// A relay started to carry packets, for the admin view.
+    /// The first packet of a relayed track arrived from another node. Reported for the admin
+    /// interface.
     RelayStarted {
-        /// Which track.
+        /// The sid of the track.
         track: TrackSid,
-        /// From which node.
+        /// The source node.
         from: NodeId,
     },
 }

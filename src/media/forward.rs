@@ -52,9 +52,9 @@ pub trait Wire {
     /// Sends an RTCP packet to a peer, if the peer is connected.
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize);
 
-    /// Hints that packets to these peers follow later. Batching the lookups overlaps their cache
-    /// misses.
-    fn locate(&self, _peers: impl Iterator<Item = PeerId>) {}
+    /// Prefetches the table entries of peers that will soon be sent packets. Batching the lookups
+    /// overlaps their CPU cache misses.
+    fn prefetch_lookups(&self, _peers: impl Iterator<Item = PeerId>) {}
 
     /// Prefetches a peer's state into the CPU cache before packets are sent to it.
     fn prefetch(&self, _peer: PeerId) {}
@@ -64,7 +64,7 @@ pub trait Wire {
         false
     }
 
-    /// Sends a relay packet, already sealed by `write`, to another node.
+    /// Sends a relay packet to another node. `write` must produce the packet already encrypted.
     fn send_relay(&mut self, to: SocketAddr, write: impl FnOnce(&mut [u8]) -> usize);
 }
 

@@ -14,9 +14,9 @@ pub const FRAME_LEN_MAX: usize = 2048;
 /// The framing protocol of a TCP stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Framing {
-    /// Two bytes of length before each datagram.
+    /// ICE over TCP: each datagram has a two-byte length prefix.
     Ice,
-    /// STUN messages, and ChannelData that is padded to four bytes.
+    /// TURN over TCP: STUN messages, and ChannelData messages padded to a multiple of four bytes.
     Turn,
 }
 
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_returns_only_complete_frames() {
+    fn tcp_framing_yields_only_complete_frames() {
         for (framing, bytes, content) in [
             (Framing::Ice, &[0, 3, 7, 8, 9][..], 2..5),
             (Framing::Ice, &[0, 0], 2..2),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_frame_is_rejected_from_its_header() {
+    fn oversized_tcp_frame_is_rejected_before_its_body_arrives() {
         assert_eq!(Framing::Ice.next(&[8, 1]), Err(Discard::TooLarge));
         assert_eq!(Framing::Turn.next(&[0x40, 0, 8, 0]), Err(Discard::TooLarge));
     }

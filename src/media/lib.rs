@@ -1,7 +1,7 @@
-//! What happens to a packet: the sans-IO SFU engine.
+//! The packet path: a sans-IO SFU engine.
 //!
-//! A shard thread of `flotilla-node` feeds datagrams, commands and the time to [`engine::Engine`]
-//! and sends what it gets back. No socket, clock, thread or lock in here.
+//! A shard thread of `flotilla-node`, called the shell, passes datagrams, commands and the time to
+//! [`engine::Engine`] and sends its output. This crate uses no sockets, clocks, threads or locks.
 
 pub mod backlog;
 pub mod codec;
@@ -28,7 +28,7 @@ mod tick;
 pub mod transmit;
 pub mod turn;
 
-/// Where a test's time begins: the one place of this crate that looks at a clock.
+/// Returns the start time for tests. This is the crate's only clock read.
 #[cfg(test)]
 #[expect(
     clippy::disallowed_methods,

@@ -17,9 +17,11 @@ const WRITE_BYTES: usize = 8 * 1024;
 const VIDEO_WAIT_MAX: Duration = Duration::from_millis(700);
 /// Maximum queueing delay of any packet.
 const WAIT_MAX: Duration = Duration::from_millis(1200);
-/// How long video is dropped after congestion. Covers the time to notify a sender on another node.
+/// How long new video packets are dropped after congestion is detected. It leaves time to notify
+/// the sending engine, which may run on another node.
 const VIDEO_PAUSE: Duration = Duration::from_millis(400);
-/// Maximum number of packets per queue. Overflow is handled like excessive delay.
+/// Maximum number of packets per queue. A full queue drops packets as if they had exceeded their
+/// queueing delay.
 const PACKETS_MAX: usize = 1024;
 
 /// The SSRC and marker bit of a video packet, used to drop whole frames.
@@ -55,10 +57,11 @@ struct Queued {
     bytes: Vec<u8>,
 }
 
-/// The packets that an [`Outbox`] dropped.
+/// Counts of the packets that an [`Outbox`] dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Losses {
-    /// Whether video exceeded its queueing delay. The sender must pause and resume at a key frame.
+    /// Whether video was queued for too long and dropped. The sender must pause and resume at a key
+    /// frame.
     pub is_congested: bool,
     /// Number of dropped video packets.
     pub video: usize,
@@ -79,7 +82,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Queues a packet that `write` appends with its framing.
+    /// Queues a packet. `write` must append the packet, including its TCP framing, to the given
+    /// buffer.
     pub fn push(
         &mut self,
         now: Instant,
@@ -134,7 +138,7 @@ impl Outbox {
         &self.ready
     }
 
-    /// Removes `bytes` written bytes from the front of [`Self::ready`].
+    /// Removes the first `bytes` bytes of [`Self::ready`], after the socket has accepted them.
     pub fn consume(&mut self, bytes: usize) {
         self.ready.drain(..bytes);
     }
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn audio_has_priority_and_video_is_dropped_in_whole_frames() {
+    fn stalled_connection_drops_whole_video_frames_before_audio() {
         let lost = |video, other| Losses {
             is_congested: video > 0,
             video,

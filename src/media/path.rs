@@ -14,7 +14,7 @@ pub type Local = u16;
 pub const FLOATING: RangeInclusive<Local> = 1..=191;
 /// Endpoint indexes of UDP sockets bound to the host's additional addresses.
 pub const FIXED: RangeInclusive<Local> = 192..=223;
-/// Endpoint indexes of the peers of a TURN allocation.
+/// Local endpoint indexes for TURN paths, one per peer address of an allocation.
 pub(crate) const TURN: RangeInclusive<Local> = 224..=254;
 const TCP: Local = 255;
 
@@ -40,18 +40,18 @@ pub enum PathKind {
     Udp(Local),
     /// ICE over TCP (RFC 6544).
     Tcp(ConnectionId),
-    /// A TURN allocation. The client's address is the relayed one.
+    /// A TURN allocation. The path's remote address is the allocation's relayed transport address.
     Turn {
         /// The connection that owns the allocation.
         connection: ConnectionId,
-        /// Index of the allocation's peer address that the client sends to.
+        /// The address that the client sends to, as an index into the allocation's peer addresses.
         peer: u8,
         /// The connection's protocol.
         carrier: Carrier,
     },
     /// A path that ends at another node, which proxies the datagrams.
     Proxied {
-        /// The proxying node's slot in this engine.
+        /// Index of the proxying node in this engine's list of proxies.
         proxy: u8,
         /// The path's [`Local`] index on the proxying node.
         local: u8,
@@ -108,12 +108,13 @@ impl PathKind {
     }
 }
 
-/// Both ends of a path. It is smaller than a `SocketAddr`, so tables and queues hold it by value.
+/// A network path: the client's address and this node's endpoint. It is smaller than a
+/// `SocketAddr`, so tables and queues hold it by value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Path {
     port: u16,
     ip: IpAddr,
-    /// This node's end.
+    /// This node's endpoint: a UDP socket, a TCP connection, a TURN allocation or a proxy.
     pub kind: PathKind,
 }
 

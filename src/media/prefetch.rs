@@ -4,23 +4,23 @@
 //! memory. Fan-out prefetches two subscribers ahead to avoid a cache miss at each one.
 
 /// Cache line size in bytes.
-const LINE: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 /// Maximum number of bytes prefetched per value.
 const BYTES_MAX: usize = 1280;
 
 /// Starts loading a value into the CPU cache, without blocking.
 #[inline]
 pub(crate) fn prefetch<T: ?Sized>(value: &T) {
-    lines(value).for_each(prefetch_line);
+    cache_lines(value).for_each(prefetch_line);
 }
 
 /// Returns an address in each cache line of a value. An unaligned value may span an extra line.
 #[inline]
-fn lines<T: ?Sized>(value: &T) -> impl Iterator<Item = *const u8> {
+fn cache_lines<T: ?Sized>(value: &T) -> impl Iterator<Item = *const u8> {
     let start = std::ptr::from_ref(value).cast::<u8>();
     let len = size_of_val(value).min(BYTES_MAX);
     let last = len.checked_sub(1).filter(|_| len > align_of_val(value));
-    let offsets = (0..len).step_by(LINE).chain(last);
+    let offsets = (0..len).step_by(CACHE_LINE_BYTES).chain(last);
     offsets.map(move |offset| start.wrapping_add(offset))
 }
 
@@ -51,16 +51,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_cover_the_value_at_any_alignment() {
-        let memory = [0_u8; 4 * LINE];
+    fn prefetch_covers_every_cache_line_of_a_value_at_any_alignment() {
+        let memory = [0_u8; 4 * CACHE_LINE_BYTES];
         for (start, len) in
-            (0..LINE).flat_map(|start| [1, 2, 28, 64, 65, 150].map(|len| (start, len)))
+            (0..CACHE_LINE_BYTES).flat_map(|start| [1, 2, 28, 64, 65, 150].map(|len| (start, len)))
         {
             let value = &memory[start..start + len];
             let of_bytes = value
                 .iter()
-                .map(|byte| std::ptr::from_ref(byte).addr() / LINE);
-            let covered: BTreeSet<_> = lines(value).map(|address| address.addr() / LINE).collect();
+                .map(|byte| std::ptr::from_ref(byte).addr() / CACHE_LINE_BYTES);
+            let covered: BTreeSet<_> = cache_lines(value)
+                .map(|address| address.addr() / CACHE_LINE_BYTES)
+                .collect();
             assert_eq!(covered, of_bytes.collect(), "{len} bytes from {start}");
         }
     }

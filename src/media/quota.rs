@@ -5,11 +5,11 @@
 
 use crate::rtp::rtcp::{self, Packet};
 
-/// Cost of feedback that a client may cause per second, see [`cost`].
+/// Maximum RTCP feedback per client and second, in the units of [`cost`].
 pub(crate) const FEEDBACK_MAX: u32 = 20_000;
 
-/// Cost of a compound packet (RFC 3550 §6.1): 1, and 1 for each missing packet, report and request
-/// in it.
+/// Returns the rate limiter cost of a compound RTCP packet (RFC 3550 §6.1). The base cost is 1, and
+/// each NACKed packet, report and request adds 1.
 pub(crate) fn cost(compound: &[u8]) -> u32 {
     let mut cost = 1;
     for packet in rtcp::packets(compound) {
@@ -36,8 +36,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn feedback_costs_what_it_asks_for() {
-        // Two pairs of a NACK (RFC 4585 §6.2.1): 17 packets and one.
+    fn feedback_cost_counts_each_requested_packet() {
+        // A NACK with two entries (RFC 4585 §6.2.1). The first requests 17 packets, and the second
+        // requests one.
         let mut nack = vec![0x81, 205, 0, 4, 0, 0, 0, 1, 0, 0, 0, 2];
         nack.extend([0, 7, 0xff, 0xff, 0, 99, 0, 0]);
         assert_eq!(cost(&nack), 1 + 18);

@@ -1,7 +1,7 @@
-//! Tracks when the cluster last acknowledged this node.
+//! Tracks when other nodes last acknowledged a message from this node.
 //!
-//! The node writes the timestamp. SCTP reads it to keep withholding acknowledgements while the node
-//! may be partitioned.
+//! The SCTP layer reads this time. It withholds SACKs from clients while this node may be
+//! partitioned from the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Debug)]
 pub struct Reachability {
     base: Instant,
-    /// Nanoseconds after `base`.
+    /// Send time of the latest acknowledged message, in nanoseconds after `base`.
     confirmed: Arc<AtomicU64>,
 }
 
 impl Reachability {
-    /// Creates a tracker with no acknowledgement.
+    /// Creates a tracker for which no message has been acknowledged yet.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {

@@ -1,12 +1,13 @@
-//! Tracks between nodes: authenticated, encrypted datagrams on the same sockets as clients.
+//! Relays tracks between nodes in authenticated, encrypted datagrams, on the sockets that clients
+//! use.
 //!
 //! ```text
-//! router ─ message (what is said) ─ link (keys, counters, replay window) ─ Wire::send_relay
+//! router ─ message (encoding) ─ link (keys, counters, replay window) ─ Wire::send_relay
 //! ```
 //!
-//! The receiving node drives: it tells the sending one which layers it wants (one aggregate for all
-//! its subscribers), asks for lost packets and key frames, and measures the link. Both act on routes
-//! in the replicated log; nothing is held for tracks that are not expected.
+//! The receiving node requests the layers that its subscribers need, asks for retransmissions and
+//! key frames, and measures the link. Both nodes follow the routes in the replicated log, and keep
+//! no state for tracks without a route.
 
 pub mod keys;
 pub mod link;

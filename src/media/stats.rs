@@ -1,5 +1,5 @@
-//! Snapshot of what the router does, for metrics and the admin interface. Made on request by
-//! [`crate::forward::Router::stats`]; plain values, no connection to the live state.
+//! Router statistics for metrics and the admin interface. [`crate::forward::Router::stats`] copies
+//! them from the live state on request.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use flotilla_model::unit::{Bitrate, Size};
 use crate::command::PeerId;
 use crate::discard::DiscardCounts;
 
-/// Everything at one moment.
+/// A snapshot of the router's statistics.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
     /// Tracks that are published or relayed here, in no particular order.
@@ -20,11 +20,11 @@ pub struct Stats {
     pub subscriptions: Vec<SubscriptionStats>,
     /// Tracks sent to other nodes.
     pub relays: Vec<RelayStats>,
-    /// Other nodes.
+    /// Relay links to other nodes.
     pub links: Vec<LinkStats>,
-    /// Packets of other nodes that were sent on to a third one, since the start.
-    pub packets_passed_on: u64,
-    /// Packets that were not used.
+    /// Total packets forwarded as the transit node of a detour.
+    pub transit_packets: u64,
+    /// Discarded packets, by reason.
     pub discards: DiscardCounts,
     /// Traffic since the router started, including ended tracks, subscriptions and relays.
     pub traffic: Traffic,
@@ -67,7 +67,7 @@ impl std::ops::AddAssign for Traffic {
 /// Where a track comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrackSource {
-    /// Nowhere yet: somebody subscribed before it was published.
+    /// The track has subscribers but is not published yet.
     Pending,
     /// A peer of this shard.
     Local(PeerId),
@@ -75,41 +75,41 @@ pub enum TrackSource {
     Relay(NodeId),
 }
 
-/// One track.
+/// Statistics of one track.
 #[derive(Clone, Debug)]
 pub struct TrackStats {
-    /// Its sid.
+    /// The track's sid.
     pub track: TrackSid,
     /// Audio or video.
     pub kind: Kind,
-    /// Source.
+    /// The origin of the track's packets.
     pub source: TrackSource,
     /// Publisher's epoch.
     pub epoch: Epoch,
     /// Muted by its publisher.
     pub is_muted: bool,
-    /// Best quality that somebody wants.
+    /// The highest quality that any subscriber requests.
     pub wanted: Quality,
     /// Layers, lowest first.
     pub layers: Vec<LayerStats>,
 }
 
-/// One layer of a track as received.
+/// Receive statistics of one layer of a track.
 #[derive(Clone, Debug)]
 pub struct LayerStats {
     /// RTP stream id; empty without simulcast.
     pub rid: String,
-    /// Which quality it serves.
+    /// The layer's quality.
     pub quality: Quality,
-    /// Picture size, once a key frame has shown it.
+    /// The video resolution, known after the first key frame.
     pub size: Option<Size>,
-    /// Packets arrive.
+    /// Whether packets are currently arriving.
     pub is_live: bool,
-    /// Distinct media packets.
+    /// Number of media packets received, excluding duplicates.
     pub packets: u64,
-    /// Their payload bytes.
+    /// Payload bytes received.
     pub bytes: u64,
-    /// Measured over about a second.
+    /// The bitrate over about one second.
     pub bitrate: Bitrate,
     /// Packets never received.
     pub packets_lost: u64,
@@ -117,7 +117,7 @@ pub struct LayerStats {
     pub packets_repaired: u64,
     /// Packets received twice.
     pub packets_duplicate: u64,
-    /// Sequence numbers asked for again, repetitions included.
+    /// Sequence numbers requested by NACK, including retries.
     pub nacks: u64,
     /// Key-frame requests sent.
     pub plis: u64,
@@ -127,22 +127,22 @@ pub struct LayerStats {
     pub jitter: u32,
 }
 
-/// One subscription as sent.
+/// Send statistics of one subscription.
 #[derive(Clone, Debug)]
 pub struct SubscriptionStats {
-    /// To whom.
+    /// The subscriber.
     pub peer: PeerId,
-    /// Which track.
+    /// The sid of the track.
     pub track: TrackSid,
     /// Quality of the layer being forwarded; `Off`: none.
     pub quality: Quality,
-    /// Packets sent for the first time.
+    /// Packets sent, excluding retransmissions.
     pub packets: u64,
-    /// Bytes of those, headers included, SRTP not.
+    /// Bytes sent, including RTP headers but excluding SRTP overhead and retransmissions.
     pub bytes: u64,
-    /// Sequence numbers the subscriber asked for.
+    /// Sequence numbers that the subscriber requested by NACK.
     pub nacks: u64,
-    /// Packets sent again.
+    /// Packets retransmitted.
     pub retransmissions: u64,
     /// Key frames the subscriber asked for.
     pub plis: u64,
@@ -150,46 +150,46 @@ pub struct SubscriptionStats {
     pub switches: u64,
     /// Cumulative loss the subscriber reports.
     pub packets_lost: u32,
-    /// Fraction lost in its last report, 0 to 1.
+    /// Fraction lost in the last receiver report, from 0 to 1.
     pub fraction_lost: f32,
-    /// Round trip by its last report.
+    /// The RTT computed from the last receiver report.
     pub rtt: Option<Duration>,
 }
 
-/// One track sent to another node.
+/// Statistics of one track relayed to another node.
 #[derive(Clone, Debug)]
 pub struct RelayStats {
-    /// To which node.
+    /// The destination node.
     pub to: NodeId,
-    /// Which track.
+    /// The sid of the track.
     pub track: TrackSid,
-    /// The other node asks for packets.
+    /// Whether the destination node currently requests packets.
     pub is_active: bool,
-    /// Best quality it wants.
+    /// The highest quality that the destination node requests.
     pub wanted: Quality,
-    /// Packets sent for the first time.
+    /// Packets sent, excluding retransmissions.
     pub packets: u64,
-    /// Their payload bytes.
+    /// Payload bytes sent, excluding retransmissions.
     pub bytes: u64,
-    /// Packets sent again.
+    /// Packets retransmitted.
     pub retransmissions: u64,
 }
 
-/// One other node.
+/// Statistics of the relay link to one node.
 #[derive(Clone, Debug)]
 pub struct LinkStats {
-    /// Which.
+    /// The remote node.
     pub node: NodeId,
-    /// Where it is reached.
+    /// The remote node's relay address.
     pub address: SocketAddr,
-    /// Authenticated packets arrived within the last seconds.
+    /// Whether an authenticated packet arrived on the link within the last few seconds.
     pub is_up: bool,
-    /// Round trip of the last ping.
+    /// The RTT of the last ping.
     pub rtt: Option<Duration>,
     /// Packets sent.
     pub packets_sent: u64,
     /// Authentic packets received.
     pub packets_received: u64,
-    /// Packets lost on the way here, by the gaps in the counter.
+    /// Inbound packets lost, inferred from gaps in the packet counter.
     pub packets_lost: u64,
 }

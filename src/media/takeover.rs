@@ -1,7 +1,7 @@
 //! Moves peer connections between engines. See `docs/takeover.md`.
 //!
 //! ```text
-//! previous home: checkpoint ─► snapshot ─► (the shell seals and sends it) ─► new home: restore
+//! previous home: checkpoint ─► snapshot ─► (node encrypts and sends it) ─► new home: restore
 //!                proxy ◄────── the client's datagrams, until its ICE restart ──────► proxy
 //! ```
 //!

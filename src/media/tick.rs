@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 /// Tick interval. Each tick sends TWCC feedback, which publishers need every 20–100 ms.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
 
-/// How early a tick may run if the shard is already awake: one frame at 30 fps. Ticks are then 15
-/// to 85 ms apart.
-pub(crate) const LEAD: Duration = Duration::from_millis(35);
+/// Maximum time by which a tick may run early if the shard is already awake: about one frame at 30
+/// fps. Ticks are therefore [`TICK`] apart, plus or minus this value.
+pub(crate) const TICK_ADVANCE_MAX: Duration = Duration::from_millis(35);
 
-/// The last tick at or before `now`, of an engine that started at `epoch`.
-pub(crate) fn last_tick(epoch: Instant, now: Instant) -> Instant {
-    let since = now.saturating_duration_since(epoch).as_nanos() % TICK.as_nanos();
+/// Returns the time of the last tick at or before `now`. Ticks are counted from `started_at`.
+pub(crate) fn last_tick(started_at: Instant, now: Instant) -> Instant {
+    let since = now.saturating_duration_since(started_at).as_nanos() % TICK.as_nanos();
     now - Duration::from_nanos_u128(since)
 }

@@ -104,7 +104,7 @@ impl TransmitQueue {
             self.dropped += 1;
             return false;
         }
-        // In range, because the arena has `DATAGRAM_LEN_MAX` bytes per datagram.
+        // The slice is in bounds, because the arena has `DATAGRAM_LEN_MAX` bytes per datagram.
         let slot = &mut self.arena[self.used..self.used + DATAGRAM_LEN_MAX];
         let len = write(slot).min(DATAGRAM_LEN_MAX);
         if len == 0 {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_and_counts() {
+    fn full_transmit_queue_drops_and_counts_new_datagrams() {
         let mut queue = TransmitQueue::new(16);
         for _ in 0..16 {
             assert!(queue.push_with(address(1), |_| DATAGRAM_LEN_MAX));

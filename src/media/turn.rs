@@ -54,7 +54,8 @@ const REQUESTS_MAX: u32 = 100;
 pub struct User {
     /// The password for MESSAGE-INTEGRITY.
     pub password: String,
-    /// Expired credentials can refresh an allocation that is in use, but cannot create one.
+    /// Whether the credentials have expired. They can then still refresh an allocation that is in
+    /// use, but cannot create an allocation.
     pub has_expired: bool,
 }
 
@@ -67,7 +68,7 @@ pub trait TurnPolicy {
     /// # Errors
     /// A quota is reached, or the node has no address in that family.
     fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError>;
-    /// Whether clients may reach a host, or one of its ports.
+    /// Returns whether clients may relay to `ip`, and to `port` if it is given.
     fn permits(&self, ip: IpAddr, port: Option<u16>) -> bool;
 }
 
@@ -118,7 +119,8 @@ struct TurnPeer {
 }
 
 impl TurnSession {
-    /// A session without an allocation. `nonce` must be unpredictable, and differ between clients.
+    /// Creates a TURN session without an allocation. `nonce` must be unpredictable, and differ
+    /// between clients.
     #[must_use]
     pub fn new(
         connection: ConnectionId,
@@ -136,13 +138,14 @@ impl TurnSession {
         }
     }
 
-    /// When the allocation ends unless it is refreshed; `None` before there is one.
+    /// Returns the time when the allocation expires unless refreshed, or `None` if there is no
+    /// allocation.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.allocation.as_ref().map(|allocation| allocation.until)
     }
 
-    /// The paths to the allocation's peers.
+    /// Returns one client path for each TURN peer address of the allocation.
     pub fn paths(&self) -> impl Iterator<Item = Path> {
         self.allocation.iter().flat_map(move |allocation| {
             (0..allocation.peers.len()).map(move |peer| {
@@ -179,8 +182,8 @@ impl TurnSession {
         output.unwrap_or_else(TurnOutput::Discard)
     }
 
-    /// Appends a peer's datagram as ChannelData or a Data indication. Drops it without a
-    /// permission.
+    /// Appends a peer's datagram to `out` as ChannelData or a Data indication. Drops the datagram
+    /// if the peer has no TURN permission.
     pub fn write(&mut self, now: Instant, peer: u8, datagram: &[u8], out: &mut Vec<u8>) {
         let is_padded = self.carrier != Carrier::Udp;
         let Ok(allocation) = self.allocation(now) else {

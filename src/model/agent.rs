@@ -25,48 +25,49 @@ use crate::room::Room;
 /// Attribute in an agent's token that names its job, as `JOB:ATTEMPT`.
 pub const JOB_ATTRIBUTE: &str = "lk.agent.job_attempt";
 
-/// `livekit.JobType`, same numbers.
+/// The scope of an agent job. The values equal those of `livekit.JobType`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug, Default)]
 pub enum JobKind {
     /// One job for a room.
     #[default]
     #[n(0)]
     Room = 0,
-    /// One for each participant that publishes.
+    /// One job for each participant that publishes.
     #[n(1)]
     Publisher = 1,
-    /// One for each participant.
+    /// One job for each participant.
     #[n(2)]
     Participant = 2,
 }
 
-/// Workers of one pool can take each other's jobs.
+/// A group of interchangeable workers: any of them can run a job of the pool.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug, Default)]
 pub struct Pool {
-    /// Empty: the agent is sent to every new room that names no agents.
+    /// Name of the agent. An agent with an empty name is dispatched to every new room that requests
+    /// no specific agent.
     #[n(0)]
     pub agent_name: String,
-    /// Tells versions of one agent apart.
+    /// Distinguishes versions of one agent.
     #[n(1)]
     pub deployment: String,
-    /// Each namespace gets its own jobs.
+    /// Worker namespace. Each namespace gets its own jobs.
     #[n(2)]
     pub namespace: String,
-    /// What gets a job.
+    /// Kind of job that the workers run.
     #[n(3)]
     pub kind: JobKind,
 }
 
-/// What a worker has last said of itself.
+/// The load that a worker last reported.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Load {
-    /// 0 to 100.
+    /// Load from 0 to 100.
     #[n(0)]
     pub percent: u8,
-    /// The jobs that it had then.
+    /// Number of jobs at the time of the report.
     #[n(1)]
     pub jobs: u32,
-    /// It takes no further job.
+    /// The worker accepts no more jobs.
     #[n(2)]
     pub is_full: bool,
 }
@@ -74,137 +75,140 @@ pub struct Load {
 /// One connection of a worker process.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Worker {
-    /// Node with the connection.
+    /// Node that holds the worker's connection.
     #[n(0)]
     pub node: NodeId,
-    /// Start of that node.
+    /// Boot id that `node` had when the worker connected.
     #[n(1)]
     pub boot: BootId,
-    /// Its pool.
+    /// Pool that the worker belongs to.
     #[n(2)]
     pub pool: Pool,
-    /// Its load.
+    /// Last reported load.
     #[n(3)]
     pub load: Load,
 }
 
-/// Which agent a room asks for (`livekit.RoomAgentDispatch`).
+/// A room's request for an agent (`livekit.RoomAgentDispatch`).
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct AgentRequest {
-    /// See [`Pool`].
+    /// Name of the requested agent. See [`Pool::agent_name`].
     #[n(0)]
     pub agent_name: String,
-    /// See [`Pool`].
+    /// Requested version of the agent. See [`Pool::deployment`].
     #[n(1)]
     pub deployment: String,
-    /// For the jobs.
+    /// Metadata passed to each job.
     #[n(2)]
     pub metadata: String,
-    /// For the jobs.
+    /// Attributes passed to each job.
     #[n(3)]
     pub attributes: BTreeMap<String, String>,
-    /// A job that fails is not run again.
+    /// If true, a failed job is not retried.
     #[n(4)]
     pub never_restarts: bool,
 }
 
 impl AgentRequest {
-    /// Whether a pool gets jobs for this request.
+    /// Returns whether the workers of `pool` run the requested agent and deployment.
     #[must_use]
     pub fn is_for(&self, pool: &Pool) -> bool {
         (&self.agent_name, &self.deployment) == (&pool.agent_name, &pool.deployment)
     }
 }
 
-/// A request with its jobs. It ends with its room.
+/// An agent request and its jobs. The dispatch ends when its room closes.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Dispatch {
-    /// What was asked for.
+    /// The requested agent.
     #[cbor(n(0), with = "adapter")]
     pub request: Arc<AgentRequest>,
-    /// When.
+    /// Creation time.
     #[n(1)]
     pub created_at: UnixMillis,
-    /// The region that schedules its jobs; `None`: this one.
+    /// The region that schedules the jobs, or `None` for the local region.
     #[n(2)]
     pub imported_from: Option<Region>,
-    /// Rises when another region takes it over.
+    /// Generation of the dispatch. Increases when the dispatch restarts or another region takes it
+    /// over.
     #[n(3)]
     pub term: u32,
-    /// Its jobs, by [`Job::number`].
+    /// Jobs by [`Job::number`].
     #[cbor(n(4), with = "adapter")]
     pub jobs: Map<u64, Arc<Job>>,
 }
 
-/// Where a job is in its life.
+/// Lifecycle state of a job.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum JobPhase {
-    /// It waits for a worker.
+    /// The job waits for a worker.
     #[n(0)]
     Pending,
-    /// This worker is asked.
+    /// The job is offered to this worker.
     #[n(1)]
     Offered(#[n(0)] WorkerId),
-    /// This worker has accepted it.
+    /// This worker has accepted the job.
     #[n(2)]
     Running(#[n(0)] WorkerId),
     /// This worker's connection has ended. The agent may still be in the room.
     #[n(3)]
     Detached(#[n(0)] WorkerId),
-    /// It is over.
+    /// The job has ended successfully.
     #[n(4)]
     Succeeded,
-    /// It is over, for this reason.
+    /// The job has failed with this error.
     #[n(5)]
     Failed(#[n(0)] String),
 }
 
-/// The work of one agent.
+/// A task for one agent. A failed job is retried as a new attempt.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Job {
-    /// The same for all attempts.
+    /// Identifies the job across all its attempts.
     #[n(0)]
     pub number: u64,
-    /// Counts from 1.
+    /// Number of the current attempt, starting at 1.
     #[n(1)]
     pub attempt: u32,
-    /// The workers that can run it.
+    /// Pool of the workers that can run the job.
     #[n(2)]
     pub pool: Pool,
-    /// The participant that it is for; `None`: the room.
+    /// The participant that the job serves, or `None` for a room job.
     #[n(3)]
     pub target: Option<(Identity, ParticipantSid)>,
-    /// Its phase.
+    /// Current lifecycle state.
     #[n(4)]
     pub phase: JobPhase,
-    /// When the phase ends by itself.
+    /// Deadline of the current phase.
     #[n(5)]
     pub due: Option<UnixMillis>,
     /// The agent's identity in this attempt; empty until a worker accepts.
     #[n(6)]
     pub identity: Identity,
-    /// When this attempt was first offered, and then when a worker accepted it.
+    /// When a worker accepted this attempt. Until then, when the attempt was first offered to a
+    /// worker.
     #[n(7)]
     pub started_at: UnixMillis,
-    /// When the phase began.
+    /// When the job entered its current phase.
     #[n(8)]
     pub updated_at: UnixMillis,
-    /// Attempts in a row that failed soon after their start.
+    /// Number of consecutive attempts that failed soon after their start.
     #[n(9)]
     pub failures: u32,
-    /// Workers that were asked in this round.
+    /// Workers that were offered the job since the last backoff.
     #[n(10)]
-    pub asked: BTreeSet<WorkerId>,
+    pub tried: BTreeSet<WorkerId>,
 }
 
 impl Job {
-    /// The id of the present attempt. Each has its own, so a worker cannot claim a later one.
+    /// Returns the job id of the current attempt. Each attempt has its own id, so a stale worker's
+    /// report cannot affect a later attempt.
     #[must_use]
     pub fn id(&self) -> JobId {
         JobId(format!("AJ_{:016x}-{}", self.number, self.attempt))
     }
 
-    /// The worker that has it or is asked.
+    /// Returns the worker that the job is offered or assigned to.
     #[must_use]
     pub const fn worker(&self) -> Option<&WorkerId> {
         match &self.phase {
@@ -213,7 +217,7 @@ impl Job {
         }
     }
 
-    /// Whether it is over.
+    /// Whether the job has succeeded or failed.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         matches!(self.phase, JobPhase::Succeeded | JobPhase::Failed(_))
@@ -221,37 +225,38 @@ impl Job {
 }
 
 /// A job's room, dispatch and number.
-pub type JobPlace = (RoomName, DispatchId, u64);
+pub type JobKey = (RoomName, DispatchId, u64);
 
-/// What the state knows of agents, besides the dispatches in its rooms.
+/// Replicated state of agent workers. Dispatches are stored in their rooms.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Agents {
     /// The workers of all regions.
     #[cbor(n(0), with = "adapter")]
     pub workers: Map<WorkerId, Arc<Worker>>,
-    /// When a worker without an agent name last came or went.
+    /// When a worker without an agent name last connected or disconnected.
     #[n(1)]
     pub(crate) unnamed_seen_at: Option<UnixMillis>,
-    /// The jobs of each worker, also of workers that are gone; derived.
+    /// Derived index of jobs by worker, including disconnected workers.
     #[cbor(skip)]
-    pub assignments: Map<WorkerId, Map<JobId, JobPlace>>,
+    pub assignments: Map<WorkerId, Map<JobId, JobKey>>,
 }
 
-/// A job with what it belongs to.
+/// A job with its room and dispatch.
 #[derive(Clone, Copy)]
 pub struct JobView<'a> {
-    /// Its room.
+    /// The job's room.
     pub room: &'a Room,
-    /// Its dispatch's id.
+    /// Id of the job's dispatch.
     pub dispatch_id: &'a DispatchId,
-    /// Its dispatch.
+    /// The job's dispatch.
     pub dispatch: &'a Dispatch,
     /// The job.
     pub job: &'a Job,
 }
 
 impl State {
-    /// An attempt that is offered or under way. Costs a look at every worker with jobs.
+    /// Returns a job attempt that is offered, running or detached. Scans all workers that have
+    /// jobs.
     #[must_use]
     pub fn job(&self, id: &JobId) -> Option<JobView<'_>> {
         self.job_at(
@@ -262,9 +267,9 @@ impl State {
         )
     }
 
-    /// The job at a place.
+    /// Returns the job with this key.
     #[must_use]
-    pub fn job_at<'a>(&'a self, (room, dispatch_id, number): &'a JobPlace) -> Option<JobView<'a>> {
+    pub fn job_at<'a>(&'a self, (room, dispatch_id, number): &'a JobKey) -> Option<JobView<'a>> {
         let room = self.rooms.get(room)?;
         let dispatch = room.services.dispatches.get(dispatch_id)?;
         Some(JobView {
@@ -276,16 +281,17 @@ impl State {
     }
 }
 
-/// What a worker says of a job.
+/// A worker's status report for a job.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum JobUpdate {
-    /// It takes the offer, and its agent will have this identity.
+    /// The worker accepts the offered job. The agent will have this identity.
     #[n(0)]
     Accepted(#[n(0)] Identity),
-    /// It leaves the offer to other workers.
+    /// The worker declines the offered job.
     #[n(1)]
     Declined,
-    /// It runs the job. On a new connection, this takes the job over.
+    /// The worker runs the job. A report from a new connection reassigns the job to that
+    /// connection.
     #[n(2)]
     Running,
     /// The job is done, or needs no agent.
@@ -296,13 +302,13 @@ pub enum JobUpdate {
     Failed(#[n(0)] String),
 }
 
-/// A change that is about agents.
+/// A command for agent workers, dispatches or jobs.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum AgentCommand {
     /// A worker has registered.
     #[n(0)]
     AddWorker(#[n(0)] WorkerId, #[n(1)] Worker),
-    /// A worker has another load.
+    /// A worker reports a new load.
     #[n(1)]
     SetLoad(#[n(0)] WorkerId, #[n(1)] Load),
     /// A worker's connection has ended.
@@ -311,19 +317,20 @@ pub enum AgentCommand {
     /// A worker reports on a job.
     #[n(3)]
     UpdateJob(#[n(0)] WorkerId, #[n(1)] JobId, #[n(2)] JobUpdate),
-    /// Asks for an agent.
+    /// Dispatches an agent to a room.
     #[n(4)]
     CreateDispatch {
         /// Room.
         #[n(0)]
         room: RoomName,
-        /// If the room does not exist: create it with these, or refuse if `None`.
+        /// Parameters to create the room if it does not exist. With `None`, a missing room is an
+        /// error.
         #[n(1)]
         create: Option<CreateRoom>,
-        /// For the new dispatch.
+        /// Id of the new dispatch.
         #[n(2)]
         id: DispatchId,
-        /// The agent.
+        /// The requested agent.
         #[cbor(n(3), with = "adapter")]
         request: Arc<AgentRequest>,
     },

@@ -1,10 +1,9 @@
-//! The state machine: one entry in, events and a reply out, the same on every node.
+//! The deterministic state machine: applies a command and returns events and a reply.
 //!
-//! `flotilla-raft` calls [`State::apply`] with committed entries in log order. Each command is
-//! checked against the state first and refused without a trace, or carried out by the file named
-//! after its subject: [`node`], [`room`], [`join`], [`participant`], [`track`], [`subscription`] or
-//! [`expire`]. Changes of a room go through [`edit::Edit`], which keeps version, deadlines, counts
-//! and routes true.
+//! `flotilla-raft` calls [`State::apply`] with committed commands in log order. Each handler
+//! validates its command before it changes the state. The handlers are grouped by subject, such as
+//! [`node`], [`room`], [`join`] and [`track`]. All changes to a room use [`edit::Edit`], which
+//! maintains the version, deadlines, counts and routes.
 
 mod agent;
 mod data_track;
@@ -14,8 +13,8 @@ mod forward;
 mod import;
 mod job;
 mod join;
-mod met;
 mod node;
+mod noop;
 mod participant;
 mod region;
 mod room;
@@ -42,15 +41,15 @@ use crate::map::Map;
 use crate::participant::Participant;
 use crate::permission::Revocation;
 use crate::region::{RegionCommand, Regions};
-use crate::request::{Answer, Carried, Requests};
+use crate::request::{CachedReply, OutcomeKind, Requests};
 use crate::room::Room;
 use crate::webhook::{JobNotice, Outbox};
 
-/// Everything one region's group agrees on. A copy costs a few reference counts: readers hold an
-/// `Arc<State>` while the next entry is applied to a copy.
+/// The replicated state of one region's Raft group. Cloning is cheap, so readers hold an
+/// `Arc<State>` while the next entry is applied to a clone.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct State {
-    /// Entries applied.
+    /// Number of commands applied.
     #[n(0)]
     pub revision: Revision,
     /// Nodes by id.
@@ -59,46 +58,46 @@ pub struct State {
     /// Rooms by name.
     #[cbor(n(2), with = "adapter")]
     pub rooms: Map<RoomName, Arc<Room>>,
-    /// Tokens revoked, per room and identity; they outlive the room.
+    /// Token revocations by room and identity. They outlive the room.
     #[cbor(n(3), with = "adapter")]
     pub revocations: Map<(RoomName, Identity), Revocation>,
-    /// Requests applied, so that none applies twice.
+    /// Recently applied requests, for deduplication.
     #[n(4)]
     pub requests: Requests,
-    /// Other regions.
+    /// Cross-region replication state.
     #[n(5)]
     pub regions: Regions,
-    /// Workers.
+    /// Agent workers and their job assignments.
     #[n(6)]
     pub agents: Agents,
-    /// Webhook events that wait.
+    /// Webhook events that await delivery.
     #[n(7)]
     pub outbox: Outbox,
-    /// Index of all deadlines; derived.
+    /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
 }
 
-/// What applying one entry gave.
+/// The result of applying one command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applied {
-    /// The answer for whoever asked.
+    /// Reply to the proposer.
     pub result: Result<Reply, Rejection>,
-    /// What changed, in order.
+    /// Events that the command caused, in order.
     pub events: Vec<Event>,
 }
 
-/// What the handlers share: when the entry was accepted, and the events so far.
+/// State that the handlers of one command share: the timestamp, the events and deferred work.
 struct Context<'a> {
     at: UnixMillis,
     events: &'a mut Vec<Event>,
-    /// Changed records of forwarded participants and of their originals.
+    /// Changed participants that are forwarded to another room, or that are such a forwarded copy.
     forwarded: Vec<(RoomName, Arc<Participant>)>,
     /// Participants that have left before they were active.
     aborted: BTreeSet<ParticipantSid>,
-    /// Rooms whose jobs are to be looked at.
+    /// Rooms whose agent jobs need scheduling.
     to_schedule: BTreeSet<RoomName>,
-    /// All rooms are.
+    /// The agent jobs of all rooms need scheduling.
     schedules_all: bool,
     /// Jobs whose status has changed.
     jobs: Vec<(RoomName, JobNotice)>,
@@ -119,14 +118,13 @@ impl<'a> Context<'a> {
 }
 
 impl State {
-    /// Applies one entry. An entry whose request id was applied before changes nothing but the
-    /// revision and gets an equivalent answer: the same outcome and version, with the record it is
-    /// about as it is now.
+    /// Applies one command. A duplicate request id only increments the revision. The reply to a
+    /// duplicate has the original version and outcome, with the current room, participant or track.
     pub fn apply(&mut self, entry: &LoggedCommand) -> Applied {
         self.revision.0 += 1;
-        if let Some(answer) = self.requests.answer(entry.request) {
+        if let Some(cached) = self.requests.cached(entry.request) {
             return Applied {
-                result: self.answer_again(answer, &entry.command),
+                result: self.replay_reply(cached, &entry.command),
                 events: Vec::new(),
             };
         }
@@ -141,25 +139,28 @@ impl State {
             "a refused command changes nothing"
         );
         if result.is_ok() {
-            self.follow_forwards(&mut context);
+            self.sync_forwards(&mut context);
             self.schedule(&mut context, &entry.command);
-            // The agent of an ended job may have been forwarded.
-            self.follow_forwards(&mut context);
+            // Update forwarded copies again: scheduling may have removed an agent that was
+            // forwarded to other rooms.
+            self.sync_forwards(&mut context);
             self.queue_webhooks(&context, &entry.command);
-            self.note_for_export(entry.at, &entry.command, &events);
+            self.record_for_export(entry.at, &entry.command, &events);
         }
-        let answer = Answer::of(&result);
+        let cached = CachedReply::of(&result);
         self.requests
-            .remember(self.revision, entry.request, entry.at, answer);
+            .record(self.revision, entry.request, entry.at, cached);
         Applied { result, events }
     }
 
-    /// Whether a session may still change its participant. A late command would undo what a newer session did.
+    /// Checks that a session may still change its participant. A stale command could undo the
+    /// changes of a newer session.
     ///
-    /// Joins, departures and moves pass, because they name the session or epoch themselves.
+    /// Joins, leaves and rehomes always pass, because they carry their own sid or epoch.
     ///
     /// # Errors
-    /// [`Rejection::StaleSession`] if the identity has joined anew; [`Rejection::StaleEpoch`] if it has another home.
+    /// [`Rejection::StaleSession`] if the identity has joined again; [`Rejection::StaleEpoch`] if
+    /// the participant has a new home.
     pub fn check_origin(&self, origin: &Origin, command: &Command) -> Result<(), Rejection> {
         match self.target_of(command) {
             Some(present) if present.sid != origin.sid => Err(Rejection::StaleSession),
@@ -168,14 +169,14 @@ impl State {
         }
     }
 
-    /// When the next `Expire` is due; `None` if nothing is pending. Costs a look-up.
+    /// Returns the time at which the next `Expire` is due, or `None` if there is no deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<UnixMillis> {
         self.deadlines.next()
     }
 
-    /// The encoding version that every node reads, and so the newest that may be proposed: the lowest
-    /// one registered. It never falls: whoever reads less is not taken in. Costs a look at every node.
+    /// Returns the newest encoding version that every node reads. The version never decreases,
+    /// because nodes that cannot read it are refused. Scans all nodes.
     #[must_use]
     pub fn log_version(&self) -> u8 {
         let read = self.nodes.values().map(|node| node.formats.log);
@@ -184,8 +185,9 @@ impl State {
 
     /// Returns the newest encoding version in which `command` may be proposed.
     ///
-    /// Nodes of other regions count, because they import the effects. For an import they do not count,
-    /// because the import itself may carry the records of their upgrade.
+    /// Nodes of other regions must read that version too, because they import the command's
+    /// effects. An `Import` command is exempt, because it may carry the very records that announce
+    /// their upgrade.
     pub(crate) fn version_for(&self, command: &Command) -> u8 {
         let is_import = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Import(_)));
         let remote = self.regions.nodes.values().filter(|_| !is_import);
@@ -203,7 +205,7 @@ impl State {
     }
 
     fn run(&mut self, context: &mut Context<'_>, command: &Command) -> Result<Reply, Rejection> {
-        if self.serving_region(command).is_some() && !self.is_met(command) {
+        if self.serving_region(command).is_some() && !self.is_noop(command) {
             return Err(Rejection::StaleEpoch);
         }
         if self
@@ -245,7 +247,7 @@ impl State {
                 returns,
                 cause,
                 successor,
-            } => self.lose_node(context, (*node, *boot, *returns), *cause, *successor),
+            } => self.declare_lost(context, (*node, *boot, *returns), *cause, *successor),
             Command::NodeReturns { node, boot } => self.return_node(context, *node, *boot),
             Command::ReleaseAddresses {
                 node,
@@ -351,24 +353,24 @@ impl State {
         }
     }
 
-    /// The answer to a command that was applied earlier. What it is about may be gone meanwhile;
-    /// then the answer says so.
-    fn answer_again(&self, answer: &Answer, command: &Command) -> Result<Reply, Rejection> {
-        let (version, carried) = match answer {
-            Answer::Refused(rejection) => return Err(rejection.clone()),
-            Answer::Done { version, carried } => (*version, *carried),
+    /// Rebuilds the reply to a duplicate command. Returns an error if its room, participant or
+    /// track no longer exists.
+    fn replay_reply(&self, cached: &CachedReply, command: &Command) -> Result<Reply, Rejection> {
+        let (version, kind) = match cached {
+            CachedReply::Refused(rejection) => return Err(rejection.clone()),
+            CachedReply::Done { version, kind } => (*version, *kind),
         };
-        let outcome = match carried {
-            Carried::Nothing => Outcome::Done,
-            Carried::Expired {
+        let outcome = match kind {
+            OutcomeKind::Nothing => Outcome::Done,
+            OutcomeKind::Expired {
                 rooms,
                 participants,
             } => Outcome::Expired {
                 rooms,
                 participants,
             },
-            Carried::Room => Outcome::Room(Arc::clone(self.room(room_of(command)?)?)),
-            Carried::Joined => {
+            OutcomeKind::Room => Outcome::Room(Arc::clone(self.room(room_of(command)?)?)),
+            OutcomeKind::Joined => {
                 let (Command::Join(join) | Command::Rejoin(join)) = command else {
                     return Err(Rejection::StaleSession);
                 };
@@ -378,12 +380,12 @@ impl State {
                     participant: Arc::clone(participant),
                 }
             }
-            Carried::Participant => {
+            OutcomeKind::Participant => {
                 let (room, identity) = participant_of(command)?;
                 let (_, participant) = self.present(room, identity)?;
                 Outcome::Participant(Arc::clone(participant))
             }
-            Carried::Track => {
+            OutcomeKind::Track => {
                 let (room, identity) = participant_of(command)?;
                 let (_, participant) = self.present(room, identity)?;
                 let track = match command {
@@ -426,7 +428,7 @@ impl State {
         self.rooms.get(name).ok_or(Rejection::RoomNotFound)
     }
 
-    /// A participant that is in a room, whatever its session.
+    /// Looks up a participant by identity, regardless of its sid.
     fn present(
         &self,
         room: &RoomName,
@@ -440,7 +442,7 @@ impl State {
         Ok((room, participant))
     }
 
-    /// A participant that is in a room in a certain session.
+    /// Looks up a participant by identity, and checks that it has this sid.
     fn session(
         &self,
         room: &RoomName,
@@ -456,7 +458,7 @@ impl State {
     }
 }
 
-/// The answer that says no more than that it is done.
+/// Returns a success reply without a payload.
 const fn done(version: Version) -> Reply {
     Reply {
         version,
@@ -464,7 +466,7 @@ const fn done(version: Version) -> Reply {
     }
 }
 
-/// The room a command names.
+/// Returns the room that a command refers to.
 fn room_of(command: &Command) -> Result<&RoomName, Rejection> {
     match command {
         Command::CreateRoom(create) | Command::PutRoom { create, .. } => Ok(&create.name),
@@ -473,7 +475,7 @@ fn room_of(command: &Command) -> Result<&RoomName, Rejection> {
     }
 }
 
-/// The room and the participant a command names.
+/// Returns the room and the participant that a command refers to.
 fn participant_of(command: &Command) -> Result<(&RoomName, &Identity), Rejection> {
     match command {
         Command::Join(join) => Ok((&join.room, &join.identity)),

@@ -1,4 +1,4 @@
-//! The nodes, as replicated.
+//! The replicated node table.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,46 +6,48 @@ use minicbor::{Decode, Encode};
 
 use crate::id::{BootId, NodeId, Region};
 
-/// Whether a node takes participants.
+/// Whether a node accepts participants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum NodeState {
-    /// Takes everything.
+    /// The node accepts new participants.
     #[n(0)]
     Serving,
-    /// Takes nobody new, is being emptied.
+    /// The node accepts no new participants, and moves its participants to other nodes.
     #[n(1)]
     Draining,
-    /// Taken for dead: whom it served has moved, nobody new is placed on it, until it writes its
-    /// record again. Set by `Command::NodeLost` alone.
+    /// `Command::NodeLost` has declared the node lost. The node accepts no participants until it
+    /// writes its record again.
     #[n(2)]
     Lost {
-        /// What the verdict rested on.
+        /// Why the node was declared lost.
         #[n(0)]
         cause: LossCause,
     },
 }
 
 impl NodeState {
-    /// Whether it is taken for dead.
+    /// Whether the node is declared lost.
     #[must_use]
     pub const fn is_lost(self) -> bool {
         matches!(self, Self::Lost { .. })
     }
 }
 
-/// Why a node was taken for lost.
+/// Why a node was declared lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum LossCause {
-    /// Its process has ended: its connections were reset and new ones are refused.
+    /// The process has exited: its connections were reset and new ones are refused.
     #[n(0)]
     Crashed,
-    /// It was silent for longer than the bound, to a majority of the voters.
+    /// A majority of the voters received nothing from the node within the failure detection
+    /// timeout.
     #[n(1)]
     Unreachable,
-    /// It answers but does not work: its disk stalls, its log lags or its sessions cannot connect.
+    /// The node responds but is unhealthy: its disk stalls, its log lags or its sessions cannot
+    /// connect.
     #[n(2)]
     Stalled,
-    /// It said goodbye.
+    /// The node announced its shutdown.
     #[n(3)]
     Stopped,
 }
@@ -59,7 +61,7 @@ impl LossCause {
         Self::Stopped,
     ];
 
-    /// One word for metrics, logs and JSON.
+    /// Returns the label used in metrics, logs and JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -71,54 +73,57 @@ impl LossCause {
     }
 }
 
-/// One uninterrupted period of a node's service. An observation of the failure detector holds for one epoch only.
+/// Identifies one uninterrupted period in which a node serves. A restart or a recovery begins a new
+/// period, which invalidates the failure detector's earlier observations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub struct LivenessEpoch {
-    /// See [`Node::boot`].
+    /// The node's boot id. See [`Node::boot`].
     #[n(0)]
     pub boot: BootId,
-    /// See [`Node::returns`].
+    /// Number of times that the node has returned to service since it started. See
+    /// [`Node::returns`].
     #[n(1)]
     pub returns: u32,
 }
 
-/// A node. It writes its own record at every start.
+/// A node's replicated record. Each node writes its own record at startup.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Node {
-    /// Its id.
+    /// Node id.
     #[n(0)]
     pub id: NodeId,
-    /// Its region.
+    /// Region that the node belongs to.
     #[n(1)]
     pub region: Region,
-    /// This start of its process.
+    /// Identifies the current run of the node's process.
     #[n(2)]
     pub boot: BootId,
-    /// Where other nodes reach its gRPC (`host:port`): consensus and mesh.
+    /// gRPC address for Raft and mesh traffic (`host:port`).
     #[n(3)]
     pub cluster_address: String,
-    /// Where its admin gRPC listens (`host:port`).
+    /// Address of the admin gRPC service (`host:port`).
     #[n(4)]
     pub admin_address: String,
-    /// Where clients reach its HTTP and WebSocket (`http://host:port`).
+    /// HTTP and WebSocket URL for clients (`http://host:port`).
     #[n(5)]
     pub client_url: String,
     /// UDP addresses for media relays, one per shard, in shard order.
     #[n(6)]
     pub relay_addresses: Vec<SocketAddr>,
-    /// Participants it can take; 0: not limited.
+    /// Maximum number of participants; 0 means unlimited.
     #[n(7)]
     pub capacity: u32,
-    /// Whether it takes participants.
+    /// Whether the node accepts participants.
     #[n(8)]
     pub state: NodeState,
     /// Version of the software, for display.
     #[n(9)]
     pub version: String,
-    /// Newest formats that the node reads.
+    /// Newest log and mesh format versions that the node can read.
     #[n(10)]
     pub formats: Formats,
-    /// How often this boot has returned to service. The state machine sets the count.
+    /// Number of times that the node has returned to service since its process started, for example
+    /// after a lease expiry. The state machine sets the count.
     #[n(11)]
     pub returns: u32,
     /// The node's own floating IP, and those taken over from lost nodes. At most [`crate::limit::FLOATING_IPS_MAX`].
@@ -137,7 +142,7 @@ impl Node {
     }
 }
 
-/// The newest format versions that a program reads.
+/// The newest format versions that a Flotilla binary can read.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Formats {
     /// Version of log entries, snapshots and region feeds ([`crate::encoding::VERSION`]).

@@ -1,9 +1,9 @@
-//! The changes that can be asked for, and the answers.
+//! Commands of the state machine, and their replies.
 //!
-//! Proposed by sessions, the API and the reconciler through `flotilla-raft`; applied by
-//! [`crate::State::apply`]. Encoded by [`crate::encoding`], which carries a version.
+//! Sessions, the API and the reconciler propose commands through `flotilla-raft`.
+//! [`crate::State::apply`] applies them, and [`crate::encoding`] serializes them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -25,25 +25,26 @@ use crate::room::{Room, RoomOptions, RoomSetup};
 use crate::track::Track;
 use crate::webhook::WebhookCommand;
 
-/// A command as the log stores it. One Raft entry holds many.
+/// A command as the log stores it. One Raft entry holds a batch of these commands.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct LoggedCommand {
     /// Leader's wall clock when it accepted the command.
     #[n(0)]
     pub at: UnixMillis,
-    /// Who asks; the same id is applied once and answered alike afterwards.
+    /// Deduplication key. A retry with the same id is not applied again, and gets an equivalent
+    /// reply.
     #[n(1)]
     pub request: RequestId,
-    /// What to do.
+    /// The command to apply.
     #[n(2)]
     pub command: Command,
-    /// The session that asks for a change of its own participant.
+    /// The proposing session, if the command changes that session's own participant.
     #[n(3)]
     pub origin: Option<Origin>,
 }
 
-/// A session as the source of a command. The command is refused if another session or node serves
-/// the participant by then ([`crate::State::check_origin`]).
+/// Identifies the session that proposed a command. The command is refused if another session or
+/// node serves the participant when it is applied ([`crate::State::check_origin`]).
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Origin {
     /// The session's sid.
@@ -54,19 +55,19 @@ pub struct Origin {
     pub home: NodeId,
 }
 
-/// A participant that wants to join.
+/// A request to join a room.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Join {
     /// Room to join.
     #[n(0)]
     pub room: RoomName,
-    /// If the room does not exist: create it with these, or refuse if `None`.
+    /// Parameters to create the room if it does not exist. With `None`, a missing room is an error.
     #[n(1)]
     pub create: Option<CreateRoom>,
     /// Sid of the new session.
     #[n(2)]
     pub sid: ParticipantSid,
-    /// Identity; a present participant with the same one is replaced.
+    /// Participant identity. An existing participant with this identity is replaced.
     #[n(3)]
     pub identity: Identity,
     /// Display name.
@@ -81,7 +82,7 @@ pub struct Join {
     /// `livekit.ParticipantInfo.Kind` number.
     #[n(7)]
     pub kind: i32,
-    /// Kind details.
+    /// `livekit.ParticipantInfo.KindDetail` numbers.
     #[n(8)]
     pub kind_details: Vec<i32>,
     /// Permissions from the token.
@@ -90,13 +91,13 @@ pub struct Join {
     /// When the token was issued.
     #[n(10)]
     pub token_issued_at: UnixMillis,
-    /// Wants everything by itself.
+    /// Whether the participant subscribes to all tracks by default.
     #[n(11)]
     pub auto_subscribe: bool,
-    /// The client.
+    /// SDK and platform of the client.
     #[n(12)]
     pub client: Client,
-    /// Node that serves it.
+    /// Node that serves the participant.
     #[n(13)]
     pub home: NodeId,
     /// Agents and webhooks to add to the room. [`Command::Rejoin`] ignores them.
@@ -107,10 +108,10 @@ pub struct Join {
 /// A room to create.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct CreateRoom {
-    /// Its name.
+    /// Room name.
     #[n(0)]
     pub name: RoomName,
-    /// Sid to use if it does not exist yet.
+    /// Sid to use if the room does not exist yet.
     #[n(1)]
     pub sid: RoomSid,
     /// Options.
@@ -138,13 +139,13 @@ pub struct ParticipantUpdate {
     pub permission: Option<Permission>,
 }
 
-/// A change.
+/// A change to the replicated state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Command {
-    /// A node says where it is.
+    /// Registers a node or updates its record.
     #[n(0)]
     PutNode(#[n(0)] Node),
-    /// A node starts or stops taking participants.
+    /// Starts or stops draining a node.
     #[n(1)]
     SetNodeState {
         /// Node.
@@ -161,16 +162,18 @@ pub enum Command {
         /// Node.
         #[n(0)]
         node: NodeId,
-        /// The command is refused if the node has restarted since this boot.
+        /// The node's expected boot id. The command is refused if the node has restarted.
         #[n(1)]
         boot: BootId,
-        /// If set, the command is refused unless [`Node::returns`] still has this value.
+        /// Expected value of [`Node::returns`], if any. The command is refused if the node has
+        /// returned to service since.
         #[n(2)]
         returns: Option<u32>,
         /// Why the node is declared lost.
         #[n(3)]
         cause: LossCause,
-        /// Takes over all participants and floating IPs, if it is a serving node of the same region.
+        /// The node that takes over all participants and floating IPs. Ignored unless it is a
+        /// serving node of the same region.
         #[n(4)]
         successor: Option<NodeId>,
     },
@@ -180,11 +183,12 @@ pub enum Command {
         /// Node.
         #[n(0)]
         node: NodeId,
-        /// The node's current boot.
+        /// The node's current boot id.
         #[n(1)]
         boot: BootId,
     },
-    /// Removes a node permanently. Its participants move to their standbys, or leave if they have none.
+    /// Removes a node permanently. Each of its participants moves to a standby, or leaves the room
+    /// if there is no standby.
     #[n(4)]
     RemoveNode {
         /// Node.
@@ -197,14 +201,14 @@ pub enum Command {
         /// Node that holds the addresses.
         #[n(0)]
         node: NodeId,
-        /// The node's current boot.
+        /// The node's current boot id.
         #[n(1)]
         boot: BootId,
         /// Floating IPs to release.
         #[n(2)]
         addresses: Vec<IpAddr>,
     },
-    /// Creates a room, or returns the present one.
+    /// Creates a room, or returns the existing room.
     #[n(6)]
     CreateRoom(#[n(0)] CreateRoom),
     /// Closes a room; its participants leave.
@@ -227,7 +231,7 @@ pub enum Command {
     /// A participant joins.
     #[n(9)]
     Join(#[n(0)] Box<Join>),
-    /// Media of a participant is up.
+    /// Marks a participant as active once its media transport is connected.
     #[n(10)]
     Activate {
         /// Room.
@@ -236,7 +240,7 @@ pub enum Command {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// Its session; another one is left alone.
+        /// The expected session id. The command is refused if the participant has a different one.
         #[n(2)]
         sid: ParticipantSid,
     },
@@ -249,16 +253,17 @@ pub enum Command {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// Its session; `None`: whichever (an administrator's removal).
+        /// Session to end. `None` matches any session, as in an administrator's removal.
         #[n(2)]
         sid: Option<ParticipantSid>,
-        /// Why.
+        /// Why the participant leaves.
         #[n(3)]
         reason: LeaveReason,
-        /// Refuse tokens of this identity issued before this time from now on.
+        /// If set, this identity's tokens that were issued before this time are revoked.
         #[n(4)]
         revoke_before: Option<UnixMillis>,
-        /// If set, the command is refused unless the participant still has this epoch. This fences a previous home.
+        /// The participant's expected epoch, if any. The command is refused on a mismatch, which
+        /// fences a previous home.
         #[n(5)]
         epoch: Option<Epoch>,
     },
@@ -271,7 +276,7 @@ pub enum Command {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// Change.
+        /// Fields to change.
         #[n(2)]
         update: ParticipantUpdate,
     },
@@ -303,7 +308,7 @@ pub enum Command {
         /// Publisher's session.
         #[n(2)]
         sid: ParticipantSid,
-        /// Track; `muted` is not taken from it.
+        /// New track record. Its `muted`, `kind` and `source` are ignored.
         #[n(3)]
         track: Box<Track>,
     },
@@ -320,7 +325,7 @@ pub enum Command {
         #[n(2)]
         track: TrackSid,
     },
-    /// Mutes or unmutes.
+    /// Mutes or unmutes a track.
     #[n(16)]
     SetTrackMuted {
         /// Room.
@@ -332,11 +337,11 @@ pub enum Command {
         /// Track.
         #[n(2)]
         track: TrackSid,
-        /// New state.
+        /// Whether the track is now muted.
         #[n(3)]
         muted: bool,
     },
-    /// Wants or no longer wants tracks.
+    /// Subscribes to or unsubscribes from tracks.
     #[n(17)]
     UpdateSubscriptions {
         /// Room.
@@ -345,11 +350,11 @@ pub enum Command {
         /// Subscriber.
         #[n(1)]
         identity: Identity,
-        /// Per track: wanted or not.
+        /// For each track, true to subscribe and false to unsubscribe.
         #[n(2)]
         tracks: BTreeMap<TrackSid, bool>,
     },
-    /// Says who may subscribe.
+    /// Sets which participants may subscribe to a publisher's tracks.
     #[n(18)]
     SetSubscriptionPermission {
         /// Room.
@@ -362,33 +367,33 @@ pub enum Command {
         #[n(2)]
         permission: SubscriptionPermission,
     },
-    /// Moves participants to new homes; one command for everybody a failing node served.
+    /// Moves a batch of participants to new homes.
     #[n(19)]
     Rehome {
-        /// Room, participant, its session, the epoch it is believed to have, new home.
+        /// One move per participant. Stale moves are skipped.
         #[n(0)]
         moves: Vec<Rehome>,
     },
-    /// Proposed by the leader when deadlines have passed; `LoggedCommand::at` decides which.
+    /// Handles the deadlines at or before `LoggedCommand::at`. The leader proposes this command.
     #[n(20)]
     Expire,
-    /// Does nothing; marks a point in the log.
+    /// Changes nothing, and serves as a barrier in the log.
     #[n(21)]
     Noop,
-    /// Creates a room, or changes the present one to what the request says.
+    /// Creates a room, or updates the options and metadata of an existing room.
     #[n(22)]
     PutRoom {
-        /// For a new room.
+        /// Parameters to create the room if it does not exist.
         #[n(0)]
         create: CreateRoom,
-        /// The request's own options, without defaults: zero leaves an option as it is.
+        /// Options to change in an existing room. A zero value leaves that option unchanged.
         #[n(1)]
         options: RoomOptions,
         /// Agents and webhooks to add to the room.
         #[n(2)]
         setup: Option<Box<RoomSetup>>,
     },
-    /// Keeps a participant's data for the others to ask for, until it leaves.
+    /// Stores a blob that other participants can fetch until its owner leaves.
     #[n(23)]
     StoreDataBlob {
         /// Room.
@@ -397,24 +402,25 @@ pub enum Command {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// Its session.
+        /// The participant's session.
         #[n(2)]
         sid: ParticipantSid,
-        /// Under which key; replaces what is there.
+        /// Key of the blob. An existing blob with this key is replaced.
         #[cbor(n(3), with = "minicbor::bytes")]
         key: Vec<u8>,
-        /// Data.
+        /// Contents of the blob.
         #[cbor(n(4), with = "adapter")]
         contents: Arc<[u8]>,
-        /// Most bytes that the participant may keep with this, keys included, as its node is configured.
+        /// Maximum total size of the participant's blobs and keys, from the proposing node's
+        /// configuration.
         #[n(5)]
         bytes_max: u64,
     },
-    /// A new join takes over the present session of its identity, whose sid it names. The tracks stay,
-    /// and other participants see no departure.
+    /// Joins again under the participant's existing sid. The tracks stay published, and other
+    /// participants see no departure.
     #[n(24)]
     Rejoin(#[n(0)] Box<Join>),
-    /// A change that is about regions.
+    /// A command for region membership or replication.
     #[n(25)]
     Region(#[n(0)] Box<RegionCommand>),
     /// Publishes, unpublishes or subscribes to data tracks.
@@ -429,11 +435,11 @@ pub enum Command {
         /// The participant's session.
         #[n(2)]
         sid: ParticipantSid,
-        /// Change.
+        /// The change to apply.
         #[n(3)]
         change: DataTrackChange,
     },
-    /// Sends a participant's client to another room.
+    /// Moves a participant to another room.
     #[n(27)]
     MoveParticipant {
         /// Room.
@@ -442,11 +448,11 @@ pub enum Command {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// The other room, which is created if it does not exist.
+        /// The destination room, which is created if it does not exist.
         #[n(2)]
         destination: Box<CreateRoom>,
     },
-    /// Shows a participant and its tracks in another room too.
+    /// Makes a participant and its tracks also appear in another room.
     #[n(28)]
     ForwardParticipant {
         /// Room.
@@ -455,17 +461,17 @@ pub enum Command {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// The other room, which is created if it does not exist.
+        /// The destination room, which is created if it does not exist.
         #[n(2)]
         destination: Box<CreateRoom>,
-        /// The participant's sid in the other room.
+        /// The participant's sid in the destination room.
         #[n(3)]
         forwarded_sid: ParticipantSid,
     },
-    /// A change that is about agents.
+    /// A command for agent workers, dispatches or jobs.
     #[n(29)]
     Agent(#[n(0)] Box<AgentCommand>),
-    /// A change of the outbox.
+    /// A command for the webhook outbox.
     #[n(30)]
     Webhook(#[n(0)] WebhookCommand),
 }
@@ -517,10 +523,10 @@ pub struct Rehome {
     /// Participant.
     #[n(1)]
     pub identity: Identity,
-    /// Its session.
+    /// The participant's session.
     #[n(2)]
     pub sid: ParticipantSid,
-    /// Epoch that must still hold.
+    /// The participant's expected epoch. The move is refused on a mismatch.
     #[n(3)]
     pub epoch: Epoch,
     /// New home.
@@ -531,24 +537,24 @@ pub struct Rehome {
 /// Outcome of an applied command.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Reply {
-    /// Room's version after the command; 0 where no room is meant.
+    /// The room's version after the command, or 0 if the command has no single room.
     #[n(0)]
     pub version: Version,
-    /// What came of it.
+    /// Payload of the reply.
     #[n(1)]
     pub outcome: Outcome,
 }
 
-/// What came of a command.
+/// Payload of a successful command's reply.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Outcome {
-    /// Done, nothing to say.
+    /// Success without a payload.
     #[n(0)]
     Done,
-    /// The room, after creation or as it was.
+    /// The room after the command.
     #[n(1)]
     Room(#[cbor(n(0), with = "adapter")] Arc<Room>),
-    /// Joined: the room as the participant finds it, itself included.
+    /// The participant has joined. `room` already includes the participant.
     #[n(2)]
     Joined {
         /// Room.
@@ -564,7 +570,7 @@ pub enum Outcome {
     /// The track after the change.
     #[n(4)]
     Track(#[cbor(n(0), with = "adapter")] Arc<Track>),
-    /// How many deadlines were met.
+    /// Numbers of rooms and participants that expired.
     #[n(5)]
     Expired {
         /// Rooms closed.
@@ -576,7 +582,7 @@ pub enum Outcome {
     },
 }
 
-/// Why a command was not applied. Part of the log's outcome: the same on every node.
+/// Why a command was not applied. Every replica computes the same rejection.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Error)]
 pub enum Rejection {
     /// No such room (and the command may not create it).
@@ -587,12 +593,12 @@ pub enum Rejection {
     #[error("participant does not exist")]
     #[n(1)]
     ParticipantNotFound,
-    /// The session named is not the present one.
-    #[error("session is no longer the participant's present one")]
+    /// The command's sid is not the participant's current sid.
+    #[error("session is no longer current")]
     #[n(2)]
     StaleSession,
-    /// The epoch named is not the present one.
-    #[error("epoch is no longer the present one")]
+    /// The command's epoch, boot id or home is no longer current.
+    #[error("epoch is no longer current")]
     #[n(3)]
     StaleEpoch,
     /// No such track.
@@ -600,14 +606,14 @@ pub enum Rejection {
     #[n(4)]
     TrackNotFound,
     /// Another participant publishes a track of the same sid.
-    #[error("a track of this sid exists already")]
+    #[error("a track with this sid already exists")]
     #[n(5)]
     TrackExists,
     /// The room is full.
     #[error("room is full")]
     #[n(6)]
     RoomFull,
-    /// Permission does not allow it.
+    /// The operation is not permitted, for the given reason.
     #[error("permission denied: {0}")]
     #[n(7)]
     NotPermitted(#[n(0)] String),
@@ -615,11 +621,11 @@ pub enum Rejection {
     #[error("token has been revoked")]
     #[n(8)]
     TokenRevoked,
-    /// No such node, or one that is taken for lost.
+    /// The node does not exist or is declared lost.
     #[error("node does not exist or is lost")]
     #[n(9)]
     NodeNotFound,
-    /// A limit would be passed.
+    /// The command would exceed a limit.
     #[error("limit exceeded: {0}")]
     #[n(10)]
     LimitExceeded(#[n(0)] String),
@@ -627,7 +633,7 @@ pub enum Rejection {
     #[error("region {0} does not exist")]
     #[n(11)]
     RegionNotFound(#[n(0)] Region),
-    /// The state of the regions does not allow it.
+    /// The command conflicts with the current state of a region.
     #[error("{0}")]
     #[n(12)]
     RegionRefused(#[n(0)] String),
@@ -635,11 +641,8 @@ pub enum Rejection {
     #[error("dispatch does not exist")]
     #[n(13)]
     DispatchNotFound,
-    /// The destination has this identity already.
+    /// The destination room already has a participant with this identity.
     #[error("the destination room has a participant with this identity")]
     #[n(14)]
     ParticipantExists,
 }
-
-/// Sources that a permission check names, kept here so that rejections read alike.
-pub type Sources = BTreeSet<crate::track::Source>;

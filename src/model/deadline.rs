@@ -1,25 +1,25 @@
-//! What happens at which time if nothing else does: an index over the state.
+//! An index of all deadlines in the replicated state.
 //!
-//! Kept up by [`crate::apply`] with every change of a room's `close_at`, a participant's
-//! `activate_by` or a revocation's `until`, and derived from them when a snapshot is read. The
-//! group's leader asks for the next one and proposes `Expire` when its clock has passed it.
+//! [`crate::apply`] updates the index whenever a field such as `close_at`, `activate_by` or `until`
+//! changes. Loading a snapshot rebuilds it. The leader proposes `Expire` when its clock passes the
+//! earliest deadline.
 
 use crate::id::{DispatchId, Identity, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::Subject;
 
-/// Who or what a deadline is for.
+/// The object that a deadline belongs to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Due {
-    /// A participant that has to become active.
+    /// A participant's activation timeout.
     Participant(RoomName, Identity),
-    /// A room nobody is in.
+    /// An empty room's timeout.
     Room(RoomName),
-    /// A revocation that need not be kept any longer.
+    /// Expiry of a token revocation.
     Revocation(RoomName, Identity),
-    /// The same for a tombstone.
+    /// Expiry of a tombstone.
     Tombstone(Subject),
-    /// A job of this dispatch.
+    /// The earliest job deadline of a dispatch.
     Dispatch(RoomName, DispatchId),
 }
 
@@ -41,13 +41,13 @@ impl Deadlines {
         }
     }
 
-    /// The earliest.
+    /// Returns the earliest deadline.
     #[must_use]
     pub fn next(&self) -> Option<UnixMillis> {
         self.0.get_min().map(|((at, _), ())| *at)
     }
 
-    /// Those at or before `now`, earliest first.
+    /// Returns the deadlines at or before `now`, earliest first.
     pub fn due(&self, now: UnixMillis) -> impl Iterator<Item = &Due> {
         self.0
             .keys()
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gives_the_due_ones_in_order() {
+    fn expired_deadlines_are_returned_in_order() {
         let room = |name: &str| Due::Room(RoomName::from(name));
         let mut deadlines = Deadlines::default();
         assert_eq!(deadlines.next(), None);

@@ -25,10 +25,11 @@ use crate::State;
 use crate::command::{LoggedCommand, Rejection, Reply};
 use crate::export::Batch;
 
-/// The newest version that this program reads.
+/// The newest encoding version that this binary can read.
 pub const VERSION: u8 = 10;
 
-/// The oldest version that this program reads. Fields and variants of this version have no tag.
+/// The oldest encoding version that this binary can read. Fields and variants of this version have
+/// no CBOR tag.
 pub const VERSION_MIN: u8 = 10;
 
 /// Why a frame could not be decoded.
@@ -70,9 +71,9 @@ pub enum DecodeError {
 /// A command has a field or variant that some node does not read yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UpgradePending {
-    /// Version that the command needs.
+    /// Encoding version that the command needs.
     pub version: u8,
-    /// Newest version that all nodes read.
+    /// Newest encoding version that all nodes can read.
     pub active: u8,
 }
 
@@ -116,7 +117,7 @@ pub fn decode_snapshot(frame: &[u8]) -> Result<State, DecodeError> {
     Ok(state)
 }
 
-/// Encodes a message of the feed between regions.
+/// Encodes a batch of exported records for another region.
 #[must_use]
 pub fn encode_batch(batch: &Batch) -> Vec<u8> {
     encode(batch)
@@ -161,7 +162,8 @@ pub fn digest(value: &impl Encode<()>) -> u64 {
     )
 }
 
-/// Returns the hash by which replicas compare their states. Takes as long as a snapshot, in constant memory.
+/// Returns the hash by which replicas compare their states. It takes as long as encoding a
+/// snapshot, but uses constant memory.
 #[must_use]
 pub fn state_hash(state: &State) -> u64 {
     digest(state)
@@ -181,7 +183,8 @@ fn write<W: Write<Error: std::fmt::Debug>>(value: &impl Encode<()>, mut writer: 
     writer
 }
 
-/// Returns the highest tag in this program's own output, or [`VERSION_MIN`]. Reads only item heads (RFC 8949 §3).
+/// Returns the encoding version needed to read `cbor`: its highest CBOR tag, or [`VERSION_MIN`].
+/// The input must come from this encoder, because only item heads are read (RFC 8949 §3).
 fn required_version(mut cbor: &[u8]) -> u8 {
     const BYTES: u8 = 2;
     const TEXT: u8 = 3;
@@ -210,7 +213,8 @@ fn required_version(mut cbor: &[u8]) -> u8 {
     version
 }
 
-/// Time and memory are linear in the frame's size: no stored type is recursive, and no declared length is preallocated.
+/// Decodes a frame of at most `version_max`. Time and memory are linear in the frame's size: no
+/// stored type is recursive, and no declared length is preallocated.
 fn decode<'a, T: Decode<'a, ()>>(frame: &'a [u8], version_max: u8) -> Result<T, DecodeError> {
     let (&version, cbor) = frame.split_first().ok_or(DecodeError::Empty)?;
     if version < VERSION_MIN {

@@ -1,4 +1,5 @@
-//! What changed: the ordered feed that sessions, reconciler and watchers follow.
+//! Events that describe state changes. Sessions, the reconciler and watchers consume them in log
+//! order.
 
 use std::sync::Arc;
 
@@ -7,93 +8,93 @@ use crate::participant::{LeaveReason, Participant};
 use crate::room::Room;
 use crate::track::Track;
 
-/// One change, in log order.
+/// A change to the replicated state. Events are delivered in log order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A node's record was written or its state changed.
     NodeChanged(NodeId),
     /// A node was removed.
     NodeRemoved(NodeId),
-    /// A room's event.
+    /// A room has changed.
     Room {
         /// Room.
         room: RoomName,
-        /// Room's version after it. Several events of one entry share it.
+        /// The room's version after the change. Several events can share a version.
         version: Version,
-        /// What happened.
+        /// The change to the room.
         change: RoomEvent,
     },
 }
 
 impl Event {
-    /// Whether it is about a node, and not about a room.
+    /// Whether the event concerns a node rather than a room.
     #[must_use]
-    pub const fn is_of_nodes(&self) -> bool {
+    pub const fn is_node_event(&self) -> bool {
         matches!(self, Self::NodeChanged(_) | Self::NodeRemoved(_))
     }
 }
 
-/// What happened in a room.
+/// A change to a room.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RoomEvent {
-    /// Created.
+    /// The room was created.
     Created(Arc<Room>),
-    /// Metadata changed.
+    /// The room's metadata, options or sid changed.
     Updated,
-    /// Closed; every participant's `ParticipantLeft` came before.
+    /// The room was closed. A `ParticipantLeft` for every participant precedes this event.
     Closed(Arc<Room>),
-    /// Joined.
+    /// A participant joined.
     ParticipantJoined(Arc<Participant>),
     /// Any visible change of a participant (state, name, metadata, attributes, permission).
     ParticipantUpdated {
-        /// Participant after it.
+        /// The participant after the change.
         participant: Arc<Participant>,
-        /// Participant before it.
+        /// The participant before the change.
         before: Arc<Participant>,
     },
-    /// Left; carries the last record. Its tracks and subscriptions end with it: there is no
-    /// `TrackUnpublished` for them.
+    /// A participant left. Its tracks and subscriptions end too, without `TrackUnpublished` events.
     ParticipantLeft {
         /// Last record, with state `Disconnected`.
         participant: Arc<Participant>,
-        /// Why.
+        /// Why the participant left.
         reason: LeaveReason,
     },
-    /// Home or epoch changed.
+    /// A participant's home or epoch changed.
     ParticipantMoved {
         /// Participant after the move.
         participant: Arc<Participant>,
-        /// Its epoch directly before the move.
+        /// The participant's epoch immediately before the move.
         replaced: Epoch,
     },
     /// Track added.
     TrackPublished {
-        /// Publisher after it.
+        /// The publisher after the change.
         publisher: Arc<Participant>,
         /// Track.
         track: Arc<Track>,
     },
-    /// Track's negotiated part or mute state changed.
+    /// A track's negotiated parameters (codecs, mids, SSRCs) or its mute state changed.
     TrackUpdated {
-        /// Publisher after it.
+        /// The publisher after the change.
         publisher: Arc<Participant>,
         /// Track.
         track: Arc<Track>,
-        /// Track before it. The state before the log entry does not tell: the entry may carry
-        /// several changes.
+        /// The track before this change. It cannot be read from the previous `State`, because one
+        /// log entry may change a track several times.
         before: Arc<Track>,
     },
     /// Track removed.
     TrackUnpublished {
-        /// Publisher after it.
+        /// The publisher after the change.
         publisher: Arc<Participant>,
         /// Track.
         track: Arc<Track>,
     },
-    /// What a subscriber is to receive may have changed by its own wish or by a permission. That
-    /// tracks came, went or were announced is told by `TrackPublished`, `TrackUpdated`,
-    /// `TrackUnpublished` and `ParticipantLeft` alone, not once per subscriber; there, everybody
-    /// looks at [`crate::placement::is_subscribed`] again.
+    /// A participant's subscriptions may have changed, by its own request or by a permission
+    /// change.
+    ///
+    /// Track events and `ParticipantLeft` do not cause this event. On those events, each subscriber
+    /// re-evaluates [`crate::placement::is_subscribed`].
     SubscriptionsChanged {
         /// Subscriber.
         identity: Identity,
@@ -106,9 +107,9 @@ pub enum RoomEvent {
         subscriber: Identity,
         /// Track.
         track: TrackSid,
-        /// Now allowed.
+        /// Whether the subscription is now allowed.
         allowed: bool,
     },
-    /// The set of routes changed; always the entry's last event for the room.
+    /// The room's relay routes changed. This is always the command's last event for the room.
     RoutesChanged,
 }

@@ -1,8 +1,8 @@
-//! What a region tells the others: its state as records with keys.
+//! The keyed records that a region exports to other regions.
 //!
-//! A region exports its own nodes, report and participants. It also exports the values that merge:
-//! regions, tombstones, revocations and the settings of rooms. It never exports an imported
-//! participant. The feed between two regions carries the differences between two states.
+//! A region exports its own nodes, report and participants, but never an imported participant. It
+//! also exports the mergeable values: regions, tombstones, revocations and room settings. The feed
+//! between two regions carries the differences between successive states.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,13 +23,14 @@ use crate::region::{Bootstrap, RegionRecord, Report, Stamps, Subject, Tombstone}
 use crate::room::{Room, RoomOptions};
 use crate::webhook::Webhook;
 
-/// Names a record. A record depends only on records with lower keys.
+/// Identifies an exported record. Keys sort in dependency order: for example, a room comes before
+/// its participants.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub enum Key {
     /// A region.
     #[n(0)]
     Region(#[n(0)] Region),
-    /// The exporting region's report.
+    /// The exporting region's report of its URL, RTTs and unreachable regions.
     #[n(1)]
     Report,
     /// A node.
@@ -61,13 +62,13 @@ pub enum Key {
 /// One value of an export.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Record {
-    /// Any region.
+    /// The record of a region, which need not be the exporting region.
     #[n(0)]
     Region(#[n(0)] Region, #[n(1)] RegionRecord),
-    /// The exporting region's report.
+    /// The exporting region's report of its URL, RTTs and unreachable regions.
     #[n(1)]
     Report(#[cbor(n(0), with = "adapter")] Arc<Report>),
-    /// One of its nodes.
+    /// A node of the exporting region.
     #[n(2)]
     Node(#[cbor(n(0), with = "adapter")] Arc<Node>),
     /// A room or session that has ended.
@@ -85,13 +86,13 @@ pub enum Record {
         #[n(0)] RoomName,
         #[cbor(n(1), with = "adapter")] Arc<Participant>,
     ),
-    /// A worker at one of its nodes.
+    /// An agent worker connected to the exporting region.
     #[n(7)]
     Worker(
         #[n(0)] WorkerId,
         #[cbor(n(1), with = "adapter")] Arc<Worker>,
     ),
-    /// A dispatch that it schedules.
+    /// A dispatch that the exporting region schedules.
     #[n(8)]
     Dispatch(#[n(0)] RoomName, #[n(1)] DispatchId, #[n(2)] Dispatch),
     /// A room's own webhooks.
@@ -100,7 +101,7 @@ pub enum Record {
 }
 
 impl Record {
-    /// Its key.
+    /// Returns the record's key.
     #[must_use]
     pub fn key(&self) -> Key {
         match self {
@@ -123,58 +124,60 @@ impl Record {
 /// A room without its participants.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomHeader {
-    /// Its name.
+    /// Room name.
     #[n(0)]
     pub name: RoomName,
-    /// Its sid.
+    /// Room sid.
     #[n(1)]
     pub sid: RoomSid,
-    /// When it was created.
+    /// Creation time.
     #[n(2)]
     pub created_at: UnixMillis,
-    /// Its options.
+    /// Room options.
     #[n(3)]
     pub options: RoomOptions,
-    /// Its metadata.
+    /// Application metadata.
     #[n(4)]
     pub metadata: String,
-    /// When those two were written.
+    /// Write timestamps of `options` and `metadata`.
     #[n(5)]
     pub stamps: Stamps,
-    /// When it closes, if it is empty.
+    /// Closing deadline, if the room is empty.
     #[n(6)]
     pub close_at: Option<UnixMillis>,
-    /// The exporting region serves a client in it.
+    /// Whether the exporting region serves a client in the room.
     #[n(7)]
     pub is_occupied: bool,
 }
 
-/// One message of a feed.
+/// One message of the replication stream between regions: the changes to an export between two
+/// revisions.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Batch {
     /// The exporting Raft group.
     #[n(0)]
     pub bootstrap: Bootstrap,
-    /// Revision that the differences start from; 0: the export begins anew.
+    /// The revision that these changes build on; 0 for a full export.
     #[n(1)]
     pub after: Revision,
-    /// Revision that they lead to.
+    /// Revision of the exporting region after these changes.
     #[n(2)]
     pub revision: Revision,
-    /// See [`crate::region::Regions::changed`].
+    /// Revision of the last change that originated in the exporting region
+    /// ([`crate::region::Regions::changed`]).
     #[n(3)]
     pub changed: Revision,
     /// New and changed records.
     #[n(4)]
     pub records: Vec<Record>,
-    /// Records that are gone.
+    /// Keys of the records that are no longer exported.
     #[n(5)]
     pub withdrawn: Vec<Key>,
 }
 
 impl State {
-    /// What changed in the export since an earlier state; since `State::default()`, all of it.
-    /// `None` while this is the only region. The cost follows the size of the change.
+    /// Returns the export's changes since `before`, or `None` in a single-region cluster. Pass
+    /// `State::default()` for a full export. The cost is proportional to the size of the change.
     #[must_use]
     pub fn export_since(&self, before: &Self) -> Option<Batch> {
         let (own, bootstrap) = self.regions.own.as_ref()?;

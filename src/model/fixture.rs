@@ -1,7 +1,6 @@
-//! Records and commands that the tests of every crate start from. Compiled only with the feature
-//! `fixture`.
+//! Test records and commands for all crates, behind the feature `fixture`.
 //!
-//! Each function returns a simple and valid value. A test changes the fields that it is about:
+//! Each function returns a minimal valid value. A test overrides the fields that it needs:
 //!
 //! ```
 //! use flotilla_model::cluster::Node;
@@ -24,7 +23,7 @@ use crate::room::RoomOptions;
 use crate::track::{Encryption, Kind, Source, Track};
 use crate::unit::Size;
 
-/// A node that serves, at its first start.
+/// Returns a serving node with boot id 1.
 #[must_use]
 pub fn node(id: u64) -> Node {
     Node {
@@ -63,7 +62,7 @@ pub fn permission() -> Permission {
     }
 }
 
-/// Creates a room; its sid is `RM_` and its name.
+/// Returns the parameters for a room with the sid `RM_{room}`.
 #[must_use]
 pub fn create(room: &str) -> CreateRoom {
     CreateRoom {
@@ -74,8 +73,7 @@ pub fn create(room: &str) -> CreateRoom {
     }
 }
 
-/// A participant joins at the node `home` and creates the room if it is new. Its sid is `PA_` and its
-/// identity.
+/// Returns a join at node `home` with the sid `PA_{identity}`. The join creates the room if needed.
 #[must_use]
 pub fn join_of(room: &str, identity: &str, home: u64) -> Join {
     Join {
@@ -103,7 +101,7 @@ pub fn join(room: &str, identity: &str, home: u64) -> Command {
     Command::Join(Box::new(join_of(room, identity, home)))
 }
 
-/// A participant leaves by its own request.
+/// Returns a client-initiated leave.
 #[must_use]
 pub fn leave(room: &str, identity: &str) -> Command {
     Command::Leave {
@@ -116,7 +114,7 @@ pub fn leave(room: &str, identity: &str) -> Command {
     }
 }
 
-/// A camera without encodings, announced to the room.
+/// Returns an announced camera track without codecs.
 #[must_use]
 pub fn track(sid: &str) -> Track {
     Track {
@@ -139,7 +137,7 @@ pub fn track(sid: &str) -> Track {
     }
 }
 
-/// The participant of [`join`] publishes a track.
+/// Returns a command that publishes a track for a participant created by [`join`].
 #[must_use]
 pub fn publish(room: &str, identity: &str, track: Track) -> Command {
     Command::PublishTrack {

@@ -1,7 +1,7 @@
-//! Names and numbers that identify things, each its own type.
+//! Identifier newtypes, used by every crate.
 //!
-//! Used by every crate. Sids are LiveKit's (`RM_…`, `PA_…`, `TR_…`, `ND_…`); whoever proposes a
-//! command draws them, so that replicas need no randomness.
+//! Sids follow LiveKit (`RM_…`, `PA_…`, `TR_…`, `ND_…`). The proposer of a command generates them,
+//! so replicas need no randomness.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ macro_rules! text_id {
     };
     (@impl $name:ident) => {
         impl $name {
-            /// The text itself.
+            /// Returns the id as a string slice.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -43,27 +43,27 @@ macro_rules! text_id {
 }
 
 text_id!(
-    /// Name of a room: what tokens and API calls use. Unique within the cluster.
+    /// Name of a room in tokens and API calls. Unique within the cluster.
     RoomName
 );
 text_id!(
-    /// `RM_…`: one incarnation of a room name.
+    /// Id of a room (`RM_…`). A room that is recreated under the same name gets a new id.
     RoomSid
 );
 text_id!(
-    /// `PA_…`: one session of an identity.
+    /// Id of a participant's session (`PA_…`).
     ParticipantSid
 );
 text_id!(
-    /// `AW_…`: one connection of an agent's worker.
+    /// Id of an agent worker's connection (`AW_…`).
     WorkerId
 );
 text_id!(
-    /// `AD_…`: a room's request for an agent.
+    /// Id of a dispatch (`AD_…`), which is a room's request for an agent.
     DispatchId
 );
 text_id!(
-    /// `AJ_…`: one attempt of an agent's job.
+    /// Id of one attempt of an agent job (`AJ_…`).
     JobId
 );
 text_id!(
@@ -75,7 +75,8 @@ text_id!(
     Region
 );
 
-/// A participant's identity, unique within its room. `Debug` hides it: it may be a person's name.
+/// A participant's identity, unique within its room. `Debug` output is redacted, because an
+/// identity may be a person's name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Identity(pub String);
@@ -117,11 +118,13 @@ number_id!(
     NodeId(u64)
 );
 number_id!(
-    /// One start of a node's process; drawn at random at start. Keys between nodes depend on it.
+    /// Random id of one run of a node's process. It is an input to the derivation of encryption
+    /// keys between nodes.
     BootId(u64)
 );
 number_id!(
-    /// Generation of an ownership. Whoever holds a lower one than the log's is fenced.
+    /// Fencing token for the ownership of a participant. A node whose epoch is lower than the
+    /// replicated epoch must stop serving the participant.
     Epoch(u64)
 );
 number_id!(
@@ -137,18 +140,19 @@ number_id!(
     UnixMillis(u64)
 );
 number_id!(
-    /// Chosen at random by whoever asks for a change; the same id applies at most once.
+    /// Random deduplication key, chosen by a command's proposer. Each id is applied at most once.
     RequestId(u128)
 );
 
 impl UnixMillis {
-    /// The time a number of milliseconds later.
+    /// Returns this time plus `milliseconds`, saturating.
     #[must_use]
     pub const fn after(self, milliseconds: u64) -> Self {
         Self(self.0.saturating_add(milliseconds))
     }
 
-    /// This time, or the first one after `earlier` if that is later. Clocks of regions differ.
+    /// Returns the later of this time and `earlier` plus 1 ms. This keeps timestamps increasing
+    /// despite clock skew between regions.
     #[must_use]
     pub fn above(self, earlier: Option<Self>) -> Self {
         earlier.map_or(self, |earlier| self.max(earlier.after(1)))
@@ -156,13 +160,16 @@ impl UnixMillis {
 }
 
 impl Epoch {
-    /// Bits that count the moves within one term. Epochs stay below 2^53, and so exact in JSON, until 2039.
+    /// Number of low bits of an epoch that count moves. The upper bits hold [`Self::term`], a Unix
+    /// time in milliseconds. Epochs thus stay below 2^53, and exact in JSON, until 2039.
     const MOVE_BITS: u32 = 12;
-    /// Lowest term but 0. Epochs of term 0 follow revisions, which stay far below it.
+    /// Lowest nonzero value of [`Self::term`]. Smaller values read as term 0: such epochs derive
+    /// from the log's revision, which stays far below this value.
     const TERM_MIN: u64 = 1 << 38;
 
-    /// The upper part of the epoch. It is 0 until the participant changes its region or joins again
-    /// under its old sid. From then on it is the log's time of the last such act.
+    /// Returns the epoch's term, which is unrelated to Raft terms. It is the Unix time in
+    /// milliseconds of the participant's last rejoin or region change, or 0 if neither has
+    /// happened.
     #[must_use]
     pub const fn term(self) -> u64 {
         match self.0 >> Self::MOVE_BITS {
@@ -171,7 +178,8 @@ impl Epoch {
         }
     }
 
-    /// The first epoch of a later term that begins at this time.
+    /// Returns the epoch after a rejoin or region change at time `at`. Its [`Self::term`] is higher
+    /// than the current one.
     #[must_use]
     pub fn next_term(self, at: UnixMillis) -> Self {
         let term = at.0.max(Self::TERM_MIN).max(self.term() + 1);
@@ -180,7 +188,7 @@ impl Epoch {
 }
 
 impl NodeId {
-    /// `ND_…`, the form LiveKit's messages carry.
+    /// Formats the id as in LiveKit's messages (`ND_…`).
     #[must_use]
     pub fn livekit(self) -> String {
         format!("ND_{:012}", self.0)

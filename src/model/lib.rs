@@ -1,10 +1,10 @@
-//! What the nodes agree on: rooms, participants, tracks, subscriptions, routes and nodes, and the
-//! commands that change them.
+//! The replicated state (rooms, participants, tracks, subscriptions, routes and nodes) and the
+//! commands that change it.
 //!
-//! `flotilla-raft` feeds committed [`command::LoggedCommand`] values to [`State::apply`] on every node, in
-//! log order; what comes out is the same everywhere. Sessions, the reconciler and the admin API
-//! read [`State`] snapshots and the ordered [`event::Event`]s. Nothing here knows a clock, a socket
-//! or a random number: those arrive as fields of commands.
+//! `flotilla-raft` passes each committed [`command::LoggedCommand`] to [`State::apply`] on every
+//! node, in log order. Sessions, the reconciler and the admin API read [`State`] snapshots and the
+//! ordered [`event::Event`]s. The crate is deterministic and does no I/O: time and random ids
+//! arrive as fields of commands.
 
 pub mod agent;
 pub mod apply;

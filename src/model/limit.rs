@@ -1,8 +1,8 @@
-//! Limits of what the log accepts, whatever a node's own configuration allows.
+//! Hard limits of the state machine, independent of node configuration.
 //!
-//! They keep one command and one room within sizes that every replica handles at ease. Raising one
-//! is a change of the state machine: all nodes must apply the same limits, so it takes a new version
-//! of [`crate::encoding`]. What users may be granted within them is checked at the edge.
+//! The limits bound the size of a command and of a room. All replicas must apply the same limits,
+//! so changing one needs a new [`crate::encoding`] version. Nodes check their configurable limits
+//! before they propose a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,88 +12,87 @@ use crate::encoding::encoded_len;
 use crate::track::Track;
 use crate::webhook::Webhook;
 
-/// Rooms in one region.
+/// Maximum number of rooms in one region.
 pub const ROOMS_MAX: usize = 1_000_000;
-/// Participants in one room.
+/// Maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: usize = 100_000;
-/// Nodes in one region.
+/// Maximum number of nodes in one region.
 pub const NODES_MAX: usize = 16_384;
-/// Floating IPs that one node holds.
+/// Maximum number of floating IPs per node.
 pub const FLOATING_IPS_MAX: usize = 4;
-/// Shards of a node.
+/// Maximum number of shards per node.
 pub const SHARDS_MAX: usize = 1_024;
-/// Bytes of a name, identity, sid or address.
+/// Maximum size of a name, identity, sid or address.
 pub const NAME_BYTES_MAX: usize = 1_024;
-/// Bytes of a room's or participant's metadata.
+/// Maximum size of a room's or participant's metadata.
 pub const METADATA_BYTES_MAX: usize = 1 << 20;
-/// Bytes of all keys and values of a participant's attributes, or of a room's tags.
+/// Maximum total size of a participant's attributes or a room's tags, including keys.
 pub const ATTRIBUTES_BYTES_MAX: usize = 1 << 18;
-/// Bytes of all data blobs of a participant, keys and contents.
+/// Maximum total size of a participant's data blobs, including keys.
 pub const DATA_BLOBS_BYTES_MAX: usize = 1 << 20;
-/// Tracks of one participant.
+/// Maximum number of tracks per participant.
 pub const TRACKS_MAX: usize = 256;
-/// Encodings of one track.
+/// Maximum number of codecs per track.
 pub const CODECS_MAX: usize = 8;
-/// Layers of one encoding.
+/// Maximum number of layers per codec.
 pub const LAYERS_MAX: usize = 8;
-/// Tracks a participant may have said something about, contrary to its `auto`.
+/// Maximum number of explicit subscription entries per participant.
 pub const SUBSCRIPTIONS_MAX: usize = 16_384;
-/// Participants and tracks named in one subscription permission.
+/// Maximum number of participants and tracks in one subscription permission.
 pub const SUBSCRIPTION_PERMISSIONS_MAX: usize = 16_384;
-/// Participants moved by one command.
+/// Maximum number of participants that one command moves.
 pub const MOVES_MAX: usize = 65_536;
-/// Revocations kept; the ones that would end first are dropped beyond it.
+/// Maximum number of revocations. At the limit, the revocation that expires first is dropped.
 pub const REVOCATIONS_MAX: usize = 65_536;
-/// Deadlines met by one `Expire`; the rest waits for the next.
+/// Maximum number of deadlines that one `Expire` handles.
 pub const EXPIRED_MAX: usize = 10_000;
-/// Requests remembered with their answers.
+/// Maximum number of requests in the deduplication cache.
 pub const REQUESTS_MAX: usize = 65_536;
-/// Milliseconds after which a request is forgotten. Must be well above the time for which a
-/// proposer retries.
+/// Lifetime of a request in the deduplication cache. Must be well above a proposer's retry period.
 pub const REQUEST_AGE_MAX_MS: u64 = 5 * 60 * 1000;
-/// Milliseconds a participant has to become active; LiveKit's join timeout.
+/// Timeout for a participant to become active; LiveKit's join timeout.
 pub const ACTIVATION_MS: u64 = 60_000;
-/// Milliseconds for which a revocation is kept. Tokens that live longer than that are valid again
-/// afterwards: 30 days is far above what tokens are issued for.
+/// Lifetime of a token revocation. A revoked token that has not expired by then is valid again, but
+/// 30 days far exceeds usual token lifetimes.
 pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// Regions of one cluster. Each imports all others.
+/// Maximum number of regions. Each region imports from all others.
 pub const REGIONS_MAX: usize = 32;
-/// Milliseconds for which a participant stays that no region exports any more.
+/// Grace period before an imported participant is removed, once no region exports it.
 pub const WITHDRAWN_MS: u64 = 20_000;
-/// Milliseconds for which a seat is held for a join.
+/// How long a join in progress reserves one of a room's `max_participants`.
 pub const SEAT_MS: u64 = 10_000;
-/// Milliseconds for which the end of a session is remembered for other regions.
+/// Lifetime of an ended session's tombstone.
 pub const SESSION_TOMBSTONE_MS: u64 = 10 * 60 * 1000;
-/// Milliseconds for which the deletion of a room is remembered for other regions.
+/// Lifetime of a deleted room's tombstone.
 pub const ROOM_TOMBSTONE_MS: u64 = 24 * 60 * 60 * 1000;
-/// Conflicts between regions that are kept for operators.
+/// Maximum number of cross-region write conflicts kept for operators.
 pub const CONFLICTS_MAX: usize = 100;
-/// Bytes kept of the losing value of a conflict.
+/// Maximum stored size of the overwritten value in a conflict.
 pub const CONFLICT_BYTES_MAX: usize = 16 * 1024;
-/// Times that a participant may join again under one sid.
+/// Maximum number of rejoins under one sid.
 pub const REJOINS_MAX: u8 = 63;
 
-/// Agents' workers that a region knows.
+/// Maximum number of agent workers, including imported workers.
 pub const WORKERS_MAX: usize = 4_096;
-/// Dispatches of one room. Finished ones make room for new ones.
+/// Maximum number of dispatches per room. At the limit, finished dispatches are evicted.
 pub const DISPATCHES_MAX: usize = 64;
-/// Jobs of one dispatch.
+/// Maximum number of jobs per dispatch.
 pub const JOBS_MAX: usize = 1_024;
-/// Webhooks of one room or node.
+/// Maximum number of webhooks per room or node.
 pub const WEBHOOKS_MAX: usize = 32;
-/// Bytes of a webhook's URL and filters.
+/// Maximum size of a webhook's URL and filters.
 pub const WEBHOOK_BYTES_MAX: usize = 4_096;
-/// Receivers for which events wait.
+/// Maximum number of webhook receivers with queued events.
 pub const RECEIVERS_MAX: usize = 4_096;
-/// Bytes of the events that wait in one region.
+/// Maximum total size of a region's queued webhook events.
 pub const OUTBOX_BYTES_MAX: usize = 64 << 20;
-/// Bytes of a data track's description.
+/// Maximum size of a data track's description.
 pub const DATA_TRACK_BYTES_MAX: usize = 2_048;
-/// Rooms that one participant is forwarded to.
+/// Maximum number of rooms that one participant is forwarded to.
 pub const FORWARDS_MAX: usize = 256;
 
-/// Refuses a request for an agent with too long parts.
+/// Refuses an agent request with an oversized field.
 pub fn check_agent(request: &AgentRequest) -> Result<(), Rejection> {
     check_name("bytes of an agent's name", &request.agent_name)?;
     check_name("bytes of an agent's deployment", &request.deployment)?;
@@ -109,7 +108,7 @@ pub fn check_webhooks(webhooks: &BTreeSet<Webhook>) -> Result<(), Rejection> {
         .try_for_each(|one| check("bytes of a webhook", encoded_len(one), WEBHOOK_BYTES_MAX))
 }
 
-/// Refuses more than `max` of something.
+/// Refuses a `count` above `max`. `what` names the quantity in the error.
 pub fn check(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
     if count <= max {
         return Ok(());
@@ -138,7 +137,7 @@ pub fn check_attributes(attributes: &BTreeMap<String, String>) -> Result<(), Rej
     check("bytes of attributes", bytes, ATTRIBUTES_BYTES_MAX)
 }
 
-/// Refuses tracks with too many or too long parts.
+/// Refuses a track with an oversized field, or with too many features, codecs or layers.
 pub fn check_track(track: &Track) -> Result<(), Rejection> {
     check_name("bytes of a track's sid", track.sid.as_str())?;
     check_name("bytes of a track's name", &track.name)?;

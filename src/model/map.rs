@@ -31,7 +31,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_are_the_keys_that_differ(
+        fn map_diff_contains_exactly_the_keys_that_differ(
             len in 0..3000_u16,
             edits in prop::collection::vec((0..3100_u16, prop::option::of(0..2_u8)), 0..200),
         ) {

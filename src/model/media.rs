@@ -1,4 +1,4 @@
-//! Words for media that the signalling and the engine share: both take them in orders and events.
+//! Media types shared by signalling and the media engine.
 
 use minicbor::{Decode, Encode};
 
@@ -9,37 +9,38 @@ use crate::track::Quality;
 pub enum Channel {
     /// `_reliable`: ordered, reliable.
     Reliable,
-    /// `_lossy`: unordered, never sent twice.
+    /// `_lossy`: unordered, without retransmission.
     Lossy,
-    /// `_data_track`: as lossy.
+    /// `_data_track`: unordered, without retransmission.
     DataTrack,
-    /// Any channel with a label of the application's own. A node only receives on it.
+    /// A channel with an application-defined label. The node only receives on it.
     Custom,
 }
 
-/// What a client does other than its descriptions say, as far as it matters for codecs.
+/// Codec workarounds for clients whose behaviour differs from their SDP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Quirks {
-    /// It gets plain Opus, though it accepts RED.
+    /// Send plain Opus, although the client accepts RED.
     pub no_red: bool,
-    /// It is not asked to send H.264, though it offers that.
+    /// Do not negotiate H.264 for publishing, although the client offers it.
     pub no_h264: bool,
-    /// It offers only those codecs again that an answer left it, also for other tracks.
+    /// The client's later SDP offers list only the codecs of an earlier SDP answer, even for other
+    /// tracks.
     pub forgets_codecs: bool,
-    /// It does not take the metadata off video frames, so the node does.
+    /// The client does not strip the metadata trailer from video frames, so the node strips it.
     pub no_packet_trailer: bool,
 }
 
-/// What a subscriber wants of a track.
+/// A subscriber's settings for one track.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Settings {
-    /// Wants packets at all.
+    /// Whether the track is forwarded to the subscriber.
     #[n(0)]
     pub enabled: bool,
-    /// Best quality wanted; the engine forwards the best live layer up to it.
+    /// Maximum quality. The engine forwards the highest active layer up to this quality.
     #[n(1)]
     pub quality: Quality,
-    /// Most frames per second wanted; 0: all.
+    /// Maximum frame rate; 0 means unlimited.
     #[n(2)]
     pub fps_max: u32,
 }

@@ -13,27 +13,28 @@ use crate::id::{
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::track::Track;
 
-/// The home of forwarded participants. No node has this id, so none serves, moves or expects them.
+/// Placeholder home of forwarded participants. No node has this id, so no node serves or moves
+/// them.
 pub const FORWARDED_HOME: NodeId = NodeId(0);
 
-/// `livekit.ParticipantInfo.State`, same numbers.
+/// A participant's connection state. The values equal those of `livekit.ParticipantInfo.State`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum ParticipantState {
     /// Signalling has begun.
     #[n(0)]
     Joining = 0,
-    /// Has received the join response.
+    /// The client has received the join response.
     #[n(1)]
     Joined = 1,
     /// Media transport is up.
     #[n(2)]
     Active = 2,
-    /// Gone.
+    /// The participant has left.
     #[n(3)]
     Disconnected = 3,
 }
 
-/// What the client said about itself, kept for quirks and for display.
+/// The client's self-reported SDK and platform, used for workarounds and for display.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Client {
     /// `livekit.ClientInfo.SDK` number.
@@ -60,7 +61,7 @@ pub struct Client {
     /// Single peer connection (`/rtc/v1`) instead of two.
     #[n(7)]
     pub single_peer_connection: bool,
-    /// Adapts to the size of its video elements.
+    /// Whether the client adapts subscriptions to the size of its video elements.
     #[n(8)]
     pub adaptive_stream: bool,
     /// A field of a future version, for the rolling upgrade test.
@@ -69,27 +70,27 @@ pub struct Client {
     pub future_field: Option<u32>,
 }
 
-/// Which tracks a participant wants.
+/// A participant's desired subscriptions.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Subscriptions {
-    /// Everything, unless said otherwise in `explicit`.
+    /// Whether to subscribe to every track that is not in `explicit`.
     #[n(0)]
     pub auto: bool,
-    /// Said otherwise, per track.
+    /// Per-track overrides of `auto`.
     #[n(1)]
     pub explicit: BTreeMap<TrackSid, bool>,
 }
 
-/// Data that a participant keeps for the others, by key. Clients choose both.
+/// Blobs that a participant stores for other participants to fetch, by client-chosen key.
 pub type DataBlobs = BTreeMap<Vec<u8>, Arc<[u8]>>;
 
-/// A participant, as replicated.
+/// The replicated record of a participant.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Participant {
-    /// Its sid; a new one for each full join.
+    /// Session id. Each full join gets a new sid.
     #[n(0)]
     pub sid: ParticipantSid,
-    /// Its identity.
+    /// Identity, unique within the room.
     #[n(1)]
     pub identity: Identity,
     /// Display name.
@@ -107,62 +108,69 @@ pub struct Participant {
     /// `livekit.ParticipantInfo.KindDetail` numbers.
     #[n(6)]
     pub kind_details: Vec<i32>,
-    /// Where it is in its life.
+    /// Connection state.
     #[n(7)]
     pub state: ParticipantState,
-    /// When it leaves with [`LeaveReason::JoinFailure`] unless it has become active; `None` once it
-    /// has. For an imported participant: when it leaves because no region exports it.
+    /// Deadline to become active, after which the participant leaves with
+    /// [`LeaveReason::JoinFailure`]. `None` once active.
+    ///
+    /// For an imported participant that no region exports any more, this is the time of its
+    /// removal.
     #[n(8)]
     pub activate_by: Option<UnixMillis>,
-    /// When it joined.
+    /// Time of the join.
     #[n(9)]
     pub joined_at: UnixMillis,
-    /// When the token it joined with was issued (`nbf`/`iat`), for revocation.
+    /// Issue time of the join token (`nbf`/`iat`), for revocation.
     #[n(10)]
     pub token_issued_at: UnixMillis,
-    /// Rises with every change others see (`ParticipantInfo.version`).
+    /// Version of this record (`ParticipantInfo.version`). Increases with every change that other
+    /// participants can see.
     #[n(11)]
     pub version: u32,
-    /// What it may do.
+    /// The participant's permissions.
     #[n(12)]
     pub permission: Permission,
-    /// What it allows its subscribers.
+    /// Which participants may subscribe to this participant's tracks.
     #[n(13)]
     pub subscription_permission: SubscriptionPermission,
-    /// What it wants to receive.
+    /// Desired subscriptions.
     #[n(14)]
     pub subscriptions: Subscriptions,
-    /// What it publishes.
+    /// Published tracks.
     #[cbor(n(15), with = "adapter")]
     pub tracks: BTreeMap<TrackSid, Arc<Track>>,
-    /// The client.
+    /// SDK and platform of the client.
     #[n(16)]
     pub client: Client,
-    /// Node that serves it.
+    /// Node that serves the participant.
     #[n(17)]
     pub home: NodeId,
-    /// Generation of that.
+    /// Fencing token of `home`. Increases with every move.
     #[n(18)]
     pub epoch: Epoch,
     /// Data that other participants may request.
     #[cbor(n(19), with = "adapter")]
     pub data_blobs: DataBlobs,
-    /// The serving region and the state of the client.
+    /// The region that serves the participant, and the reconnection state of its client.
     #[n(20)]
     pub presence: Presence,
-    /// Published data tracks, by the handle in the publisher's packets.
+    /// Published data tracks, keyed by the handle that identifies each track in the publisher's
+    /// packets.
     #[cbor(n(21), with = "adapter")]
     pub data_tracks: BTreeMap<u16, Arc<DataTrack>>,
-    /// Data tracks that the participant has requested or refused.
+    /// Data tracks that the participant has explicitly subscribed to or unsubscribed from.
     #[n(22)]
     pub data_subscriptions: BTreeMap<TrackSid, DataSubscription>,
     /// The session subscribes to every data track that is not in `data_subscriptions`.
     #[n(23)]
     pub wants_all_data: bool,
-    /// The last subscription handle assigned. Handles rotate, so that a late packet matches no other track.
+    /// The last data track handle assigned to a subscription. Handles are assigned round-robin, so
+    /// that a late packet is not attributed to another track.
     #[n(24)]
     pub last_data_handle: u16,
-    /// The job whose agent this participant is. An agent keeps no room open.
+    /// The agent job that this participant runs, if any. Such a participant does not prevent its
+    /// room from closing.
     #[n(25)]
     pub job: Option<JobId>,
     /// The room that the client must move to.
@@ -171,21 +179,21 @@ pub struct Participant {
     /// Rooms that the participant is forwarded to, with its sid in each.
     #[n(27)]
     pub forwards: BTreeMap<RoomName, ParticipantSid>,
-    /// The room of the original, if this record is a forwarded copy.
+    /// The room of the original participant, if this record is a copy forwarded from another room.
     #[n(28)]
     pub forwarded_from: Option<RoomName>,
 }
 
-/// Which region serves a participant, and whether its client is there.
+/// The region that serves a participant, and the reconnection state of its client.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Presence {
-    /// The serving region; `None`: this one.
+    /// The serving region, or `None` for the local region.
     #[n(0)]
     pub imported_from: Option<Region>,
-    /// Its node was lost or started again, and its client has not come back yet.
+    /// The participant's home was lost or restarted, and the client has not resumed yet.
     #[n(1)]
     pub awaits_client: bool,
-    /// Times that a new join has taken over its sid.
+    /// Number of rejoins under this sid.
     #[n(2)]
     pub rejoins: u8,
     /// Number of home changes since the client joined. It selects the home's range of DTLS record numbers.
@@ -194,14 +202,17 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Whether it is another region's record of a client before the one with these `rejoins`. A departure
-    /// from it would not end the newer record, so the participant would come back without a client.
+    /// Returns whether this is an imported record that lacks the client's latest rejoin. `rejoins`
+    /// is the client's own count.
+    ///
+    /// A leave based on such a record would not remove the newer record, so the participant would
+    /// reappear without a client.
     #[must_use]
-    pub fn is_copy_before(&self, rejoins: u8) -> bool {
+    pub fn is_stale_import(&self, rejoins: u8) -> bool {
         self.imported_from.is_some() && rejoins > self.rejoins
     }
 
-    /// Whether it is imported from this region.
+    /// Whether the participant is imported from `region`.
     #[must_use]
     pub fn is_from(&self, region: &Region) -> bool {
         self.imported_from.as_ref() == Some(region)
@@ -220,7 +231,7 @@ impl Participant {
         self.forwarded_from.is_some()
     }
 
-    /// Whether the log still waits to hear that its present client is connected.
+    /// Whether the participant's current client still needs a `Command::Activate`.
     #[must_use]
     pub fn needs_activation(&self) -> bool {
         self.state != ParticipantState::Active
@@ -228,57 +239,57 @@ impl Participant {
             || self.presence.awaits_client
     }
 
-    /// Whether it counts toward the room's `max_participants`.
+    /// Whether the participant counts toward the room's `max_participants`.
     #[must_use]
-    pub fn takes_place(&self) -> bool {
-        takes_place(self.kind, &self.permission)
+    pub fn needs_seat(&self) -> bool {
+        needs_seat(self.kind, &self.permission)
     }
 }
 
 /// Whether a participant of this kind counts toward `max_participants`: agents, egress and
 /// recorders do not.
 #[must_use]
-pub fn takes_place(kind: i32, permission: &Permission) -> bool {
+pub fn needs_seat(kind: i32, permission: &Permission) -> bool {
     !(permission.agent || permission.recorder || kind == KIND_EGRESS || kind == KIND_AGENT)
 }
 
 /// Why a participant left; `livekit.DisconnectReason` numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum LeaveReason {
-    /// Not known.
+    /// The reason is unknown.
     #[n(0)]
     Unknown = 0,
-    /// Its own wish.
+    /// The client asked to leave.
     #[n(1)]
     ClientInitiated = 1,
     /// Replaced by a newer session of the same identity.
     #[n(2)]
     DuplicateIdentity = 2,
-    /// Its node was stopped.
+    /// The participant's node was stopped.
     #[n(3)]
     ServerShutdown = 3,
     /// Removed by an administrator.
     #[n(4)]
     ParticipantRemoved = 4,
-    /// Its room was deleted.
+    /// The room was deleted.
     #[n(5)]
     RoomDeleted = 5,
-    /// Client and cluster disagree.
+    /// The client's state does not match the cluster's.
     #[n(6)]
     StateMismatch = 6,
-    /// Never became active.
+    /// The participant did not become active in time.
     #[n(7)]
     JoinFailure = 7,
     /// Moved to another room.
     #[n(8)]
     Migration = 8,
-    /// Its signal connection went away and did not return.
+    /// The signalling connection closed, and the client did not resume.
     #[n(9)]
     SignalClose = 9,
-    /// Its room was closed.
+    /// The room was closed.
     #[n(10)]
     RoomClosed = 10,
-    /// Media never connected or went silent.
+    /// The media transport never connected or timed out.
     #[n(14)]
     ConnectionTimeout = 14,
     /// Media transport failed.

@@ -1,4 +1,4 @@
-//! What a participant may do, as its token grants it and as the room's administrator changes it.
+//! Participant permissions, subscription permissions and token revocations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +19,10 @@ pub struct Permission {
     /// May send data.
     #[n(2)]
     pub can_publish_data: bool,
-    /// Sources that may be published; empty: all.
+    /// Sources that the participant may publish. An empty set allows all sources.
     #[n(3)]
     pub can_publish_sources: BTreeSet<Source>,
-    /// Not shown to others.
+    /// Whether the participant is invisible to other participants.
     #[n(4)]
     pub hidden: bool,
     /// Marked as a recorder.
@@ -39,13 +39,13 @@ pub struct Permission {
     pub can_subscribe_metrics: bool,
 }
 
-/// What a publisher allows its subscribers (`livekit.SubscriptionPermission`).
+/// A publisher's access list for its tracks (`livekit.SubscriptionPermission`).
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct SubscriptionPermission {
-    /// Everybody may subscribe to everything: the default.
+    /// All participants may subscribe to all tracks. This is the default.
     #[n(0)]
     pub all_participants: bool,
-    /// Otherwise who may subscribe to what; `None` means all tracks.
+    /// Allowed tracks per subscriber, if `all_participants` is false. `None` allows all tracks.
     #[n(1)]
     pub allowed: BTreeMap<Identity, Option<BTreeSet<TrackSid>>>,
 }
@@ -59,7 +59,7 @@ impl Default for SubscriptionPermission {
     }
 }
 
-/// Tokens that are not to be let in any more, although they have not expired.
+/// Revokes the unexpired tokens of one identity in one room.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Revocation {
     /// Tokens issued before this time are refused.

@@ -1,8 +1,8 @@
-//! Which node relays which track to which, and who takes over from whom: pure functions of homes,
-//! subscriptions and the node table.
+//! Computes relay routes, gateways and standbys, as pure functions of homes, subscriptions and the
+//! node table.
 //!
-//! [`crate::apply`] keeps [`Room::routes`] equal to [`routes`] by small steps; [`routes`] is the
-//! definition that its tests compare with.
+//! [`crate::apply`] updates [`Room::routes`] incrementally. Its tests compare the result with
+//! [`routes`].
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -15,7 +15,8 @@ use crate::participant::Participant;
 use crate::room::{Room, Route};
 use crate::track::Track;
 
-/// Whether `subscriber` is to receive `track` of `publisher`: it may, it wants to, it is not its own.
+/// Whether `subscriber` should receive `track`. The track must be announced, permitted, desired,
+/// and published by another participant.
 #[must_use]
 pub fn is_subscribed(subscriber: &Participant, publisher: &Participant, track: &Track) -> bool {
     subscriber.identity != publisher.identity
@@ -29,7 +30,7 @@ pub fn is_subscribed(subscriber: &Participant, publisher: &Participant, track: &
             .unwrap_or(subscriber.subscriptions.auto)
 }
 
-/// Whether permissions on both sides allow it.
+/// Whether the permissions of both subscriber and publisher allow a subscription to `track`.
 #[must_use]
 pub fn may_subscribe(subscriber: &Participant, publisher: &Participant, track: &TrackSid) -> bool {
     let allowed = &publisher.subscription_permission;
@@ -42,7 +43,7 @@ pub fn may_subscribe(subscriber: &Participant, publisher: &Participant, track: &
             })
 }
 
-/// The routes a room needs now: every track goes once to each other node that has a subscriber.
+/// Computes a room's routes: each track is relayed once to every other node that has a subscriber.
 #[must_use]
 pub fn routes(room: &Room) -> Map<TrackSid, BTreeSet<Route>> {
     room.tracks()
@@ -51,8 +52,8 @@ pub fn routes(room: &Room) -> Map<TrackSid, BTreeSet<Route>> {
         .collect()
 }
 
-/// The routes one track needs now. Looks at participants only until every node is known to have a
-/// subscriber, which with automatic subscription is after a few.
+/// Computes the routes of one track. The scan of participants stops once every node has a route,
+/// which happens early if they auto-subscribe.
 #[must_use]
 pub fn track_routes(room: &Room, publisher: &Participant, track: &Track) -> BTreeSet<Route> {
     let mut routes = BTreeSet::new();
@@ -78,7 +79,7 @@ pub fn track_routes(room: &Room, publisher: &Participant, track: &Track) -> BTre
     routes
 }
 
-/// The route on which a node gets a publisher's tracks; `None` on the publisher's own node.
+/// Returns the route from a publisher's home to the node `to`, or `None` if they are the same node.
 #[must_use]
 pub fn route(to: NodeId, publisher: &Participant) -> Option<Route> {
     (to != publisher.home).then_some(Route {
@@ -89,8 +90,8 @@ pub fn route(to: NodeId, publisher: &Participant) -> Option<Route> {
 }
 
 impl State {
-    /// The relays that carry a track. They are its routes, except that the track enters each other
-    /// region once, at the room's gateway. The gateway feeds the nodes of its region.
+    /// Returns the relay hops of a track. They equal its routes, except that the track enters each
+    /// other region once, at the room's gateway. The gateway relays to the nodes of its region.
     #[must_use]
     pub fn relays<'a>(&self, room: &'a Room, track: &TrackSid) -> Cow<'a, BTreeSet<Route>> {
         let mut routes = room
@@ -132,8 +133,8 @@ impl State {
         Cow::Owned(relays)
     }
 
-    /// The other rooms in which a forwarded track has subscribers, with those subscribers' nodes.
-    /// [`Self::relays`] of the track's own room includes these nodes.
+    /// Returns the rooms that a track is forwarded to and has subscribers in, with the subscribers'
+    /// nodes. [`Self::relays`] includes these nodes for the track's original room.
     pub fn forwarded_to<'a>(
         &'a self,
         publisher: &'a Participant,
@@ -148,8 +149,9 @@ impl State {
         })
     }
 
-    /// The node through which a room's media enters a region: by rendezvous hashing among the serving
-    /// nodes, or else the draining ones. Joins and departures do not change it.
+    /// Returns the node through which a room's media enters a region. Rendezvous hashing chooses
+    /// among the serving nodes, or else the draining nodes. Joins and leaves do not affect the
+    /// choice.
     #[must_use]
     pub fn gateway(&self, room: &RoomName, region: &Region) -> Option<NodeId> {
         let hash = fnv1a(room.as_str().as_bytes());
@@ -159,7 +161,8 @@ impl State {
         best.map(|node| node.id)
     }
 
-    /// The region that gives out a room's seats: by rendezvous hashing among the serving regions.
+    /// Returns the region that enforces a room's participant limit. Rendezvous hashing chooses
+    /// among the serving regions.
     #[must_use]
     pub fn home_region(&self, room: &RoomName) -> Option<&Region> {
         let hash = |text: &str| mix(fnv1a(text.as_bytes()));
@@ -167,16 +170,17 @@ impl State {
         serving.max_by_key(|region| mix(hash(room.as_str()) ^ hash(region.as_str())))
     }
 
-    /// Nodes besides its home that keep a participant's checkpoints: its successor and, in a region of five
-    /// serving nodes and more, the standby after that one. Whichever two of five nodes are lost or cut off, one of
-    /// the others can go on with a client's keys. With several regions there is [`Self::remote_standby`] too.
+    /// Returns the nodes that store a participant's checkpoints, starting with the node that would
+    /// take it over. Regions with five or more serving nodes add a second standby, so the
+    /// connection's encryption keys survive the loss of any two nodes. A multi-region cluster adds
+    /// [`Self::remote_standby`].
     pub fn standbys(&self, participant: &Participant) -> impl Iterator<Item = NodeId> {
         let first = self.successor(participant);
         let home = self.nodes.get(&participant.home);
         let second = home
-            .filter(|home| self.serving_beside(home).count() >= SECOND_STANDBY_PEERS_MIN)
+            .filter(|home| self.serving_peers(home).count() >= SECOND_STANDBY_PEERS_MIN)
             .and_then(|home| {
-                self.serving_beside(home)
+                self.serving_peers(home)
                     .filter(|node| Some(*node) != first)
                     .max_by_key(|node| (weight(&participant.sid, *node), *node))
             });
@@ -184,8 +188,9 @@ impl State {
         first.into_iter().chain(second).chain(remote)
     }
 
-    /// The standby that outlives the region of a participant's home: by rendezvous hashing among the nodes of
-    /// the other serving regions. Without its checkpoints, messages in the client's SCTP stack would be lost.
+    /// Returns a standby outside the home's region, by rendezvous hashing among the nodes of the
+    /// other serving regions. Its checkpoints preserve the SCTP association after a region failure,
+    /// so that data messages buffered in the client are not lost.
     #[must_use]
     pub fn remote_standby(&self, sid: &ParticipantSid, home: NodeId) -> Option<NodeId> {
         let own = &self.node(home)?.region;
@@ -212,7 +217,7 @@ impl State {
         if node.floating_ips.is_empty() {
             return None;
         }
-        self.serving_beside(node)
+        self.serving_peers(node)
             .filter(|other| {
                 let other = self.nodes.get(other);
                 other.is_some_and(|other| !other.floating_ips.is_empty())
@@ -220,29 +225,29 @@ impl State {
             .max_by_key(|other| (mix(mix(lost.0) ^ other.0), *other))
     }
 
-    fn serving_beside<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = NodeId> + 'a {
+    fn serving_peers<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = NodeId> + 'a {
         let others = self.nodes.values().filter(|other| {
             other.id != node.id && other.state == NodeState::Serving && other.region == node.region
         });
         others.map(|other| other.id)
     }
 
-    /// The node that takes a participant over if its home is lost: by rendezvous hashing among the
-    /// serving nodes of the home's region, so that a lost node's participants spread evenly and a
-    /// change of one node moves only those that it concerns. `None` if there is no other such node.
-    /// Costs a look at every node.
+    /// Returns the node that takes over a participant if its home is lost, or `None` if no other
+    /// node of the region serves. Rendezvous hashing spreads participants evenly, and keeps
+    /// assignments stable when nodes change. Scans all nodes.
     #[must_use]
     pub fn standby(&self, participant: &Participant) -> Option<NodeId> {
         let home = self.nodes.get(&participant.home)?;
-        self.serving_beside(home)
+        self.serving_peers(home)
             .max_by_key(|node| (weight(&participant.sid, *node), *node))
     }
 }
 
-/// So many nodes beside the home have checkpoints kept twice: a majority can be without two of them.
+/// Minimum number of serving nodes, besides the home, for a second standby. Only with five nodes in
+/// total can a quorum survive two failures.
 const SECOND_STANDBY_PEERS_MIN: usize = 4;
 
-/// What a node weighs for a participant; the heaviest is chosen.
+/// Returns a node's rendezvous hashing weight for a participant. The highest weight wins.
 fn weight(sid: &ParticipantSid, node: NodeId) -> u64 {
     mix(fnv1a(sid.as_str().as_bytes()) ^ mix(node.0))
 }

@@ -6,7 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Returns the time that `amount` units take at a rate. Rate 0 means unlimited, so the cost is zero.
+/// Returns the cost of `amount` units for a [`RateLimiter`]: `amount / per_second` seconds. A rate
+/// of 0 means unlimited, so the cost is zero.
 #[inline]
 #[must_use]
 pub const fn cost(amount: usize, per_second: u32) -> Duration {
@@ -52,20 +53,21 @@ impl RateLimiter {
         self.full_at?.checked_sub(self.burst)
     }
 
-    /// Returns the time until which requests must wait, or `None` if one is allowed now.
+    /// Returns the time until which requests must wait, or `None` if a request is allowed now.
     #[inline]
     #[must_use]
     pub fn blocked_until(&self, now: Instant) -> Option<Instant> {
         self.ready_at().filter(|at| *at > now)
     }
 
-    /// Charges a request unconditionally. A cost beyond the burst delays the next request.
+    /// Counts a request against the limit, even if the limit is exceeded. Any cost beyond the burst
+    /// delays the next request.
     #[inline]
     pub fn take(&mut self, now: Instant, cost: Duration) {
         self.full_at = Some(self.full_at.map_or(now, |at| at.max(now)) + cost);
     }
 
-    /// Charges a request if it is allowed now.
+    /// Counts a request against the limit if it is allowed now.
     ///
     /// # Errors
     /// Returns the earliest time at which the request is allowed.
@@ -90,7 +92,8 @@ mod tests {
         let part = Duration::from_millis(100);
         let mut limiter = RateLimiter::new(part * 5);
         let passed = (0..20).take_while(|_| limiter.try_take(now, part).is_ok());
-        // The limiter checks before it charges, so a sixth request passes.
+        // The burst covers five requests. A sixth passes, because the limiter checks before it adds
+        // a request's cost.
         assert_eq!(passed.count(), 6);
         assert_eq!(limiter.try_take(now, part), Err(now + part));
         let mut passed = 0;
@@ -113,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_request_passes_and_delays_the_next() {
+    fn request_larger_than_the_burst_is_allowed_but_delays_the_next() {
         let now = Instant::now();
         let mut limiter = RateLimiter::new(Duration::from_secs(1));
         let large = Duration::from_secs(10);

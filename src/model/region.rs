@@ -1,7 +1,7 @@
-//! Regions: which ones exist, and what this region has imported from the others.
+//! Region membership, and the state imported from other regions.
 //!
-//! Each region has its own log. It exports what it serves ([`crate::export`]) and imports the exports
-//! of all others. Values that several regions may write have an order, and the greater one wins
+//! Each region has its own log. It exports its own records ([`crate::export`]) and imports those of
+//! all other regions. Values with several writers are totally ordered, and the greatest value wins
 //! everywhere. See `docs/adr/2026-12-25-region-replication.md`.
 
 use std::cmp::Reverse;
@@ -21,22 +21,22 @@ use crate::participant::LeaveReason;
 /// Whether clients should be sent to a region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub enum RegionStatus {
-    /// It takes participants.
+    /// The region accepts participants.
     #[n(0)]
     Serving,
-    /// A majority of the regions does not hear it. It returns by itself.
+    /// A majority of the regions cannot reach the region. It returns to service automatically.
     #[n(1)]
     Lost,
-    /// An operator took it out of service. Only an operator returns it.
+    /// An operator took the region out of service. Only an operator can restore it.
     #[n(2)]
     Failed,
-    /// An operator removed it. Its name and its node ids are free again.
+    /// An operator removed the region. Its name and node ids can be reused.
     #[n(3)]
     Removed,
 }
 
 impl RegionStatus {
-    /// One word for logs and errors.
+    /// Returns the label used in logs and errors.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -48,74 +48,75 @@ impl RegionStatus {
     }
 }
 
-/// Identifies one Raft group of a region's name.
+/// Identifies a region's Raft group, to distinguish it from earlier regions with the same name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct Bootstrap {
-    /// The region's term when it was added.
+    /// The value of [`RegionRecord::term`] when the region was added.
     #[n(0)]
     pub term: u32,
-    /// Its first node.
+    /// The node that bootstrapped the region.
     #[n(1)]
     pub node: NodeId,
-    /// Cluster address of that node (`host:port`).
+    /// Cluster address of the bootstrap node (`host:port`).
     #[n(2)]
     pub address: String,
 }
 
-/// A region, as all regions come to see it.
+/// A region's membership record. All regions converge on the same record.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RegionRecord {
-    /// Its Raft group.
+    /// Identity of the region's Raft group.
     #[n(0)]
     pub bootstrap: Bootstrap,
-    /// Rises with each change of the status.
+    /// Version of this record, unrelated to Raft terms. Increases with each status change.
     #[n(1)]
     pub term: u32,
-    /// Its status.
+    /// Current status.
     #[n(2)]
     pub status: RegionStatus,
 }
 
 impl RegionRecord {
-    /// Of two records, the one with the greater rank wins. Only a new bootstrap undoes a removal.
+    /// Returns the sort key for merging two records of a region: the greater key wins. A removal is
+    /// final, unless the region is bootstrapped again.
     pub(crate) fn rank(&self) -> impl Ord + '_ {
         let is_removed = self.status == RegionStatus::Removed;
         (&self.bootstrap, is_removed, self.term, self.status)
     }
 }
 
-/// What the leader of a region publishes about it.
+/// The routing and reachability information that a region's leader publishes.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Report {
-    /// Where clients reach the region (`wss://host`).
+    /// Client URL of the region (`wss://host`).
     #[n(0)]
     pub url: String,
-    /// Networks of the clients for which it is the nearest region, in CIDR notation.
+    /// Client networks for which this region is the nearest, in CIDR notation.
     #[n(1)]
     pub networks: Vec<String>,
-    /// Round trips to other regions, in milliseconds.
+    /// RTT to each other region, in milliseconds.
     #[n(2)]
     pub round_trips_ms: BTreeMap<Region, u32>,
-    /// Regions that it has not heard for `cluster.region_failure_detection`.
+    /// Regions from which nothing was received for `cluster.region_failure_detection`.
     #[n(3)]
     pub silent: BTreeSet<Region>,
 }
 
-/// How far another region's export is imported, in revisions of that region.
+/// Import progress for another region, in that region's revisions.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Cursor {
-    /// Some records are this new. Older imports are refused.
+    /// Newest revision that is at least partly imported. Older imports are refused.
     #[n(0)]
     pub begun: Revision,
-    /// All records are at least this new.
+    /// Newest revision that is fully imported.
     #[n(1)]
     pub complete: Revision,
 }
 
-/// What a tombstone ends.
+/// The room or session that a tombstone refers to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub enum Subject {
-    /// Rooms of this name, up to [`Tombstone::created_at`].
+    /// All rooms of this name that were created at or before [`Tombstone::created_at`].
     #[n(0)]
     Room(#[n(0)] RoomName),
     /// A participant's session.
@@ -130,28 +131,29 @@ pub enum Subject {
         /// Session.
         #[n(2)]
         sid: ParticipantSid,
-        /// `None`: wherever it is served. Otherwise only in this [`crate::id::Epoch::term`]: a region
-        /// that gives up waiting does not know whether the client has reached another one.
+        /// The only [`crate::id::Epoch::term`] that the tombstone applies to, or `None` for all
+        /// terms. A timeout ends only one term, because the client may have resumed in another
+        /// region under a later term.
         #[n(3)]
         term: Option<u64>,
     },
-    /// As [`Self::Room`], for a room that ran empty while a region was silent. It ends there too, unless
-    /// that region still uses it.
+    /// A room that expired while another region was unreachable. That region closes the room too,
+    /// unless the room is still in use there.
     #[n(2)]
     EmptyRoom(#[n(0)] RoomName),
 }
 
-/// Says that a room or session has ended, so that an older export does not bring it back.
+/// Records that a room or session has ended, so that an older export does not restore it.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Tombstone {
-    /// When the subject was created.
+    /// When the room or session was created.
     #[n(0)]
     pub created_at: UnixMillis,
-    /// A session ends up to this [`crate::participant::Presence::rejoins`]. A client that hangs up
-    /// does not end the client that has replaced it.
+    /// Highest rejoin count ([`crate::participant::Presence::rejoins`]) that the tombstone applies
+    /// to. This keeps an old client's leave from removing a client that has rejoined since.
     #[n(1)]
     pub rejoins: u8,
-    /// Why it ended.
+    /// Why the room or session ended.
     #[n(2)]
     pub reason: LeaveReason,
     /// When the tombstone is dropped.
@@ -159,98 +161,102 @@ pub struct Tombstone {
     pub until: UnixMillis,
 }
 
-/// When a setting of a room was written.
+/// Write timestamps of a room setting, for last-writer-wins merging.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Stamp {
-    /// Creation of the room that had the value.
+    /// Creation time of the room that the setting belongs to.
     #[n(0)]
     pub created_at: UnixMillis,
-    /// A version vector: the last write of each region that led to the value.
+    /// Version vector of the setting: the time of each region's last known write.
     #[n(1)]
     pub writes: BTreeMap<Region, UnixMillis>,
 }
 
 impl Stamp {
-    /// Time of the last write; `None` for the value that a join created the room with.
+    /// Returns the time of the last write. `None` if a join created the room and the setting has
+    /// not changed since.
     #[must_use]
     pub fn written_at(&self) -> Option<UnixMillis> {
         self.writes.values().max().copied()
     }
 
-    /// The later write wins. Without writes, the older room wins.
+    /// Returns the sort key for merging a setting: the later write wins. If neither value was
+    /// written, the older room's value wins.
     pub(crate) fn rank(&self) -> impl Ord + '_ {
         (self.written_at(), Reverse(self.created_at), &self.writes)
     }
 
-    /// Whether the writer of this value knew the other one.
+    /// Whether this write causally follows `other`.
     pub(crate) fn follows(&self, other: &Self) -> bool {
         let mut writes = other.writes.iter();
         writes.all(|(region, at)| self.writes.get(region) >= Some(at))
     }
 }
 
-/// The stamps of a room's settings.
+/// Write timestamps of a room's settings, for last-writer-wins merging between regions.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Stamps {
-    /// Of its options.
+    /// Write timestamps of the room's options.
     #[n(0)]
     pub options: Stamp,
-    /// Of its metadata.
+    /// Write timestamps of the room's metadata.
     #[n(1)]
     pub metadata: Stamp,
 }
 
-/// A value that was replaced by a write of a region that had not seen it.
+/// A room setting that a concurrent write in another region has overwritten.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Conflict {
     /// Room.
     #[n(0)]
     pub room: RoomName,
-    /// `metadata` or `options`.
+    /// Name of the overwritten setting: `metadata` or `options`.
     #[n(1)]
     pub setting: String,
-    /// The value, cut at [`crate::limit::CONFLICT_BYTES_MAX`].
+    /// The overwritten value, truncated to [`crate::limit::CONFLICT_BYTES_MAX`].
     #[n(2)]
     pub value: String,
-    /// When it was written.
+    /// When the overwritten value was written.
     #[n(3)]
     pub written_at: UnixMillis,
 }
 
-/// The part of a [`State`] that is about regions. Empty while the cluster has one region.
+/// The cross-region part of a [`State`]. Empty in a single-region cluster.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Regions {
-    /// This region.
+    /// Name and Raft group of the local region.
     #[n(0)]
     pub own: Option<(Region, Bootstrap)>,
     /// All regions, this one included.
     #[cbor(n(1), with = "adapter")]
     pub records: Map<Region, RegionRecord>,
-    /// Their reports.
+    /// Latest report of each region.
     #[cbor(n(2), with = "adapter")]
     pub reports: Map<Region, Arc<Report>>,
     /// Nodes of the other regions.
     #[cbor(n(3), with = "adapter")]
     pub nodes: Map<NodeId, Arc<Node>>,
-    /// How far each other region is imported.
+    /// Import progress for each other region.
     #[cbor(n(4), with = "adapter")]
     pub cursors: Map<Region, Cursor>,
-    /// Revision of the last change that began here. A region whose cursor has reached it is up to date.
+    /// Revision of the last change that originated in this region. Another region is up to date
+    /// once it has imported this revision.
     #[n(5)]
     pub changed: Revision,
     /// Rooms and sessions that have ended.
     #[cbor(n(6), with = "adapter")]
     pub tombstones: Map<Subject, Tombstone>,
-    /// Seats for joins that are under way, each with its expiry.
+    /// Reservations against `max_participants` for joins in progress, each with its expiry.
     #[cbor(n(7), with = "adapter")]
     pub seats: Map<(RoomName, Identity), UnixMillis>,
-    /// The latest conflicts, oldest first.
+    /// The latest room settings that were overwritten by concurrent writes in other regions, oldest
+    /// first.
     #[cbor(n(8), with = "adapter")]
     pub conflicts: Arc<Vec<Conflict>>,
 }
 
 impl Regions {
-    /// Name of this region; `None` while it is the only one.
+    /// Returns the name of the local region, or `None` in a single-region cluster.
     #[must_use]
     pub fn own_name(&self) -> Option<&Region> {
         self.own.as_ref().map(|(name, _)| name)
@@ -262,7 +268,7 @@ impl Regions {
         all.filter(|(_, record)| record.status != RegionStatus::Removed)
     }
 
-    /// The same without this region.
+    /// Returns all remote regions that are not removed.
     pub fn others(&self) -> impl Iterator<Item = (&Region, &RegionRecord)> {
         self.present()
             .filter(|(name, _)| Some(*name) != self.own_name())
@@ -274,22 +280,23 @@ impl Regions {
         all.filter_map(|(name, record)| (record.status == RegionStatus::Serving).then_some(name))
     }
 
-    /// Whether this region has not heard another one lately.
+    /// Whether the local region's report lists `region` as unreachable.
     #[must_use]
     pub fn is_silent(&self, region: &Region) -> bool {
         let own = self.own_name().and_then(|own| self.reports.get(own));
         own.is_some_and(|report| report.silent.contains(region))
     }
 
-    /// Whether another region serves and is heard, so that clients can go there.
+    /// Whether another region is serving and reachable, so that clients can move there.
     #[must_use]
     pub fn has_alternative(&self) -> bool {
         self.serving()
             .any(|name| Some(name) != self.own_name() && !self.is_silent(name))
     }
 
-    /// Whether this region refuses joins and sends its clients away. A failed region stays open if
-    /// clients have no other: two operators may have failed each other's regions.
+    /// Returns whether this region refuses joins and redirects its clients. A region marked as
+    /// failed keeps serving if no other region is available, because two regions may have marked
+    /// each other as failed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         let Some((name, bootstrap)) = &self.own else {
@@ -302,7 +309,7 @@ impl Regions {
         })
     }
 
-    /// Revision up to which a region is imported.
+    /// Returns the newest fully imported revision of a region.
     #[must_use]
     pub fn imported(&self, region: &Region) -> Revision {
         self.cursors
@@ -312,7 +319,7 @@ impl Regions {
 }
 
 impl State {
-    /// A node of any region.
+    /// Looks up a node in any region.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
         self.nodes.get(&id).or_else(|| self.regions.nodes.get(&id))
@@ -323,7 +330,7 @@ impl State {
         self.nodes.values().chain(self.regions.nodes.values())
     }
 
-    /// How many participants a region serves. Costs a look at every room.
+    /// Counts the participants that a region serves. Scans all rooms.
     #[must_use]
     pub fn participants_in(&self, region: &Region) -> u32 {
         let homes = self.rooms.values().flat_map(|room| &room.homes);
@@ -332,7 +339,8 @@ impl State {
         inside.map(|(_, count)| count).sum()
     }
 
-    /// The command that tells a region, which was just added here, of all others.
+    /// Builds the command that initializes the newly added region `own` with all known regions and
+    /// nodes.
     #[must_use]
     pub fn introduction(&self, own: Region) -> RegionCommand {
         let records = self.regions.records.iter();
@@ -345,9 +353,10 @@ impl State {
         }
     }
 
-    /// Nodes that may hold messages or keys of a participant that `former` served. They are the nodes of
-    /// this region and of that node's, and the other homes of the room.
-    pub fn nodes_around(
+    /// Returns the nodes that may hold data messages or checkpoints of a participant whose previous
+    /// home is `former`. These are the nodes of this region and of `former`'s region, and the homes
+    /// of the room's other participants.
+    pub fn takeover_sources(
         &self,
         room: &RoomName,
         former: NodeId,
@@ -366,23 +375,23 @@ impl State {
     }
 }
 
-/// A change that is about regions.
+/// A command for region membership or replication.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum RegionCommand {
-    /// Adds a region. Proposed in a region that exists.
+    /// Adds a region. Proposed in an existing region.
     #[n(0)]
     Add {
-        /// Its name.
+        /// Name of the new region.
         #[n(0)]
         region: Region,
-        /// Its first node.
+        /// The node that bootstraps the new region.
         #[n(1)]
         node: NodeId,
-        /// Cluster address of that node.
+        /// Cluster address of the bootstrap node.
         #[n(2)]
         address: String,
     },
-    /// Tells a new region of the others. Proposed in the new region.
+    /// Initializes a new region with the existing regions. Proposed in the new region.
     #[n(1)]
     Enter {
         /// The new region.
@@ -391,33 +400,35 @@ pub enum RegionCommand {
         /// All regions, the new one included.
         #[n(1)]
         records: Vec<(Region, RegionRecord)>,
-        /// Nodes of the others.
+        /// Nodes of the existing regions.
         #[cbor(n(2), with = "adapter")]
         nodes: Vec<Arc<Node>>,
     },
-    /// Changes a region's status and raises its term.
+    /// Changes a region's status and increments its [`RegionRecord::term`].
     #[n(2)]
     SetStatus {
         /// Region.
         #[n(0)]
         region: Region,
-        /// Term that must still hold.
+        /// The expected [`RegionRecord::term`]. The command is refused on a mismatch.
         #[n(1)]
         term: u32,
         /// New status.
         #[n(2)]
         status: RegionStatus,
     },
-    /// Replaces this region's report.
+    /// Replaces this region's report of its URL, RTTs and unreachable regions.
     #[n(3)]
     Report(#[n(0)] Report),
-    /// Takes records of another region.
+    /// Imports records from another region.
     #[n(4)]
     Import(#[n(0)] Import),
-    /// The participants of a silent region leave. A later import brings back those that it still serves.
+    /// Removes the participants of an unreachable region. A later import restores any that the
+    /// region still serves.
     #[n(5)]
     Evict(#[n(0)] Region),
-    /// Holds one of a room's `max_participants` for a join. Proposed in the room's home region.
+    /// Reserves one of a room's `max_participants` for a join. Proposed in the region that enforces
+    /// the room's limit ([`State::home_region`]).
     #[n(6)]
     ReserveSeat {
         /// Room.
@@ -426,7 +437,7 @@ pub enum RegionCommand {
         /// Participant.
         #[n(1)]
         identity: Identity,
-        /// The room's limit, as the region of the join knows it.
+        /// The room's `max_participants`, as known in the region that handles the join.
         #[n(2)]
         limit: u32,
     },
@@ -438,13 +449,13 @@ pub struct Import {
     /// The exporting region.
     #[n(0)]
     pub region: Region,
-    /// Its Raft group.
+    /// Identity of the exporting region's Raft group.
     #[n(1)]
     pub bootstrap: Bootstrap,
-    /// Its revision.
+    /// Revision of the exporting region.
     #[n(2)]
     pub revision: Revision,
-    /// No further records of this revision follow.
+    /// Whether this is the last import for `revision`.
     #[n(3)]
     pub is_complete: bool,
     /// New and changed records, in the order of their keys.

@@ -1,9 +1,8 @@
-//! Requests that were applied, with their answers: why a command applies once.
+//! The request deduplication cache, which makes each command apply at most once.
 //!
-//! A proposer that does not know what became of its command proposes it again under the same id.
-//! [`crate::apply`] asks here first. Answers are kept in a few bytes each: the record of a room, a
-//! participant or a track is taken from the state when the same command comes again, so the second
-//! answer shows the object at least as new as the first did.
+//! A proposer retries a command with an unknown outcome under the same id. [`crate::apply`] checks
+//! this cache first. A cached reply omits the room, participant or track. A retry reads that record
+//! from the current state, so it may be newer than in the first reply.
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -12,32 +11,32 @@ use crate::id::{RequestId, Revision, UnixMillis, Version};
 use crate::limit::{REQUEST_AGE_MAX_MS, REQUESTS_MAX};
 use crate::map::Map;
 
-/// Most requests forgotten per entry, so that no entry is slow. Above 1, so that the window
-/// shrinks after a burst.
-const FORGET_MAX: usize = 16;
+/// Maximum number of cache entries evicted per command, to bound latency. Each command adds one
+/// entry, so the value must exceed 1 for the cache to shrink.
+const EVICTIONS_MAX: usize = 16;
 
-/// What is remembered of an answer.
+/// The compact form of a command's result in the deduplication cache.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-pub enum Answer {
-    /// It was refused.
+pub enum CachedReply {
+    /// The command was refused.
     #[n(0)]
     Refused(#[n(0)] Rejection),
-    /// It was done.
+    /// The command succeeded.
     #[n(1)]
     Done {
-        /// Room's version after it.
+        /// The room's version after the command.
         #[n(0)]
         version: Version,
-        /// What the answer carried.
+        /// Kind of the reply's payload.
         #[n(1)]
-        carried: Carried,
+        kind: OutcomeKind,
     },
 }
 
-/// What an answer carried beside the version.
+/// An [`Outcome`] without its room, participant or track.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
-pub enum Carried {
-    /// Nothing.
+pub enum OutcomeKind {
+    /// No payload.
     #[n(0)]
     Nothing,
     /// A room.
@@ -52,7 +51,7 @@ pub enum Carried {
     /// A track.
     #[n(4)]
     Track,
-    /// Counts.
+    /// Numbers of rooms and participants that expired.
     #[n(5)]
     Expired {
         /// Rooms closed.
@@ -64,31 +63,31 @@ pub enum Carried {
     },
 }
 
-impl Answer {
-    /// What is to be remembered of a result.
+impl CachedReply {
+    /// Converts a result to its cached form.
     #[must_use]
     pub fn of(result: &Result<Reply, Rejection>) -> Self {
         let reply = match result {
             Ok(reply) => reply,
             Err(rejection) => return Self::Refused(rejection.clone()),
         };
-        let carried = match &reply.outcome {
-            Outcome::Done => Carried::Nothing,
-            Outcome::Room(_) => Carried::Room,
-            Outcome::Joined { .. } => Carried::Joined,
-            Outcome::Participant(_) => Carried::Participant,
-            Outcome::Track(_) => Carried::Track,
+        let kind = match &reply.outcome {
+            Outcome::Done => OutcomeKind::Nothing,
+            Outcome::Room(_) => OutcomeKind::Room,
+            Outcome::Joined { .. } => OutcomeKind::Joined,
+            Outcome::Participant(_) => OutcomeKind::Participant,
+            Outcome::Track(_) => OutcomeKind::Track,
             Outcome::Expired {
                 rooms,
                 participants,
-            } => Carried::Expired {
+            } => OutcomeKind::Expired {
                 rooms: *rooms,
                 participants: *participants,
             },
         };
         Self::Done {
             version: reply.version,
-            carried,
+            kind,
         }
     }
 }
@@ -102,10 +101,10 @@ struct Record {
     #[n(2)]
     at: UnixMillis,
     #[n(3)]
-    answer: Answer,
+    cached: CachedReply,
 }
 
-/// The remembered requests: those of the last minutes, up to a number.
+/// Recently applied requests, bounded by age and count.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Requests {
     revisions: Map<RequestId, Revision>,
@@ -113,22 +112,28 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// The answer given to a request, if it was applied and is still remembered.
+    /// Returns the cached reply to a request, if any.
     #[must_use]
-    pub fn answer(&self, id: RequestId) -> Option<&Answer> {
+    pub fn cached(&self, id: RequestId) -> Option<&CachedReply> {
         let record = self.records.get(self.revisions.get(&id)?)?;
-        Some(&record.answer)
+        Some(&record.cached)
     }
 
-    /// Remembers an answer; forgets old ones. `revision` must rise, `id` must be new.
-    pub fn remember(&mut self, revision: Revision, id: RequestId, at: UnixMillis, answer: Answer) {
+    /// Caches a reply and evicts old replies. `revision` must increase, and `id` must be new.
+    pub fn record(
+        &mut self,
+        revision: Revision,
+        id: RequestId,
+        at: UnixMillis,
+        cached: CachedReply,
+    ) {
         self.insert(Record {
             revision,
             id,
             at,
-            answer,
+            cached,
         });
-        for _ in 0..FORGET_MAX {
+        for _ in 0..EVICTIONS_MAX {
             let Some((_, oldest)) = self.records.get_min() else {
                 return;
             };
@@ -142,13 +147,13 @@ impl Requests {
         }
     }
 
-    /// Number of requests remembered.
+    /// Returns the number of cached requests.
     #[must_use]
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether none is remembered.
+    /// Whether the cache is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
@@ -187,17 +192,17 @@ impl<C> Decode<'_, C> for Requests {
 mod tests {
     use super::*;
 
-    fn remember(requests: &mut Requests, number: u64, at: u64) {
-        let answer = Answer::Refused(Rejection::RoomNotFound);
+    fn record(requests: &mut Requests, number: u64, at: u64) {
+        let cached = CachedReply::Refused(Rejection::RoomNotFound);
         let id = RequestId(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060));
-        requests.remember(Revision(number), id, UnixMillis(at), answer);
+        requests.record(Revision(number), id, UnixMillis(at), cached);
     }
 
     #[test]
-    fn forgets_beyond_the_number_and_the_age() {
+    fn request_cache_evicts_by_count_and_age() {
         let mut requests = Requests::default();
         for number in 1..=REQUESTS_MAX as u64 + 100 {
-            remember(&mut requests, number, 1000);
+            record(&mut requests, number, 1000);
         }
         assert_eq!(requests.len(), REQUESTS_MAX);
         let (first, _) = requests.records.get_min().expect("is not empty");
@@ -205,17 +210,17 @@ mod tests {
 
         let later = 1001 + REQUEST_AGE_MAX_MS;
         for number in 0..REQUESTS_MAX as u64 / 8 {
-            remember(&mut requests, 200_000 + number, later);
+            record(&mut requests, 200_000 + number, later);
         }
         assert!(requests.records.values().all(|record| record.at.0 == later));
         assert_eq!(requests.revisions.len(), requests.records.len());
     }
 
     #[test]
-    fn survives_encoding() {
+    fn request_cache_round_trips_through_cbor() {
         let mut requests = Requests::default();
         for number in 1..100 {
-            remember(&mut requests, number, 1000);
+            record(&mut requests, number, 1000);
         }
         let bytes = minicbor::to_vec(&requests).expect("encodes");
         let decoded: Requests = minicbor::decode(&bytes).expect("decodes");

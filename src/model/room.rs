@@ -1,4 +1,4 @@
-//! A room: its options, its people and the routes between nodes that carry its tracks.
+//! A room with its options, participants and relay routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,36 +19,36 @@ use crate::webhook::Webhook;
 /// Options of a room (`CreateRoomRequest`, `RoomConfiguration`).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct RoomOptions {
-    /// Milliseconds that a room nobody ever joined is kept.
+    /// Timeout for the first join, after which the room closes.
     #[n(0)]
     pub empty_timeout_ms: u64,
-    /// Milliseconds that a room is kept after the last participant left.
+    /// Timeout for closing the room after the last participant has left.
     #[n(1)]
     pub departure_timeout_ms: u64,
-    /// Most participants, agents and recorders not counted; 0: no limit.
+    /// Maximum number of participants, excluding agents and recorders; 0 means unlimited.
     #[n(2)]
     pub max_participants: u32,
     /// Application's tags.
     #[n(3)]
     pub tags: BTreeMap<String, String>,
-    /// Least playout delay, milliseconds.
+    /// Minimum playout delay in milliseconds.
     #[n(4)]
     pub min_playout_delay_ms: u32,
-    /// Greatest playout delay, milliseconds; 0: not set.
+    /// Maximum playout delay in milliseconds; 0 means unset.
     #[n(5)]
     pub max_playout_delay_ms: u32,
-    /// Audio and video of a participant share a stream.
+    /// Whether a participant's audio and video share one media stream, for synchronised playback.
     #[n(6)]
     pub sync_streams: bool,
 }
 
-/// One track on its way from one node to another. Intent: the nodes on both ends act on it.
+/// A desired relay of one track between two nodes. Both nodes set up the relay from this record.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub struct Route {
-    /// Sends.
+    /// Sending node.
     #[n(0)]
     pub from: NodeId,
-    /// Receives.
+    /// Receiving node.
     #[n(1)]
     pub to: NodeId,
     /// Epoch of the track's publisher.
@@ -56,49 +56,49 @@ pub struct Route {
     pub epoch: Epoch,
 }
 
-/// A room, as replicated.
+/// The replicated record of a room.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Room {
-    /// Its name.
+    /// Room name.
     #[n(0)]
     pub name: RoomName,
-    /// This incarnation.
+    /// Distinguishes this room from earlier rooms with the same name.
     #[n(1)]
     pub sid: RoomSid,
-    /// Its options.
+    /// Room options.
     #[n(2)]
     pub options: RoomOptions,
     /// Application's metadata.
     #[n(3)]
     pub metadata: String,
-    /// When it was created.
+    /// Creation time.
     #[n(4)]
     pub created_at: UnixMillis,
-    /// When it is to be closed for want of people; `None` while it has a participant that is no job's agent.
+    /// Deadline for closing the empty room. `None` while it has a participant other than a job's
+    /// agent.
     #[n(5)]
     pub close_at: Option<UnixMillis>,
-    /// Changes applied to it so far.
+    /// Number of changes applied to the room.
     #[n(6)]
     pub version: Version,
-    /// Who is in it.
+    /// Participants by identity.
     #[cbor(n(7), with = "adapter")]
     pub participants: Map<Identity, Arc<Participant>>,
-    /// How many of them each node serves; nodes that serve none are absent.
+    /// Number of participants per home node. Nodes without participants are absent.
     #[n(8)]
     pub homes: BTreeMap<NodeId, u32>,
-    /// Who publishes each track.
+    /// Publisher of each track.
     #[cbor(n(9), with = "adapter")]
     pub publishers: Map<TrackSid, Identity>,
-    /// Which node relays which track to which; a function of homes and subscriptions, kept up by
-    /// [`crate::placement`] as part of every change. Between regions the packets pass a gateway:
-    /// see [`crate::State::relays`].
+    /// Relay routes per track, derived from homes and subscriptions as [`crate::placement`]
+    /// defines. Between regions, packets pass through a gateway: see [`crate::State::relays`].
     #[cbor(n(10), with = "adapter")]
     pub routes: Map<TrackSid, BTreeSet<Route>>,
-    /// Highest epoch given out in the room. Starts at the revision that created the room, so that
-    /// it is above every epoch of an earlier incarnation.
+    /// Highest epoch assigned in the room. Starts at the revision that created the room, to exceed
+    /// all epochs of earlier rooms with this name.
     #[n(11)]
     pub epoch_max: Epoch,
-    /// See [`Room::stamps`].
+    /// Write timestamps of the options and metadata. Read them with [`Room::stamps`].
     #[cbor(n(12), with = "adapter")]
     pub(crate) written: Option<Arc<Stamps>>,
     /// The room's agent dispatches and webhooks.
@@ -109,21 +109,22 @@ pub struct Room {
 /// A room's agents and its own webhooks.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct RoomServices {
-    /// Its dispatches.
+    /// Agent dispatches by id.
     #[cbor(n(0), with = "adapter")]
     pub dispatches: Map<DispatchId, Dispatch>,
-    /// They get its events, besides the webhooks of the nodes.
+    /// Webhooks for this room only, in addition to the webhooks configured on the nodes.
     #[n(1)]
     pub webhooks: BTreeSet<Webhook>,
 }
 
-/// What a token or a request adds to a room's [`RoomServices`].
+/// The agents and webhooks that a token or API request adds to a room's [`RoomServices`].
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct RoomSetup {
     /// Agents to dispatch.
     #[cbor(n(0), with = "adapter")]
     pub agents: Vec<Arc<AgentRequest>>,
-    /// The client has asked for them before, so only a new room gets them.
+    /// The client has requested these agents before, so they are dispatched only if the room is
+    /// new.
     #[n(1)]
     pub is_repeated: bool,
     /// Webhooks to add.
@@ -131,39 +132,39 @@ pub struct RoomSetup {
     pub webhooks: BTreeSet<Webhook>,
 }
 
-/// What clients and backends see of a room.
+/// The room fields that clients and backends see.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomSummary {
-    /// Its name.
+    /// Room name.
     #[n(0)]
     pub name: RoomName,
-    /// Its sid.
+    /// Room sid.
     #[n(1)]
     pub sid: RoomSid,
-    /// The rest, which some events leave out.
+    /// The room's options, metadata and counts. Some webhook events omit them.
     #[n(2)]
     pub details: Option<RoomDetails>,
 }
 
-/// See [`RoomSummary`].
+/// The optional part of a [`RoomSummary`].
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomDetails {
-    /// Its options, without tags.
+    /// Room options, without tags.
     #[n(0)]
     pub options: RoomOptions,
-    /// Its metadata.
+    /// Application metadata.
     #[n(1)]
     pub metadata: String,
-    /// When it was created.
+    /// Creation time.
     #[n(2)]
     pub created_at: UnixMillis,
-    /// Its version.
+    /// Room version.
     #[n(3)]
     pub version: Version,
-    /// Participants that count toward its limit.
+    /// Number of participants that count toward `max_participants`.
     #[n(4)]
     pub participants: u32,
-    /// Participants with tracks.
+    /// Number of participants that publish tracks.
     #[n(5)]
     pub publishers: u32,
 }
@@ -179,7 +180,8 @@ impl RoomSummary {
 }
 
 impl Default for RoomOptions {
-    /// LiveKit's defaults: 5 minutes for somebody to come, 20 seconds after the last one left.
+    /// Returns LiveKit's defaults: an empty timeout of 5 minutes and a departure timeout of 20
+    /// seconds.
     fn default() -> Self {
         Self {
             empty_timeout_ms: 300_000,
@@ -194,7 +196,7 @@ impl Default for RoomOptions {
 }
 
 impl RoomOptions {
-    /// These options where they say something, and `others` where they are zero. Tags are merged.
+    /// Returns these options, with zero values replaced from `others`. Tags are merged.
     #[must_use]
     pub fn or(&self, others: &Self) -> Self {
         const fn pick(given: u64, other: u64) -> u64 {
@@ -224,7 +226,7 @@ impl RoomOptions {
 }
 
 impl Room {
-    /// A room nobody has joined yet.
+    /// Creates an empty room and starts its empty timeout.
     #[must_use]
     pub fn new(name: RoomName, sid: RoomSid, options: RoomOptions, created_at: UnixMillis) -> Self {
         let close_at = UnixMillis(created_at.0.saturating_add(options.empty_timeout_ms));
@@ -246,7 +248,7 @@ impl Room {
         }
     }
 
-    /// Costs a walk over its participants.
+    /// Returns the room's summary. Scans all participants.
     #[must_use]
     pub fn summary(&self) -> RoomSummary {
         let count = |counts: fn(&Participant) -> bool| {
@@ -260,7 +262,7 @@ impl Room {
             metadata: self.metadata.clone(),
             created_at: self.created_at,
             version: self.version,
-            participants: count(Participant::takes_place),
+            participants: count(Participant::needs_seat),
             publishers: count(|one| !one.tracks.is_empty()),
         };
         RoomSummary {
@@ -270,7 +272,7 @@ impl Room {
         }
     }
 
-    /// Whether the agent of a job's present attempt is in the room.
+    /// Whether the agent of a job's current attempt is in the room.
     #[must_use]
     pub fn has_agent_of(&self, job: &Job) -> bool {
         self.participants
@@ -278,7 +280,7 @@ impl Room {
             .is_some_and(|one| one.job == Some(job.id()))
     }
 
-    /// The participant that a job is for, while it is in the room.
+    /// Returns a job's target participant, if it is still in the room.
     #[must_use]
     pub fn target_of(&self, job: &Job) -> Option<&Arc<Participant>> {
         let (identity, sid) = job.target.as_ref()?;
@@ -287,7 +289,7 @@ impl Room {
             .filter(|one| one.sid == *sid)
     }
 
-    /// When its options and its metadata were written.
+    /// Returns the write timestamps of the room's options and metadata.
     #[must_use]
     pub fn stamps(&self) -> Stamps {
         let created = || Stamp {
@@ -301,7 +303,7 @@ impl Room {
         })
     }
 
-    /// Publisher of a track and the track, announced or not.
+    /// Looks up a track and its publisher, even if the track is not announced.
     #[must_use]
     pub fn track(&self, sid: &TrackSid) -> Option<(&Arc<Participant>, &Arc<Track>)> {
         let publisher = self.participants.get(self.publishers.get(sid)?)?;
@@ -316,9 +318,9 @@ impl Room {
         })
     }
 
-    /// Whether one more participant that counts toward the limit may come, when `leaving` goes.
+    /// Whether `max_participants` allows one more participant, not counting `leaving`.
     #[must_use]
-    pub fn has_place(&self, leaving: Option<&Identity>) -> bool {
+    pub fn has_free_seat(&self, leaving: Option<&Identity>) -> bool {
         let limit = self.options.max_participants as usize;
         if limit == 0 || self.participants.len() < limit {
             return true;
@@ -326,7 +328,7 @@ impl Room {
         let counted = self
             .participants
             .values()
-            .filter(|present| present.takes_place() && Some(&present.identity) != leaving)
+            .filter(|present| present.needs_seat() && Some(&present.identity) != leaving)
             .count();
         counted < limit
     }

@@ -1,4 +1,5 @@
-//! A published track, with everything that another node needs to take it over or to relay it.
+//! The replicated record of a published track, with all parameters that another node needs for a
+//! takeover or a relay.
 
 use minicbor::{Decode, Encode};
 
@@ -8,18 +9,18 @@ use crate::unit::Size;
 /// Audio or video.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum Kind {
-    /// Sound.
+    /// An audio track.
     #[n(0)]
     Audio,
-    /// Pictures.
+    /// A video track.
     #[n(1)]
     Video,
 }
 
-/// `livekit.TrackSource`, same numbers.
+/// A track's capture source. The values equal those of `livekit.TrackSource`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum Source {
-    /// Not said.
+    /// Unspecified.
     #[n(0)]
     Unknown = 0,
     /// Camera.
@@ -28,15 +29,15 @@ pub enum Source {
     /// Microphone.
     #[n(2)]
     Microphone = 2,
-    /// Screen.
+    /// Screen share video.
     #[n(3)]
     ScreenShare = 3,
-    /// Sound of the shared screen.
+    /// Screen share audio.
     #[n(4)]
     ScreenShareAudio = 4,
 }
 
-/// `livekit.VideoQuality`, same numbers.
+/// Quality level of a video layer. The values equal those of `livekit.VideoQuality`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum Quality {
     /// Lowest layer.
@@ -48,7 +49,7 @@ pub enum Quality {
     /// Highest layer.
     #[n(2)]
     High = 2,
-    /// No picture.
+    /// No video.
     #[n(3)]
     Off = 3,
 }
@@ -56,13 +57,13 @@ pub enum Quality {
 /// End-to-end encryption of a track (`livekit.Encryption.Type`, same numbers).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum Encryption {
-    /// None.
+    /// No end-to-end encryption.
     #[n(0)]
     None = 0,
     /// AES-GCM.
     #[n(1)]
     Gcm = 1,
-    /// Application's own.
+    /// An application-defined scheme.
     #[n(2)]
     Custom = 2,
 }
@@ -70,13 +71,13 @@ pub enum Encryption {
 /// One layer of a codec: a simulcast stream.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Layer {
-    /// Which quality it serves.
+    /// Quality level of the layer.
     #[n(0)]
     pub quality: Quality,
-    /// Picture size the publisher announced.
+    /// Resolution that the publisher announced.
     #[n(1)]
     pub size: Size,
-    /// Announced bits per second.
+    /// Bitrate that the publisher announced, in bits per second.
     #[n(2)]
     pub bitrate_bps: u32,
     /// RTP stream id (`q`, `h`, `f`), empty without simulcast.
@@ -85,7 +86,7 @@ pub struct Layer {
     /// Synchronisation source; 0 until the first packet is seen.
     #[n(4)]
     pub ssrc: u32,
-    /// Of the retransmission stream; 0 if none or unknown.
+    /// SSRC of the RTX stream; 0 if absent or unknown.
     #[n(5)]
     pub repair_ssrc: u32,
 }
@@ -96,8 +97,8 @@ pub struct TrackCodec {
     /// MIME type in lower case, e.g. `video/vp8`; empty until negotiated.
     #[n(0)]
     pub mime: String,
-    /// Format parameters as negotiated with the publisher (`a=fmtp`), needed to relay H.264; with
-    /// [`RED`] behind them if Opus is sent so.
+    /// Format parameters negotiated with the publisher (`a=fmtp`), needed to relay H.264. [`RED`]
+    /// is appended if the publisher sends Opus in RED.
     #[n(1)]
     pub fmtp: String,
     /// Client's id for this encoding's track: the msid track id in its SDP.
@@ -106,22 +107,22 @@ pub struct TrackCodec {
     /// Media section in the publisher's SDP; empty until negotiated.
     #[n(3)]
     pub mid: String,
-    /// Simulcast layers, lowest first; one without simulcast.
+    /// Simulcast layers, lowest first. A track without simulcast has one layer.
     #[n(4)]
     pub layers: Vec<Layer>,
 }
 
-/// Stands among the parameters of Opus that a publisher sends in RED (RFC 2198). Between nodes the track
-/// is plain Opus, and nodes that do not know RED see nothing else in its record.
+/// Format parameter that marks Opus published in RED (RFC 2198). Nodes relay such a track as plain
+/// Opus.
 pub const RED: &str = "red=1";
 
-/// Whether the parameters of an encoding say [`RED`].
+/// Whether the format parameters contain [`RED`].
 #[must_use]
 pub fn is_red(fmtp: &str) -> bool {
     fmtp.split(';').any(|parameter| parameter.trim() == RED)
 }
 
-/// MIME types as LiveKit spells them. Its clients compare some of them letter by letter.
+/// MIME types as LiveKit spells them. Its clients compare some of them case-sensitively.
 const MIME_TYPES: [&str; 10] = [
     "audio/opus",
     "audio/red",
@@ -152,7 +153,7 @@ impl TrackCodec {
 /// A published track; mirrors `livekit.TrackInfo`.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Track {
-    /// Its sid.
+    /// Track sid.
     #[n(0)]
     pub sid: TrackSid,
     /// Audio or video.
@@ -161,13 +162,13 @@ pub struct Track {
     /// Name chosen by the publisher.
     #[n(2)]
     pub name: String,
-    /// Where it comes from.
+    /// Capture source, such as camera or microphone.
     #[n(3)]
     pub source: Source,
     /// Muted by publisher or administrator.
     #[n(4)]
     pub muted: bool,
-    /// Announced picture size.
+    /// Video resolution that the publisher announced.
     #[n(5)]
     pub size: Size,
     /// Published as several layers.
@@ -176,16 +177,16 @@ pub struct Track {
     /// Opus discontinuous transmission is off.
     #[n(7)]
     pub disable_dtx: bool,
-    /// Two channels.
+    /// The audio has two channels.
     #[n(8)]
     pub stereo: bool,
-    /// RED is off.
+    /// Whether redundant audio encoding (RED, RFC 2198) is disabled.
     #[n(9)]
     pub disable_red: bool,
     /// End-to-end encryption.
     #[n(10)]
     pub encryption: Encryption,
-    /// Stream it belongs to, for synchronised playback.
+    /// Media stream of the track, for synchronised playback.
     #[n(11)]
     pub stream: String,
     /// `livekit.AudioTrackFeature` numbers for audio, `livekit.PacketTrailerFeature` numbers for video.
@@ -197,7 +198,8 @@ pub struct Track {
     /// Encodings; the first is the primary.
     #[n(14)]
     pub codecs: Vec<TrackCodec>,
-    /// Media has been seen or the SDP negotiated: others are told of the track.
+    /// Whether other participants see the track. Set once media has arrived or the SDP is
+    /// negotiated.
     #[n(15)]
     pub announced: bool,
 }

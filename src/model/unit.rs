@@ -1,4 +1,4 @@
-//! Quantities with their unit in the type, shared by the cores.
+//! Unit newtypes shared by the sans-IO crates.
 
 use minicbor::{Decode, Encode};
 
@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Bitrate(pub u64);
 
-/// Pixels.
+/// A video resolution.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug, Default)]
 pub struct Size {
     /// Width in pixels.

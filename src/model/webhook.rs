@@ -1,7 +1,7 @@
-//! The outbox: webhook events that their receivers have not confirmed yet.
+//! The outbox of webhook events that await delivery.
 //!
-//! [`crate::apply`] queues an event in the entry that causes it, so no failure can come between the two.
-//! The region's leader posts them and proposes [`WebhookCommand::Confirm`].
+//! [`crate::apply`] queues each event atomically with the change that causes it. The region's
+//! leader posts the events and proposes [`WebhookCommand::Confirm`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,33 +17,34 @@ use crate::participant::{LeaveReason, Participant};
 use crate::room::RoomSummary;
 use crate::track::Track;
 
-/// A room's share of a queue. Its further events are dropped, so it cannot push out those of other rooms.
+/// Maximum bytes of one room's events in one receiver's queue. Further events of that room are
+/// dropped, so that they cannot evict the events of other rooms.
 const ROOM_BYTES_MAX: usize = OUTBOX_BYTES_MAX / 4;
 
-/// Where events go.
+/// The destination of webhook events.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct Receiver {
     /// An `http` or `https` URL.
     #[n(0)]
     pub url: String,
-    /// The API key that signs them; empty: the node's choice.
+    /// The API key that signs the events. If empty, the node chooses the key.
     #[n(1)]
     pub api_key: String,
 }
 
-/// A receiver, and the events that it wants.
+/// A webhook receiver with its event filter.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct Webhook {
-    /// The receiver.
+    /// Destination of the events.
     #[n(0)]
     pub receiver: Receiver,
-    /// If not empty: only these.
+    /// Event names to send. If empty, `exclude` applies.
     #[n(1)]
     pub include: BTreeSet<String>,
-    /// Otherwise: all but these.
+    /// Event names to omit, if `include` is empty.
     #[n(2)]
     pub exclude: BTreeSet<String>,
-    /// Events of tracks have the whole room, not only its name and sid.
+    /// Whether track events carry the full room, rather than only its name and sid.
     #[n(3)]
     pub has_full_room: bool,
 }
@@ -54,21 +55,21 @@ impl Webhook {
     }
 }
 
-/// A job at a change of its status.
+/// Payload of the webhook event for a job's status change.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct JobNotice {
-    /// Its dispatch.
+    /// Id of the job's dispatch.
     #[n(0)]
     pub dispatch: DispatchId,
-    /// That dispatch's request.
+    /// Agent request of the job's dispatch.
     #[cbor(n(1), with = "adapter")]
     pub request: Arc<AgentRequest>,
-    /// The job.
+    /// The job after the change.
     #[n(2)]
     pub job: Job,
 }
 
-/// What an event tells.
+/// Kind and payload of a webhook event.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Notice {
     /// The room was created.
@@ -83,33 +84,33 @@ pub enum Notice {
     /// A participant's media is connected.
     #[n(3)]
     Joined(#[cbor(n(0), with = "adapter")] Arc<Participant>),
-    /// It has left after that.
+    /// An active participant left.
     #[n(4)]
     Left(
         #[cbor(n(0), with = "adapter")] Arc<Participant>,
         #[n(1)] LeaveReason,
     ),
-    /// It has left before that.
+    /// A participant left before its media connected.
     #[n(5)]
     Aborted(
         #[cbor(n(0), with = "adapter")] Arc<Participant>,
         #[n(1)] LeaveReason,
     ),
-    /// A participant has a new track.
+    /// A participant published a track.
     #[n(6)]
     Published(
         #[n(0)] Identity,
         #[n(1)] ParticipantSid,
         #[cbor(n(2), with = "adapter")] Arc<Track>,
     ),
-    /// That track has ended.
+    /// A participant unpublished a track.
     #[n(7)]
     Unpublished(
         #[n(0)] Identity,
         #[n(1)] ParticipantSid,
         #[cbor(n(2), with = "adapter")] Arc<Track>,
     ),
-    /// A job waits, has started or has ended.
+    /// An agent job is pending, has started or has ended.
     #[n(8)]
     Job(#[n(0)] Box<JobNotice>),
 }
@@ -135,13 +136,14 @@ impl Notice {
     }
 }
 
-/// An event in a queue. It is kept encoded, so it holds on to no record of the state.
+/// A queued webhook event. It is stored encoded, so that it holds no `Arc` to a room or participant
+/// record.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct QueuedEvent {
-    /// Its room.
+    /// Room that the event belongs to.
     #[n(0)]
     pub room: RoomName,
-    /// When it happened.
+    /// Time of the event.
     #[n(1)]
     pub at: UnixMillis,
     #[cbor(n(2), with = "minicbor::bytes")]
@@ -149,7 +151,7 @@ pub struct QueuedEvent {
 }
 
 impl QueuedEvent {
-    /// An event of a room.
+    /// Encodes a room's event for queueing.
     #[must_use]
     pub fn new(at: UnixMillis, room: &RoomSummary, notice: &Notice) -> Arc<Self> {
         let mut bytes = minicbor::to_vec((room, notice)).expect("every value has an encoding");
@@ -161,22 +163,22 @@ impl QueuedEvent {
         })
     }
 
-    /// What it was made from.
+    /// Decodes the event. Returns `None` if the bytes are malformed.
     #[must_use]
     pub fn content(&self) -> Option<(RoomSummary, Notice)> {
         minicbor::decode(&self.bytes).ok()
     }
 
-    /// With its place in a queue.
+    /// Returns the event's size in bytes, including an estimate of the queue's overhead.
     fn size(&self) -> usize {
         self.bytes.len() + self.room.as_str().len() + 128
     }
 }
 
-/// What one receiver is owed. Never empty.
+/// The undelivered events of one receiver. Never empty.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct EventQueue {
-    /// By their numbers, oldest first.
+    /// Events by sequence number, oldest first.
     #[cbor(n(0), with = "adapter")]
     pub events: Map<u64, Arc<QueuedEvent>>,
     #[n(1)]
@@ -185,19 +187,20 @@ pub struct EventQueue {
     bytes_by_room: Map<RoomName, usize>,
 }
 
-/// See the module's documentation.
+/// The replicated queues of undelivered webhook events.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Outbox {
-    /// The webhooks in each node's configuration. A receiver gets events while any node names it.
+    /// The webhooks in each node's configuration. A receiver gets events as long as at least one
+    /// node's configuration lists it.
     #[cbor(n(0), with = "adapter")]
     pub configured: Map<NodeId, Arc<BTreeSet<Webhook>>>,
-    /// The events that wait.
+    /// Undelivered events by receiver.
     #[cbor(n(1), with = "adapter")]
     pub queues: Map<Receiver, EventQueue>,
-    /// Their size.
+    /// Total size of the queued events.
     #[n(2)]
     pub bytes: usize,
-    /// Events that were dropped because the outbox was full.
+    /// Number of events dropped because the outbox was full.
     #[n(3)]
     pub dropped: u64,
     #[n(4)]
@@ -205,8 +208,9 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Whether a room has used half its share. Its events then have only its name and sid.
-    pub(crate) fn is_crowded_by(&self, receiver: &Receiver, room: &RoomName) -> bool {
+    /// Returns whether a room's queued events exceed half of [`ROOM_BYTES_MAX`]. Further events
+    /// then describe the room only by name and sid.
+    pub(crate) fn is_near_quota(&self, receiver: &Receiver, room: &RoomName) -> bool {
         self.bytes_of(receiver, room) > ROOM_BYTES_MAX / 2
     }
 
@@ -224,7 +228,8 @@ impl Outbox {
             .any(|one| one.receiver == *receiver)
     }
 
-    /// A full outbox drops the oldest events of the longest queue, so one dead receiver costs the others nothing.
+    /// Queues an event. A full outbox drops the oldest events of the longest queue, so an
+    /// unreachable receiver does not affect other receivers.
     pub(crate) fn push(&mut self, receiver: &Receiver, event: Arc<QueuedEvent>) {
         let of_room = self.bytes_of(receiver, &event.room) + event.size();
         if of_room > ROOM_BYTES_MAX {
@@ -287,7 +292,7 @@ impl Outbox {
         }
     }
 
-    /// The events for a URL that no node names any more are dropped.
+    /// Sets a node's webhooks, and drops the queues of receivers that no node configures any more.
     pub(crate) fn configure(&mut self, node: NodeId, webhooks: &BTreeSet<Webhook>) {
         let before = self.configured.remove(&node).unwrap_or_default();
         if !webhooks.is_empty() {
@@ -303,13 +308,13 @@ impl Outbox {
     }
 }
 
-/// A change of the outbox.
+/// A command for the webhook outbox.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum WebhookCommand {
-    /// A node names the webhooks of its configuration.
+    /// Sets the webhooks from a node's configuration.
     #[n(0)]
     Configure(#[n(0)] NodeId, #[n(1)] BTreeSet<Webhook>),
-    /// These events are delivered, or given up.
+    /// Removes delivered or abandoned events by sequence number.
     #[n(1)]
     Confirm(#[n(0)] Receiver, #[n(1)] Vec<u64>),
 }

@@ -19,14 +19,15 @@ mod interface;
 /// Lifetime of a floating IP on its interface unless it is renewed, in whole seconds. It bounds how
 /// long the address outlives a crashed process.
 pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(3);
-/// Timeout for the external command.
+/// Timeout for the external command that assigns or releases a floating IP.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maps this node's floating IPs to local socket numbers. Cheap to clone.
+/// Maps each floating IP of this node to the number that identifies its UDP socket within a shard.
+/// Cheap to clone.
 #[derive(Clone, Default)]
 pub struct FloatingIps {
-    /// Written by the floating IP task and read by sessions. The lock is never held across an
-    /// await.
+    /// One entry per floating IP, written by the floating IP task and read by sessions. The lock is
+    /// never held across an await.
     slots: Arc<Mutex<Vec<Slot>>>,
 }
 
@@ -98,13 +99,13 @@ pub struct FloatingIpMethod {
 
 impl FloatingIpMethod {
     /// Assigns an address to this host or renews its lifetime. If `announce` is set, also sends
-    /// gratuitous ARP or runs the command.
+    /// gratuitous ARP, or runs the external command if one is configured.
     ///
     /// # Errors
     /// Fails if the command fails, no interface matches, or the kernel refuses the change.
     pub async fn take(&self, address: IpAddr, announce: bool) -> anyhow::Result<()> {
         match &self.command {
-            // An assignment by command does not expire, so it needs no renewal.
+            // An address assigned by the external command does not expire, so it needs no renewal.
             Some(_) if !announce => Ok(()),
             Some(program) => run(program, "take", address).await,
             None if address.is_loopback() => Ok(()),
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn command_runs_on_take_and_release_but_not_on_renewal() {
+    async fn floating_ip_command_runs_on_assignment_and_release_but_not_on_renewal() {
         let folder = tempfile::tempdir().expect("a folder");
         let program = folder.path().join("move");
         let calls = folder.path().join("told");

@@ -6,7 +6,7 @@ use if_addrs::Interface;
 
 /// Returns the host's addresses, IPv4 first, except loopback and link-local ones.
 ///
-/// Interfaces without a carrier are included only if no interface has one, as during boot.
+/// Interfaces whose link is down are included only if all links are down, as during boot.
 #[must_use]
 pub fn addresses() -> Vec<IpAddr> {
     let mut usable = all();
@@ -20,7 +20,7 @@ pub fn addresses() -> Vec<IpAddr> {
     addresses
 }
 
-/// Returns whether any interface has this address, with or without a carrier.
+/// Returns whether any interface has this address, even if its link is down.
 #[must_use]
 pub fn is_assigned(address: IpAddr) -> bool {
     all().iter().any(|one| one.ip() == address)
@@ -93,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_exclude_loopback() {
+    fn host_addresses_exclude_loopback() {
         assert!(is_assigned(Ipv4Addr::LOCALHOST.into()));
         assert!(addresses().iter().all(|address| !address.is_loopback()));
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn link_lookups_by_subnet_name_and_sysfs_agree() {
+    fn interface_lookup_gives_the_same_result_by_subnet_by_name_and_from_sysfs() {
         let address = Ipv4Addr::new(127, 0, 0, 9);
         let link = link_for(address, None);
         assert!(link.is_some());

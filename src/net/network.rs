@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cidr_parsing_and_prefix_matching() {
+    fn parsed_cidr_network_contains_only_addresses_with_its_prefix() {
         for (network, address, is_inside) in [
             ("10.0.0.0/8", "10.9.8.7", true),
             ("10.0.0.0/8", "11.0.0.1", false),

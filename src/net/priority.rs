@@ -3,8 +3,8 @@
 //! Forwarding a packet takes microseconds, but a woken thread may wait for other threads' time
 //! slices. Under a client flood, that wait reached 100 ms.
 
-/// Amount by which a media thread lowers its niceness. Each step gives about 25% more CPU under
-/// contention, at the expense of Raft.
+/// Amount by which a media thread lowers its nice value. Each step gives it about 25% more CPU
+/// under contention, which leaves less for other threads such as Raft's.
 #[cfg(target_os = "linux")]
 const NICENESS_BOOST: i32 = 5;
 /// Time slice of a media thread, in nanoseconds; the kernel's minimum. Since Linux 6.12, threads
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raise_priority_affects_only_the_calling_thread() {
+    fn raising_priority_affects_only_the_calling_thread() {
         let others = niceness();
         let own = std::thread::spawn(|| {
             raise_priority();

@@ -35,7 +35,8 @@ use stream::{Activity, Caller, Stream, StreamConfig};
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between log messages about `accept` errors.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum refused connections that linger for a 503 response. Further ones close immediately.
+/// Maximum number of refused connections kept open to deliver a 503 response. Further refused
+/// connections close immediately.
 const LINGERING_MAX: usize = 64;
 /// Time that a refused client has to read the 503 response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,9 +45,9 @@ const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// File descriptors reserved for storage, media, outgoing connections and closing connections.
 const RESERVED: usize = 512;
 
-/// gRPC middleware that protects a connection from eviction after its first successful call.
+/// gRPC middleware that protects a connection from eviction after its first successful RPC.
 ///
-/// Use it as the outermost layer. Unauthenticated calls fail with a `grpc-status` header, so their
+/// Use it as the outermost layer. Unauthenticated RPCs fail with a `grpc-status` header, so their
 /// connections stay evictable.
 pub async fn admit_callers(request: Request, next: Next) -> Response {
     let caller = Caller::of(request.extensions()).cloned();
@@ -62,19 +63,19 @@ pub async fn admit_callers(request: Request, next: Next) -> Response {
 /// Connection limits per port, chosen to fit the file descriptor limit of the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PortQuotas {
-    /// Limit for all client ports together.
+    /// Maximum number of connections on all client-facing ports together.
     pub http: usize,
-    /// Limit for the cluster port.
+    /// Maximum number of connections on the cluster port.
     pub cluster: usize,
-    /// Limit for the admin port.
+    /// Maximum number of connections on the admin port.
     pub admin: usize,
-    /// Limit for the metrics port.
+    /// Maximum number of connections on the metrics port.
     pub metrics: usize,
 }
 
 impl PortQuotas {
-    /// Divides `descriptors` among the ports. HTTP gets at most `http_max`, or all remaining
-    /// descriptors if that is 0.
+    /// Divides `descriptors` file descriptors among the ports. HTTP gets the remainder, limited to
+    /// `http_max` unless `http_max` is 0.
     #[must_use]
     pub fn of(descriptors: usize, http_max: usize) -> Self {
         let (cluster, admin, metrics) = (
@@ -324,7 +325,8 @@ impl Port {
     }
 }
 
-/// Whether the error is about the accepted connection and not about the port (accept(2)).
+/// Returns whether an `accept` error affects only the new connection, and not the listening socket
+/// (accept(2)).
 fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),

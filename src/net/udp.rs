@@ -52,10 +52,10 @@ pub enum Offload {
     Segments,
 }
 
-/// A non-blocking UDP socket whose wait other threads can interrupt.
+/// A non-blocking UDP socket. Other threads can interrupt [`Socket::wait`] through a [`Waker`].
 pub struct Socket {
     socket: UdpSocket,
-    /// This socket's number within the shard.
+    /// The number that identifies this socket among the shard's UDP sockets. The main socket is 0.
     local: Local,
     wake: UnixStream,
     waker: Waker,
@@ -124,8 +124,9 @@ impl Socket {
         socket2::SockRef::from(&self.socket).set_reuse_address(true)
     }
 
-    /// Binds a secondary socket, which sends only datagrams whose path has the socket number
-    /// `local`. Sharing a wildcard socket's port needs [`Self::allow_secondary`].
+    /// Binds an additional socket for a shard, identified by the number `local`. It sends only
+    /// datagrams whose path has that number. To share a wildcard socket's port, first call
+    /// [`Self::allow_secondary`] on that socket.
     ///
     /// # Errors
     /// Returns the OS error.
@@ -138,8 +139,9 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Opens a second socket on the same address, which receives routine RTCP receiver reports with
-    /// arrival timestamps. Another node still cannot bind the port.
+    /// Opens a second socket on the same address, to which the kernel steers non-urgent RTCP
+    /// receiver reports with arrival timestamps. A second node on this host still cannot bind the
+    /// port.
     ///
     /// # Errors
     /// Fails if the OS cannot steer datagrams. This socket then continues to receive all of them.
@@ -241,9 +243,9 @@ impl Socket {
         if self.poll_fds[0].revents != 0 {
             let mut drained = [0; 64];
             while matches!(self.wake.read(&mut drained), Ok(count) if count == drained.len()) {}
-            // Clear the flag only after draining the pipe. Otherwise a concurrent wake-up could be
-            // drained and leave the flag set forever. A waker that saw the flag set has already
-            // queued its work.
+            // Clear `pending` only after draining the pipe. In the other order, a concurrent waker
+            // could set the flag and have its byte drained, which would suppress all later
+            // wake-ups. A waker that skips its write meanwhile has already queued its work.
             self.waker.pending.swap(false, Ordering::AcqRel);
         }
         Ok(())
@@ -255,13 +257,14 @@ impl Socket {
         self.poll_fds[CONNECTIONS_INDEX].fd = poll.unwrap_or(-1);
     }
 
-    /// Makes [`Self::wait`] also return when the report socket is readable. `None` stops watching
-    /// it.
+    /// Makes [`Self::wait`] also return when `reports`, the socket for RTCP receiver reports, is
+    /// readable. `None` stops watching it.
     pub fn watch_reports(&mut self, reports: Option<&Self>) {
         self.poll_fds[REPORTS_INDEX].fd = reports.map_or(-1, |reports| reports.socket.as_raw_fd());
     }
 
-    /// Returns whether the report socket was readable in the last wait.
+    /// Returns whether the socket for RTCP receiver reports was readable in the last
+    /// [`Self::wait`].
     #[must_use]
     pub fn saw_reports(&self) -> bool {
         self.poll_fds[REPORTS_INDEX].revents != 0
@@ -329,8 +332,9 @@ impl Socket {
         self.send_while(queue, &|| true)
     }
 
-    /// Like [`Self::send`], but drops the remaining datagrams once `may_send` returns false. The
-    /// check runs right before each batch, because the process can be paused at any point.
+    /// Like [`Self::send`], but drops the remaining datagrams once `may_send` returns false.
+    /// `may_send` is checked right before each batch, because an earlier result is stale if the
+    /// process was suspended meanwhile.
     pub fn send_while(&mut self, queue: &TransmitQueue, may_send: &dyn Fn() -> bool) -> Sent {
         let own = PathKind::Udp(self.local);
         if !queue
@@ -418,7 +422,8 @@ pub fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         raw.set_only_v6(false)?;
     }
-    // Refused sizes are not fatal: small buffers lose packets only under load.
+    // Ignore a failure to enlarge the socket buffers, because small buffers lose packets only under
+    // load.
     let _ = raw.set_recv_buffer_size(BUFFER_BYTES);
     let _ = raw.set_send_buffer_size(BUFFER_BYTES);
     raw.set_nonblocking(true)?;

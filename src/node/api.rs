@@ -1,8 +1,8 @@
-//! The HTTP port: signalling, server API, health and demo page, on axum.
+//! The HTTP port: signalling, server API, health check and demo page, on axum.
 //!
-//! `run` starts it on the node's own port and, if configured, on one that several nodes of a machine
-//! share. It decides nothing: [`rtc`] hands upgrade requests to `signal` and `session`, [`twirp`]
-//! hands API calls to `signal::api`.
+//! `run` serves it on the node's own port, and optionally on a port shared by a host's nodes.
+//! [`rtc`] passes upgrade requests to `signal` and `session`. [`twirp`] passes API calls to
+//! `signal::api`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -51,47 +51,47 @@ pub use metrics::router as metrics_router;
 pub use rtc::JoinLimit;
 pub use serve::{Io, serve, serve_one};
 
-/// How long browsers may remember the answer to a preflight request.
-const PREFLIGHT_AGE: Duration = Duration::from_secs(86_400);
-/// How long the answer about this node's health waits for a new leader. Elections after a leader's death take less, and
-/// load balancers wait longer.
-const ELECTION_MAX: Duration = Duration::from_millis(500);
-/// Connections the kernel holds before they are accepted.
+/// How long browsers may cache a CORS preflight response.
+const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(86_400);
+/// How long a health check waits for a Raft leader to be elected. It exceeds a normal election, and
+/// is below load balancers' timeouts.
+const ELECTION_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Listen backlog: the maximum number of connections that the kernel queues for `accept`.
 const BACKLOG: i32 = 1024;
 
-/// What the handlers work with.
+/// State shared by all HTTP handlers.
 pub struct Shared {
     /// Configuration.
     pub config: Arc<Config>,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Sessions.
+    /// Starts and finds participants' sessions.
     pub sessions: Arc<Sessions>,
-    /// The region's group.
+    /// The region's Raft group.
     pub group: Group,
     /// Links to other nodes.
     pub mesh: Mesh,
-    /// Who was taken over.
+    /// History of recent takeovers.
     pub takeovers: History,
-    /// Where clients reach this region.
+    /// The client URL of this region.
     pub region_url: String,
     /// Limits new joins.
     pub joins: JoinLimit,
-    /// Numbers signal connections.
+    /// Allocates ids for signal connections.
     pub connections: ConnectionIds,
-    /// Reads requests' bodies.
+    /// Reads request bodies within the size, time and memory limits.
     pub bodies: Bodies,
     /// Memory for responses that clients have not read yet.
     pub unread_memory: Budget,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
-    /// Whether the process takes new participants; see [`Shared::is_open`].
+    /// Whether the process accepts new participants; see [`Shared::is_open`].
     pub open: Arc<AtomicBool>,
 }
 
 impl Shared {
-    /// Whether new participants are welcome: the process is not stopping, and the log says that this node
-    /// serves. A draining one takes nobody, and balancers are to know.
+    /// Whether this node accepts joins: it is not stopping or draining, and its region is in
+    /// service.
     fn is_open(&self) -> bool {
         let state = self.group.state();
         let own = state.nodes.get(&self.node);
@@ -104,12 +104,12 @@ impl Shared {
 /// All routes of the HTTP port.
 pub fn router(shared: Arc<Shared>) -> Router {
     let cors = CorsLayer::new()
-        // As LiveKit answers. Any page may ask: tokens decide what it gets.
+        // Like LiveKit, allow any origin: tokens control access.
         .allow_origin(AllowOrigin::mirror_request())
         .expose_headers(Any)
         .allow_methods(AllowMethods::mirror_request())
         .allow_headers(AllowHeaders::mirror_request())
-        .max_age(PREFLIGHT_AGE);
+        .max_age(PREFLIGHT_MAX_AGE);
     Router::new()
         .route("/", get(health))
         .route("/agent", get(agent::open))
@@ -117,16 +117,16 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .merge(regions::routes())
         .merge(twirp::routes())
         .layer(cors)
-        // Not for the pages of others: what it answers needs no token.
+        // The demo API needs no token, so it stays outside the permissive CORS layer.
         .merge(demo::routes(&shared))
         .with_state(shared)
 }
 
-/// 200 while this node can take participants, 406 otherwise, as load balancers know it.
+/// Health check for load balancers: 200 while this node accepts participants, otherwise 406.
 async fn health(State(shared): State<Arc<Shared>>) -> Response {
     if !shared.is_open() {
         (StatusCode::NOT_ACCEPTABLE, "Not Ready").into_response()
-    } else if is_led(&shared.group).await {
+    } else if wait_for_leader(&shared.group).await {
         (StatusCode::OK, "OK").into_response()
     } else {
         (
@@ -137,17 +137,17 @@ async fn health(State(shared): State<Arc<Shared>>) -> Response {
     }
 }
 
-/// As [`can_change`], once an election that is under way is over. A load balancer that asks in that moment would
-/// otherwise find no node ready, and turn away clients whose node has just died.
-async fn is_led(group: &Group) -> bool {
-    wait_until(ELECTION_MAX, || can_change(&group.status())).await
+/// Waits for a running Raft election to finish, then returns whether proposals can commit. Without
+/// the wait, a load balancer would find no ready node during an election.
+async fn wait_for_leader(group: &Group) -> bool {
+    wait_until(ELECTION_WAIT_MAX, || can_change(&group.status())).await
 }
 
-/// Opens a listening TCP port. `shared`: other processes of this machine may open it too, and the
-/// kernel deals new connections out among them.
+/// Opens a TCP listener. `shared` sets `SO_REUSEPORT`, so that several processes can share the
+/// port.
 ///
 /// # Errors
-/// The system's, for example `AddrInUse`.
+/// Returns the OS error, for example `AddrInUse`.
 pub fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
@@ -188,7 +188,7 @@ fn bearer(headers: &HeaderMap) -> &str {
     }
 }
 
-/// A plain text answer.
+/// Builds a plain text response.
 fn text(status: u16, text: impl Into<String>) -> Response {
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     (status, text.into()).into_response()

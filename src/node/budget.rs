@@ -1,20 +1,20 @@
-//! How much one source may write into the log.
+//! Rate limits for writes to the log.
 //!
-//! Each change costs every node memory, disk and time, so a session has a rate of its own, and the
-//! server API of a node another one. What comes faster waits, and with it only the client that sent
-//! it.
+//! Each change costs every node memory, disk and time. Each session therefore has its own limit,
+//! and a node's server API has another. Exceeding a limit affects only that writer.
 
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::Command;
 use flotilla_model::rate::{RateLimiter, cost};
 
-/// Burst tolerance of both write rates.
+/// Burst allowance of the change and byte rate limits, as a duration at the full rate.
 const BURST: Duration = Duration::from_secs(10);
-/// Initial burst of the byte rate. It is small, so that a client cannot gain a full burst by rejoining.
+/// A new writer's burst allowance for bytes. It is small, so that a client cannot gain a full burst
+/// by rejoining.
 const INITIAL_BYTE_BURST: Duration = Duration::from_secs(1);
 
-/// A rate of changes. 0 means no limit.
+/// A rate limit for Raft log writes. A field of 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteRate {
     /// Changes per second.
@@ -23,16 +23,16 @@ pub struct WriteRate {
     pub bytes: u32,
 }
 
-/// The rates of a node's sources.
+/// A node's write rate limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteRates {
-    /// Of each session.
+    /// The limit for each session.
     pub session: WriteRate,
-    /// Of all calls of the server API together.
+    /// The limit for all server API calls together.
     pub api: WriteRate,
 }
 
-/// What is left of a source's rate.
+/// Rate limiter for one writer's changes and bytes.
 #[derive(Debug)]
 pub struct WriteBudget {
     rate: WriteRate,
@@ -41,7 +41,7 @@ pub struct WriteBudget {
 }
 
 impl WriteBudget {
-    /// The budget of a new source.
+    /// Creates the budget of a new writer.
     #[must_use]
     pub fn new(rate: WriteRate, now: Instant) -> Self {
         let [changes, mut bytes] = [RateLimiter::new(BURST); 2];
@@ -53,8 +53,7 @@ impl WriteBudget {
         }
     }
 
-    /// Takes a change of this many bytes from the budget. Returns how long it has to wait: until
-    /// what was taken before is paid off.
+    /// Charges a change of `bytes` bytes. Returns the delay that earlier changes impose on it.
     pub fn take(&mut self, now: Instant, bytes: usize) -> Duration {
         let wait = self.wait(now);
         self.changes.take(now, cost(1, self.rate.changes));
@@ -62,12 +61,12 @@ impl WriteBudget {
         wait
     }
 
-    /// Takes a change if it need not wait. Returns whether it was taken.
+    /// Charges a change only if it needs no delay. Returns whether it was charged.
     pub fn try_take(&mut self, now: Instant, bytes: usize) -> bool {
         self.wait(now).is_zero() && self.take(now, bytes).is_zero()
     }
 
-    /// How long a change has to wait now.
+    /// Returns the delay that the rate limit imposes on a change at `now`.
     #[must_use]
     pub fn wait(&self, now: Instant) -> Duration {
         let ready_at = self.changes.ready_at().max(self.bytes.ready_at());
@@ -75,7 +74,7 @@ impl WriteBudget {
     }
 }
 
-/// Bytes of a change in the log; 0 for those by which a client comes and goes, which never wait.
+/// Returns a command's encoded size, or 0 for joins, leaves and moves, which are never delayed.
 #[must_use]
 pub fn size(command: &Command) -> usize {
     match command {
@@ -98,16 +97,16 @@ mod tests {
     };
 
     #[test]
-    fn a_burst_is_free_and_what_follows_comes_at_the_rate() {
+    fn writes_beyond_the_burst_allowance_are_paced_at_the_rate_limit() {
         let now = Instant::now();
         let mut budget = WriteBudget::new(RATE, now);
         for _ in 0..=100 {
             assert_eq!(budget.take(now, 1), Duration::ZERO);
         }
-        // One more than the burst has been taken: a tenth of a second.
+        // The burst allowance is used up, so each further change waits another 100 ms.
         assert_eq!(budget.take(now, 1), Duration::from_millis(100));
         assert_eq!(budget.take(now, 1), Duration::from_millis(200));
-        // Unused time does not add up.
+        // A long idle period refills the allowance only up to the burst size.
         let later = now + Duration::from_secs(3600);
         for _ in 0..=100 {
             assert_eq!(budget.take(later, 1), Duration::ZERO);
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn large_changes_are_paid_off_by_those_that_follow() {
+    fn large_change_delays_the_following_changes() {
         let now = Instant::now();
         let mut budget = WriteBudget::new(RATE, now);
         assert_eq!(budget.take(now, 15_000), Duration::ZERO);
@@ -125,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_no_limit() {
+    fn zero_rate_disables_the_limit() {
         let now = Instant::now();
         let rate = WriteRate {
             changes: 0,

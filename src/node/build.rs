@@ -1,4 +1,4 @@
-//! Compiles the gRPC contracts of this crate without `protoc`, and embeds the built demo page.
+//! Compiles the node's `.proto` files without `protoc`, and embeds the built demo page.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ fn main() -> Outcome {
 /// Writes a table of the files in `src/console/dist`; an empty one if the page has not been built.
 fn embed_page(out: &Path) -> Outcome {
     let dist = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../console/dist");
-    // Cargo reruns this script on every build while a watched path is missing or newer than the last run.
-    // A read-only source tree only costs those reruns, so errors are ignored.
+    // Create and backdate `dist`, because Cargo reruns this script while a watched path is missing
+    // or new. Errors are ignored: in a read-only source tree, they only cause reruns.
     if std::fs::create_dir(&dist).is_ok() {
         let _ = std::fs::File::open(&dist)
             .and_then(|folder| folder.set_modified(std::time::UNIX_EPOCH));

@@ -1,4 +1,5 @@
-//! The wall clock, for whatever is compared between nodes or shown to people. Waits use `Instant`.
+//! Time helpers. The wall clock is for timestamps that are displayed or compared between nodes.
+//! Timers use `Instant`.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -12,7 +13,7 @@ pub fn wall_clock_ms() -> u64 {
         })
 }
 
-/// Polls a condition until it holds or the time is over. Returns whether it holds.
+/// Polls a condition until it holds or `limit` elapses. Returns whether it holds.
 pub async fn wait_until(limit: Duration, holds: impl Fn() -> bool) -> bool {
     let polled = async {
         while !holds() {
@@ -22,7 +23,7 @@ pub async fn wait_until(limit: Duration, holds: impl Fn() -> bool) -> bool {
     tokio::time::timeout(limit, polled).await.is_ok()
 }
 
-/// Returns at this time; never, if there is none.
+/// Sleeps until `wake`, or forever if it is `None`.
 pub(crate) async fn sleep_until(wake: Option<Instant>) {
     match wake {
         Some(wake) => tokio::time::sleep_until(wake.into()).await,

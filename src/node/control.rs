@@ -1,8 +1,8 @@
-//! What keeps a node in step with the log: it registers, follows the feed, closes gaps between
-//! intent and engines, says which nodes are lost and lets those go whose clients do not come back.
+//! The node's control loops: registration, the feed task, relay reconciliation, failure detection
+//! and orphan removal.
 //!
 //! ```text
-//! group.feed ─ change ─┬─ reconcile ─ orders ─ shards     (first: engines know of relayed tracks
+//! group.feed ─ change ─┬─ reconcile ─ commands ─ shards   (first: engines know of relayed tracks
 //!                      ├─ mesh: links to the nodes          before sessions subscribe to them)
 //!                      └─ hub ─ sessions
 //! ```
@@ -38,45 +38,45 @@ pub mod regions;
 pub mod register;
 
 use crate::takeover::Takeover;
-use health::Outcomes;
-use reconcile::{Reconciler, ShardOrder};
+use health::JoinOutcomes;
+use reconcile::{ReconcileAction, Reconciler};
 
-/// How often rooms and participants are counted. A region without participants begins to rest then.
+/// Interval for counting rooms and participants, and for detecting an idle region.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a relay stays that nobody at home here wants any more: whom it was for may have moved just now,
-/// and lends where it stood.
+/// How long a relay stays up after its last subscriber is gone. A subscriber that is moving to
+/// another node needs the track until its connection snapshot is taken.
 const RELAY_LINGER: Duration = Duration::from_secs(1);
 
-/// The feed task.
+/// The task that applies the Raft group's change feed to the shards, the mesh and the hub.
 pub struct Follower {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// This start of it.
+    /// This node's boot id.
     pub boot: BootId,
-    /// The region's group.
+    /// The region's Raft group.
     pub group: Group,
-    /// Rooms' sessions.
+    /// Routes room events to local sessions.
     pub hub: Hub,
     /// Links to other nodes.
     pub mesh: Mesh,
-    /// Engines.
+    /// The media shards.
     pub shards: Arc<Shards>,
-    /// What engines report beside sessions' events.
+    /// Engine events that belong to no session.
     pub shard_events: mpsc::Receiver<ShardEvent>,
     /// The takeover store and history.
     pub takeover: Arc<Takeover>,
-    /// How joins came out.
-    pub outcomes: Outcomes,
-    /// Counters.
+    /// Recent join outcomes, for the health check.
+    pub outcomes: JoinOutcomes,
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
 impl Follower {
-    /// Follows the log until the group stops.
+    /// Applies committed changes until the Raft group stops.
     ///
     /// # Errors
-    /// Always: the group stopped, or the shards are gone.
+    /// Returns only with an error: the Raft group or the shards have stopped.
     pub async fn run(mut self) -> anyhow::Result<()> {
         let mut feed = self.group.feed();
         let addresses = self.shards.handles().iter().map(|shard| shard.address);
@@ -84,7 +84,7 @@ impl Follower {
         let mut state = feed.start().clone();
         self.restart(&mut reconciler, &state).await;
         let mut count = tokio::time::interval(COUNT_INTERVAL);
-        let mut ending: VecDeque<(Instant, ShardOrder)> = VecDeque::new();
+        let mut ending: VecDeque<(Instant, ReconcileAction)> = VecDeque::new();
         loop {
             let ends = ending.front().map(|(at, _)| *at);
             tokio::select! {
@@ -97,19 +97,19 @@ impl Follower {
                         let before = &change.before;
                         self.takeover.history.decided(before, &state, &change.events);
                         self.takeover.store.handle_events(before, &change.events);
-                        self.outcomes.note(Instant::now(), self.node, &change.events);
-                        if change.events.iter().any(Event::is_of_nodes) {
+                        self.outcomes.record(Instant::now(), self.node, &change.events);
+                        if change.events.iter().any(Event::is_node_event) {
                             self.link(&state);
                         }
-                        let mut orders = reconciler.change(&change.events, &state);
+                        let mut actions = reconciler.change(&change.events, &state);
                         let at = Instant::now() + RELAY_LINGER;
-                        let waiting = orders.extract_if(.., |order| Reconciler::may_wait(order, &state));
-                        ending.extend(waiting.map(|order| (at, order)));
-                        self.send(orders).await;
-                        self.hub.pass_on(&change);
+                        let waiting = actions.extract_if(.., |action| Reconciler::may_delay(action, &state));
+                        ending.extend(waiting.map(|action| (at, action)));
+                        self.send(actions).await;
+                        self.hub.dispatch_change(&change);
                     }
                     Err(FeedError::Lagged(lagged)) => {
-                        warn!(after = lagged.after.0, "the feed had a gap; going on from the newest state");
+                        warn!(after = lagged.after.0, "the feed had a gap; restarting from the newest state");
                         self.metrics.feed_lags.inc();
                         state = feed.restart();
                         self.restart(&mut reconciler, &state).await;
@@ -120,46 +120,48 @@ impl Follower {
                     }
                 },
                 event = self.shard_events.recv() => match event {
-                    Some(ShardEvent::AudioLevels(levels)) => self.hub.speak(&levels),
+                    Some(ShardEvent::AudioLevels(levels)) => self.hub.distribute_levels(&levels),
                     Some(ShardEvent::RelayStarted { track, from }) => {
                         debug!(%track, peer = %from, "relay carries packets");
                     }
                     Some(ShardEvent::Restarted { shard }) => {
-                        info!(shard, "telling the new engine of its relays");
+                        info!(shard, "restoring relays on the restarted engine");
                         reconciler.forget_shard(shard);
-                        let orders = reconciler.everything(&state);
-                        self.send(orders).await;
+                        let actions = reconciler.reconcile_all(&state);
+                        self.send(actions).await;
                     }
                     None => anyhow::bail!("the shards stopped"),
                 },
                 () = sleep_until(ends) => {
-                    let due = ending.pop_front().map(|(_, order)| order);
-                    let due = due.filter(|order| !reconciler.is_wanted_again(order, &state));
+                    let due = ending.pop_front().map(|(_, action)| action);
+                    let due = due.filter(|action| !reconciler.is_wanted_again(action, &state));
                     self.send(due.into_iter().collect()).await;
                 }
                 _ = count.tick() => {
                     self.count(&state);
                     self.set_idle(is_idle(&state));
-                    self.hub.forget_old();
+                    self.hub.evict_expired();
                     self.takeover.store.expire(Instant::now(), &state);
                 }
             }
         }
     }
 
-    /// Everything anew from a state: at the start and after a gap.
+    /// Resynchronizes the node's components with `state`, at startup and after the change feed
+    /// skipped changes.
     async fn restart(&self, reconciler: &mut Reconciler, state: &Arc<State>) {
         self.set_idle(false);
         self.link(state);
-        let orders = reconciler.everything(state);
-        self.send(orders).await;
+        let actions = reconciler.reconcile_all(state);
+        self.send(actions).await;
         self.takeover.store.handle_gap(state);
         self.hub.restart(state.clone());
     }
 
-    /// Any event ends an idle time, because only a look at all rooms can show that it goes on.
+    /// Records whether the region has no participants. Callers clear the flag on any event, and set
+    /// it only after scanning all rooms.
     fn set_idle(&self, is_idle: bool) {
-        self.mesh.signs().set_idle(is_idle);
+        self.mesh.liveness().set_idle(is_idle);
         self.metrics.region_idle.set(is_idle.into());
     }
 
@@ -173,15 +175,15 @@ impl Follower {
             });
         self.mesh.set_all_nodes(&nodes, &remote);
         if is_idle(state) {
-            self.mesh.signs().keep_former_promises();
+            self.mesh.liveness().honor_previous_grace();
         }
     }
 
-    async fn send(&self, orders: Vec<ShardOrder>) {
-        for order in orders {
-            debug!(shard = order.shard, command = ?order.command, "reconcile");
-            if let Some(shard) = self.shards.handles().get(order.shard) {
-                shard.command(order.command).await;
+    async fn send(&self, actions: Vec<ReconcileAction>) {
+        for action in actions {
+            debug!(shard = action.shard, command = ?action.command, "reconcile");
+            if let Some(shard) = self.shards.handles().get(action.shard) {
+                shard.command(action.command).await;
             }
         }
     }

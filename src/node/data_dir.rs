@@ -1,7 +1,7 @@
-//! What a node keeps beside its log: whose data folder it is, and the cluster's DTLS certificate.
+//! The files next to the log: the data folder's owner and the cluster's DTLS certificate.
 //!
-//! The certificate is one for the whole cluster, so that a client's next node shows the same
-//! fingerprint. The founder makes it; others get it when they enroll ([`crate::mesh::enroll`]).
+//! All nodes share one certificate, so clients see the same fingerprint after a takeover. The
+//! bootstrap node generates it, and others receive it when they enroll ([`crate::mesh::enroll`]).
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,82 +18,83 @@ const OWNER: &str = "node.json";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 const RAFT: &str = "raft";
-/// The last format whose `node.json` had no `format` field.
+/// The last data folder format version whose `node.json` had no `format` field.
 const UNMARKED_FORMAT: u64 = 2;
 
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]
 pub enum DataDirError {
-    /// Input or output.
+    /// An I/O operation failed.
     #[error("data folder {path}: {source}; check cluster.data_dir and its access rights")]
     Io {
         /// File or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
     /// The folder has a format that this build does not read.
     #[error(transparent)]
     Format(#[from] OpenError),
-    /// Another cluster's.
+    /// The folder belongs to another cluster.
     #[error(
         "data folder {path} belongs to cluster `{found}`, the configuration says `{wanted}`: \
          use another cluster.data_dir, or correct cluster.name"
     )]
     OtherCluster {
-        /// Folder.
+        /// Path of the data folder.
         path: PathBuf,
-        /// Its cluster.
+        /// The stored cluster name.
         found: String,
-        /// The configured one.
+        /// The configured cluster name.
         wanted: String,
     },
-    /// Another node's.
+    /// The folder belongs to another node.
     #[error(
         "data folder {path} belongs to node {found}, the configuration says node {wanted}: \
          use another cluster.data_dir, or correct cluster.node_id"
     )]
     OtherNode {
-        /// Folder.
+        /// Path of the data folder.
         path: PathBuf,
-        /// Its node.
+        /// The stored node id.
         found: u64,
-        /// The configured one.
+        /// The configured node id.
         wanted: u64,
     },
-    /// Another region's.
+    /// The folder belongs to another region.
     #[error(
         "data folder {path} belongs to region `{found}`, the configuration says `{wanted}`: correct cluster.region"
     )]
     OtherRegion {
-        /// Folder.
+        /// Path of the data folder.
         path: PathBuf,
-        /// Its region.
+        /// The stored region.
         found: String,
-        /// The configured one.
+        /// The configured region.
         wanted: String,
     },
-    /// Damaged.
+    /// A file is corrupt.
     #[error("{path} is damaged: {reason}; restore it from a backup")]
     Damaged {
-        /// File.
+        /// Path of the corrupt file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         reason: String,
     },
 }
 
-/// Whose folder it is.
+/// The node that owns the folder, as stored in `node.json`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 struct Owner {
-    /// The format of the folder. The Raft store takes precedence once it exists.
+    /// The data folder's format version. Once the Raft store exists, the version recorded there
+    /// takes precedence.
     format: Option<u64>,
     cluster: String,
     node: u64,
-    /// Nodes to join at, given with `cluster join`.
+    /// Seed addresses given to `cluster join`.
     #[serde(default)]
     seeds: Vec<String>,
-    /// Known once the node is in a cluster.
+    /// The node's region, or `None` until the node is in a cluster.
     #[serde(default)]
     region: Option<String>,
 }
@@ -156,13 +157,13 @@ impl DataDir {
         self.write(OWNER, text.as_bytes())
     }
 
-    /// Nodes to join at.
+    /// Returns the stored seed addresses.
     #[must_use]
     pub fn seeds(&self) -> &[String] {
         &self.owner.seeds
     }
 
-    /// Remembers nodes to join at.
+    /// Stores the seed addresses.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -171,7 +172,7 @@ impl DataDir {
         self.write_owner()
     }
 
-    /// Refuses a region that is not the folder's.
+    /// Checks that `region` matches the region stored in the data folder.
     ///
     /// # Errors
     /// [`DataDirError::OtherRegion`].
@@ -197,7 +198,8 @@ impl DataDir {
         }
     }
 
-    /// The log entry that tells a new region of the others, if this node founded one.
+    /// Returns the log entry that lists the existing regions, if this node bootstrapped a new
+    /// region.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -214,7 +216,7 @@ impl DataDir {
         }
     }
 
-    /// Keeps that entry for the node's first start.
+    /// Stores the entry for [`Self::introduction`].
     ///
     /// # Errors
     /// The file cannot be written.
@@ -228,7 +230,7 @@ impl DataDir {
         self.path.join(RAFT)
     }
 
-    /// The cluster's certificate, if it is here.
+    /// Returns the cluster's DTLS certificate, or `None` if none is stored.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -241,7 +243,7 @@ impl DataDir {
         }
     }
 
-    /// Keeps the cluster's certificate.
+    /// Stores the cluster's certificate.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -249,7 +251,7 @@ impl DataDir {
         self.write(CERTIFICATE, pem.as_bytes())
     }
 
-    /// Writes a file whole or not at all, readable for its owner only, and durable.
+    /// Writes a file atomically and durably, with mode 0600.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let file = self.path.join(name);
         let fresh = self.path.join(format!("{name}.new"));
@@ -289,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_stays_with_its_node_and_cluster() {
+    fn folder_reopens_only_for_the_same_node_and_cluster() {
         let folder = tempfile::tempdir().expect("folder");
         let path = folder.path().join("data");
         let mut data = DataDir::open(&path, "one", 1).expect("new");
@@ -328,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_named() {
+    fn corrupt_owner_file_is_named_in_the_error() {
         let folder = tempfile::tempdir().expect("folder");
         fs::write(folder.path().join(OWNER), "{").expect("written");
         let error = DataDir::open(folder.path(), "one", 1).expect_err("damaged");
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_the_owners_alone() {
+    fn certificate_file_has_mode_0600() {
         use std::os::unix::fs::PermissionsExt as _;
         let folder = tempfile::tempdir().expect("folder");
         let data = DataDir::open(folder.path(), "one", 1).expect("new");

@@ -29,7 +29,7 @@ use rooms::{Outgoing, Rooms};
 
 /// Interval for checking whether paused senders can resume. A higher value leaves receivers idle; a
 /// lower one costs CPU.
-const PACE_INTERVAL: Duration = Duration::from_millis(20);
+const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The node's router for room events, data messages and speaker levels. Cheap to clone.
 #[derive(Clone)]
@@ -41,7 +41,8 @@ struct Shared {
     mesh: Mesh,
     metrics: Arc<Metrics>,
     calls: calls::Calls,
-    /// Shared by the feed task, sessions and the mesh. No holder of the lock blocks.
+    /// Routing state of all rooms, shared by the feed task, sessions and the mesh. Code must not
+    /// block while holding the lock.
     rooms: Mutex<Rooms>,
     sessions_ended: AtomicU64,
     /// Wakes the backpressure task when a sender is paused.
@@ -86,12 +87,12 @@ impl Hub {
                 share,
             } = outgoing;
             let mesh = &self.shared.mesh;
-            mesh.send_to_start(to, boot, body, reliable, receipt.as_ref());
+            mesh.send_to_boot(to, boot, body, reliable, receipt.as_ref());
             if let Some(share) = share {
-                mesh.keep_while_busy(to, share);
+                mesh.hold_while_congested(to, share);
             }
         }
-        let (metrics, missed) = (&self.shared.metrics, rooms.take_missed());
+        let (metrics, missed) = (&self.shared.metrics, rooms.take_drop_counts());
         metrics.mesh_malformed.inc_by(rooms.take_malformed());
         metrics.reliable_skipped.inc_by(missed.reliable);
         metrics.lossy_dropped.inc_by(missed.lossy);
@@ -128,8 +129,8 @@ impl Hub {
 
     /// Returns whether any local session was taken over from another node less than `within` ago.
     #[must_use]
-    pub fn has_newcomers(&self, within: Duration) -> bool {
-        self.lock().has_newcomers(Instant::now(), within)
+    pub fn has_recent_takeovers(&self, within: Duration) -> bool {
+        self.lock().has_recent_takeovers(Instant::now(), within)
     }
 
     /// Returns whether this node has a session with this sid.
@@ -175,8 +176,8 @@ impl Hub {
 
     /// Returns whether a local session's participant has another home in `state`, or has left.
     #[must_use]
-    pub fn has_strays(&self, state: &State) -> bool {
-        self.lock().has_strays(state)
+    pub fn has_stale_sessions(&self, state: &State) -> bool {
+        self.lock().has_stale_sessions(state)
     }
 
     /// Delivers a message to every local session.
@@ -185,12 +186,12 @@ impl Hub {
     }
 
     /// Dispatches a committed change to the local sessions. Must be called in log order.
-    pub fn pass_on(&self, change: &Arc<Change>) {
-        self.change(|rooms, now| rooms.pass_on(now, UnixMillis(wall_clock_ms()), change));
+    pub fn dispatch_change(&self, change: &Arc<Change>) {
+        self.change(|rooms, now| rooms.dispatch_change(now, UnixMillis(wall_clock_ms()), change));
     }
 
-    /// Resets to `state` at the start of the change feed or after a gap. Each session receives the
-    /// snapshot to resynchronize.
+    /// Resets to `state` at startup or after the change feed skipped changes. Each session receives
+    /// `state` to resynchronize.
     pub fn restart(&self, state: Arc<State>) {
         self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
     }
@@ -213,8 +214,8 @@ impl Hub {
     }
 
     /// Evicts expired entries from the replay caches. Call every few seconds.
-    pub fn forget_old(&self) {
-        self.change(|rooms, now| rooms.forget_old(now));
+    pub fn evict_expired(&self) {
+        self.change(|rooms, now| rooms.evict_expired(now));
     }
 
     /// Records the nonce of a `SendData` API call. Returns false for a duplicate.
@@ -224,8 +225,8 @@ impl Hub {
     }
 
     /// Distributes the audio levels of locally published tracks.
-    pub fn speak(&self, levels: &[(TrackSid, f32)]) {
-        self.change(|rooms, _| rooms.speak(levels));
+    pub fn distribute_levels(&self, levels: &[(TrackSid, f32)]) {
+        self.change(|rooms, _| rooms.distribute_levels(levels));
     }
 
     /// Handles a mesh message from another node.
@@ -240,16 +241,17 @@ impl Hub {
     }
 
     /// Runs forever, resuming paused senders once their receivers have caught up. Polls every
-    /// [`PACE_INTERVAL`], but only while a sender is paused.
-    pub async fn pace(&self) {
+    /// [`BACKPRESSURE_INTERVAL`], but only while a sender is paused.
+    pub async fn run_backpressure(&self) {
         loop {
             self.shared.paused.notified().await;
-            tokio::time::sleep(PACE_INTERVAL).await;
-            self.change(Rooms::pace);
+            tokio::time::sleep(BACKPRESSURE_INTERVAL).await;
+            self.change(Rooms::poll_backpressure);
         }
     }
 
-    /// The hub's part of a claim reply: the participant's reliable messages that this node has.
+    /// Starts the reply to a takeover claim, with the highest sequence numbers of the participant's
+    /// reliable messages on this node.
     #[must_use]
     pub fn claim_reply(&self, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
         self.lock().claim_reply(Instant::now(), name, sid)
@@ -265,7 +267,7 @@ impl Hub {
         epoch: Epoch,
         done: oneshot::Sender<()>,
     ) -> bool {
-        self.lock().let_go(name, sid, epoch, done)
+        self.lock().release(name, sid, epoch, done)
     }
 }
 

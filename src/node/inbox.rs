@@ -22,10 +22,10 @@ use connection::Connection;
 
 /// Inbox capacity in messages. On overflow the session ends and its client must resume.
 const INBOX_MAX: usize = 64 * 1024;
-/// Slots that reliable data must leave free, so that data alone never overflows an inbox.
+/// Inbox capacity that reliable data must leave free, so that data alone never overflows an inbox.
 /// Backpressure ([`Share`]) slows senders long before this limit.
 const RESERVED: usize = INBOX_MAX / 4;
-/// Slots that lossy messages must leave free.
+/// Inbox capacity that lossy messages must leave free.
 const RESERVED_LOSSY: usize = INBOX_MAX / 2;
 
 /// A message for a session.
@@ -50,15 +50,17 @@ pub enum Message {
         payload: Bytes,
         /// The engine's id for the message, used to confirm its delivery.
         number: u64,
-        /// Share of the sender's backlog, held until the recipients have the message.
+        /// Backpressure guard that counts the message against its sender's backlog until the
+        /// recipients have it.
         share: Share,
     },
-    /// A data message for this client. Holding the share applies backpressure to the sender.
+    /// A data message for this client. Holding the [`Share`] guard applies backpressure to the
+    /// sender.
     Data(Arc<DataOut>, Option<Share>),
     /// A data message routed before the sender's node applied this session's move.
     EarlyData(Arc<DataOut>),
     /// Whether replay requests to other nodes are outstanding for this session.
-    RepeatsPending(bool),
+    ReplaysPending(bool),
     /// Audio levels by track.
     Speakers(Arc<[(TrackSid, f32)]>),
     /// A signalling request from the client.
@@ -79,22 +81,22 @@ pub enum Message {
     },
     /// A snapshot of one of the session's connections, for its standbys.
     Checkpoint(Target, Box<ConnectionSnapshot>, SendCredit),
-    /// Another node serves the participant from this epoch. The session ends at once and signals
-    /// the channel.
-    LetGo(Epoch, oneshot::Sender<()>),
+    /// Another node serves the participant as of the given epoch. The session ends at once and
+    /// confirms through the oneshot sender.
+    Release(Epoch, oneshot::Sender<()>),
     /// The media engine lost its state.
     EngineLost {
         /// Whether a packet from this session's client caused the failure.
         is_cause: bool,
     },
-    /// The current state, sent after a gap in the change feed.
+    /// The current replicated state, sent after the change feed skipped changes.
     Snapshot(Arc<State>),
     /// The node is draining.
     Drain,
     /// The node's lease expired, so other nodes may take over its participants.
-    LeaseLapsed,
+    LeaseExpired,
     /// The node has a valid lease again.
-    LeaseHolds,
+    LeaseRenewed,
     /// The node is shutting down.
     Shutdown,
 }
@@ -108,7 +110,7 @@ pub struct Inbox {
 
 /// The receiving half of a session's inbox.
 #[derive(Debug)]
-pub struct Outlet {
+pub struct InboxReceiver {
     queue: mpsc::Receiver<Message>,
     overrun: Arc<AtomicBool>,
 }
@@ -116,18 +118,18 @@ pub struct Outlet {
 impl Inbox {
     /// Creates an empty inbox and returns both halves.
     #[must_use]
-    pub fn new() -> (Self, Outlet) {
+    pub fn new() -> (Self, InboxReceiver) {
         let (sender, receiver) = mpsc::channel(INBOX_MAX);
         let overrun = Arc::new(AtomicBool::new(false));
         let inbox = Self {
             queue: sender,
             overrun: overrun.clone(),
         };
-        let outlet = Outlet {
+        let receiver = InboxReceiver {
             queue: receiver,
             overrun,
         };
-        (inbox, outlet)
+        (inbox, receiver)
     }
 
     /// Queues a message that must not be lost. If the queue is full, marks the session as overrun,
@@ -150,7 +152,7 @@ impl Inbox {
 
     /// Returns whether the inbox is open and empty.
     #[must_use]
-    pub fn keeps_up(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         !self.queue.is_closed() && self.queue.capacity() == INBOX_MAX
     }
 
@@ -160,7 +162,7 @@ impl Inbox {
     }
 }
 
-impl Outlet {
+impl InboxReceiver {
     /// Receives the next message. Returns `None` if the inbox is overrun, or closed and empty.
     /// Cancel safe.
     pub async fn receive(&mut self) -> Option<Message> {
@@ -187,8 +189,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn full_inbox_drops_lossy_then_reliable_data_then_overruns() {
-        let (inbox, mut outlet) = Inbox::new();
+    async fn inbox_drops_lossy_then_reliable_data_before_it_overflows() {
+        let (inbox, mut receiver) = Inbox::new();
         let mut taken = 0;
         while inbox.offer(Message::Shutdown) {
             taken += 1;
@@ -198,15 +200,15 @@ mod tests {
             taken += 1;
         }
         assert_eq!(taken, INBOX_MAX - RESERVED);
-        assert!(!outlet.is_overrun());
+        assert!(!receiver.is_overrun());
         for _ in 0..RESERVED {
             inbox.deliver(Message::Shutdown);
         }
-        assert!(!outlet.is_overrun());
-        assert!(outlet.receive().await.is_some());
+        assert!(!receiver.is_overrun());
+        assert!(receiver.receive().await.is_some());
         inbox.deliver(Message::Shutdown);
         inbox.deliver(Message::Shutdown);
-        assert!(outlet.is_overrun());
-        assert!(outlet.receive().await.is_none());
+        assert!(receiver.is_overrun());
+        assert!(receiver.receive().await.is_none());
     }
 }

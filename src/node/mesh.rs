@@ -22,7 +22,7 @@ use tokio::task::AbortHandle;
 
 use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
-use queue::{Posted, Queue};
+use queue::{Queue, Queued};
 
 mod convert;
 pub mod enroll;
@@ -33,9 +33,9 @@ mod service;
 mod ticker;
 mod tunnel;
 
-pub use ping::{Ailing, Signs};
+pub use ping::{LocalHealth, SharedLiveness};
 pub use service::{Claims, MeshService, ServiceConfig, crash};
-pub use ticker::Looks;
+pub use ticker::Ticker;
 
 /// Generated from `proto/mesh.proto`.
 #[expect(missing_docs, reason = "generated code")]
@@ -53,7 +53,7 @@ pub use proto::frame::Body;
 /// Nodes of different versions reject each other. A new optional field needs no new version.
 pub const VERSION: u8 = 7;
 
-/// The newest formats that this program reads.
+/// The newest log and mesh format versions that this build supports.
 pub const FORMATS: Formats = Formats {
     log: flotilla_model::encoding::VERSION,
     mesh: VERSION,
@@ -65,13 +65,14 @@ pub fn software_version() -> String {
     FORMATS.label(env!("CARGO_PKG_VERSION"))
 }
 
-/// Default failure timeout: a node that is silent for longer is unreachable.
-const BOUND: Duration = Duration::from_millis(500);
+/// Default failure timeout: the time without a response after which a node counts as unreachable.
+const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Failure timeout for nodes in other regions. It only triggers detours, so pings can be
 /// infrequent.
-pub const REMOTE_BOUND: Duration = Duration::from_secs(2);
-/// Silence after which RPCs skip a node. Longer than two cross-region ping intervals.
+pub const REMOTE_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time without a response after which a node is no longer chosen for RPCs. It exceeds two
+/// cross-region ping intervals.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// Capacity of the queue from the mesh to the hub. A full queue applies backpressure to the links.
 pub const INBOUND_MAX: usize = 8192;
@@ -93,7 +94,7 @@ pub struct Health {
     /// Whether the stream is open and its handshake is complete.
     pub connected: bool,
     /// Time of the node's last response.
-    pub heard: Option<Instant>,
+    pub last_response: Option<Instant>,
     /// When the link was created.
     pub since: Option<Instant>,
     /// RTT of the last heartbeat.
@@ -104,7 +105,7 @@ pub struct Health {
 
 /// The identity that this node presents on the mesh.
 #[derive(Clone)]
-pub struct Own {
+pub struct LocalNode {
     /// This node's id.
     pub node: NodeId,
     /// This process's boot id.
@@ -122,24 +123,25 @@ pub struct Mesh {
 }
 
 struct Shared {
-    own: Own,
+    own: LocalNode,
     channels: Channels,
     metrics: Arc<Metrics>,
-    /// Shared by the hub, which sends, and by the control task, which adds and removes nodes.
+    /// The outgoing link to each node. The hub sends on the links, and the feed task adds and
+    /// removes them.
     links: Mutex<BTreeMap<NodeId, Link>>,
-    /// Written by link tasks, read by failure detection and the admin API.
+    /// The status of each link. Written by link tasks, read by failure detection and the admin API.
     health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
-    signs: Signs,
+    liveness: SharedLiveness,
     /// Liveness of nodes in other regions. Leases and the failure detector ignore it.
-    remote_signs: Signs,
-    bound: Duration,
+    remote_liveness: SharedLiveness,
+    failure_timeout: Duration,
 }
 
 struct Link {
     address: String,
     queue: Queue,
     /// Interrupts the reconnect backoff.
-    hurry: Arc<Notify>,
+    reconnect: Arc<Notify>,
     tasks: [AbortHandle; 2],
 }
 
@@ -154,13 +156,18 @@ impl Drop for Link {
 impl Mesh {
     /// Creates a mesh with no links and the default failure timeout.
     #[must_use]
-    pub fn new(own: Own, channels: Channels, metrics: Arc<Metrics>) -> Self {
-        Self::bounded(own, channels, metrics, BOUND)
+    pub fn new(own: LocalNode, channels: Channels, metrics: Arc<Metrics>) -> Self {
+        Self::with_timeout(own, channels, metrics, FAILURE_TIMEOUT)
     }
 
-    /// Creates a mesh with no links and `bound` as its failure timeout.
+    /// Creates a mesh with no links and `failure_timeout` as its failure timeout.
     #[must_use]
-    pub fn bounded(own: Own, channels: Channels, metrics: Arc<Metrics>, bound: Duration) -> Self {
+    pub fn with_timeout(
+        own: LocalNode,
+        channels: Channels,
+        metrics: Arc<Metrics>,
+        failure_timeout: Duration,
+    ) -> Self {
         Self {
             shared: Arc::new(Shared {
                 own,
@@ -168,9 +175,9 @@ impl Mesh {
                 metrics,
                 links: Mutex::default(),
                 health: Arc::default(),
-                signs: Signs::default(),
-                remote_signs: Signs::default(),
-                bound,
+                liveness: SharedLiveness::default(),
+                remote_liveness: SharedLiveness::default(),
+                failure_timeout,
             }),
         }
     }
@@ -180,12 +187,12 @@ impl Mesh {
     /// Reliable messages arrive once and in order. If the node restarts, its next boot receives the
     /// unacknowledged ones.
     pub fn send(&self, to: NodeId, body: Body, reliable: bool) -> bool {
-        self.post(to, None, body, reliable, None)
+        self.enqueue(to, None, body, reliable, None)
     }
 
-    /// Like [`Mesh::send`], but for one boot: the message is discarded if the link detects that
-    /// this boot has ended. Holds `receipt` until the node acknowledges the message.
-    pub fn send_to_start(
+    /// Like [`Mesh::send`], but discards the message if the destination process with this boot id
+    /// has ended. Holds `receipt` until the node acknowledges the message.
+    pub fn send_to_boot(
         &self,
         to: NodeId,
         boot: BootId,
@@ -193,18 +200,18 @@ impl Mesh {
         reliable: bool,
         receipt: Option<&Receipt>,
     ) -> bool {
-        self.post(to, Some(boot), body, reliable, receipt)
+        self.enqueue(to, Some(boot), body, reliable, receipt)
     }
 
-    /// Holds a backlog share while the link to `to` is congested, which applies backpressure to the
-    /// sender.
-    pub fn keep_while_busy(&self, to: NodeId, share: Share) {
+    /// Keeps a message counted against its sender's backlog while the link to `to` is congested.
+    /// This applies backpressure to the sender.
+    pub fn hold_while_congested(&self, to: NodeId, share: Share) {
         if let Some(link) = lock(&self.shared.links).get(&to) {
-            link.queue.keep_while_busy(share);
+            link.queue.hold_while_congested(share);
         }
     }
 
-    fn post(
+    fn enqueue(
         &self,
         to: NodeId,
         boot: Option<BootId>,
@@ -212,15 +219,15 @@ impl Mesh {
         reliable: bool,
         receipt: Option<&Receipt>,
     ) -> bool {
-        let posted = Posted {
+        let queued = Queued {
             body,
             reliable,
             boot,
-            leg: receipt.map(Receipt::leg),
+            delivery: receipt.map(Receipt::delivery),
         };
         let taken = lock(&self.shared.links)
             .get(&to)
-            .is_some_and(|link| link.queue.push(posted));
+            .is_some_and(|link| link.queue.push(queued));
         if !taken {
             self.shared.metrics.mesh_dropped.inc();
         }
@@ -245,7 +252,7 @@ impl Mesh {
             if !keep {
                 self.shared.channels.set_detour(&link.address, None);
                 lock(&self.shared.health).remove(node);
-                self.signs_of(*node).remove(*node);
+                self.liveness_of(*node).remove(*node);
             }
             keep
         });
@@ -255,18 +262,26 @@ impl Mesh {
             }
         }
         for link in links.values() {
-            link.hurry.notify_one();
+            link.reconnect.notify_one();
         }
     }
 
     fn open(&self, node: NodeId, address: &str, is_remote: bool) -> Link {
-        let (signs, bound, calm_within) = if is_remote {
-            (self.remote_signs(), REMOTE_BOUND, UNREACHABLE_AFTER)
+        let (liveness, failure_timeout, steady_within) = if is_remote {
+            (
+                self.remote_liveness(),
+                REMOTE_FAILURE_TIMEOUT,
+                UNREACHABLE_AFTER,
+            )
         } else {
-            (self.signs(), self.shared.bound, link::HEARTBEAT)
+            (
+                self.liveness(),
+                self.shared.failure_timeout,
+                link::HEARTBEAT,
+            )
         };
         let (queue, waiting) = Queue::new();
-        let hurry = Arc::new(Notify::new());
+        let reconnect = Arc::new(Notify::new());
         lock(&self.shared.health).insert(
             node,
             Health {
@@ -283,67 +298,67 @@ impl Mesh {
                 address.to_owned(),
                 self.shared.channels.clone(),
                 waiting,
-                hurry.clone(),
-                link::Notes {
+                reconnect.clone(),
+                link::LinkContext {
                     health: self.shared.health.clone(),
-                    signs: signs.clone(),
-                    calm_within,
+                    liveness: liveness.clone(),
+                    steady_within,
                     metrics: self.shared.metrics.clone(),
                 },
             )
             .run(),
         );
-        signs.insert(node);
-        let pulse = ping::PulseTask {
+        liveness.insert(node);
+        let ping = ping::PingTask {
             own: self.shared.own.clone(),
             node,
             address: address.to_owned(),
             channels: self.shared.channels.clone(),
-            signs: signs.clone(),
-            bound,
+            liveness: liveness.clone(),
+            failure_timeout,
         };
-        let pulse = tokio::spawn(pulse.run());
+        let ping = tokio::spawn(ping.run());
         Link {
             address: address.to_owned(),
             queue,
-            hurry,
-            tasks: [task.abort_handle(), pulse.abort_handle()],
+            reconnect,
+            tasks: [task.abort_handle(), ping.abort_handle()],
         }
     }
 
     /// Returns the liveness table for this region's nodes.
     #[must_use]
-    pub fn signs(&self) -> &Signs {
-        &self.shared.signs
+    pub fn liveness(&self) -> &SharedLiveness {
+        &self.shared.liveness
     }
 
     /// Returns the liveness table for nodes in other regions.
     #[must_use]
-    pub fn remote_signs(&self) -> &Signs {
-        &self.shared.remote_signs
+    pub fn remote_liveness(&self) -> &SharedLiveness {
+        &self.shared.remote_liveness
     }
 
-    fn signs_of(&self, node: NodeId) -> &Signs {
-        self.remote_signs()
+    fn liveness_of(&self, node: NodeId) -> &SharedLiveness {
+        self.remote_liveness()
             .of(node)
-            .map_or(self.signs(), |_| self.remote_signs())
+            .map_or(self.liveness(), |_| self.remote_liveness())
     }
 
     /// Returns the failure timeout for `node`.
-    fn bound_of(&self, node: NodeId) -> Duration {
-        self.remote_signs()
+    fn failure_timeout_of(&self, node: NodeId) -> Duration {
+        self.remote_liveness()
             .of(node)
-            .map_or(self.shared.bound, |_| REMOTE_BOUND)
+            .map_or(self.shared.failure_timeout, |_| REMOTE_FAILURE_TIMEOUT)
     }
 
     /// Returns whether a node refuses connections, or has been silent both directly and over
     /// detours.
     #[must_use]
     pub fn is_unreachable(&self, node: NodeId) -> bool {
-        self.signs_of(node).of(node).is_some_and(|sign| {
-            let last = sign.silent_from().max(sign.reached.unwrap_or(sign.since));
-            sign.refusals > 0 && sign.reached < sign.refused_at
-                || last.elapsed() > UNREACHABLE_AFTER.max(self.shared.bound)
+        self.liveness_of(node).of(node).is_some_and(|peer| {
+            let last = peer.silent_from().max(peer.reached.unwrap_or(peer.since));
+            peer.refusals > 0 && peer.reached < peer.refused_at
+                || last.elapsed() > UNREACHABLE_AFTER.max(self.shared.failure_timeout)
         })
     }
 
@@ -353,7 +368,7 @@ impl Mesh {
         let own = &self.shared.own;
         (node == own.node)
             .then_some(own.boot)
-            .or_else(|| self.signs_of(node).of(node)?.boot)
+            .or_else(|| self.liveness_of(node).of(node)?.boot)
     }
 
     /// The cluster's id.
@@ -368,24 +383,24 @@ impl Mesh {
         &self.shared.channels
     }
 
-    /// Asks node `via` whether a boot of `node` is alive (SWIM's indirect ping). Returns `None` if
-    /// `via` is unknown or does not respond.
-    pub async fn inquire(
+    /// Asks node `via` whether `node` is alive with the given boot id (SWIM's indirect ping).
+    /// Returns `None` if `via` is unknown or does not respond.
+    pub async fn indirect_ping(
         &self,
-        whom: NodeId,
+        via: NodeId,
         node: NodeId,
         boot: BootId,
         within: Duration,
     ) -> Option<Finding> {
-        let address = lock(&self.shared.links).get(&whom)?.address.clone();
+        let address = lock(&self.shared.links).get(&via)?.address.clone();
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let request = proto::InquireRequest {
+        let request = proto::IndirectPingRequest {
             node: node.0,
             boot: boot.0,
             within_ms: millis(within),
-            bound_ms: millis(self.bound_of(node)),
+            failure_timeout_ms: millis(self.failure_timeout_of(node)),
         };
-        ping::inquire(&self.shared.channels, &address, request).await
+        ping::indirect_ping(&self.shared.channels, &address, request).await
     }
 
     /// Routes connections to `node` through `via`, or directly if `None`. Open connections are
@@ -396,7 +411,7 @@ impl Mesh {
             return;
         };
         let tunnel = via.and_then(|via| links.get(&via)).map(|via| {
-            let through = tunnel::Through {
+            let through = tunnel::MeshTunnel {
                 channels: self.shared.channels.clone(),
                 via: via.address.clone(),
                 target: node,
@@ -425,7 +440,7 @@ impl Mesh {
         node == self.shared.own.node
             || lock(&self.shared.health).get(&node).is_some_and(|health| {
                 health
-                    .heard
+                    .last_response
                     .or(health.since)
                     .is_some_and(|at| at.elapsed() < within)
             })

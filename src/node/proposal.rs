@@ -5,27 +5,26 @@ use std::time::Duration;
 use flotilla_model::id::RequestId;
 use flotilla_raft::{Role, Status};
 
-/// How long a leader may go without a majority's answer before its node takes nobody more. Elections
-/// are through by then, and a busy machine does not come near it.
-const QUORUM_SILENT_MAX: Duration = Duration::from_secs(2);
+/// Time without a quorum response after which a leader stops accepting joins. It exceeds an
+/// election and the scheduling delays of a busy host.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request id from the system's randomness.
+/// Returns a random request id.
 #[must_use]
 pub fn new_request() -> RequestId {
     RequestId(rand::random())
 }
 
-/// Whether changes can be expected to go through.
+/// Whether proposals can be expected to commit.
 pub(crate) fn can_change(status: &Status) -> bool {
     let voters = status.members.iter().filter(|member| member.voter).count();
     let leads = status.role == Role::Leader;
-    status.leader.is_some() && !(leads && is_cut_off(voters, status.quorum_silent))
+    status.leader.is_some() && !(leads && has_lost_quorum(voters, status.quorum_silent))
 }
 
-/// Whether a leader of so many voters, not confirmed by a majority for so long, is cut off from them.
-/// It goes on calling itself leader then.
-fn is_cut_off(voters: usize, quorum_silent: Option<Duration>) -> bool {
-    voters > 1 && quorum_silent.is_some_and(|silent| silent > QUORUM_SILENT_MAX)
+/// Whether a leader has lost contact with its quorum. Such a leader does not step down.
+fn has_lost_quorum(voters: usize, quorum_silent: Option<Duration>) -> bool {
+    voters > 1 && quorum_silent.is_some_and(|silent| silent > QUORUM_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -33,11 +32,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_is_cut_off_when_its_majority_is_silent() {
+    fn leader_loses_its_quorum_when_the_majority_stops_responding() {
         let (short, long) = (Duration::from_millis(50), Duration::from_secs(9));
-        assert!(!is_cut_off(3, Some(short)));
-        assert!(is_cut_off(3, Some(long)));
-        assert!(!is_cut_off(1, Some(long)), "its own majority");
-        assert!(!is_cut_off(3, None), "has just begun");
+        assert!(!has_lost_quorum(3, Some(short)));
+        assert!(has_lost_quorum(3, Some(long)));
+        assert!(!has_lost_quorum(1, Some(long)), "its own majority");
+        assert!(!has_lost_quorum(3, None), "has just begun");
     }
 }

@@ -3,10 +3,10 @@
 //!
 //! ```text
 //! engine ─ session ─ hub ─┬─ link ─ held until acknowledged ─┐
-//!                         └─ link ─ held until acknowledged ─┴─ last drop ─ DataSafe ─ engine
+//!                         └─ link ─ held until acknowledged ─┴─ last drop ─ DataReplicated ─ engine
 //! ```
 //!
-//! Each link holds a [`Leg`]. If a link closes without completing it, the message is never
+//! Each link holds a [`Delivery`]. If a link closes without completing it, the message is never
 //! confirmed.
 
 use std::fmt;
@@ -18,18 +18,19 @@ use flotilla_media::backlog::Share;
 /// Guards that accompany a data message in flight. Empty if no client sent the message.
 #[derive(Clone, Default, Debug)]
 pub struct Pending {
-    /// Held until every destination node has the message.
+    /// Guard that delays the acknowledgement to the sending client until every destination node has
+    /// the message.
     pub receipt: Option<Receipt>,
-    /// Share of the sender's backlog, held until each recipient has received or skipped the
-    /// message.
+    /// Backpressure guard that counts the message against its sender's backlog until each recipient
+    /// has received or skipped it.
     pub share: Option<Share>,
 }
 
 /// A guard that confirms a message's delivery when its last clone is dropped. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Receipt(Arc<Open>);
+pub struct Receipt(Arc<Inner>);
 
-struct Open {
+struct Inner {
     is_lost: AtomicBool,
     done: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
@@ -39,7 +40,7 @@ impl Receipt {
     /// failed.
     #[must_use]
     pub fn new(done: impl FnOnce() + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Open {
+        Self(Arc::new(Inner {
             is_lost: AtomicBool::new(false),
             done: Some(Box::new(done)),
         }))
@@ -47,24 +48,24 @@ impl Receipt {
 
     /// Starts tracking the delivery to one destination.
     #[must_use]
-    pub fn leg(&self) -> Leg {
-        Leg(Some(self.clone()))
+    pub fn delivery(&self) -> Delivery {
+        Delivery(Some(self.clone()))
     }
 }
 
 /// The delivery of a message to one destination. Dropping it before completion marks the message as
 /// lost, so the receipt's callback never runs.
 #[derive(Debug)]
-pub struct Leg(Option<Receipt>);
+pub struct Delivery(Option<Receipt>);
 
-impl Leg {
+impl Delivery {
     /// Completes the delivery: the message was acknowledged, or its destination no longer exists.
-    pub fn end(mut self) {
+    pub fn complete(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for Leg {
+impl Drop for Delivery {
     fn drop(&mut self) {
         if let Some(receipt) = self.0.take() {
             receipt.0.is_lost.store(true, Ordering::Relaxed);
@@ -72,7 +73,7 @@ impl Drop for Leg {
     }
 }
 
-impl Drop for Open {
+impl Drop for Inner {
     fn drop(&mut self) {
         if !*self.is_lost.get_mut()
             && let Some(done) = self.done.take()
@@ -82,9 +83,9 @@ impl Drop for Open {
     }
 }
 
-impl fmt::Debug for Open {
+impl fmt::Debug for Inner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Open")
+        f.debug_struct("Inner")
             .field("is_lost", &self.is_lost)
             .finish_non_exhaustive()
     }
@@ -98,16 +99,16 @@ mod tests {
     fn receipt_confirms_only_if_every_delivery_completes() {
         for is_lost in [false, true] {
             let done = Arc::new(AtomicBool::new(false));
-            let told = done.clone();
-            let receipt = Receipt::new(move || told.store(true, Ordering::Relaxed));
-            let (one, other) = (receipt.leg(), receipt.leg());
+            let flag = done.clone();
+            let receipt = Receipt::new(move || flag.store(true, Ordering::Relaxed));
+            let (one, other) = (receipt.delivery(), receipt.delivery());
             drop(receipt);
-            one.end();
+            one.complete();
             assert!(!done.load(Ordering::Relaxed));
             if is_lost {
                 drop(other);
             } else {
-                other.end();
+                other.complete();
             }
             assert_eq!(done.load(Ordering::Relaxed), !is_lost);
         }

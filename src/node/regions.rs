@@ -15,7 +15,7 @@ use flotilla_model::State;
 use flotilla_model::command::{Command, Join, LoggedCommand, Rejection, Reply};
 use flotilla_model::encoding::{decode_reply, encode_entry};
 use flotilla_model::id::{Region, RequestId, Revision, UnixMillis};
-use flotilla_model::participant::takes_place;
+use flotilla_model::participant::needs_seat;
 use flotilla_model::region::RegionCommand;
 use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError, ReadError};
 use futures_util::future::join_all;
@@ -31,12 +31,13 @@ use crate::proposal::new_request;
 
 pub mod service;
 
-/// Timeout for best-effort calls to another region.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for best-effort RPCs to another region.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for another region to commit a command.
-const PROPOSE_MAX: Duration = Duration::from_secs(6);
-/// Timeout for links to reconnect after a partition. SDKs on the Rust core allow 5 s for a resume.
-const CONTACT_MAX: Duration = Duration::from_millis(2500);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a resume waits for links to other regions to reconnect after a partition. It is below
+/// the 5 s resume timeout of LiveKit's Rust-based SDKs.
+const RECONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Maximum attempts to commit a change while its participant keeps moving between regions.
 const ATTEMPTS_MAX: u128 = 4;
 
@@ -94,7 +95,7 @@ impl Remote {
     /// Returns whether any region confirmed its import.
     async fn exchange(&self, revision: Revision) -> bool {
         let state = self.group.state();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CALL_TIMEOUT;
         let regions = state.regions.others().map(async |(region, _)| {
             let reply = timeout_at(deadline, self.synchronize(&state, region, revision));
             let changed = reply.await.ok()??.changed;
@@ -113,9 +114,9 @@ impl Remote {
 
     /// Returns whether other regions exist and none of them is reachable.
     #[must_use]
-    pub fn is_alone(&self, state: &State) -> bool {
+    pub fn is_isolated(&self, state: &State) -> bool {
         let mut others = state.regions.others().peekable();
-        others.peek().is_some() && others.all(|(region, _)| !self.hears(state, region))
+        others.peek().is_some() && others.all(|(region, _)| !self.is_reachable(state, region))
     }
 
     /// Waits up to 2.5 s for the links and feeds of other regions to reconnect, then calls
@@ -125,17 +126,17 @@ impl Remote {
             let (state, links) = (self.group.state(), self.mesh.health());
             state.regions.others().all(|(region, _)| {
                 let mut nodes = state.nodes_in(region).filter(|node| !node.state.is_lost());
-                self.hears(&state, region)
+                self.is_reachable(&state, region)
                     && nodes.all(|node| links.get(&node.id).is_some_and(|link| link.connected))
             })
         };
-        wait_until(CONTACT_MAX, is_in_contact).await;
+        wait_until(RECONNECT_TIMEOUT, is_in_contact).await;
         self.catch_up().await;
     }
 
     /// Waits until the other regions have the changes that this node has applied. Returns whether any
     /// has confirmed that within a second.
-    pub async fn spread(&self) -> bool {
+    pub async fn replicate(&self) -> bool {
         self.exchange(self.group.state().regions.changed).await
     }
 
@@ -145,11 +146,11 @@ impl Remote {
         revision: Revision,
     ) -> BTreeMap<Region, proto::SynchronizeReply> {
         let state = self.group.state();
-        let asked = state.regions.others().map(async |(region, _)| {
-            let reply = timeout(PATIENCE, self.synchronize(&state, region, revision)).await;
+        let requests = state.regions.others().map(async |(region, _)| {
+            let reply = timeout(CALL_TIMEOUT, self.synchronize(&state, region, revision)).await;
             Some((region.clone(), reply.ok()??))
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     async fn synchronize(
@@ -171,11 +172,11 @@ impl Remote {
         None
     }
 
-    /// Proposes a command of an API in the region that decides it, after [`Self::catch_up`]. Also
-    /// returns whether a second region has the change.
+    /// Proposes an API command in the region responsible for it, after [`Self::catch_up`]. Also
+    /// returns whether the change was replicated to a second region.
     ///
     /// # Errors
-    /// As [`Group::propose`], also when the participant's region does not answer.
+    /// As [`Group::propose`]. Also fails if the participant's region does not respond.
     pub async fn propose(
         &self,
         request: RequestId,
@@ -211,14 +212,14 @@ impl Remote {
             return self.propose_here(request, command).await;
         };
         let (reply, changed) = self.propose_in(&state, region, request, command).await?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CALL_TIMEOUT;
         Ok((reply, self.has_imported(region, changed, deadline).await))
     }
 
-    /// Commits a command in this region and does [`Self::spread`].
+    /// Commits a command in this region, then calls [`Self::replicate`].
     ///
-    /// Another region may have taken the participant over before it imported the change. Its record
-    /// wins, so the change is refused with [`Rejection::StaleEpoch`] and has to be made there.
+    /// Fails with [`Rejection::StaleEpoch`] if another region took the participant over before
+    /// importing the change. The caller must then retry in that region.
     async fn propose_here(
         &self,
         request: RequestId,
@@ -232,7 +233,7 @@ impl Remote {
         };
         let before = session();
         let reply = self.group.propose(request, command.clone()).await?;
-        let is_copied = self.spread().await;
+        let is_copied = self.replicate().await;
         match before.zip(session()) {
             Some(((sid, term), (sid_now, term_now))) if sid == sid_now && term != term_now => {
                 Err(Rejection::StaleEpoch.into())
@@ -260,7 +261,7 @@ impl Remote {
             reason: format!("region {region} is unreachable"),
         };
         for mut client in self.clients(state, region) {
-            let call = timeout_at(begun + PROPOSE_MAX, client.propose(request.clone()));
+            let call = timeout_at(begun + PROPOSE_TIMEOUT, client.propose(request.clone()));
             let reason = match call.await {
                 Ok(Ok(reply)) => match decode_reply(&reply.get_ref().result) {
                     Ok(result) => return Ok((result?, Revision(reply.get_ref().changed))),
@@ -277,8 +278,9 @@ impl Remote {
         Err(failure)
     }
 
-    /// Reserves a seat in the room's home region if the room has `max_participants`. Without a
-    /// response the local count decides, so that an isolated region still accepts joins.
+    /// Reserves capacity for a join in the room's home region, if the room has `max_participants`.
+    /// Without a response, the local participant count applies, so an isolated region still accepts
+    /// joins.
     ///
     /// # Errors
     /// [`Rejection::RoomFull`].
@@ -288,7 +290,7 @@ impl Remote {
         let options = options.or(join.create.as_ref().map(|create| &create.options));
         let limit = options.map_or(0, |options| options.max_participants);
         let needs_seat = limit > 0
-            && takes_place(join.kind, &join.permission)
+            && needs_seat(join.kind, &join.permission)
             && !state.is_revoked(&join.room, &join.identity, join.token_issued_at);
         let Some(home) = state.home_region(&join.room).filter(|_| needs_seat) else {
             return Ok(());
@@ -308,7 +310,7 @@ impl Remote {
                 .await
                 .map(drop)
         };
-        match timeout(PATIENCE, reserve()).await {
+        match timeout(CALL_TIMEOUT, reserve()).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(ProposeError::Rejected(rejection))) => Err(rejection),
             _ => {
@@ -318,13 +320,13 @@ impl Remote {
         }
     }
 
-    fn hears(&self, state: &State, region: &Region) -> bool {
-        !state.regions.is_silent(region) && !self.answering(state, region).is_empty()
+    fn is_reachable(&self, state: &State, region: &Region) -> bool {
+        !state.regions.is_silent(region) && !self.reachable_addresses(state, region).is_empty()
     }
 
     /// Returns RPC clients for a region's reachable nodes, or none if the region is marked silent.
     fn clients(&self, state: &State, region: &Region) -> Vec<RegionsClient<PeerChannel>> {
-        let addresses = self.answering(state, region).into_iter();
+        let addresses = self.reachable_addresses(state, region).into_iter();
         let addresses = addresses.filter(|_| !state.regions.is_silent(region));
         addresses
             .filter_map(|address| client(self.mesh.channels(), &address, Lane::Consensus).ok())
@@ -332,7 +334,7 @@ impl Remote {
     }
 
     /// Returns the cluster addresses of a region's reachable nodes, in random order.
-    pub(crate) fn answering(&self, state: &State, region: &Region) -> Vec<String> {
+    pub(crate) fn reachable_addresses(&self, state: &State, region: &Region) -> Vec<String> {
         let nodes = state.nodes_in(region);
         let nodes =
             nodes.filter(|node| !node.state.is_lost() && !self.mesh.is_unreachable(node.id));

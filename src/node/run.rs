@@ -1,16 +1,15 @@
-//! Puts a node together, keeps it running and stops it: the one place that knows every part.
+//! Assembles, runs and stops a node.
 //!
 //! ```text
 //! config ─► ports ─► data folder ─► group ─► certificate ─► cluster port ─► join ─► shards ─► http
 //! ```
-//! Ports come first, so that a taken one is found before anything is written.
+//! Ports open first, so that a port conflict fails before anything is written.
 
 use std::mem::ManuallyDrop;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, bail};
 use flotilla_config::Config;
@@ -52,18 +51,18 @@ use ports::{Admission, Ports};
 use region::Region;
 
 /// How long a new node waits for a seed to answer.
-const SEEDS_MAX: Duration = Duration::from_secs(60);
-const SEEDS_RETRY: Duration = Duration::from_millis(500);
-/// Whether the node may found a cluster.
+const SEED_TIMEOUT: Duration = Duration::from_secs(60);
+const SEED_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Whether the node may bootstrap a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BootstrapMode {
-    /// Found one if the data folder is new (`dev`, `cluster init`).
+    /// Bootstrap if the data folder is new (`dev`, `cluster init`).
     IfNew,
-    /// Never: belong to one, or join one at the seeds (`start`).
+    /// Restart as a member, or join through the seeds (`start`).
     Never,
 }
 
-/// What all parts of a starting node know.
+/// Context shared by all startup steps.
 struct Start {
     config: Arc<Config>,
     id: NodeId,
@@ -72,7 +71,7 @@ struct Start {
     metrics: Arc<Metrics>,
 }
 
-/// The parts of a node. The node stops when one of them ends.
+/// The node's long-running tasks. The node stops when one ends.
 type Tasks = JoinSet<anyhow::Result<()>>;
 
 /// A running node.
@@ -86,19 +85,20 @@ pub struct Node {
     hub: Hub,
     shards: Arc<Shards>,
     tasks: JoinSet<anyhow::Result<()>>,
-    /// Runs the sessions, so that it ends after everything else.
+    /// The runtime of the sessions. It is dropped after the other components.
     _clients: ClientRuntime,
     stop_cluster_port: Option<oneshot::Sender<()>>,
     stop_admin_port: Option<oneshot::Sender<()>>,
-    /// Where HTTP listens; the first is the node's own.
+    /// The HTTP listen addresses. The first is this node's own port, which no other node shares.
     pub http_addresses: Vec<SocketAddr>,
 }
 
 impl Node {
-    /// Starts a node. Returns once it takes participants.
+    /// Starts a node. Returns once it accepts participants.
     ///
     /// # Errors
-    /// What is wrong and what to do about it.
+    /// Fails if a port, the data folder or the configuration is unusable, or if the node cannot
+    /// join.
     pub async fn start(config: Arc<Config>, bootstrap: BootstrapMode) -> anyhow::Result<Self> {
         let id = NodeId(config.node_id);
         let boot = BootId(rand::random_range(1..=u64::MAX));
@@ -122,9 +122,11 @@ impl Node {
             &mut tasks,
             receive(member.hub.clone(), member.takeover.clone(), arriving),
         );
-        let media = Media::start(&start, &member, ports.media, ports.beside)?;
+        let media = Media::start(&start, &member, ports.media, ports.secondary)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
-        region.follow_others(&start, &clients, &mut tasks).await;
+        region
+            .follow_other_regions(&start, &clients, &mut tasks)
+            .await;
         region.start_webhooks(&start, &clients, &mut tasks).await;
         let api = Api {
             start: &start,
@@ -157,29 +159,29 @@ impl Node {
         })
     }
 
-    /// The region's group.
+    /// The region's Raft group.
     #[must_use]
     pub fn group(&self) -> &Group {
         &self.group
     }
 
-    /// Waits until a part of the node ends by itself, which none should.
+    /// Waits until one of the node's tasks ends, which is always an error.
     pub async fn failed(&mut self) -> anyhow::Error {
         match self.tasks.join_next().await {
-            Some(Ok(Ok(()))) => anyhow!("a part of the node ended"),
+            Some(Ok(Ok(()))) => anyhow!("a node task ended unexpectedly"),
             Some(Ok(Err(error))) => error,
-            Some(Err(error)) => anyhow!("a part of the node panicked: {error}"),
-            None => anyhow!("the node has no parts"),
+            Some(Err(error)) => anyhow!("a node task panicked: {error}"),
+            None => anyhow!("the node has no tasks"),
         }
     }
 }
 
-/// Without its log a node can only guess, so it ends. A log of a newer version is one reason.
+/// Builds the fatal error for a stopped Raft group, for example after an entry of a newer version.
 fn halted(reason: &str) -> anyhow::Error {
-    anyhow!("the log cannot go on at this node: {reason}")
+    anyhow!("the Raft group has stopped on this node: {reason}")
 }
 
-/// The secret between nodes; `dev` draws one for itself.
+/// Returns the cluster secret. Development mode generates one if none is set.
 fn secret(config: &Config) -> anyhow::Result<String> {
     match &config.secret {
         Some(secret) => Ok(secret.0.clone()),
@@ -261,37 +263,37 @@ async fn receive(
             }
         }
     };
-    tokio::join!(receive, hub.pace());
+    tokio::join!(receive, hub.run_backpressure());
     Ok(())
 }
 
-/// `cluster init`: founds a cluster in the data folder, so that `start` finds it there.
+/// `cluster init`: bootstraps a cluster in the data folder, and returns the cluster's id.
 ///
 /// # Errors
 /// The folder is in use, or in a cluster already.
-pub async fn found(config: &Config) -> anyhow::Result<String> {
+pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
     let address = offline_address(config)?;
     let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
     let group = start_group(config, &address, &data, &channels).await?;
-    let founded = group.bootstrap().await;
-    if founded.is_ok() && data.certificate()?.is_none() {
+    let bootstrapped = group.bootstrap().await;
+    if bootstrapped.is_ok() && data.certificate()?.is_none() {
         data.set_certificate(&Certificate::generate()?.to_pem()?)?;
     }
     let id = group.cluster_id().unwrap_or_default();
     group.shutdown().await;
-    founded?;
+    bootstrapped?;
     data.set_region(&config.region)?;
     Ok(id)
 }
 
-/// `cluster join`: checks that this node fits the cluster and keeps what it needs to start. The
-/// first node of a region founds it. Returns the cluster's id, and whether a region was founded.
+/// `cluster join`: enrolls this node and stores the certificate and seeds. A region's first node
+/// bootstraps the region. Returns the cluster's id, and whether a region was bootstrapped.
 ///
 /// # Errors
-/// No seed answers, or the cluster refuses the node.
-pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<(String, bool)> {
+/// No seed responds, or the cluster refuses the node.
+pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result<(String, bool)> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
     let address = offline_address(config)?;
@@ -299,7 +301,7 @@ pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<(Stri
     let request = enroll_request(config, &address);
     let enrolled = enroll::enroll(&channels, &secret, &seeds, &request).await?;
     let group = start_group(config, &address, &data, &channels).await?;
-    let founded = async {
+    let bootstrapped = async {
         let own = group.cluster_id().filter(|own| *own != enrolled.cluster_id);
         if let Some(own) = own {
             bail!("this data folder belongs to another cluster ({own}): use an empty cluster.data_dir");
@@ -322,9 +324,9 @@ pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<(Stri
     }
     .await;
     group.shutdown().await;
-    let founded = founded?;
+    let bootstrapped = bootstrapped?;
     data.set_region(&config.region)?;
-    Ok((enrolled.cluster_id, founded))
+    Ok((enrolled.cluster_id, bootstrapped))
 }
 
 /// The cluster address that a node will have once it runs.
@@ -346,10 +348,10 @@ fn offline_address(config: &Config) -> anyhow::Result<String> {
     Ok(SocketAddr::new(ip, bind.port()).to_string())
 }
 
-/// Runs a node until it is asked to stop (SIGTERM, SIGINT) or fails.
+/// Runs a node until SIGTERM, SIGINT or a failure.
 ///
 /// # Errors
-/// Why it could not start or did not go on.
+/// Returns the startup error, or the error of the failed task.
 pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
     let config = Arc::new(config);
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
@@ -364,16 +366,17 @@ pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()>
         failure = node.failed() => Some(failure),
     };
     if let Some(failure) = &failure {
-        error!(%failure, "the node cannot go on");
+        error!(%failure, "node failed");
     }
-    // Without its log a node would not hear who is served elsewhere by now, and could hand nobody over.
-    // Others notice within milliseconds that the process is gone, and its clients resume there.
+    // If Raft has failed, the node cannot drain or learn of takeovers, so exit at once. Other nodes
+    // detect the exit within milliseconds and take its clients over.
     if failure.is_some() && node.group.status().fault.is_some() {
-        // Never closed: the process ends at once, and the journal has what was acknowledged.
+        // Skip the destructors: all acknowledged Raft entries are already on disk.
         let _ = ManuallyDrop::new(node);
         return failure.map_or(Ok(()), Err);
     }
-    // Nor is it taken apart halfway, while the threads that talk to clients go on: it ends with the process.
+    // If a signal interrupts the shutdown, the node must not be dropped while client threads still
+    // run.
     let mut stop = ManuallyDrop::new(Box::pin(node.stop()));
     tokio::select! {
         () = stop.as_mut() => {}

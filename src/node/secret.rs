@@ -1,6 +1,4 @@
-//! Keys that follow from the cluster's secret, one for each purpose, and what is sealed with them.
-//!
-//! The mesh, the shards and the sessions derive theirs here.
+//! Derives per-purpose keys from the cluster's secret, and seals data with AES-256-GCM.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hkdf;
@@ -21,7 +19,7 @@ pub fn derive(secret: &str, purpose: &str) -> [u8; 32] {
 
 const SEAL: &str = "certificate hand-over";
 
-/// Seals with a key from the secret.
+/// Encrypts and authenticates `plain` with a key derived from the cluster secret.
 #[must_use]
 pub fn seal(secret: &str, plain: &[u8]) -> Vec<u8> {
     let key = RandomizedNonceKey::new(&AES_256_GCM, &derive(secret, SEAL))
@@ -35,7 +33,7 @@ pub fn seal(secret: &str, plain: &[u8]) -> Vec<u8> {
     whole
 }
 
-/// Opens what [`seal`] made; `None` if the secret is another one or the bytes were changed.
+/// Decrypts the output of [`seal`]. Returns `None` for a wrong secret or modified bytes.
 #[must_use]
 pub fn open(secret: &str, sealed: &[u8]) -> Option<Vec<u8>> {
     let (nonce, body) = sealed.split_at_checked(NONCE_BYTES)?;
@@ -55,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sealed_opens_with_the_same_secret_only() {
+    fn sealed_data_decrypts_only_with_the_same_secret() {
         let sealed = seal("one secret", b"certificate");
         assert_eq!(
             open("one secret", &sealed).as_deref(),
@@ -71,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_differ_by_purpose() {
+    fn derived_keys_differ_by_purpose() {
         assert_ne!(derive("s", "a"), derive("s", "b"));
         assert_eq!(derive("s", "a"), derive("s", "a"));
     }

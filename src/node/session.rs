@@ -1,15 +1,15 @@
-//! A participant's task: runs one `flotilla_signal::session::Session` and carries out its outputs.
+//! A participant's task: runs one `flotilla_signal::session::Session` and executes its outputs.
 //!
 //! ```text
 //! signal connection ─┐            ┌─ replies ─ signal connection
 //! feed of the log ───┤   inbox    ├─ proposals ─ the region's group
-//! media engine ──────┼──────────► ├─ orders ─ the room's shard
+//! media engine ──────┼──────────► ├─ commands ─ the room's shard
 //! hub (data, levels) ┘            └─ data ─ hub
 //! ```
 //!
-//! The task owns the session; whoever wants something of it puts a message into its inbox. A session
-//! begins with the join, before the WebSocket is accepted: a refused join is an HTTP status. Or it
-//! begins with a resume of a session that another node served, and takes it over ([`crate::takeover`]).
+//! The task owns the session, and other tasks reach it through its inbox. A join runs before the
+//! WebSocket is accepted, so a refusal is an HTTP status. A resume of another node's session starts
+//! a takeover ([`crate::takeover`]).
 
 use std::fmt;
 use std::future::Future;
@@ -30,7 +30,7 @@ use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::media as signal_media;
 use flotilla_signal::proto::SignalResponse;
-use flotilla_signal::proto::signal_request::Message as Asked;
+use flotilla_signal::proto::signal_request::Message as RequestMessage;
 use flotilla_signal::session::{
     Claimed, Close, CommitError, Discards, Input, Joining, Output, Resuming, Session,
     resume_refusal,
@@ -47,7 +47,7 @@ use crate::peers::{self, SessionKey, Transports};
 use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
 use crate::regions::Remote;
-use crate::shard::{Order, ShardHandle, Shards};
+use crate::shard::{ShardCommand, ShardHandle, Shards};
 use crate::takeover::Takeover;
 use crate::takeover::checkpoint::CheckpointSender;
 use crate::telemetry::{Metrics, protocol_label};
@@ -55,44 +55,44 @@ use crate::telemetry::{Metrics, protocol_label};
 mod takeover;
 
 use crate::inbox::connection::Connection;
-use crate::inbox::{Inbox, Message, Outlet};
+use crate::inbox::{Inbox, InboxReceiver, Message};
 
-/// Longest time between an accepted join and the WebSocket being there.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// Timeout between an accepted join and the WebSocket upgrade.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that was told to resume may take to close its connection.
-const FAREWELL_MAX: Duration = Duration::from_secs(2);
-/// Responses kept until the WebSocket is there.
-const EARLY_MAX: usize = 256;
+const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of responses buffered before the WebSocket opens.
+const EARLY_RESPONSES_MAX: usize = 256;
 
-/// What sessions work with; one per node.
+/// Starts sessions and holds their shared components. There is one per node.
 pub struct Sessions {
-    /// Settings.
+    /// Settings shared by all sessions.
     pub config: Arc<SessionConfig>,
-    /// The region's group.
+    /// The region's Raft group.
     pub group: Group,
-    /// The other regions.
+    /// Client for reads and proposals that span regions.
     pub remote: Remote,
-    /// Rooms' local sessions and data.
+    /// Routes room events and data messages to local sessions.
     pub hub: Hub,
-    /// Media.
+    /// The media shards.
     pub shards: Arc<Shards>,
     /// Moves sessions between nodes.
     pub takeover: Arc<Takeover>,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
     writes: WriteRates,
-    /// Shared by all calls of the server API; held for a few additions.
+    /// The write budget shared by all server API calls.
     api_budget: Mutex<WriteBudget>,
 }
 
-/// A join that the cluster has accepted; the client's socket is still to come.
+/// A join that the cluster has accepted, before the client's WebSocket upgrade.
 pub struct Accepted {
-    /// Where the socket's messages go.
+    /// The session's inbox, for messages from the WebSocket.
     pub inbox: Inbox,
 }
 
 impl Sessions {
-    /// No session yet.
+    /// Creates the node's session context.
     #[must_use]
     pub fn new(
         (config, writes): (Arc<SessionConfig>, WriteRates),
@@ -118,12 +118,12 @@ impl Sessions {
         })
     }
 
-    /// Joins. Returns once the join response is ready, or with the refusal.
+    /// Starts a session. Returns once the join response is ready.
     ///
     /// # Errors
-    /// The HTTP status and text that the upgrade request is to be answered with.
+    /// Returns the HTTP status and text for refusing the upgrade request.
     pub async fn join(self: &Arc<Self>, connect: Connect) -> Result<Accepted, HttpError> {
-        let (inbox, outlet) = Inbox::new();
+        let (inbox, receiver) = Inbox::new();
         let (admission, admitted) = oneshot::channel();
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);
@@ -145,7 +145,7 @@ impl Sessions {
         }
         let mut task = self.task(session, single, inbox.clone());
         task.admission = Some(admission);
-        task.spawn(outlet);
+        task.spawn(receiver);
         let result = admitted
             .await
             .unwrap_or_else(|_| Err(HttpError::unavailable("the session ended unexpectedly")));
@@ -160,8 +160,8 @@ impl Sessions {
         result.map(|()| Accepted { inbox })
     }
 
-    /// Takes a change by the server API from the budget of all such changes. Returns whether there
-    /// was any left.
+    /// Charges a command to the server API's write budget. Returns false if the budget is
+    /// exhausted.
     #[must_use]
     pub fn may_write(&self, command: &Command) -> bool {
         let (now, bytes) = (Instant::now(), budget::size(command));
@@ -190,7 +190,7 @@ impl Sessions {
             connection: None,
             newest: 0,
             admission: None,
-            connect_by: None,
+            upgrade_deadline: None,
             early: Vec::new(),
             budget: WriteBudget::new(self.writes.session, Instant::now()),
             delayed: None,
@@ -202,7 +202,7 @@ impl Sessions {
             former: Default::default(),
             transports: Transports::default(),
             checkpoints: CheckpointSender::new(self.takeover.clone()),
-            let_go: None,
+            on_release: None,
             receipt: None,
             share: None,
             attached: false,
@@ -230,53 +230,54 @@ struct Task {
     single: bool,
     inbox: Inbox,
     connection: Option<Connection>,
-    /// Id of the newest connection, which outlives it: a client that is told to resume may leave instead.
+    /// Id of the newest signal connection. It is kept after that connection closes, because a
+    /// `Leave` request may still arrive from it.
     newest: u64,
-    /// Whoever waits for the join; gone once answered.
+    /// Sends the join's result to the HTTP handler, once.
     admission: Option<oneshot::Sender<Result<(), HttpError>>>,
-    /// By when the WebSocket must be there.
-    connect_by: Option<Instant>,
+    /// Deadline for the WebSocket upgrade.
+    upgrade_deadline: Option<Instant>,
     early: Vec<SignalResponse>,
     proposal: Option<Proposal>,
     /// The linearizable read in flight.
     read: Option<Read>,
-    /// What the session may write into the log.
+    /// Rate limit for this session's log writes.
     budget: WriteBudget,
-    /// A change that waits because the session writes too much.
+    /// A proposal delayed by the rate limit.
     delayed: Option<Delayed>,
-    /// The last change was not confirmed, and may still take effect.
+    /// Whether the last proposal's outcome is unknown, so that it may still commit.
     is_unsettled: bool,
-    /// What other nodes hold of a session that is taken over, on its way.
+    /// The takeover claim in flight.
     claim: Option<PendingClaim>,
-    /// Epoch of a session that was taken over, until its first packet.
+    /// The epoch at which this node took the session over. Cleared at the first media packet.
     adopted: Option<Epoch>,
-    /// Home and epoch that it was taken over from.
+    /// The previous home and epoch of an adopted session.
     former: (NodeId, Epoch),
-    /// Keys of its connections at its former home, until they are made here.
+    /// Transport keys from the previous home, until the connections are created here.
     transports: Transports,
     checkpoints: CheckpointSender,
-    /// Who waits for this session to be gone.
-    let_go: Option<oneshot::Sender<()>>,
-    /// Of the client's message that is being handled.
+    /// Notifies the handler of another node's takeover claim when this session has ended.
+    on_release: Option<oneshot::Sender<()>>,
+    /// Delivery receipt of the client's message being handled.
     receipt: Option<Receipt>,
-    /// Of the data message that is being handled, from this client or another.
+    /// Backpressure guard of the data message being handled.
     share: Option<Share>,
-    /// The shard knows this session.
+    /// Whether the session is attached to its shard.
     attached: bool,
-    /// What the session has thrown away, as far as it is counted in the metrics.
+    /// Discard counts already added to the metrics.
     discards: Discards,
     ended: Option<LeaveReason>,
 }
 
 impl Task {
-    fn spawn(mut self, outlet: Outlet) {
+    fn spawn(mut self, receiver: InboxReceiver) {
         let (sid, room) = (self.session.sid(), self.session.room());
         let span = tracing::info_span!("session", participant = %sid, room = %room);
-        // A future that took the task by value would hold it twice.
-        tokio::spawn(async move { self.run(outlet).await }.instrument(span));
+        // `run` borrows the task: passing it by value would store two copies in the future.
+        tokio::spawn(async move { self.run(receiver).await }.instrument(span));
     }
 
-    async fn run(&mut self, mut outlet: Outlet) {
+    async fn run(&mut self, mut receiver: InboxReceiver) {
         let node = self.node.clone();
         let (room, sid, identity) = (
             self.session.room().clone(),
@@ -285,20 +286,20 @@ impl Task {
         );
         let (shard, key) = (self.shard.clone(), self.key);
         let started = Instant::now();
-        let turns = AssertUnwindSafe(self.turns(&mut outlet))
+        let outcome = AssertUnwindSafe(self.event_loop(&mut receiver))
             .catch_unwind()
             .await;
-        if turns.is_ok() {
-            self.start_proxy(&mut outlet).await;
+        if outcome.is_ok() {
+            self.start_proxy(&mut receiver).await;
         }
         node.hub.unregister(&room, &sid);
-        shard.send(Order::Detach(key)).await;
-        // Whoever claims the session has waited until here.
-        drop(outlet);
-        if let Some(let_go) = self.let_go.take() {
-            let _ = let_go.send(());
+        shard.send(ShardCommand::Detach(key)).await;
+        // Unblock any takeover claim that waits for this session to end.
+        drop(receiver);
+        if let Some(on_release) = self.on_release.take() {
+            let _ = on_release.send(());
         }
-        let left_in_log = match turns {
+        let left_in_log = match outcome {
             Ok(Some(reason)) => {
                 info!(?reason, "session ended");
                 false
@@ -333,22 +334,22 @@ impl Task {
         }
     }
 
-    /// Runs to the session's end. Returns why it ended, or `None` if it was overrun.
-    async fn turns(&mut self, outlet: &mut Outlet) -> Option<LeaveReason> {
+    /// Runs until the session ends. Returns the leave reason, or `None` if the inbox overflowed.
+    async fn event_loop(&mut self, receiver: &mut InboxReceiver) -> Option<LeaveReason> {
         self.drain().await;
         loop {
             if let Some(reason) = self.ended {
                 return Some(reason);
             }
-            let wake = match (self.session.deadline(), self.connect_by) {
+            let wake = match (self.session.deadline(), self.upgrade_deadline) {
                 (Some(a), Some(b)) => Some(a.min(b)),
                 (a, b) => a.or(b),
             };
             tokio::select! {
-                message = outlet.receive() => match message {
-                    Some(message) => self.take(message),
+                message = receiver.receive() => match message {
+                    Some(message) => self.handle_message(message),
                     None => {
-                        self.say_come_back();
+                        self.request_full_reconnect();
                         return None;
                     }
                 },
@@ -375,7 +376,8 @@ impl Task {
             }
             self.drain().await;
             if self.session.is_leaving() {
-                // Otherwise others would see the participant for as long as its change waits.
+                // Propose the rate-limited command now, so that it does not delay the participant's
+                // leave.
                 self.propose_delayed();
             }
             (self.receipt, self.share) = (None, None);
@@ -403,21 +405,21 @@ impl Task {
 
     fn timeout(&mut self) {
         let now = Instant::now();
-        if self.connect_by.is_some_and(|by| by <= now) {
-            self.connect_by = None;
+        if self.upgrade_deadline.is_some_and(|by| by <= now) {
+            self.upgrade_deadline = None;
             self.signal_closed(now);
         } else {
             self.session.handle(now, Input::Timeout);
         }
     }
 
-    fn take(&mut self, message: Message) {
+    fn handle_message(&mut self, message: Message) {
         let now = Instant::now();
         match message {
-            Message::Event { change, index } => self.take_event(now, &change, index),
+            Message::Event { change, index } => self.handle_event(now, &change, index),
             Message::Media(event) => {
                 trace!(event = variant(&event), "from media");
-                self.note_first_packet(&event);
+                self.record_first_packet(&event);
                 self.session.handle(now, Input::Media(event));
             }
             Message::Sent {
@@ -437,22 +439,22 @@ impl Task {
                 self.session.handle(now, Input::Data(data));
             }
             Message::EarlyData(data) => self.session.handle(now, Input::EarlyData(data)),
-            Message::RepeatsPending(is_pending) => {
-                self.session.handle(now, Input::RepeatsPending(is_pending));
+            Message::ReplaysPending(is_pending) => {
+                self.session.handle(now, Input::ReplaysPending(is_pending));
             }
             Message::Speakers(levels) => self.session.handle(now, Input::Speakers(&levels)),
             Message::Request {
                 connection,
                 request,
             } => {
-                let leaves = matches!(request.message, Some(Asked::Leave(_)));
+                let leaves = matches!(request.message, Some(RequestMessage::Leave(_)));
                 if connection == self.newest && (self.connection.is_some() || leaves) {
                     trace!(message = variant(&request.message), "from the client");
                     self.session.handle(now, Input::Request(request));
                 }
             }
             Message::Connected(connection) => {
-                self.connect_by = None;
+                self.upgrade_deadline = None;
                 let sent = self
                     .early
                     .drain(..)
@@ -476,10 +478,10 @@ impl Task {
             Message::Checkpoint(target, snapshot, credit) => {
                 self.checkpoint_connection(target, *snapshot, credit)
             }
-            Message::LetGo(epoch, gone) => {
-                // A claim of long ago is not about this session.
+            Message::Release(epoch, gone) => {
+                // Ignore a takeover claim unless its epoch is newer than this session's epoch.
                 if self.session.epoch().is_none_or(|own| own < epoch) {
-                    self.let_go = Some(gone);
+                    self.on_release = Some(gone);
                     if let Some(connection) = self.connection.take() {
                         connection.close();
                     }
@@ -488,7 +490,8 @@ impl Task {
             }
             Message::EngineLost { is_cause } => {
                 self.attached = false;
-                // Made again from the same keys, a client that breaks engines would break the next.
+                // Do not restore the connection that crashed the engine: it could crash the new
+                // engine too.
                 let lost = if is_cause {
                     signal_media::Event::Lost
                 } else {
@@ -503,13 +506,13 @@ impl Task {
                 self.session.handle(now, Input::Snapshot { room });
             }
             Message::Drain => self.session.handle(now, Input::Drain),
-            Message::LeaseLapsed => self.session.handle(now, Input::LeaseLapsed),
-            Message::LeaseHolds => self.session.handle(now, Input::LeaseHolds),
+            Message::LeaseExpired => self.session.handle(now, Input::LeaseExpired),
+            Message::LeaseRenewed => self.session.handle(now, Input::LeaseRenewed),
             Message::Shutdown => self.session.handle(now, Input::Shutdown),
         }
     }
 
-    fn take_event(&mut self, now: Instant, change: &Change, index: usize) {
+    fn handle_event(&mut self, now: Instant, change: &Change, index: usize) {
         let Some(Event::Room {
             room: name,
             change: event,
@@ -525,7 +528,7 @@ impl Task {
         self.session.handle(now, input);
     }
 
-    /// The client is back. A session that it may not have goes on without it.
+    /// Handles a resume. An unauthorized resume is refused and leaves the session unchanged.
     fn resume(&mut self, now: Instant, resuming: Box<Resuming>, connection: Connection) {
         let may_have = resuming
             .parameters
@@ -537,7 +540,7 @@ impl Task {
             connection.close();
             return;
         }
-        self.connect_by = None;
+        self.upgrade_deadline = None;
         self.newest = connection.id();
         if let Some(old) = self.connection.replace(connection) {
             old.close();
@@ -547,14 +550,14 @@ impl Task {
 
     fn lose_connection(&mut self, now: Instant) {
         self.connection = None;
-        self.connect_by = None;
+        self.upgrade_deadline = None;
         self.signal_closed(now);
     }
 
     fn signal_closed(&mut self, now: Instant) {
         self.session.handle(now, Input::SignalClosed);
         if !self.node.shards.lease().holds(now) {
-            self.session.handle(now, Input::LeaseLapsed);
+            self.session.handle(now, Input::LeaseExpired);
         }
     }
 
@@ -570,7 +573,7 @@ impl Task {
                     let remote = self.node.remote.clone();
                     self.read = Some(Box::pin(async move { remote.read().await }));
                 }
-                Output::Media(command) => self.order(command).await,
+                Output::Media(command) => self.send_media_command(command).await,
                 Output::Data(data) => {
                     let pending = Pending {
                         receipt: self.receipt.clone(),
@@ -588,10 +591,10 @@ impl Task {
                         connection.close();
                     }
                 }
-                Output::Close(Close::Farewell) => {
+                Output::Close(Close::Graceful) => {
                     if let Some(connection) = self.connection.take() {
                         tokio::spawn(async move {
-                            tokio::time::sleep(FAREWELL_MAX).await;
+                            tokio::time::sleep(GRACEFUL_CLOSE_TIMEOUT).await;
                             connection.close();
                         });
                     }
@@ -610,11 +613,12 @@ impl Task {
     fn reply(&mut self, response: Box<SignalResponse>) {
         trace!(message = variant(&response.message), "to the client");
         if let Some(admission) = self.admission.take() {
-            // The first response: the join is in the log. Without a taker the client is gone.
+            // The first response means that the join has committed. A dropped receiver means that
+            // the client is gone.
             if admission.send(Ok(())).is_err() {
                 self.inbox.deliver(Message::SignalClosed { connection: 0 });
             } else {
-                self.connect_by = Some(Instant::now() + CONNECT_MAX);
+                self.upgrade_deadline = Some(Instant::now() + UPGRADE_TIMEOUT);
             }
         }
         if let Some(connection) = &self.connection {
@@ -624,7 +628,7 @@ impl Task {
                 self.node.metrics.slow_sockets.inc();
                 self.inbox.deliver(Message::SignalClosed { connection });
             }
-        } else if self.connect_by.is_some() && self.early.len() < EARLY_MAX {
+        } else if self.upgrade_deadline.is_some() && self.early.len() < EARLY_RESPONSES_MAX {
             self.early.push(*response);
         }
     }
@@ -661,7 +665,8 @@ impl Task {
 
     fn propose_now(&mut self, request: RequestId, command: Command) {
         let origin = self.session.origin();
-        // The log checks this too, but only once all nodes read origins.
+        // Reject a superseded session's command before proposing it. The state machine repeats this
+        // check.
         if let Err(late) = self.node.group.state().check_origin(&origin, &command) {
             let refused = Err(CommitError::Rejected(late));
             self.proposal = Some(Box::pin(std::future::ready((request, refused))));
@@ -679,7 +684,7 @@ impl Task {
             let proposed = if is_unsettled {
                 group.propose(request, command).await
             } else {
-                group.propose_unless_met(request, command).await
+                group.propose_unless_noop(request, command).await
             };
             if matches!(proposed, Err(ProposeError::Overloaded)) {
                 node.metrics
@@ -696,15 +701,16 @@ impl Task {
         }));
     }
 
-    /// The shard gets to know the session.
+    /// Attaches the session to its shard, once.
     async fn attach(&mut self) {
         if !std::mem::replace(&mut self.attached, true) {
-            let attach = Order::Attach(self.key, self.session.sid().clone(), self.inbox.clone());
+            let attach =
+                ShardCommand::Attach(self.key, self.session.sid().clone(), self.inbox.clone());
             self.shard.send(attach).await;
         }
     }
 
-    async fn order(&mut self, command: signal_media::Command) {
+    async fn send_media_command(&mut self, command: signal_media::Command) {
         self.attach().await;
         if matches!(command, signal_media::Command::CreatePeers { .. }) {
             self.node.takeover.stop_enforcing(self.key).await;
@@ -721,15 +727,15 @@ impl Task {
                 share.clone_from(&self.share);
             }
             if may_be_lost {
-                self.shard.offer(Order::Engine(command));
+                self.shard.offer(ShardCommand::Engine(command));
             } else {
                 self.shard.command(command).await;
             }
         }
     }
 
-    /// Last words of a session that cannot go on: the client is to join anew.
-    fn say_come_back(&mut self) {
+    /// Tells the client to join again, and closes the signal connection.
+    fn request_full_reconnect(&mut self) {
         if let Some(connection) = self.connection.take() {
             let _ = connection.send(Box::new(resume_refusal()));
             connection.close();
@@ -737,28 +743,30 @@ impl Task {
     }
 }
 
-/// The outcome of what is under way; never, if nothing is.
-async fn finish<T>(under_way: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>) -> T {
-    match under_way {
-        Some(under_way) => under_way.await,
+/// Awaits the future if there is one. Otherwise never resolves.
+async fn finish<T>(pending: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>) -> T {
+    match pending {
+        Some(pending) => pending.await,
         None => std::future::pending().await,
     }
 }
 
-/// The receipt of a message that the engine has numbered; `None` if it does not wait for one.
+/// Creates a receipt that notifies the engine once data message `number` is replicated. Returns
+/// `None` for number 0, which needs no confirmation.
 fn receipt_of(shard: &ShardHandle, peer: PeerId, number: u64) -> Option<Receipt> {
     if number == 0 {
         return None;
     }
     let shard = shard.clone();
     Some(Receipt::new(move || {
-        // A shard that has no room for it has its own bound for the wait.
-        let safe = EngineCommand::DataSafe { peer, number };
-        let _ = shard.offer(Order::Engine(safe));
+        // If the shard's queue is full, the engine acknowledges the client's message after a
+        // timeout instead.
+        let safe = EngineCommand::DataReplicated { peer, number };
+        let _ = shard.offer(ShardCommand::Engine(safe));
     }))
 }
 
-/// The name of an enumeration's variant, for the log: what it holds may be secret, or long.
+/// Returns an enum variant's name for logging, without its fields, which may be secret or long.
 fn variant(value: &impl fmt::Debug) -> String {
     let text = format!("{value:?}");
     let text = text.strip_prefix("Some(").unwrap_or(&text);

@@ -47,34 +47,34 @@ pub mod turn;
 
 use connection::Connection;
 use connections::Connections;
-use fenced::{Lapsed, STOPPED, lateness};
+use fenced::{Fenced, STALL_THRESHOLD, lateness};
 use reports::Reports;
 
 /// Capacity of the command queue. When it is full, senders wait and lossy data is dropped.
-const ORDERS_MAX: usize = 16 * 1024;
+const COMMANDS_MAX: usize = 16 * 1024;
 /// Capacity of the node-wide event queue. Overflow drops new events, which are periodic or
 /// informational.
 const EVENTS_MAX: usize = 4 * 1024;
 /// Capacity of the queue of datagrams from the TURN port. Overflow drops new datagrams.
 const TURN_DATAGRAMS_MAX: usize = 4 * 1024;
 /// Maximum number of commands handled between socket polls.
-const ORDERS_PER_TURN: usize = 512;
+const COMMAND_BATCH_MAX: usize = 512;
 /// Time budget for commands between socket polls. Answering a large SDP offer takes a millisecond.
 /// A higher value delays media while many clients join.
-const ORDERS_TIME: Duration = Duration::from_millis(2);
+const COMMANDS_TIME: Duration = Duration::from_millis(2);
 /// Time budget for TCP and TURN connections between UDP polls. One read can yield thousands of
 /// frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
-/// Queued datagrams from which the shard waits for the rest of a video frame, to batch its packets
-/// per receiver. Fewer are sent at once.
-const GATHER_MIN: usize = 48;
+/// Number of queued datagrams at which the shard waits for the rest of a video frame, to batch
+/// packets per receiver. A shorter queue is sent at once.
+const FRAME_WAIT_DATAGRAMS_MIN: usize = 48;
 /// Time to wait for the rest of a video frame. Chromium sends a frame's packets within 0.3 ms.
-const GATHER: Duration = Duration::from_micros(500);
+const FRAME_WAIT: Duration = Duration::from_micros(500);
 /// Maximum queuing delay between the engine and the socket.
-const WINDOW: Duration = Duration::from_millis(2);
+const SEND_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// A command for a shard thread.
-pub enum Order {
+pub enum ShardCommand {
     /// Passes a command to the media engine.
     Engine(Command),
     /// Registers the inbox that receives a session's peer events.
@@ -95,7 +95,7 @@ pub enum Order {
     Open(Box<Socket>),
     /// Closes the socket of a floating IP that moves to another node.
     Close(Local),
-    /// Updates the media metrics and responds with a view of the engine.
+    /// Updates the media metrics and responds with the shard's statistics and client paths.
     Inspect(oneshot::Sender<ShardView>),
     /// Stops the thread.
     Stop,
@@ -135,7 +135,7 @@ pub struct ShardView {
 /// Sends commands to one shard. Cheap to clone.
 #[derive(Clone)]
 pub struct ShardHandle {
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<ShardCommand>,
     datagrams: mpsc::Sender<(ConnectionId, Vec<u8>)>,
     waker: Waker,
     /// Index of the shard on this node.
@@ -146,19 +146,19 @@ pub struct ShardHandle {
 
 impl ShardHandle {
     /// Queues a command, waiting for capacity. Commands to a stopped shard are dropped.
-    pub async fn send(&self, order: Order) {
-        let _ = self.orders.send(order).await;
+    pub async fn send(&self, command: ShardCommand) {
+        let _ = self.commands.send(command).await;
         self.waker.wake();
     }
 
     /// Queues an engine command, waiting for capacity.
     pub async fn command(&self, command: Command) {
-        self.send(Order::Engine(command)).await;
+        self.send(ShardCommand::Engine(command)).await;
     }
 
     /// Queues a command without waiting. Returns false if the queue is full or closed.
-    pub fn offer(&self, order: Order) -> bool {
-        let taken = self.orders.try_send(order).is_ok();
+    pub fn offer(&self, command: ShardCommand) -> bool {
+        let taken = self.commands.try_send(command).is_ok();
         self.waker.wake();
         taken
     }
@@ -177,14 +177,15 @@ impl ShardHandle {
     /// Returns whether a peer of this shard has this ICE ufrag.
     pub async fn has_ufrag(&self, ufrag: &str) -> bool {
         let (answer, has) = oneshot::channel();
-        self.send(Order::HasUfrag(ufrag.to_owned(), answer)).await;
+        self.send(ShardCommand::HasUfrag(ufrag.to_owned(), answer))
+            .await;
         has.await == Ok(true)
     }
 
     /// Returns the shard's statistics and paths, or `None` if it does not respond within a second.
     pub async fn inspect(&self) -> Option<ShardView> {
         let (answer, view) = oneshot::channel();
-        self.send(Order::Inspect(answer)).await;
+        self.send(ShardCommand::Inspect(answer)).await;
         tokio::time::timeout(Duration::from_secs(1), view)
             .await
             .ok()?
@@ -224,7 +225,7 @@ impl Shards {
             next_key: AtomicU64::new(1),
         };
         for (index, (socket, waker)) in sockets.into_iter().enumerate() {
-            let (orders, orders_out) = mpsc::channel(ORDERS_MAX);
+            let (commands, commands_out) = mpsc::channel(COMMANDS_MAX);
             let address = socket.local_address()?;
             let mut config = engine.clone();
             config.shard = index as u16;
@@ -240,9 +241,9 @@ impl Shards {
                 index,
                 reports: Reports::open(&socket),
                 socket,
-                beside: Vec::new(),
+                extra_sockets: Vec::new(),
                 connections,
-                orders: orders_out,
+                commands: commands_out,
                 events: events.clone(),
                 sessions: HashMap::new(),
                 config,
@@ -250,8 +251,8 @@ impl Shards {
                 exported: Exported::default(),
                 queued_since: None,
                 lease: lease.clone(),
-                lapsed: None,
-                turned: Instant::now(),
+                fenced: None,
+                iteration_start: Instant::now(),
                 handling: None,
             };
             let thread = std::thread::Builder::new()
@@ -262,7 +263,7 @@ impl Shards {
                 })?;
             shards.threads.push(thread);
             shards.handles.push(ShardHandle {
-                orders,
+                commands,
                 datagrams,
                 waker,
                 index,
@@ -294,7 +295,7 @@ impl Shards {
     /// Stops and joins all shard threads.
     pub async fn stop(self) {
         for handle in &self.handles {
-            handle.send(Order::Stop).await;
+            handle.send(ShardCommand::Stop).await;
         }
         let threads = self.threads;
         let _ = tokio::task::spawn_blocking(move || {
@@ -311,9 +312,9 @@ struct Shard {
     socket: Socket,
     reports: Option<Reports>,
     /// Sockets for the host's additional addresses and for floating IPs.
-    beside: Vec<Socket>,
+    extra_sockets: Vec<Socket>,
     connections: Connections,
-    orders: mpsc::Receiver<Order>,
+    commands: mpsc::Receiver<ShardCommand>,
     events: mpsc::Sender<ShardEvent>,
     sessions: HashMap<SessionKey, (ParticipantSid, Inbox)>,
     config: EngineConfig,
@@ -322,9 +323,9 @@ struct Shard {
     /// When the oldest unsent datagram was queued.
     queued_since: Option<Instant>,
     lease: Lease,
-    lapsed: Option<Lapsed>,
+    fenced: Option<Fenced>,
     /// Start of the current event loop iteration.
-    turned: Instant,
+    iteration_start: Instant,
     /// Source of the datagram being processed, for attributing a panic.
     handling: Option<Path>,
 }
@@ -333,8 +334,8 @@ impl Shard {
     fn run(mut self) {
         let span = tracing::info_span!("shard", shard = self.index);
         let _entered = span.enter();
-        // Start at a random counter, so that even a key derived twice repeats no nonce. Using the
-        // lowest quarter of the range rules out overflow.
+        // Start the nonce counter at a random value, so that nonces do not repeat even if a key is
+        // derived twice. Using the lowest quarter of the range rules out overflow.
         let (first_counter, started) = (rand::random::<u64>() >> 2, Instant::now());
         loop {
             rand::rng().fill_bytes(&mut self.config.seed);
@@ -342,7 +343,8 @@ impl Shard {
             self.config.counters_from = first_counter.saturating_add(age);
             let mut engine = Engine::new(Instant::now(), self.config.clone());
             self.queued_since = None;
-            let result = std::panic::catch_unwind(AssertUnwindSafe(|| self.turns(&mut engine)));
+            let result =
+                std::panic::catch_unwind(AssertUnwindSafe(|| self.event_loop(&mut engine)));
             match result {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => {
@@ -381,23 +383,25 @@ impl Shard {
         }
     }
 
-    fn turns(&mut self, engine: &mut Engine) -> io::Result<()> {
+    fn event_loop(&mut self, engine: &mut Engine) -> io::Result<()> {
         loop {
             let wait = self.wait_time(engine);
             self.socket.watch_connections(self.connections.descriptor());
-            // Without a lease, each report tells that its client is still served here.
+            // Without a lease, read RTCP receiver reports at once: each proves that its client
+            // still uses this node.
             let reports = self.reports.as_ref();
-            let watched = reports
-                .filter(|reports| self.lapsed.is_some() || reports.pace.is_in_haste(self.turned));
+            let watched = reports.filter(|reports| {
+                self.fenced.is_some() || reports.schedule.is_urgent(self.iteration_start)
+            });
             self.socket
                 .watch_reports(watched.map(|reports| &reports.socket));
-            self.socket.wait(&self.beside, wait)?;
+            self.socket.wait(&self.extra_sockets, wait)?;
             let now = Instant::now();
-            self.check_lease(now, lateness(self.turned, wait, now));
-            if !self.take_orders(now, engine) {
+            self.check_lease(now, lateness(self.iteration_start, wait, now));
+            if !self.handle_commands(now, engine) {
                 return Ok(());
             }
-            self.take_datagrams(now, engine)?;
+            self.receive_datagrams(now, engine)?;
             if engine.deadline().is_some_and(|deadline| deadline <= now) {
                 engine.handle_timeout(now);
             }
@@ -406,29 +410,31 @@ impl Shard {
             if self.flush_if_due(now, engine) && has_media && engine.is_near_tick(now) {
                 self.tick_early(engine)?;
             }
-            self.give_events(engine);
+            self.dispatch_events(engine);
         }
     }
 
-    /// Does the periodic work right after a frame: waking up for it would cost more than the work.
+    /// Runs the engine's periodic tick early, right after forwarding a media frame. A separate
+    /// wakeup would cost more CPU than the tick.
     fn tick_early(&mut self, engine: &mut Engine) -> io::Result<()> {
-        // Sender reports carry this time, and the frame has taken a while.
+        // Read the clock again: sender reports carry this time, and forwarding the frame took a
+        // while.
         let now = Instant::now();
-        self.take_reports(now, engine, true)?;
+        self.receive_reports(now, engine, true)?;
         engine.tick_early(now);
         self.flush(engine);
         Ok(())
     }
 
     fn wait_time(&self, engine: &Engine) -> Option<Duration> {
-        let gather = self.queued_since.map(|since| since + GATHER);
+        let gather = self.queued_since.map(|since| since + FRAME_WAIT);
         let wake = [
             engine.deadline(),
             gather,
             self.reports
                 .as_ref()
-                .and_then(|reports| reports.pace.deadline()),
-            self.connections.deadline(self.turned),
+                .and_then(|reports| reports.schedule.deadline()),
+            self.connections.deadline(self.iteration_start),
         ]
         .into_iter()
         .flatten()
@@ -436,32 +442,35 @@ impl Shard {
         wake.map(|wake| wake.saturating_duration_since(Instant::now()))
     }
 
-    /// Returns `false` when the shard is to stop.
-    fn take_orders(&mut self, now: Instant, engine: &mut Engine) -> bool {
-        for _ in 0..ORDERS_PER_TURN {
-            match self.orders.try_recv() {
-                Ok(Order::Engine(command)) => {
+    /// Handles queued commands. Returns false if the shard must stop.
+    fn handle_commands(&mut self, now: Instant, engine: &mut Engine) -> bool {
+        for _ in 0..COMMAND_BATCH_MAX {
+            match self.commands.try_recv() {
+                Ok(ShardCommand::Engine(command)) => {
                     engine.handle_command(now, command);
                     self.send_if_nearly_full(engine);
-                    if now.elapsed() > ORDERS_TIME {
+                    if now.elapsed() > COMMANDS_TIME {
                         break;
                     }
                 }
-                Ok(Order::Attach(session, sid, inbox)) => {
+                Ok(ShardCommand::Attach(session, sid, inbox)) => {
                     self.sessions.insert(session, (sid, inbox));
                 }
-                Ok(Order::Connection(connection)) => self.connections.add(now, connection),
-                Ok(Order::HasUfrag(ufrag, answer)) => _ = answer.send(engine.has_ufrag(&ufrag)),
-                Ok(Order::Detach(session)) => {
+                Ok(ShardCommand::Connection(connection)) => self.connections.add(now, connection),
+                Ok(ShardCommand::HasUfrag(ufrag, answer)) => {
+                    _ = answer.send(engine.has_ufrag(&ufrag))
+                }
+                Ok(ShardCommand::Detach(session)) => {
                     self.sessions.remove(&session);
                     for peer in session.peers() {
                         engine.handle_command(now, Command::ClosePeer { peer });
                     }
                 }
-                Ok(Order::StartProxy(session, to, answer)) => {
-                    // Queued datagrams must leave before the new home sends. Pending events belong to the local session.
+                Ok(ShardCommand::StartProxy(session, to, answer)) => {
+                    // Send queued datagrams before the new home starts sending, and deliver pending
+                    // events while the local session still exists.
                     self.flush(engine);
-                    self.give_events(engine);
+                    self.dispatch_events(engine);
                     let was_cut_off = !self.lease.holds(now);
                     let peers = session.peers().into_iter();
                     let proxied = peers.filter_map(|peer| {
@@ -472,18 +481,21 @@ impl Shard {
                         Some((peers::target(peer), proxied.ok()?))
                     });
                     let proxied = proxied.collect();
-                    // The client hears that its last messages arrived.
+                    // Send the acknowledgements for the client's last messages.
                     self.flush(engine);
                     let _ = answer.send(proxied);
                 }
-                Ok(Order::Open(socket)) => {
-                    self.beside.retain(|known| known.local() != socket.local());
-                    self.beside.push(*socket);
+                Ok(ShardCommand::Open(socket)) => {
+                    self.extra_sockets
+                        .retain(|known| known.local() != socket.local());
+                    self.extra_sockets.push(*socket);
                 }
-                Ok(Order::Close(local)) => self.beside.retain(|known| known.local() != local),
+                Ok(ShardCommand::Close(local)) => {
+                    self.extra_sockets.retain(|known| known.local() != local)
+                }
                 #[cfg(test)]
-                Ok(Order::Panic) => panic!("as a test asked"),
-                Ok(Order::Inspect(answer)) => {
+                Ok(ShardCommand::Panic) => panic!("injected by a test"),
+                Ok(ShardCommand::Inspect(answer)) => {
                     let paths = engine.paths().filter_map(|(peer, path)| {
                         let (sid, _) = self.sessions.get(&SessionKey::of(peer))?;
                         Some((sid.clone(), path))
@@ -495,59 +507,59 @@ impl Shard {
                         stats,
                     });
                 }
-                Ok(Order::Stop) | Err(mpsc::error::TryRecvError::Disconnected) => {
+                Ok(ShardCommand::Stop) | Err(mpsc::error::TryRecvError::Disconnected) => {
                     self.flush(engine);
-                    self.give_events(engine);
+                    self.dispatch_events(engine);
                     return false;
                 }
                 Err(mpsc::error::TryRecvError::Empty) => return true,
             }
         }
-        // More orders wait: look at the socket, then come back without sleeping.
+        // More commands may be queued, so poll the socket without sleeping.
         self.socket.wake_self();
         true
     }
 
-    /// Looked at before anything is received or sent, so that a process that was stopped knows.
-    /// `late`: how much later this is than it should be.
+    /// Updates the fencing state. Runs before any I/O, so that a stall is detected first. `late` is
+    /// the scheduling delay of this iteration.
     fn check_lease(&mut self, now: Instant, late: Duration) {
-        self.turned = now;
+        self.iteration_start = now;
         if self.lease.holds(now) {
-            self.lapsed = None;
+            self.fenced = None;
             return;
         }
-        self.lapsed
-            .get_or_insert_with(|| Lapsed::new(now))
-            .turn(now, late);
+        self.fenced
+            .get_or_insert_with(|| Fenced::new(now))
+            .record_delay(now, late);
     }
 
-    fn take_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<()> {
-        // A process that was stopped since its wait has more to read than that has seen.
-        let reads_all = self.lapsed.is_some();
+    fn receive_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<()> {
+        // When fenced, read every socket: a stall after the poll makes its readiness results stale.
+        let reads_all = self.fenced.is_some();
         if reads_all || self.socket.saw_connections() {
             self.connections.poll();
         }
-        let mut taken = self.take_from_connections(now, engine);
-        for at in 0..self.beside.len() {
-            if !reads_all && !self.socket.saw_datagram(&self.beside, at) {
+        let mut taken = self.receive_from_connections(now, engine);
+        for at in 0..self.extra_sockets.len() {
+            if !reads_all && !self.socket.saw_datagram(&self.extra_sockets, at) {
                 continue;
             }
-            match self.take_datagrams_at(now, engine, Some(at)) {
+            match self.receive_from_socket(now, engine, Some(at)) {
                 Ok(count) => taken += count,
-                Err(error) => tracing::debug!(%error, "a socket of an address that moves"),
+                Err(error) => tracing::debug!(%error, "cannot read from an additional socket"),
             }
         }
-        taken += self.take_reports(now, engine, reads_all)?;
-        taken += self.take_datagrams_at(now, engine, None)?;
+        taken += self.receive_reports(now, engine, reads_all)?;
+        taken += self.receive_from_socket(now, engine, None)?;
         if taken == 0
-            && let Some(lapsed) = &mut self.lapsed
+            && let Some(fenced) = &mut self.fenced
         {
-            lapsed.drained();
+            fenced.mark_drained();
         }
         Ok(())
     }
 
-    fn take_from_connections(&mut self, now: Instant, engine: &mut Engine) -> usize {
+    fn receive_from_connections(&mut self, now: Instant, engine: &mut Engine) -> usize {
         let mut taken = 0;
         let mut begun = None;
         for _ in 0..self.connections.readable() {
@@ -557,8 +569,8 @@ impl Shard {
             self.connections.read_next(now, &mut |from, node, bytes| {
                 taken += 1;
                 self.handling = Some(from);
-                if let Some(lapsed) = &mut self.lapsed {
-                    lapsed.hear(now, from.remote());
+                if let Some(fenced) = &mut self.fenced {
+                    fenced.record_packet(now, from.remote());
                 }
                 match node {
                     None => engine.handle_datagram(now, from, bytes),
@@ -572,7 +584,7 @@ impl Shard {
         taken
     }
 
-    fn take_reports(
+    fn receive_reports(
         &mut self,
         now: Instant,
         engine: &mut Engine,
@@ -581,19 +593,19 @@ impl Shard {
         let is_asked = reads_all || self.socket.saw_reports();
         let mut taken = 0;
         while let Some(reports) = &mut self.reports
-            && (is_asked || taken > 0 || reports.pace.is_due(now))
+            && (is_asked || taken > 0 || reports.schedule.is_due(now))
         {
             let mut was_urgent = false;
             let count = reports.read(now, |from, arrived, bytes| {
                 self.handling = Some(from);
-                if let Some(lapsed) = &mut self.lapsed {
-                    lapsed.hear(now, from.remote());
+                if let Some(fenced) = &mut self.fenced {
+                    fenced.record_packet(now, from.remote());
                 }
                 was_urgent |= engine.handle_report(now, arrived, from, bytes);
                 !engine.is_backed_up()
             })?;
             if was_urgent {
-                reports.pace.hasten(now);
+                reports.schedule.mark_urgent(now);
             }
             taken += count;
             if !self.end_read(engine, count) {
@@ -603,25 +615,25 @@ impl Shard {
         Ok(taken)
     }
 
-    fn take_datagrams_at(
+    fn receive_from_socket(
         &mut self,
         now: Instant,
         engine: &mut Engine,
-        beside: Option<usize>,
+        extra_index: Option<usize>,
     ) -> io::Result<usize> {
         let mut taken = 0;
         loop {
-            let (lapsed, handling) = (&mut self.lapsed, &mut self.handling);
-            let socket = match beside {
+            let (fenced, handling) = (&mut self.fenced, &mut self.handling);
+            let socket = match extra_index {
                 None => &mut self.socket,
-                Some(at) => &mut self.beside[at],
+                Some(at) => &mut self.extra_sockets[at],
             };
             let local = socket.local();
             let count = socket.receive(|from, bytes| {
                 let from = Path::new(from, PathKind::Udp(local));
                 *handling = Some(from);
-                if let Some(lapsed) = lapsed {
-                    lapsed.hear(now, from.remote());
+                if let Some(fenced) = fenced {
+                    fenced.record_packet(now, from.remote());
                 }
                 engine.handle_datagram(now, from, bytes);
                 !engine.is_backed_up()
@@ -633,7 +645,8 @@ impl Shard {
         }
     }
 
-    /// Counts a read. Returns whether a full send queue cut it short; the queue is then sent.
+    /// Counts a batch of received datagrams. If reading stopped because the send queue was full,
+    /// flushes that queue and returns true.
     fn end_read(&mut self, engine: &mut Engine, count: usize) -> bool {
         self.handling = None;
         self.metrics.datagrams_received.inc_by(count as u64);
@@ -644,7 +657,7 @@ impl Shard {
         was_cut
     }
 
-    fn give_events(&mut self, engine: &mut Engine) {
+    fn dispatch_events(&mut self, engine: &mut Engine) {
         while let Some(event) = engine.poll_event() {
             match event {
                 Event::AudioLevels { levels } => self.offer(ShardEvent::AudioLevels(levels)),
@@ -686,12 +699,12 @@ impl Shard {
                         }
                     }
                 }
-                event => self.give_session(event),
+                event => self.dispatch_to_session(event),
             }
         }
     }
 
-    fn give_session(&mut self, event: Event) {
+    fn dispatch_to_session(&mut self, event: Event) {
         let Some((peer, event)) = peers::event(event) else {
             return;
         };
@@ -707,7 +720,8 @@ impl Shard {
         }
     }
 
-    /// Sends at once, unless so much is going out that gathering a frame saves system calls. Returns whether it sent.
+    /// Flushes the send queue, unless waiting for the rest of a large frame saves system calls.
+    /// Returns whether it flushed.
     fn flush_if_due(&mut self, now: Instant, engine: &mut Engine) -> bool {
         let queued = engine.outgoing();
         if queued == 0 {
@@ -716,8 +730,10 @@ impl Shard {
         }
         let since = *self.queued_since.get_or_insert(now);
         let waited = now.saturating_duration_since(since);
-        debug_assert!(GATHER < WINDOW);
-        let is_due = queued < GATHER_MIN || waited >= GATHER || !engine.awaits_end_of_frame();
+        debug_assert!(FRAME_WAIT < SEND_DELAY_MAX);
+        let is_due = queued < FRAME_WAIT_DATAGRAMS_MIN
+            || waited >= FRAME_WAIT
+            || !engine.awaits_end_of_frame();
         if is_due {
             self.flush(engine);
         }
@@ -743,23 +759,24 @@ impl Shard {
         if queue.is_empty() {
             return;
         }
-        // The process may have been stopped since the turn began.
+        // Check the lease again: the process may have stalled since this event loop iteration
+        // began.
         let now = Instant::now();
         let is_held = self.lease.holds(now);
         if !is_held {
-            let stopped = now.saturating_duration_since(self.turned);
+            let stopped = now.saturating_duration_since(self.iteration_start);
             self.check_lease(now, stopped);
-            let lapsed = self.lapsed.as_ref();
-            let held_back =
-                queue.retain(|to| lapsed.is_some_and(|lapsed| lapsed.serves(now, to.remote())));
+            let fenced = self.fenced.as_ref();
+            let held_back = queue
+                .retain(|to| fenced.is_some_and(|fenced| fenced.may_send_to(now, to.remote())));
             self.metrics.datagrams_fenced.inc_by(held_back as u64);
         }
-        let (lease, turned) = (&self.lease, self.turned);
+        let (lease, iteration_start) = (&self.lease, self.iteration_start);
         let may_send = || {
             let now = Instant::now();
-            lease.holds(now) || !is_held && lateness(turned, None, now) <= STOPPED
+            lease.holds(now) || !is_held && lateness(iteration_start, None, now) <= STALL_THRESHOLD
         };
-        let sockets = std::iter::once(&mut self.socket).chain(&mut self.beside);
+        let sockets = std::iter::once(&mut self.socket).chain(&mut self.extra_sockets);
         let by_udp = sockets.map(|socket| socket.send_while(queue, &may_send));
         let by_connections =
             std::iter::once_with(|| self.connections.send_while(now, queue, &may_send));

@@ -39,9 +39,9 @@ use enforce::{Enforcers, RestoredMedia};
 use history::History;
 use store::Store;
 
-/// A session's connections, in the order of the arrays in this module.
+/// A session's two peer connections, in the order that all per-connection arrays use.
 const TARGETS: [Target; 2] = [Target::Publisher, Target::Subscriber];
-/// The first protocol version in which v1 clients use data channels with fixed ids.
+/// The first LiveKit protocol version in which `/rtc/v1` clients use data channels with fixed ids.
 const FIXED_CHANNELS_SINCE: u32 = 18;
 
 /// A node's part in takeovers: as previous home, standby and new home.

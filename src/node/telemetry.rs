@@ -1,7 +1,7 @@
-//! Logs and metrics: all names in one place.
+//! Logging setup and the definitions of all metrics.
 //!
-//! Metrics carry LiveKit's names where the meaning is the same, so that its Grafana boards work;
-//! ours begin with `flotilla_`. No metric has a room or participant label.
+//! Metrics use LiveKit's names where the meaning matches, so that its Grafana dashboards work.
+//! Other names start with `flotilla_`. No metric has a room or participant label.
 
 use std::sync::Arc;
 
@@ -23,20 +23,21 @@ mod rate_limit;
 mod regions;
 pub mod services;
 
-use escape::Lines;
-use rate_limit::Repeats;
+use escape::EscapingWriter;
+use rate_limit::LogLimiter;
 
-/// Libraries that log per message or per client what is no news to an operator.
-const QUIET: [(&str, &str); 3] = [
-    // Every call that fails while a peer is away, and its own end; `flotilla_raft` says what matters.
+/// Default log levels for libraries that log per message or per client.
+const NOISY_LIBRARIES: [(&str, &str); 3] = [
+    // openraft logs every failed RPC to an unreachable peer. `flotilla_raft` logs the relevant
+    // events.
     ("openraft", "off"),
-    // Both log whatever a client sends as a warning or an error of ours.
+    // These two crates log invalid client input as warnings or errors.
     ("rtc_dtls", "off"),
     ("rtc_sctp", "off"),
 ];
 
-/// Our crates, whose level follows the configured one down to `debug` and `trace`.
-const OURS: [&str; 6] = [
+/// The crates to which a configured `debug` or `trace` level applies.
+const OWN_CRATES: [&str; 6] = [
     "flotilla",
     "flotilla_node",
     "flotilla_signal",
@@ -45,54 +46,53 @@ const OURS: [&str; 6] = [
     "flotilla_storage",
 ];
 
-/// Starts logging to standard error. `RUST_LOG` wins over the configuration. Repeated events are
-/// counted, not logged.
+/// Starts rate-limited logging to standard error. `RUST_LOG` overrides `level`.
 ///
 /// # Errors
-/// The filter does not parse, or logging has been started before.
+/// Fails if the filter is invalid or logging is already initialized.
 pub fn start_logging(level: &str, json: bool) -> anyhow::Result<()> {
     let filter = match std::env::var("RUST_LOG") {
-        Ok(filter) if !filter.is_empty() => quiet(&filter),
-        _ => quiet(level),
+        Ok(filter) if !filter.is_empty() => log_filter(&filter),
+        _ => log_filter(level),
     };
     let coloured = !json && std::io::IsTerminal::is_terminal(&std::io::stderr());
     let logs = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(filter)?)
-        .with_writer(move || Lines::new(std::io::stderr(), coloured));
-    let repeats = Repeats::default();
+        .with_writer(move || EscapingWriter::new(std::io::stderr(), coloured));
+    let limiter = LogLimiter::default();
     let started = if json {
         let logs = logs.json().flatten_event(true).finish();
-        logs.with(repeats.clone()).try_init()
+        logs.with(limiter.clone()).try_init()
     } else {
         let logs = logs.with_ansi(coloured).finish();
-        logs.with(repeats.clone()).try_init()
+        logs.with(limiter.clone()).try_init()
     };
     started.map_err(|error| anyhow::anyhow!("logging cannot start: {error}"))?;
-    // A thread of its own: logging starts before the runtime, and outlives it.
+    // Use a thread, because logging starts before the async runtime and outlives it.
     let reporting = std::thread::Builder::new().name("log".into());
     reporting.spawn(move || {
         loop {
             std::thread::sleep(rate_limit::INTERVAL);
-            repeats.report();
+            limiter.report();
         }
     })?;
     Ok(())
 }
 
-/// The filter for a level, or a given filter with the noisy libraries turned down unless it names
-/// them.
-fn quiet(level: &str) -> String {
+/// Builds a log filter from a level or a filter string. Silences the noisy libraries that it does
+/// not name.
+fn log_filter(level: &str) -> String {
     let level = level.trim();
     let mut filter = match level {
         "debug" | "trace" => {
-            let ours = OURS.map(|name| format!("{name}={level}"));
+            let ours = OWN_CRATES.map(|name| format!("{name}={level}"));
             format!("info,{}", ours.join(","))
         }
         "warning" => "warn".to_owned(),
         "" => "info".to_owned(),
         other => other.to_owned(),
     };
-    for (library, most) in QUIET {
+    for (library, most) in NOISY_LIBRARIES {
         if !filter.contains(library) && !matches!(filter.as_str(), "off" | "error") {
             filter.push_str(&format!(",{library}={most}"));
         }
@@ -100,27 +100,27 @@ fn quiet(level: &str) -> String {
     filter
 }
 
-/// Metrics of one name, told apart by labels. Their values are written in this program: whatever clients send
-/// must be mapped to one of a fixed list first, because every value stays in memory and in each scrape.
+/// A labelled metric family. Label values must be `'static`, so that client input cannot create
+/// unbounded cardinality.
 #[derive(Clone)]
 pub struct Family<V>(V);
 
-/// Counters of one name.
+/// A family of labelled counters.
 pub type Counters = Family<IntCounterVec>;
-/// Gauges of one name.
+/// A family of labelled gauges.
 pub type Gauges = Family<IntGaugeVec>;
-/// Histograms of one name.
+/// A family of labelled histograms.
 pub type Histograms = Family<HistogramVec>;
 
 impl<B: MetricVecBuilder> Family<MetricVec<B>> {
-    /// The metric with these labels, made at its first use.
+    /// Returns the metric with these label values, creating it on first use.
     #[must_use]
     pub fn with_label_values(&self, values: &[&'static str]) -> B::M {
         self.0.with_label_values(values)
     }
 }
 
-/// `value` if it is in the list, and `other` if not.
+/// Returns `value` if it is in `list`, and `"other"` otherwise.
 #[must_use]
 pub fn known_label(value: &str, list: &[&'static str]) -> &'static str {
     let known = list.iter().copied().find(|known| *known == value);
@@ -137,7 +137,7 @@ pub fn protocol_label(protocol: impl std::fmt::Display) -> &'static str {
     known_label(&protocol.to_string(), &PROTOCOLS)
 }
 
-/// Label of an HTTP status that this program answers with.
+/// Returns the metric label for an HTTP response status.
 #[must_use]
 pub fn status_label(status: u16) -> &'static str {
     const STATUSES: [&str; 20] = [
@@ -150,49 +150,49 @@ pub fn status_label(status: u16) -> &'static str {
 /// Every metric of the process.
 pub struct Metrics {
     registry: Registry,
-    /// Rooms with participants here.
+    /// Rooms with participants on this node.
     pub rooms: IntGauge,
-    /// Participants here.
+    /// Participants on this node.
     pub participants: IntGauge,
-    /// Tracks published here, by kind.
+    /// Tracks published on this node, by kind.
     pub tracks_published: Gauges,
     /// Joins, by outcome.
     pub joins: Counters,
     /// Milliseconds from the upgrade request to the join response.
     pub join_latency: Histograms,
-    /// Milliseconds that sessions lasted.
+    /// Session duration in milliseconds.
     pub session_duration: Histogram,
     /// API requests.
     pub twirp_requests: Counters,
-    /// Milliseconds that API requests took.
+    /// API request latency in milliseconds.
     pub twirp_latency: Histograms,
     /// Signal messages refused, by reason.
     pub signal_refused: Counters,
     /// TCP connections that are open, by port.
     pub connections: Gauges,
-    /// Connections refused because all places were taken, by port and limit.
+    /// Connections refused at a connection limit, by port and limit.
     pub connections_refused: Counters,
-    /// Connections closed because their client did nothing, by reason.
+    /// Connections that this node closed, by reason.
     pub connections_closed: Counters,
-    /// Peer connections that are up, by the kind of their path.
+    /// Established peer connections, by path kind.
     pub paths: Gauges,
     /// TURN allocations.
     pub turn_allocations: IntGauge,
     /// TURN messages that were refused, by reason.
     pub turn_refused: Counters,
-    /// Those of webhooks and agents.
+    /// Webhook and agent metrics.
     pub services: services::ServiceMetrics,
     /// Packets dropped for TCP clients that read too slowly.
     pub congestion_drops: Counters,
-    /// Times the system would not accept a connection.
+    /// Failed `accept` calls.
     pub accept_errors: IntCounter,
-    /// HTTP requests whose body was given up, by reason.
+    /// HTTP requests rejected while reading the body, by reason.
     pub requests_refused: Counters,
     /// Upgrade requests refused, by status.
     pub upgrades_refused: Counters,
-    /// Clients cut off because they did not read.
+    /// Signal connections closed because the client did not read.
     pub slow_sockets: IntCounter,
-    /// Sessions that could not keep up.
+    /// Sessions ended by an inbox overflow.
     pub session_overruns: IntCounter,
     /// Reliable data messages that a session missed because it was too far behind.
     pub reliable_skipped: IntCounter,
@@ -202,7 +202,7 @@ pub struct Metrics {
     pub session_panics: IntCounter,
     /// Engines ended by a panic.
     pub shard_panics: IntCounter,
-    /// Node-wide events of shards dropped.
+    /// Shard events dropped at a full queue.
     pub shard_events_dropped: IntCounter,
     /// Datagrams received.
     pub datagrams_received: IntCounter,
@@ -210,53 +210,53 @@ pub struct Metrics {
     pub datagrams_sent: IntCounter,
     /// Datagrams the kernel refused.
     pub datagrams_unsent: IntCounter,
-    /// Datagrams held back because the node's lease had ended.
+    /// Datagrams dropped because the node's lease had expired.
     pub datagrams_fenced: IntCounter,
     /// System calls used for sending.
     pub send_calls: IntCounter,
     /// Frames received from other nodes.
     pub mesh_received: IntCounter,
-    /// Frames not sent or not taken because a queue was full.
+    /// Mesh frames dropped at a full send or receive queue.
     pub mesh_dropped: IntCounter,
-    /// Frames of other nodes that made no sense.
+    /// Malformed frames from other nodes.
     pub mesh_malformed: IntCounter,
-    /// Times the feed of the log had a gap.
+    /// Number of times that this node fell behind the change feed and skipped changes.
     pub feed_lags: IntCounter,
-    /// This node's view of its group, by name: term, applied, committed, leader.
+    /// This node's view of its Raft group: term, applied index, commit index and leader.
     pub group: Gauges,
     /// States and counters of the media engines.
     pub media: media::MediaMetrics,
-    /// What sessions threw away, by reason.
+    /// Requests and data messages that sessions discarded, by reason.
     pub session_discards: Counters,
-    /// Changes that waited or were refused because too much is written, by source.
+    /// Log writes delayed or refused by a rate limit, by source.
     pub writes_limited: Counters,
-    /// Whether this node rests between its pings, where the other node agrees.
+    /// Whether the region has no participants, so that this node requests less frequent pings.
     pub region_idle: IntGauge,
     /// Whether this node holds its lease.
     pub lease_held: IntGauge,
-    /// Times the lease lapsed.
-    pub lease_lapses: IntCounter,
-    /// Nodes that are reached by way of another one.
-    pub links_round: IntGauge,
-    /// The same of other regions' nodes.
-    pub region_links_round: IntGauge,
+    /// Number of times that the lease expired.
+    pub lease_expirations: IntCounter,
+    /// Nodes in this region that are reached over a detour.
+    pub links_detoured: IntGauge,
+    /// Nodes in other regions that are reached over a detour.
+    pub region_links_detoured: IntGauge,
     /// Records of other regions that this node wrote into the log, as the leader.
     pub region_records_imported: IntCounter,
-    /// Feeds of other regions that this node refused.
+    /// Replication feeds from other regions that this node refused to import.
     pub region_feeds_refused: IntCounter,
     regions: Gauges,
-    island: IntGauge,
-    /// Participants at home here without a session.
+    isolated: IntGauge,
+    /// Participants whose home is this node but that have no session yet.
     pub orphans: IntGauge,
     /// Takeovers in the log, by cause.
     pub takeovers: Counters,
-    /// Milliseconds from the last sign of a lost node until its loss was certain, by cause.
+    /// Milliseconds from the last contact with a node until its failure was detected, by cause.
     pub takeover_detection: Histograms,
-    /// Milliseconds from then until a participant's new home was applied, by cause.
+    /// Milliseconds from failure detection until a participant's new home was applied, by cause.
     pub takeover_decision: Histograms,
-    /// Milliseconds from then until its session went on, by how.
+    /// Milliseconds from the takeover decision until the session resumed, by takeover mode.
     pub takeover_adoption: Histograms,
-    /// Milliseconds from the decision to the first packet, by cause.
+    /// Milliseconds from the takeover decision to the first media packet, by cause.
     pub takeover_first_packet: Histograms,
 }
 
@@ -272,17 +272,17 @@ impl Metrics {
         })
     }
 
-    /// A fresh registry with the constant labels of a node.
+    /// Creates a registry with the node's constant labels.
     ///
     /// # Errors
-    /// Never in practice: two metrics of one name.
+    /// Fails only if two metrics share a name.
     pub fn new(node: NodeId) -> Result<Arc<Self>, prometheus::Error> {
         let labels = [
             ("node_id".to_owned(), node.livekit()),
             ("node_type".to_owned(), "SERVER".to_owned()),
         ];
         let registry = Registry::new_custom(None, Some(labels.into()))?;
-        let make = Make(&registry);
+        let make = Registrar(&registry);
         let metrics = Self {
             rooms: make.gauge("livekit_room_total", "Rooms with participants on this node")?,
             participants: make.gauge("livekit_participant_total", "Participants on this node")?,
@@ -313,7 +313,7 @@ impl Metrics {
             )?,
             signal_refused: make.counters(
                 "flotilla_signal_messages_refused_total",
-                "Signal messages that closed their connection",
+                "Invalid signal messages that closed their connection",
                 &["reason"],
             )?,
             connections: make.gauges(
@@ -323,7 +323,7 @@ impl Metrics {
             )?,
             connections_refused: make.counters(
                 "flotilla_connections_refused_total",
-                "TCP connections refused because all places were taken",
+                "TCP connections refused at a connection limit",
                 &["port", "limit"],
             )?,
             paths: make.gauges(
@@ -350,11 +350,11 @@ impl Metrics {
             )?,
             accept_errors: make.counter(
                 "flotilla_accept_errors_total",
-                "Times the system would not accept a TCP connection, for example without free handles",
+                "Failed TCP accept calls, for example at the file descriptor limit",
             )?,
             requests_refused: make.counters(
                 "flotilla_requests_refused_total",
-                "HTTP requests whose body was too large, too slow, or had no memory",
+                "HTTP requests whose body was too large, too slow, or over the memory budget",
                 &["reason"],
             )?,
             upgrades_refused: make.counters(
@@ -364,11 +364,11 @@ impl Metrics {
             )?,
             slow_sockets: make.counter(
                 "flotilla_slow_sockets_total",
-                "Signal connections cut because the client did not read",
+                "Signal connections closed because the client did not read",
             )?,
             session_overruns: make.counter(
                 "flotilla_session_overruns_total",
-                "Sessions that could not keep up",
+                "Sessions ended by an inbox overflow",
             )?,
             reliable_skipped: make.counter(
                 "flotilla_reliable_data_skipped_total",
@@ -388,7 +388,7 @@ impl Metrics {
             )?,
             shard_events_dropped: make.counter(
                 "flotilla_shard_events_dropped_total",
-                "Events of media engines dropped because nobody took them in time",
+                "Shard events dropped at a full queue",
             )?,
             datagrams_received: make.counter(
                 "flotilla_datagrams_received_total",
@@ -404,7 +404,7 @@ impl Metrics {
             )?,
             datagrams_fenced: make.counter(
                 "flotilla_datagrams_fenced_total",
-                "Datagrams held back because the node's lease had ended",
+                "Datagrams dropped because the node's lease had expired",
             )?,
             send_calls: make.counter(
                 "flotilla_datagram_send_calls_total",
@@ -420,11 +420,11 @@ impl Metrics {
             )?,
             mesh_malformed: make.counter(
                 "flotilla_mesh_frames_malformed_total",
-                "Frames of other nodes that made no sense",
+                "Malformed frames from other nodes",
             )?,
             feed_lags: make.counter(
                 "flotilla_feed_lags_total",
-                "Gaps in the feed of the log, after which sessions went on from the newest state",
+                "Gaps in the change feed that forced sessions to resynchronize",
             )?,
             group: make.gauges(
                 "flotilla_group_state",
@@ -439,33 +439,33 @@ impl Metrics {
             )?,
             writes_limited: make.counters(
                 "flotilla_writes_limited_total",
-                "Changes of the log that waited (session) or were refused (api, node) because too much is written",
+                "Log writes delayed (session) or refused (api, node) by a rate limit",
                 &["source"],
             )?,
             region_idle: make.gauge(
                 "flotilla_region_idle",
-                "1 while this region has no participants and this node asks to ping rarely",
+                "1 while this region has no participants and this node requests less frequent pings",
             )?,
             lease_held: make.gauge(
                 "flotilla_lease_held",
                 "1 while this node may serve, 0 while it is fenced",
             )?,
-            lease_lapses: make.counter(
-                "flotilla_lease_lapses_total",
-                "Times this node stopped serving because others may have taken over",
+            lease_expirations: make.counter(
+                "flotilla_lease_expirations_total",
+                "Times this node fenced itself because its lease expired",
             )?,
-            links_round: make.gauge(
-                "flotilla_links_round",
-                "Nodes that this node reaches by way of another one, because the link to them is cut",
+            links_detoured: make.gauge(
+                "flotilla_links_detoured",
+                "Nodes reached over a detour because the direct link is down",
             )?,
-            region_links_round: make.gauge("flotilla_region_links_round", "Nodes of other regions that this node reaches by way of another one")?,
+            region_links_detoured: make.gauge("flotilla_region_links_detoured", "Nodes in other regions reached over a detour")?,
             region_records_imported: make.counter("flotilla_region_records_imported_total", "Records of other regions that this node wrote into the log")?,
             region_feeds_refused: make.counter("flotilla_region_feeds_refused_total", "Feeds of other regions with a gap, an old revision or a wrong group")?,
             regions: make.gauges("flotilla_region_state", "This node's view of each region", &["region", "what"])?,
-            island: make.gauge("flotilla_region_island", "1 while this region hears no other one")?,
+            isolated: make.gauge("flotilla_region_isolated", "1 while this region reaches no other region")?,
             orphans: make.gauge(
                 "flotilla_orphans",
-                "Participants at home on this node whose client has not resumed yet",
+                "Participants assigned to this node whose client has not resumed yet",
             )?,
             takeovers: make.counters(
                 "flotilla_takeovers_total",
@@ -474,17 +474,17 @@ impl Metrics {
             )?,
             takeover_detection: make.histograms(
                 "flotilla_takeover_detection_ms",
-                "Time from the last sign of a node until its loss was certain, where that was found",
+                "Time from the last contact with a node until this node detected its failure",
                 &["cause"],
             )?,
             takeover_decision: make.histograms(
                 "flotilla_takeover_decision_ms",
-                "Time from there until the new home was applied, per participant",
+                "Time from failure detection until the new home was applied, per participant",
                 &["cause"],
             )?,
             takeover_adoption: make.histograms(
                 "flotilla_takeover_adoption_ms",
-                "Time from the decision until the session went on here, per participant",
+                "Time from the decision until the session resumed here, per participant",
                 &["how"],
             )?,
             takeover_first_packet: make.histograms(
@@ -497,11 +497,12 @@ impl Metrics {
         Ok(Arc::new(metrics))
     }
 
-    /// The text that Prometheus reads.
+    /// Renders all metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = Vec::new();
-        // Writing into memory fails only if two families clash, which `new` rules out.
+        // Encoding into memory fails only if two metric families share a name, which `new` rules
+        // out.
         if let Err(error) = TextEncoder::new().encode(&self.registry.gather(), &mut text) {
             tracing::error!(%error, "metrics cannot be written");
         }
@@ -509,14 +510,14 @@ impl Metrics {
     }
 }
 
-/// Upper bounds in milliseconds, for latencies and for whole sessions alike.
+/// Histogram bucket bounds in milliseconds, covering both latencies and session durations.
 const BUCKETS_MS: [f64; 12] = [
     1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 1e3, 5e3, 6e4, 6e5, 3.6e6,
 ];
 
-struct Make<'a>(&'a Registry);
+struct Registrar<'a>(&'a Registry);
 
-impl Make<'_> {
+impl Registrar<'_> {
     fn register<C: prometheus::core::Collector + Clone + 'static>(
         &self,
         metric: C,
@@ -565,7 +566,7 @@ impl Make<'_> {
     }
 }
 
-/// Says once which of LiveKit's keys have no effect.
+/// Logs one warning that lists the LiveKit configuration keys that are set but have no effect.
 pub fn warn_of_ignored_keys(config: &Config) {
     if config.ignored.is_empty() {
         return;
@@ -586,12 +587,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_livekits_and_labels_constant() {
-        let metrics = Metrics::new(NodeId(3)).expect("no clash");
+    fn metrics_use_livekit_names_and_node_labels() {
+        let metrics = Metrics::new(NodeId(3)).expect("metric names are unique");
         metrics.rooms.set(2);
         metrics.joins.with_label_values(&["success"]).inc();
         let text = metrics.render();
-        // Labels come in no certain order.
+        // Label order is unspecified.
         for (metric, parts) in [
             (
                 "livekit_room_total{",
@@ -615,14 +616,14 @@ mod tests {
     }
 
     #[test]
-    fn filters_keep_libraries_quiet() {
-        assert!(quiet("debug").contains("flotilla_media=debug"));
+    fn log_filter_silences_noisy_libraries_unless_named() {
+        assert!(log_filter("debug").contains("flotilla_media=debug"));
         assert_eq!(
-            quiet("warn,openraft=trace"),
+            log_filter("warn,openraft=trace"),
             "warn,openraft=trace,rtc_dtls=off,rtc_sctp=off"
         );
         for level in ["error", "warn", "info", "debug", "trace", "warning"] {
-            EnvFilter::try_new(quiet(level)).expect("parses");
+            EnvFilter::try_new(log_filter(level)).expect("parses");
         }
     }
 }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::agent::{
-    AgentCommand, AgentRequest, JOB_ATTRIBUTE, Job, JobKind, JobPhase, JobPlace, JobUpdate,
-    JobView, Load, Pool,
+    AgentCommand, AgentRequest, JOB_ATTRIBUTE, Job, JobKey, JobKind, JobPhase, JobUpdate, JobView,
+    Load, Pool,
 };
 use flotilla_model::id::{DispatchId, JobId, UnixMillis, WorkerId};
 use flotilla_model::limit::NAME_BYTES_MAX;
@@ -30,13 +30,14 @@ use crate::token::{self, Claims, VideoGrant};
 
 /// Lifetime of an agent's token in seconds, the same as in LiveKit.
 const TOKEN_LIFETIME_S: u64 = 3600;
-/// Minimum change of a worker's load, in percentage points, that is written to the log.
+/// Minimum change of an agent worker's load, in percentage points, that triggers a load update in
+/// the Raft log.
 const LOAD_STEP: u8 = 5;
 /// Maximum number of jobs in one `migrate_job` message.
 const MIGRATED_MAX: usize = 10_000;
 
-/// Returns whether a token may register a worker. Tokens that a node issued to a participant may
-/// not.
+/// Returns whether a token may register an agent worker. It needs the `agent` grant, and must not
+/// be a token that a node issued to a participant.
 #[must_use]
 pub fn may_register(claims: &Claims) -> bool {
     claims.video.as_ref().is_some_and(|video| video.agent)
@@ -49,7 +50,7 @@ pub fn may_register(claims: &Claims) -> bool {
 pub enum Step {
     /// Sends a message to the worker.
     Send(Box<Message>),
-    /// Proposes a command, then sends the reply for its result.
+    /// Proposes a command to the Raft log, then sends the worker the `applied` or `refused` reply.
     Propose {
         /// The command to propose.
         command: AgentCommand,
@@ -75,7 +76,7 @@ pub struct WorkerSession {
     permission: Permission,
     load: Load,
     /// The worker's jobs as of the last [`Self::follow`].
-    assigned: Map<JobId, JobPlace>,
+    assigned: Map<JobId, JobKey>,
     /// The time at which each assigned job was offered.
     offered: BTreeMap<JobId, UnixMillis>,
 }
@@ -142,7 +143,8 @@ impl WorkerSession {
         assigned.map_or(!self.assigned.is_empty(), |all| !all.ptr_eq(&self.assigned))
     }
 
-    /// Returns offers for the worker's new jobs, and terminations for its removed jobs.
+    /// Compares the worker's jobs with `state`. Returns a job offer for each new job, and a
+    /// termination message for each removed job.
     pub fn follow(&mut self, state: &State) -> Vec<Message> {
         let assigned = state
             .agents
@@ -150,8 +152,8 @@ impl WorkerSession {
             .get(&self.id)
             .cloned()
             .unwrap_or_default();
-        // Do not terminate a job that still exists. It was declined, or moved to the worker's next
-        // connection.
+        // Terminate only jobs that no longer exist in the replicated state. Any other unassigned
+        // job was declined by the worker, or was moved to the worker's new connection.
         let ended = self
             .assigned
             .keys()
@@ -322,8 +324,8 @@ impl WorkerSession {
         })))
     }
 
-    /// Handles a job status update. Sends a termination if the worker still runs an attempt that
-    /// has ended.
+    /// Handles a worker's job status update. If the worker reports a job as running and the state
+    /// machine rejects the update, the worker gets a termination message.
     fn report(&self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
         let runs = update == JobUpdate::Running;
         let refused = runs.then(|| Box::new(termination(&id)));

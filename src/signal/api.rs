@@ -94,13 +94,17 @@ pub struct ApiRequest<'a> {
     pub config: &'a SessionConfig,
     /// The caller's idempotency key, which is the same for all retries of a call.
     pub request_id: Option<RequestId>,
-    /// The current time, and at least the latest time that the node has seen. It is the default
-    /// cutoff for token revocation.
+    /// The current wall clock time, never earlier than the latest timestamp that the node has seen.
+    /// By default, token revocation applies to tokens issued before this time.
     pub now: UnixMillis,
 }
 
 /// The action that the node must execute for a request.
 #[derive(Clone, PartialEq, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "one short-lived value per request"
+)]
 pub enum Call {
     /// Proposes a command. [`Responder::finish`] encodes the response from its result.
     Propose {

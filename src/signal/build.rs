@@ -6,7 +6,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The version that the workspace pins. A test in `api/json/tests.rs` compares the two.
+/// The `livekit-protocol` version. A test in `api/json/tests.rs` checks that it equals the version
+/// in the workspace's `Cargo.toml`.
 const VERSION: &str = "0.8.2";
 const FILES: [&str; 2] = ["livekit_room.proto", "livekit_agent_dispatch.proto"];
 
@@ -25,7 +26,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(std::fs::write(out.join("livekit.bin"), descriptors)?)
 }
 
-/// Searches the sources that Cargo unpacks before it runs any build script.
+/// Finds the `.proto` folder of `livekit-protocol` in Cargo's registry cache. Cargo unpacks the
+/// sources there before it runs any build script.
 fn in_registry_cache() -> Option<PathBuf> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(env::home_dir()?.join(".cargo")))?;
@@ -34,7 +36,8 @@ fn in_registry_cache() -> Option<PathBuf> {
     registries.find_map(|registry| proto_folder(&registry.path().join(&package)))
 }
 
-/// Finds vendored sources. This is the fallback, because it needs every crate of the workspace.
+/// Finds the `.proto` folder with `cargo metadata`, which also works for vendored sources. This is
+/// only a fallback, because that command needs all dependencies of the workspace.
 fn in_cargo_metadata() -> Option<PathBuf> {
     let output = Command::new(env::var_os("CARGO")?)
         .args(["metadata", "--format-version=1", "--frozen"])

@@ -10,8 +10,8 @@ use crate::ice_servers::IceServer;
 use crate::room_config::RoomTemplate;
 use crate::token::Keys;
 
-/// The LiveKit server version that this server is compatible with. Clients enable features based on
-/// it, so it replaces Flotilla's own version.
+/// The LiveKit server version that Flotilla is compatible with. Clients enable features by server
+/// version, so they receive this value instead of Flotilla's own version.
 pub const COMPATIBLE_VERSION: &str = "1.13.5";
 
 /// The supported version of LiveKit's signal protocol.
@@ -88,7 +88,7 @@ impl Default for SessionLimits {
 pub struct EnabledCodec {
     /// MIME type, e.g. `video/VP8`.
     pub mime: String,
-    /// Format parameters, mostly empty.
+    /// The codec's SDP format parameters (`a=fmtp`). Empty for most codecs.
     pub fmtp: String,
 }
 
@@ -133,8 +133,8 @@ pub struct SessionConfig {
     pub refresh_lifetime: Duration,
     /// Timeout for a client to resume after its signal connection closes.
     pub resume_timeout: Duration,
-    /// The shorter resume timeout that applies if the media connection has also failed or never
-    /// connected.
+    /// Timeout for a client to resume if its media connection has failed or never connected. It is
+    /// shorter than `resume_timeout`.
     pub media_failed_timeout: Duration,
     /// Room size above which join and leave updates of non-publishers are batched.
     pub update_batch_above: usize,

@@ -125,7 +125,8 @@ pub struct JoinParameters {
     pub reconnect: Option<Reconnect>,
     /// The client's view of the session that it resumes.
     pub sync_state: Option<SyncState>,
-    /// The token's original identity, if this is a publish-only connection (`publish=`).
+    /// For a publish-only connection (query parameter `publish`), the token's identity without the
+    /// added `#NAME` suffix.
     pub publishes_for: Option<Identity>,
 }
 
@@ -195,7 +196,8 @@ fn become_publisher(claims: &mut Claims, name: &str) -> Result<Identity, HttpErr
     }
     let suffix = format!("#{name}");
     let identity = claims.identity().to_owned();
-    // A refreshed token already has the suffix.
+    // A token that the server refreshed already has `#NAME` in its identity, so avoid appending it
+    // twice.
     let owner = identity.strip_suffix(&suffix).unwrap_or(&identity);
     claims.sub = format!("{owner}{suffix}");
     claims.video.get_or_insert_default().can_subscribe = Some(false);

@@ -241,8 +241,8 @@ pub fn server_info(config: &SessionConfig) -> proto::ServerInfo {
     }
 }
 
-/// Returns the trailer that marks server-injected frames for clients with end-to-end encryption.
-/// All nodes derive the same trailer for a room.
+/// Returns the byte suffix that marks media frames injected by the server (SIF), for clients with
+/// end-to-end encryption. All nodes derive the same suffix for a room.
 #[must_use]
 pub fn sif_trailer(room: &RoomSid) -> Vec<u8> {
     let first = fnv1a(room.as_str().as_bytes());

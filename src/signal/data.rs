@@ -14,7 +14,7 @@ use flotilla_model::room::Room;
 
 use crate::media::Channel;
 
-pub use cache::{Cache, Nonces, Sent};
+pub use cache::{Cache, CachedMessage, Nonces};
 pub use packet::{PacketError, Rewrite, RoutingFields, content, inspect, nonce, rewrite};
 
 /// A data message in transit between sessions or nodes.
@@ -28,7 +28,8 @@ pub struct DataOut {
     pub channel: Channel,
     /// The recipients. An empty list means all participants except the sender.
     pub destinations: Vec<Identity>,
-    /// The sender's sequence number, or 0 if it has none. Receivers use it to drop duplicates.
+    /// The sequence number that the sender gave the message, or 0 for an unnumbered message.
+    /// Receivers use it to drop duplicates.
     pub sequence: u32,
     /// Field number of the packet's content in `livekit.DataPacket`; see [`content`].
     pub content: u32,
@@ -44,7 +45,7 @@ impl DataOut {
     /// Returns whether the message is reliable and has a sequence number. Only such messages are
     /// replayed.
     #[must_use]
-    pub fn is_numbered(&self) -> bool {
+    pub fn is_replayable(&self) -> bool {
         self.sequence != 0 && self.channel == Channel::Reliable
     }
 

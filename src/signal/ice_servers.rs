@@ -102,9 +102,9 @@ impl TurnUser {
     }
 }
 
-/// Returns the bit width of a digit in LiveKit's base62, which is a variable-length code. A digit
-/// has five bits if those equal 30 or 31, and otherwise six. The values 62 and 63 therefore never
-/// occur.
+/// Returns how many input bits the next digit encodes in LiveKit's variable-length base62. The
+/// width is 5 if the low five bits of `digit` equal 30 or 31, and otherwise 6. The digit values 62
+/// and 63 therefore never occur.
 const fn width(digit: u32) -> u32 {
     if digit & 30 == 30 { 5 } else { 6 }
 }
@@ -125,7 +125,7 @@ fn encode(bytes: &[u8]) -> String {
         let width = width(bits);
         text.push(ALPHABET[(bits % (1 << width)) as usize].into());
         bits >>= width;
-        // A single remaining zero bit produces no digit.
+        // If at most one input bit remains and it is zero, stop without encoding another digit.
         count = if count <= 6 && bits == 0 {
             0
         } else {

@@ -22,7 +22,8 @@ impl fmt::Debug for IdSource {
 
 /// The characters of sids. It omits easily confused ones, such as 0 and O.
 const ALPHABET: &[u8; 32] = b"23456789ABCDEFGHJKLMNPRSTUVWXYZa";
-/// Characters per sid. Their 60 random bits make collisions negligible.
+/// Number of random characters in a sid. At 5 bits each they give 60 bits, which makes collisions
+/// negligible.
 const SID_LETTERS: usize = 12;
 
 impl IdSource {

@@ -1,7 +1,7 @@
 //! The commands and events between a session and the media engine.
 //!
-//! This crate does not depend on `flotilla-media`, so `flotilla-node` translates these types one to
-//! one.
+//! `flotilla-signal` does not depend on `flotilla-media`, so `flotilla-node` converts these types
+//! to and from the engine's equivalents.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ pub struct Restore {
     pub descriptions: Option<(String, String)>,
     /// The client's open data channels, as connection, channel and SCTP stream id.
     pub channels: Vec<(Target, Channel, u16)>,
-    /// The sequence number up to which all nodes of the room have the client's reliable messages.
+    /// The highest sequence number up to which every node that serves the room has received the
+    /// client's reliable data messages.
     pub sequence: u32,
 }
 
@@ -42,8 +43,9 @@ pub enum Command {
         negotiated_channels: bool,
         /// Codec workarounds for this client.
         quirks: Quirks,
-        /// Set if the client keeps its connections from the previous home. In v0, the subscriber
-        /// offer then waits for [`Command::RestartIce`].
+        /// The connection state to restore, if the client keeps its peer connections after a
+        /// takeover. In signal protocol v0, the subscriber's SDP offer is then delayed until
+        /// [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
     /// Applies the client's SDP offer.
@@ -71,7 +73,8 @@ pub enum Command {
     RestoreChannels {
         /// The client's open data channels, see [`Restore::channels`].
         channels: Vec<(Target, Channel, u16)>,
-        /// The last sequence number that all nodes have, see [`Restore::sequence`].
+        /// The sequence number of the client's last reliable data message that all nodes have
+        /// received. See [`Restore::sequence`].
         sequence: u32,
     },
     /// Fences the connection while another node may be serving the client. The engine sends nothing
@@ -91,7 +94,8 @@ pub enum Command {
     Publish {
         /// The track.
         track: Box<Track>,
-        /// Publisher's epoch.
+        /// The publisher's epoch, a fencing token that increases when its home node changes or
+        /// restarts.
         epoch: Epoch,
     },
     /// Removes a published track.
@@ -198,7 +202,7 @@ pub enum Event {
     Lost,
     /// The engine restarted, and the session's connections can be restored from snapshots.
     Restarted,
-    /// The engine has learned more about the encodings of a published track.
+    /// The media engine reports new codec or layer details of a published track, such as its SSRCs.
     TrackDescribed {
         /// The track's sid.
         track: TrackSid,
@@ -210,7 +214,8 @@ pub enum Event {
         /// The track's sid.
         track: TrackSid,
     },
-    /// The client no longer sends a published track: its section went inactive in a later offer.
+    /// The client stopped sending a published track: its new SDP offer marks the track's media
+    /// section as inactive.
     TrackEnded {
         /// The track's sid.
         track: TrackSid,
@@ -227,8 +232,8 @@ pub enum Event {
     },
     /// Data channel is open.
     ChannelOpen {
-        /// The channel's peer connection. The session waits for the connection on which the client
-        /// receives.
+        /// The peer connection that carries the channel. The session sends queued messages only
+        /// once the channel is open on the client's receiving connection.
         target: Target,
         /// The data channel.
         channel: Channel,
@@ -240,7 +245,7 @@ pub enum Event {
         /// The encoded packet.
         payload: Bytes,
     },
-    /// The highest quality that any subscriber requests of a published video track has changed.
+    /// The highest quality that subscribers request for a published video track has changed.
     QualityWanted {
         /// The track's sid.
         track: TrackSid,

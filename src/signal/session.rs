@@ -58,7 +58,7 @@ use self::core::{Core, Flow};
 use join::Pending;
 use leave::Leaving;
 use live::Live;
-use proposals::{Landed, Purpose};
+use proposals::{Completion, Purpose};
 use takeover::adopt::Adoption;
 use takeover::rejoin;
 
@@ -76,7 +76,8 @@ pub struct Joining {
     pub connect: Connect,
     /// Randomness for the session's ids.
     pub seed: [u8; 32],
-    /// Wall clock time at `now`. The session derives later timestamps from it.
+    /// The wall clock time at which the session is created. The session adds elapsed monotonic time
+    /// to get later timestamps.
     pub wall: UnixMillis,
 }
 
@@ -99,7 +100,8 @@ pub enum Input<'a> {
     Event {
         /// The change to the room.
         change: &'a RoomEvent,
-        /// The room after the event's entry; `None` if that entry closed it.
+        /// The room state after the Raft log entry that caused the event, or `None` if that entry
+        /// closed the room.
         room: Option<&'a Arc<Room>>,
     },
     /// The current room state, sent after events were lost. Later events follow as usual.
@@ -120,12 +122,13 @@ pub enum Input<'a> {
     Media(media::Event),
     /// Another participant of the room, or the API, sent data.
     Data(Arc<DataOut>),
-    /// A data message sent before its origin knew the participant's new home. It will be replayed
-    /// in order, so the session accepts it only if it has the sender's next sequence number.
+    /// A data message sent before the sender's node knew this participant's new home. The session
+    /// accepts it only if it has the sender's next sequence number. Otherwise a later replay
+    /// delivers it in order.
     EarlyData(Arc<DataOut>),
     /// Whether other nodes still have to replay data messages after a takeover. While true,
     /// out-of-order messages stay buffered, for at most 5 s after the takeover.
-    RepeatsPending(bool),
+    ReplaysPending(bool),
     /// Audio levels of the room's local and remote tracks, from 0 (silent) to 1. A track that
     /// becomes silent reports 0 once.
     Speakers(&'a [(TrackSid, f32)]),
@@ -139,11 +142,12 @@ pub enum Input<'a> {
     /// The node is draining. The client is asked to resume, which moves it to another node. The
     /// session runs until that node takes it over.
     Drain,
-    /// The node's lease expired, so another node may serve the client. While the client has no
-    /// signal connection here, its media is suspended until it resumes or the lease is renewed.
-    LeaseLapsed,
+    /// The node's lease expired, so another node may serve the client. The session stops sending
+    /// media to a client without a signal connection, until the client resumes or the lease is
+    /// renewed.
+    LeaseExpired,
     /// The node's lease is valid again, and the node is still the participant's home.
-    LeaseHolds,
+    LeaseRenewed,
     /// The node is shutting down.
     Shutdown,
     /// [`Session::deadline`] has been reached.
@@ -158,8 +162,8 @@ pub struct Claimed {
     /// Highest sequence number of the client's reliable messages that every node of the room has.
     /// The client retransmits later messages.
     pub last_sequence: u32,
-    /// Highest sequence number that may have been acknowledged to the client. Its data channels
-    /// continue after this number.
+    /// Highest sequence number of the client's reliable messages that the previous home may have
+    /// acknowledged. The restored data channels continue after this number.
     pub acknowledged: u32,
 }
 
@@ -213,10 +217,10 @@ pub enum Output {
 pub enum Close {
     /// Flush the signal connection and close it with code 1000. The session stays resumable.
     Signal,
-    /// Like [`Close::Signal`], but wait briefly for the client to close first. Used after asking a
-    /// client to resume. Native SDKs do a full reconnect if they see the close before handling the
-    /// leave.
-    Farewell,
+    /// Like [`Close::Signal`], but wait briefly for the client to close first. Used after a
+    /// `LeaveRequest` that asks the client to resume. Native SDKs do a full reconnect if the
+    /// connection closes before they have handled that request.
+    Graceful,
     /// End the session and release its peers and all other resources. This is the last output.
     Session {
         /// The reason why the session ended.
@@ -229,9 +233,11 @@ pub enum Close {
 pub struct Discards {
     /// Requests of an unknown type.
     pub unknown_requests: u64,
-    /// Candidates that are not JSON, and descriptions of the wrong type.
+    /// Number of ICE candidates with invalid JSON, and of SDP descriptions that have the wrong type
+    /// or were rejected.
     pub malformed_descriptions: u64,
-    /// Changes refused because they are too large or the proposal queue is full.
+    /// Number of client change requests refused because they are too large or the proposal queue is
+    /// full.
     pub refused_changes: u64,
     /// Data packets that are malformed or too long.
     pub malformed_data: u64,
@@ -240,10 +246,10 @@ pub struct Discards {
     /// Data packets with a sequence number that was already seen.
     pub duplicate_data: u64,
     /// Data packets dropped from a full queue before the data channel opened.
-    pub overflown_data: u64,
+    pub overflowed_data: u64,
     /// Requests refused with `LimitExceeded`.
     pub limited_requests: u64,
-    /// Offers replaced by a newer one before they reached the media engine.
+    /// Number of SDP offers replaced by a newer offer before they reached the media engine.
     pub replaced_offers: u64,
     /// Participant updates coalesced by rate limiting.
     pub merged_updates: u64,
@@ -260,7 +266,7 @@ impl Discards {
             ("malformed_data", self.malformed_data),
             ("refused_data", self.refused_data),
             ("duplicate_data", self.duplicate_data),
-            ("overflown_data", self.overflown_data),
+            ("overflown_data", self.overflowed_data),
             ("limit_exceeded", self.limited_requests),
             ("replaced_offer", self.replaced_offers),
             ("merged_update", self.merged_updates),
@@ -277,13 +283,13 @@ pub struct Session {
 
 #[derive(Debug)]
 enum Phase {
-    /// The join has been proposed.
+    /// The participant's join is proposed to the Raft log but not yet applied.
     Joining(Box<Pending>),
     /// Taking over the session of another node's participant.
     Adopting(Box<Adoption>),
     /// The participant is in the room.
     Live(Box<Live>),
-    /// The leave has been proposed.
+    /// The participant's leave is proposed to the Raft log but not yet applied.
     Leaving(Leaving),
     /// The session ignores all input. If the participant moved to another node, the state is
     /// retained to forward its last data messages.
@@ -291,7 +297,8 @@ enum Phase {
 }
 
 impl Session {
-    /// Starts a join. [`Self::poll`] returns the proposal.
+    /// Creates a session for a joining client. [`Self::poll`] then returns the join command to
+    /// propose to the Raft log.
     #[must_use]
     pub fn join(now: Instant, joining: Joining) -> Self {
         Self::join_as(now, joining, None)
@@ -344,15 +351,15 @@ impl Session {
             Input::Event { change, room } => self.handle_event(now, change, room),
             Input::SignalClosed => self.handle_signal_closed(now),
             Input::Drain => self.handle_drain(now),
-            Input::LeaseLapsed => {
-                self.core.lapsed = true;
+            Input::LeaseExpired => {
+                self.core.lease_expired = true;
                 Flow::Stay
             }
-            Input::RepeatsPending(is_pending) => {
-                self.core.repeats_pending = is_pending;
+            Input::ReplaysPending(is_pending) => {
+                self.core.replays_pending = is_pending;
                 Flow::Stay
             }
-            Input::LeaseHolds => self.handle_lease_holds(),
+            Input::LeaseRenewed => self.handle_lease_renewed(),
             Input::Shutdown => self.handle_shutdown(),
             Input::Resume(resuming) => self.handle_resume(now, *resuming),
             other => match &mut self.phase {
@@ -372,22 +379,22 @@ impl Session {
                 Phase::Ended(_) => Flow::Stay,
             },
         };
-        self.follow(flow);
+        self.transition(flow);
         if let Phase::Live(live) = &mut self.phase
             && self.core.connected
             && !is_traffic
         {
             live.blob_reads.send_next(&mut self.core);
-            live.follow_data_tracks(&mut self.core);
-            let flow = live.follow_move(&mut self.core);
-            self.follow(flow);
+            live.reconcile_data_tracks(&mut self.core);
+            let flow = live.handle_room_move(&mut self.core);
+            self.transition(flow);
         }
-        self.hush();
+        self.suspend_if_fenced();
     }
 
     /// Forwards a reliable message that this node acknowledged before the connection moved to
     /// another node. Emits [`Output::Data`] unless the participant has left.
-    pub fn take_last_data(&mut self, payload: &[u8]) {
+    pub fn forward_acknowledged_data(&mut self, payload: &[u8]) {
         if let Phase::Live(live) | Phase::Ended(Some(live)) = &mut self.phase {
             live.handle_data(&mut self.core, media::Channel::Reliable, payload);
         }
@@ -410,8 +417,8 @@ impl Session {
         own.into_iter().chain(self.core.proposals.deadline()).min()
     }
 
-    /// Returns the origin to attach to this session's proposals. The state machine uses it to
-    /// reject them after a takeover.
+    /// Returns the [`Origin`] that identifies this session in its Raft proposals. After a takeover,
+    /// the state machine uses it to reject proposals from the previous home.
     #[must_use]
     pub fn origin(&self) -> Origin {
         Origin {
@@ -470,16 +477,16 @@ impl Session {
         result: Result<Reply, CommitError>,
     ) -> Flow {
         let retry = self.core.config.proposal_retry_interval;
-        let landed = self
+        let completed = self
             .core
             .proposals
-            .land(now, request, result.as_ref().err(), retry);
-        let flow = match (landed, result) {
-            (Landed::Nothing, _) => Flow::Stay,
-            (Landed::Decided(proposal), result) => {
+            .complete(now, request, result.as_ref().err(), retry);
+        let flow = match (completed, result) {
+            (Completion::Nothing, _) => Flow::Stay,
+            (Completion::Decided(proposal), result) => {
                 self.handle_decided(now, proposal.purpose, result)
             }
-            (Landed::Failed(failed), Err(error)) => {
+            (Completion::Failed(failed), Err(error)) => {
                 for proposal in failed {
                     let flow = self.handle_decided(now, proposal.purpose, Err(error.clone()));
                     if flow != Flow::Stay {
@@ -488,9 +495,9 @@ impl Session {
                 }
                 Flow::Stay
             }
-            (Landed::Failed(_), Ok(_)) => unreachable!("only an error lets proposals fail"),
+            (Completion::Failed(_), Ok(_)) => unreachable!("only an error lets proposals fail"),
         };
-        self.core.fly();
+        self.core.propose_next();
         flow
     }
 
@@ -525,7 +532,7 @@ impl Session {
 
     fn handle_timeout(&mut self, now: Instant) -> Flow {
         self.core.proposals.handle_timeout(now);
-        self.core.fly();
+        self.core.propose_next();
         match &mut self.phase {
             Phase::Live(live) => live.handle_timeout(&mut self.core, now),
             Phase::Adopting(adoption) => adoption.handle_timeout(&mut self.core, now),
@@ -547,7 +554,7 @@ impl Session {
     }
 
     /// Applies the phase transition that an input caused.
-    fn follow(&mut self, flow: Flow) {
+    fn transition(&mut self, flow: Flow) {
         match flow {
             Flow::Stay => {}
             Flow::Leave(reason) => {

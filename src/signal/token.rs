@@ -152,7 +152,7 @@ pub struct Claims {
     /// The participant kind, such as `standard` or `agent`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Refinements of the participant kind, such as `cloud_agent`.
+    /// Subtypes of the participant kind, such as `cloud_agent`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub kind_details: Vec<String>,
     /// Room and media permissions.
@@ -185,8 +185,8 @@ pub struct Claims {
     /// Participant's attributes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
-    /// The number of earlier clients with the holder's sid. Only tokens refreshed by a node have
-    /// this claim.
+    /// The number of rejoins that had reused the participant's sid when this token was issued. Only
+    /// tokens refreshed by a node have this claim.
     #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
     pub rejoins: Option<u8>,
 }

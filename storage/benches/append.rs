@@ -12,7 +12,7 @@ use flotilla_storage::probe::{Entry, Probe};
 use flotilla_storage::{Identity, Storage};
 
 /// Duration of each benchmark case.
-const RUN: Duration = Duration::from_secs(3);
+const CASE_DURATION: Duration = Duration::from_secs(3);
 
 fn main() {
     let folder = std::env::args()
@@ -51,7 +51,7 @@ fn main() {
             times
         });
         times.sort_unstable();
-        let rate = times.len() as f64 * batch as f64 / RUN.as_secs_f64();
+        let rate = times.len() as f64 * batch as f64 / CASE_DURATION.as_secs_f64();
         let at = |percent: usize| times[times.len() * percent / 100].as_micros();
         println!(
             "{groups:>6} {batch:>6} {rate:>12.0} {:>10} {:>10}",
@@ -67,7 +67,7 @@ async fn append(mut probe: Probe, batch: u64) -> Vec<Duration> {
     let began = Instant::now();
     let mut times = Vec::new();
     let mut next = 0;
-    while began.elapsed() < RUN {
+    while began.elapsed() < CASE_DURATION {
         let entries = (next..next + batch)
             .map(|index| Entry {
                 index,

@@ -56,7 +56,8 @@ fn run(first: u64, part: u16) -> Key {
     }
 }
 
-/// Creates a store with a vote and a purge. Its entry runs are 2–3, 4 (oversized) and 5–8.
+/// Creates a store with a saved vote and a partly purged log. The log is stored in three batches:
+/// entries 2–3, the oversized entry 4, and entries 5–8.
 async fn filled(folder: &Path) {
     let (storage, mut probe) = open_probe(folder);
     probe.vote(3).await.expect("a vote");
@@ -80,7 +81,7 @@ async fn filled(folder: &Path) {
 }
 
 #[tokio::test]
-async fn open_fails_and_names_the_corrupt_record() {
+async fn opening_a_corrupt_store_reports_which_record_is_corrupt() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     filled(folder.path()).await;
     let cases = [
@@ -128,7 +129,7 @@ async fn record_under_the_wrong_key_fails_its_checksum() {
 }
 
 #[tokio::test]
-async fn open_detects_missing_entries_and_missing_entry_parts() {
+async fn opening_a_log_detects_missing_or_incomplete_entries() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     filled(folder.path()).await;
     for (key, after, found) in [(run(2, 0), 1, 4), (run(5, 0), 0, 0)] {
@@ -149,9 +150,9 @@ async fn open_detects_missing_entries_and_missing_entry_parts() {
     }
     tamper(folder.path(), &run(4, 3), |_| None);
     match refusal(folder.path()) {
-        OpenError::Corrupt(damage) => {
-            assert_eq!(damage.record, "part 3 of log entry 4 of group number 1");
-            assert_eq!(damage.problem, RecordError::Missing);
+        OpenError::Corrupt(corruption) => {
+            assert_eq!(corruption.record, "part 3 of log entry 4 of group number 1");
+            assert_eq!(corruption.problem, RecordError::Missing);
         }
         other => panic!("{other}"),
     }
@@ -204,7 +205,7 @@ async fn store_rejects_all_operations_after_a_failed_fdatasync() {
 }
 
 #[tokio::test]
-async fn snapshot_file_survives_a_failed_pointer_sync() {
+async fn snapshot_file_is_kept_when_syncing_its_database_record_fails() {
     let mut failures = 0;
     for sync in 0..6 {
         let folder = tempfile::tempdir().expect("a temporary folder");
@@ -236,7 +237,7 @@ async fn snapshot_file_survives_a_failed_pointer_sync() {
 }
 
 #[tokio::test]
-async fn open_requires_the_lock_and_a_matching_identity() {
+async fn opening_a_data_folder_requires_its_lock_and_a_matching_identity() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let open = |cluster: Option<&str>, node| {
         Storage::open(
@@ -364,7 +365,7 @@ async fn invalid_appends_are_rejected_and_leave_the_log_unchanged() {
 }
 
 #[tokio::test]
-async fn open_fails_and_names_the_corrupt_snapshot() {
+async fn opening_a_group_reports_its_corrupt_snapshot() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     let data: Vec<u8> = (0..600_000u32).map(|byte| (byte % 251) as u8).collect();
@@ -422,8 +423,11 @@ async fn open_fails_and_names_the_corrupt_snapshot() {
         }
         fs::write(&path, bytes).expect("a write");
         match refusal(copy.path()) {
-            OpenError::Corrupt(damage) => {
-                assert_eq!(damage.record, "snapshot of group `home`", "change {change}");
+            OpenError::Corrupt(corruption) => {
+                assert_eq!(
+                    corruption.record, "snapshot of group `home`",
+                    "change {change}"
+                );
             }
             other => panic!("{other}"),
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::support::open_probe;
 use crate::Storage;
-use crate::handles::with_handle;
+use crate::handles::with_fd_reserve;
 
 /// Environment variable that marks the child process with the low descriptor limit.
 const IS_CHILD: &str = "FLOTILLA_FEW_HANDLES";
@@ -17,16 +17,16 @@ fn open_null() -> std::io::Result<File> {
 
 /// Runs in a child process, because the descriptor limit applies to the whole process.
 #[test]
-fn snapshots_survive_a_lack_of_file_handles() {
+fn snapshots_survive_a_lack_of_file_descriptors() {
     if std::env::var_os(IS_CHILD).is_some() {
-        return save_without_handles();
+        return save_without_descriptors();
     }
     let program = std::env::current_exe().expect("this program");
     let ended = Command::new("sh")
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(program)
         .args(["--exact", "--test-threads", "1"])
-        .arg("tests::handles::snapshots_survive_a_lack_of_file_handles")
+        .arg("tests::handles::snapshots_survive_a_lack_of_file_descriptors")
         .env(IS_CHILD, "1")
         .output()
         .expect("it runs");
@@ -37,7 +37,7 @@ fn snapshots_survive_a_lack_of_file_handles() {
     );
 }
 
-fn save_without_handles() {
+fn save_without_descriptors() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     let mut held = Vec::new();
@@ -49,7 +49,7 @@ fn save_without_handles() {
     assert_eq!(storage.health().retries, 0);
 
     // Exhaust the reserved descriptors too.
-    while let Ok(file) = with_handle(open_null) {
+    while let Ok(file) = with_fd_reserve(open_null) {
         held.push(file);
     }
     let snapshots = probe.snapshots().clone();
@@ -64,7 +64,7 @@ fn save_without_handles() {
     assert_eq!(storage.health().failure, None);
 }
 
-/// Waits until saving has failed once.
+/// Waits until a snapshot save has failed at least once.
 fn until_retried(storage: &Storage) {
     while storage.health().retries == 0 {
         std::thread::sleep(Duration::from_millis(5));

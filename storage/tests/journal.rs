@@ -61,9 +61,9 @@ fn read(folder: &Path) -> [Vec<u8>; 2] {
     FILES.map(|name| fs::read(folder.join("journal").join(name)).expect("a file"))
 }
 
-fn damage(folder: &Path) -> Corruption {
+fn corruption(folder: &Path) -> Corruption {
     match Storage::open(folder, identity()) {
-        Err(OpenError::Corrupt(damage)) => damage,
+        Err(OpenError::Corrupt(corruption)) => corruption,
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("the damage was not noticed"),
     }
@@ -123,7 +123,8 @@ async fn recovery_ignores_a_torn_last_record() {
     let file = usize::from(before[0] == after[0]);
     let blocks = changed(&before[file], &after[file]);
     assert!(blocks.len() > 5, "a record of several blocks");
-    // Try every prefix of the blocks, and every subset that lacks one block.
+    // Simulate torn writes: persist each prefix of the record's disk blocks, then all blocks except
+    // one.
     let prefixes = (0..=blocks.len()).map(|count| blocks[..count].to_vec());
     let holes = blocks.iter().map(|hole| {
         let rest = blocks.iter().filter(|block| *block != hole);
@@ -182,12 +183,15 @@ async fn corruption_before_an_intact_record_is_reported() {
                 assert_eq!(left.entries, (0..3).map(entry).collect::<Vec<_>>());
                 continue;
             }
-            let damage = damage(copy.path());
-            assert!(damage.record.starts_with("record "), "{damage}");
-            assert!(damage.record.ends_with(" of the journal"), "{damage}");
+            let corruption = corruption(copy.path());
+            assert!(corruption.record.starts_with("record "), "{corruption}");
             assert!(
-                matches!(damage.problem, RecordError::Contents(_)),
-                "{damage}"
+                corruption.record.ends_with(" of the journal"),
+                "{corruption}"
+            );
+            assert!(
+                matches!(corruption.problem, RecordError::Contents(_)),
+                "{corruption}"
             );
         }
     }
@@ -210,7 +214,7 @@ async fn missing_or_empty_journal_fails_to_open() {
     for name in FILES {
         fs::write(copy.path().join("journal").join(name), []).expect("a write");
     }
-    let refused = damage(copy.path());
+    let refused = corruption(copy.path());
     assert_eq!(refused.record, "journal");
     assert_eq!(refused.problem, RecordError::Missing);
     fs::remove_dir_all(copy.path().join("journal")).expect("a removal");
@@ -221,7 +225,7 @@ async fn missing_or_empty_journal_fails_to_open() {
 /// Simulates a crash after a checkpoint, before the journal has recorded the new checkpoint
 /// position.
 #[tokio::test]
-async fn a_replay_over_a_newer_database_changes_nothing() {
+async fn replaying_an_already_checkpointed_journal_changes_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -388,7 +392,7 @@ fn folder_of_an_older_format_is_rejected_before_any_write() {
 }
 
 #[tokio::test]
-async fn a_journal_without_an_identity_is_refused() {
+async fn data_folder_with_a_journal_but_no_identity_file_is_refused() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe, gate) = gated(folder.path());
     let _held = gate.hold();

@@ -20,8 +20,8 @@ enum Step {
     Truncate {
         back: u64,
     },
-    /// Purges `permille` thousandths of the log. A full purge extends `beyond` indices past the
-    /// end.
+    /// Purges the first `permille` thousandths of the log. If that is the whole log, the purge
+    /// index lies `beyond` entries past its end.
     Purge {
         permille: u64,
         beyond: u64,

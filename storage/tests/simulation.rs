@@ -98,7 +98,7 @@ fn process_crash_preserves_unsynced_writes() {
 }
 
 #[test]
-fn cut_after_interrupts_the_scheduled_operation() {
+fn scheduled_power_cut_interrupts_the_chosen_operation() {
     let (simulated, disk) = disk(1);
     let file = disk.create(&Path::new(FOLDER).join("new")).expect("a file");
     simulated.cut_after(2);

@@ -13,7 +13,7 @@ use crate::kv::Client;
 
 const NODES: u64 = 3;
 /// Timeout for the cluster to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The system under test.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Debug)]
@@ -83,7 +83,7 @@ impl Cluster {
 
     /// Waits for a leader and returns its client address.
     pub(crate) async fn leader(&self) -> Result<String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             for address in &self.clients {
                 let client = Client::new(connect(address)?);
@@ -97,7 +97,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        bail!("{} has no leader after {PATIENCE:?}", self.kind.name());
+        bail!("{} has no leader after {TIMEOUT:?}", self.kind.name());
     }
 }
 

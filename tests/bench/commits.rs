@@ -43,7 +43,7 @@ struct Arguments {
     /// Bytes of each value.
     #[arg(long, default_value_t = 200)]
     bytes: usize,
-    /// Folder for the data of all six processes; removed afterwards.
+    /// Folder for the data of all benchmarked nodes. It is removed afterwards.
     #[arg(long)]
     data: Option<PathBuf>,
     /// The `bench-commits` binary of another build, to measure as a baseline.
@@ -65,7 +65,8 @@ enum Role {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    // Disable huge pages only in the nodes, because etcd would inherit the setting from the client.
+    // Disable huge pages only in Flotilla's node processes. If the benchmark process disabled them,
+    // its etcd children would inherit the setting.
     if arguments.role.is_some() {
         use_small_pages();
     }
@@ -128,7 +129,7 @@ async fn bench(arguments: &Arguments) -> Result<()> {
         let mut figures: Vec<Vec<Figures>> = vec![Vec::new(); sides.len()];
         for turn in 0..=arguments.rounds {
             for (side, figures) in sides.iter().zip(&mut figures) {
-                // The first turn warms up and is not counted.
+                // The first round is a warm-up and is not counted.
                 let length = if turn == 0 { round / 4 } else { round };
                 let measured = run(side, writers, arguments.bytes, length).await?;
                 if turn > 0 {
@@ -166,7 +167,8 @@ async fn bench(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Prints this build's ratios to `other` for each number of writers, and returns them as JSON.
+/// Prints this build's throughput and latency relative to the system `other`, for each number of
+/// writers. Returns the ratios as JSON.
 #[expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 fn print_ratios(other: Kind, ratios: &[(usize, Ratios)], rounds: usize) -> Vec<serde_json::Value> {
     println!("\nours divided by {}, over {rounds} rounds", other.name());

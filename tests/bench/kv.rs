@@ -53,7 +53,7 @@ pub(crate) struct StatusResponse {
     pub(crate) leader: u64,
 }
 
-/// A client of one server.
+/// A gRPC client for one Flotilla or etcd node.
 #[derive(Clone)]
 pub(crate) struct Client {
     channel: Channel,

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use crate::cluster::{Cluster, connect};
 use crate::kv::{Client, PutRequest};
 
-/// Connections that the writers share.
+/// Number of gRPC connections that the writers share.
 const CONNECTIONS: usize = 8;
 
 /// Throughput and latency of one round.
@@ -20,7 +20,8 @@ pub(crate) struct Figures {
     pub(crate) p99: Duration,
 }
 
-/// Runs `writers` against the leader of a cluster for `length`.
+/// Measures one round: `writers` concurrent writers send writes to the leader for the duration
+/// `length`.
 pub(crate) async fn run(
     cluster: &Cluster,
     writers: usize,
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_are_compared_in_pairs() {
+    fn ratios_compare_corresponding_rounds_of_two_systems() {
         let round = |per_second: f64, p99: u64| Figures {
             per_second,
             p50: Duration::from_micros(1),

@@ -21,10 +21,10 @@ pub(crate) struct Arguments {
     /// Node id.
     #[arg(long)]
     id: u64,
-    /// Cluster port.
+    /// Listen address for traffic between nodes.
     #[arg(long)]
     cluster: String,
-    /// Port for the benchmark's client.
+    /// Listen address for the benchmark's gRPC client.
     #[arg(long)]
     client: String,
     /// Data folder.

@@ -33,8 +33,9 @@ use super::resume::{Opened, Received, Sent, State};
 use super::tap::{Streams, TWCC, Tapped};
 use super::{Message, Options, Packet, SharedChannel};
 
-/// The session fails if pending reliable data gets no acknowledgement for this long.
-const STUCK_MAX: Duration = Duration::from_secs(10);
+/// Timeout for the server to acknowledge outstanding reliable data. The session fails when it
+/// expires.
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Publisher and subscriber connection of one client.
 pub(super) struct Peers {
@@ -45,16 +46,16 @@ pub(super) struct Peers {
     /// Receive statistics for generating feedback, if the client has a packet tap.
     streams: Option<Arc<Streams>>,
     /// Remote candidates that arrived before the remote description, indexed by `SignalTarget`.
-    early: [Option<Vec<RTCIceCandidateInit>>; 2],
+    pending_candidates: [Option<Vec<RTCIceCandidateInit>>; 2],
     /// The server's DTLS fingerprints, indexed by `SignalTarget`.
-    shown: [Option<String>; 2],
+    fingerprints: [Option<String>; 2],
     /// The state to send in `SyncState` after a resume.
     pub(super) state: State,
-    /// The acknowledged byte count and when it was first observed, while reliable data is
-    /// outstanding.
-    waits: Option<(u64, Instant)>,
+    /// Total bytes that the server has acknowledged on the reliable channel, and when that total
+    /// last changed. `None` if no data is outstanding.
+    ack_progress: Option<(u64, Instant)>,
     /// The states of the peer connections in use.
-    standings: Vec<watch::Receiver<RTCPeerConnectionState>>,
+    connection_states: Vec<watch::Receiver<RTCPeerConnectionState>>,
 }
 
 /// The publisher's data channels, which open after the first offer.
@@ -66,10 +67,10 @@ pub(super) struct Channels {
     sequence: Arc<AtomicU32>,
     sent: Sent,
     /// Total bytes written to the reliable channel.
-    handed_over: Arc<AtomicU64>,
-    /// Orders new messages after the retransmissions of a resume. Otherwise the server would drop
-    /// the retransmissions as duplicates.
-    turn: Arc<Mutex<()>>,
+    bytes_sent: Arc<AtomicU64>,
+    /// Lock that keeps new messages from overtaking the retransmissions after a resume. The server
+    /// would drop overtaken retransmissions as duplicates.
+    send_lock: Arc<Mutex<()>>,
 }
 
 /// Sends RTP packets of one published track.
@@ -131,17 +132,17 @@ struct Handler {
     received: Received,
     opened: Opened,
     up: Arc<Mutex<Option<oneshot::Sender<()>>>>,
-    standing: watch::Sender<RTCPeerConnectionState>,
+    connection_state: watch::Sender<RTCPeerConnectionState>,
     streams: Option<Arc<Streams>>,
 }
 
-/// Time between transport-wide feedback of a tapped client, as libwebrtc sends it.
+/// Interval between the transport-wide feedback packets of a load test client. Matches libwebrtc.
 const FEEDBACK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[async_trait::async_trait]
 impl PeerConnectionEventHandler for Handler {
     async fn on_connection_state_change(&self, state: RTCPeerConnectionState) {
-        self.standing.send_replace(state);
+        self.connection_state.send_replace(state);
         if state == RTCPeerConnectionState::Connected
             && let Some(up) = self.up.lock().await.take()
         {
@@ -215,7 +216,7 @@ async fn report(track: Arc<dyn TrackRemote>, streams: Arc<Streams>) {
 }
 
 /// Registers the RTCP feedback types and header extensions that browsers negotiate.
-fn agree_to_feedback(media: &mut MediaEngine) -> Result<()> {
+fn register_feedback(media: &mut MediaEngine) -> Result<()> {
     let kinds = [
         ("nack", ""),
         ("nack", "pli"),
@@ -255,12 +256,13 @@ async fn connection(options: &Options, handler: Handler) -> Result<Arc<dyn PeerC
     let registry = match (options.feedback, &options.tap) {
         (true, None) => register_default_interceptors(Registry::new(), &mut media)?,
         (true, Some(_)) => {
-            agree_to_feedback(&mut media)?;
+            register_feedback(&mut media)?;
             Registry::new()
         }
         (false, _) => Registry::new(),
     };
-    // Browsers answer `actpass` as DTLS client; this crate would not when the offerer is ICE-lite.
+    // Answer `a=setup:actpass` as the DTLS client, as browsers do. By default, webrtc-rs takes the
+    // server role if the offerer is ICE-lite.
     let settings = SettingEngineBuilder::new()
         .with_answering_dtls_role(RTCDtlsRole::Client)
         // All candidates are IP addresses, so mDNS is not needed.
@@ -295,19 +297,19 @@ impl Peers {
     ) -> Result<Self> {
         let streams = options.tap.clone().map(Streams::new);
         let (received, opened) = (Received::default(), Opened::default());
-        let (subscribed, subscriber_stands) = watch::channel(RTCPeerConnectionState::New);
-        let (published, publisher_stands) = watch::channel(RTCPeerConnectionState::New);
-        let mut standings = vec![subscriber_stands];
+        let (subscribed, subscriber_state) = watch::channel(RTCPeerConnectionState::New);
+        let (published, publisher_state) = watch::channel(RTCPeerConnectionState::New);
+        let mut connection_states = vec![subscriber_state];
         if options.publishes {
-            standings.push(publisher_stands);
+            connection_states.push(publisher_state);
         }
-        let handler = |up, standing| Handler {
+        let handler = |up, connection_state| Handler {
             received: received.clone(),
             opened: opened.clone(),
             packets: packets.clone(),
             messages: messages.clone(),
             up: Arc::new(Mutex::new(up)),
-            standing,
+            connection_state,
             streams: streams.clone(),
         };
         let subscriber = connection(options, handler(Some(up), subscribed)).await?;
@@ -341,20 +343,20 @@ impl Peers {
             open,
             sequence,
             sent: Sent::default(),
-            handed_over: Arc::default(),
-            turn: Arc::default(),
+            bytes_sent: Arc::default(),
+            send_lock: Arc::default(),
         };
         Ok(Self {
             state: State::new(received, opened),
-            standings,
+            connection_states,
             publisher,
             subscriber,
             channels,
             offers: 0,
             streams: streams.filter(|_| options.feedback),
-            early: [Some(vec![]), Some(vec![])],
-            shown: [None, None],
-            waits: None,
+            pending_candidates: [Some(vec![]), Some(vec![])],
+            fingerprints: [None, None],
+            ack_progress: None,
         })
     }
 
@@ -365,7 +367,7 @@ impl Peers {
             .lines()
             .find_map(|line| line.strip_prefix("a=fingerprint:"))
             .context("a description without a fingerprint")?;
-        let before = &mut self.shown[target as usize % 2];
+        let before = &mut self.fingerprints[target as usize % 2];
         if before
             .as_deref()
             .is_some_and(|before| before != fingerprint)
@@ -376,25 +378,27 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns true if outstanding reliable data has had no acknowledgement for [`STUCK_MAX`].
+    /// Returns true if outstanding reliable data has had no acknowledgement for [`ACK_TIMEOUT`].
     pub(super) async fn is_stuck(&mut self) -> bool {
         let Ok(waiting) = self.channels.reliable.outstanding_bytes().await else {
             return false;
         };
-        let handed_over = self.channels.handed_over.load(Ordering::Relaxed);
-        let acknowledged = handed_over.saturating_sub(waiting as u64);
+        let bytes_sent = self.channels.bytes_sent.load(Ordering::Relaxed);
+        let acknowledged = bytes_sent.saturating_sub(waiting as u64);
         if waiting == 0 {
-            self.waits = None;
+            self.ack_progress = None;
             return false;
         }
-        let waits = self.waits.filter(|(before, _)| *before == acknowledged);
+        let ack_progress = self
+            .ack_progress
+            .filter(|(before, _)| *before == acknowledged);
         let (_, since) = *self
-            .waits
-            .insert(waits.unwrap_or((acknowledged, Instant::now())));
-        since.elapsed() > STUCK_MAX
+            .ack_progress
+            .insert(ack_progress.unwrap_or((acknowledged, Instant::now())));
+        since.elapsed() > ACK_TIMEOUT
     }
 
-    /// Answers the server's offer.
+    /// Applies the server's SDP offer to the subscriber connection and returns the answer.
     pub(super) async fn answer(
         &mut self,
         offer: &proto::SessionDescription,
@@ -438,15 +442,19 @@ impl Peers {
         if !transport.is_some_and(|transport| transport.eq_ignore_ascii_case("udp")) {
             return Ok(());
         }
-        match &mut self.early[trickle.target as usize % 2] {
-            Some(early) => early.push(candidate),
+        match &mut self.pending_candidates[trickle.target as usize % 2] {
+            Some(pending_candidates) => pending_candidates.push(candidate),
             None => self.add_candidate(trickle.target(), candidate).await?,
         }
         Ok(())
     }
 
     async fn add_early(&mut self, target: proto::SignalTarget) -> Result<()> {
-        for candidate in self.early[target as usize].take().into_iter().flatten() {
+        for candidate in self.pending_candidates[target as usize]
+            .take()
+            .into_iter()
+            .flatten()
+        {
             self.add_candidate(target, candidate).await?;
         }
         Ok(())
@@ -501,27 +509,28 @@ impl Peers {
         Ok((sender, self.offer().await?))
     }
 
-    /// Whether every connection in use is up.
+    /// Returns true if every peer connection in use is connected.
     pub(super) fn are_up(&self) -> bool {
-        let is_up =
-            |standing: &watch::Receiver<_>| *standing.borrow() == RTCPeerConnectionState::Connected;
-        self.standings.iter().all(is_up)
+        let is_up = |connection_state: &watch::Receiver<_>| {
+            *connection_state.borrow() == RTCPeerConnectionState::Connected
+        };
+        self.connection_states.iter().all(is_up)
     }
 
-    /// Remembers a track for a resume.
+    /// Records a published track, so that `SyncState` lists it after a resume.
     pub(super) fn note_published(&mut self, published: proto::TrackPublishedResponse) {
         self.state.published.push(published);
     }
 
     /// Creates an ICE restart offer for the publisher connection. Buffers later candidates until
     /// the next remote description.
-    pub(super) async fn offer_anew(&mut self) -> Result<proto::SessionDescription> {
-        self.early = [Some(vec![]), Some(vec![])];
+    pub(super) async fn offer_ice_restart(&mut self) -> Result<proto::SessionDescription> {
+        self.pending_candidates = [Some(vec![]), Some(vec![])];
         let options = RTCOfferOptions { ice_restart: true };
         self.offer_with(Some(options)).await
     }
 
-    /// A fresh offer of the publisher connection.
+    /// Creates a new SDP offer for the publisher connection.
     pub(super) async fn offer(&mut self) -> Result<proto::SessionDescription> {
         self.offer_with(None).await
     }
@@ -555,7 +564,7 @@ impl Channels {
             topic: Some(topic.to_owned()),
             ..Default::default()
         };
-        let _turn = self.turn.lock().await;
+        let _guard = self.send_lock.lock().await;
         let sequence = if reliable {
             self.sequence.fetch_add(1, Ordering::Relaxed) + 1
         } else {
@@ -578,7 +587,7 @@ impl Channels {
             .await
             .context("the data channel is gone")?;
         if reliable {
-            self.hand_over(&bytes);
+            self.count_sent(&bytes);
         }
         Ok(())
     }
@@ -588,17 +597,17 @@ impl Channels {
         self.reliable.outstanding_bytes().await.unwrap_or(0)
     }
 
-    fn hand_over(&self, bytes: &[u8]) {
-        self.handed_over
+    fn count_sent(&self, bytes: &[u8]) {
+        self.bytes_sent
             .fetch_add(bytes.len() as u64, Ordering::Relaxed);
     }
 
     /// Retransmits the reliable messages with a sequence number above `after`.
-    pub(super) async fn send_again(&self, after: u32) -> Result<()> {
-        let _turn = self.turn.lock().await;
+    pub(super) async fn retransmit(&self, after: u32) -> Result<()> {
+        let _guard = self.send_lock.lock().await;
         for bytes in self.sent.after(after) {
             self.reliable.send(BytesMut::from(&bytes[..])).await?;
-            self.hand_over(&bytes);
+            self.count_sent(&bytes);
         }
         Ok(())
     }

@@ -8,23 +8,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use livekit_protocol as proto;
-use proto::signal_request::Message as Ask;
+use proto::signal_request::Message as Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::{Driver, signal};
 
 /// Overall resume timeout. SDKs fall back to a rejoin after about this time.
-const RESUME_MAX: Duration = Duration::from_secs(10);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one node's response to a resume.
-const ANSWER_MAX: Duration = Duration::from_millis(1000);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Timeout for a node's health check.
-const CHECK_MAX: Duration = Duration::from_millis(300);
-/// Timeout for the peer connections to reconnect after a resume. The SDKs' fifteen seconds would
-/// dominate the measured media gaps.
-const UP_MAX: Duration = Duration::from_secs(3);
-/// Delay before all nodes are tried again.
-const PAUSE: Duration = Duration::from_millis(100);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for the peer connections to reconnect after a resume. It is shorter than the SDKs' 15 s,
+/// which would dominate measured media outages.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before the next round of resume attempts, after an attempt has failed on every node.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of reliable messages buffered for retransmission.
 const SENT_MAX: usize = 1000;
 
@@ -101,12 +101,12 @@ impl Opened {
     }
 }
 
-/// The last reliable messages that were sent.
+/// The most recently sent reliable data messages, buffered for retransmission after a resume.
 #[derive(Clone, Default)]
-pub(super) struct Sent(Arc<Mutex<VecDeque<Numbered>>>);
+pub(super) struct Sent(Arc<Mutex<VecDeque<SequencedMessage>>>);
 
-/// A message with its number.
-type Numbered = (u32, Vec<u8>);
+/// The sequence number and the encoded bytes of a data message.
+type SequencedMessage = (u32, Vec<u8>);
 
 impl Sent {
     pub(super) fn add(&self, sequence: u32, bytes: &[u8]) {
@@ -125,8 +125,8 @@ impl Sent {
 }
 
 /// Returns true if a node passes the HTTP health check that a load balancer would use.
-async fn is_well(url: &str) -> bool {
-    let asked = async {
+async fn is_healthy(url: &str) -> bool {
+    let attempt = async {
         let address = url.trim_start_matches("http://");
         let mut stream = TcpStream::connect(address).await.ok()?;
         let request = format!("GET / HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -135,7 +135,7 @@ async fn is_well(url: &str) -> bool {
         stream.read_exact(&mut head).await.ok()?;
         head.ends_with(b" 200").then_some(())
     };
-    let answered = tokio::time::timeout(CHECK_MAX, asked).await;
+    let answered = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, attempt).await;
     matches!(answered, Ok(Some(())))
 }
 
@@ -144,44 +144,44 @@ impl Driver {
     pub(super) async fn resume(&mut self) -> Result<()> {
         let begun = Instant::now();
         let mut last = None;
-        while begun.elapsed() < RESUME_MAX {
+        while begun.elapsed() < RESUME_TIMEOUT {
             for url in self.options.resume_at.clone() {
-                if !is_well(&url).await {
+                if !is_healthy(&url).await {
                     last = Some(format!("{url} fails its health check"));
                     continue;
                 }
-                let asked = signal::reopen(&self.options, &url, &self.sid);
-                match tokio::time::timeout(ANSWER_MAX, asked).await {
+                let attempt = signal::reopen(&self.options, &url, &self.sid);
+                match tokio::time::timeout(RESPONSE_TIMEOUT, attempt).await {
                     Ok(Ok(Some((socket, reconnect)))) => {
                         self.socket = socket;
-                        match self.go_on(&reconnect).await {
+                        match self.finish_resume(&reconnect).await {
                             Ok(()) => return Ok(()),
                             Err(failure) => last = Some(format!("{failure:#}")),
                         }
                     }
-                    // A node that does not know of the session yet may be behind the others.
+                    // Keep trying: this node may not have applied the participant's join yet.
                     Ok(Ok(None)) => last = Some("the session is not there".to_owned()),
                     Ok(Err(failure)) => last = Some(format!("{failure:#}")),
                     Err(_) => last = Some("no answer".to_owned()),
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        bail!("not resumed within {RESUME_MAX:?}: {last:?}")
+        bail!("not resumed within {RESUME_TIMEOUT:?}: {last:?}")
     }
 
     /// Returns true if a peer connection is still down at the deadline after a resume.
     pub(super) fn is_overdue(&mut self) -> bool {
-        if self.up_by.is_none_or(|by| Instant::now() < by) {
+        if self.reconnect_deadline.is_none_or(|by| Instant::now() < by) {
             return false;
         }
-        self.up_by = None;
+        self.reconnect_deadline = None;
         !self.peers.are_up()
     }
 
-    async fn go_on(&mut self, reconnect: &proto::ReconnectResponse) -> Result<()> {
-        self.heard_at = Instant::now();
-        self.up_by = Some(self.heard_at + UP_MAX);
+    async fn finish_resume(&mut self, reconnect: &proto::ReconnectResponse) -> Result<()> {
+        self.last_response_at = Instant::now();
+        self.reconnect_deadline = Some(self.last_response_at + RECONNECT_TIMEOUT);
         let state = &self.peers.state;
         let mut data_channels = self.peers.channels.infos();
         data_channels.extend(state.opened.infos());
@@ -193,15 +193,15 @@ impl Driver {
             datachannel_receive_states: state.received.states(),
             ..proto::SyncState::default()
         };
-        self.socket.send(Ask::SyncState(sync)).await?;
+        self.socket.send(Request::SyncState(sync)).await?;
         if self.offers {
-            let offer = self.peers.offer_anew().await?;
-            self.socket.send(Ask::Offer(offer)).await?;
+            let offer = self.peers.offer_ice_restart().await?;
+            self.socket.send(Request::Offer(offer)).await?;
         }
         let channels = self.peers.channels.clone();
         let after = reconnect.last_message_seq;
         // Retransmit in another task, because sending may block until ICE has reconnected.
-        tokio::spawn(async move { channels.send_again(after).await });
+        tokio::spawn(async move { channels.retransmit(after).await });
         self.resumes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }

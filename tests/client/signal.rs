@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail};
 use futures_util::{SinkExt, StreamExt};
 use livekit_protocol as proto;
 use prost::Message as _;
-use proto::signal_request::Message as Ask;
-use proto::signal_response::Message as Told;
+use proto::signal_request::Message as Request;
+use proto::signal_response::Message as Response;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::protocol::Message;
@@ -22,7 +22,7 @@ pub(super) struct Socket(WebSocketStream<MaybeTlsStream<TcpStream>>);
 pub(super) async fn open(options: &Options) -> Result<(Socket, Box<proto::JoinResponse>)> {
     let mut socket = connect(options, &options.url, "").await?;
     match socket.next().await? {
-        Some(Told::Join(join)) => Ok((socket, Box::new(join))),
+        Some(Response::Join(join)) => Ok((socket, Box::new(join))),
         other => bail!("the first message is not a join response: {other:?}"),
     }
 }
@@ -36,8 +36,8 @@ pub(super) async fn reopen(
 ) -> Result<Option<(Socket, proto::ReconnectResponse)>> {
     let mut socket = connect(options, url, &format!("&reconnect=1&sid={sid}")).await?;
     match socket.next().await? {
-        Some(Told::Reconnect(reconnect)) => Ok(Some((socket, reconnect))),
-        Some(Told::Leave(_)) => Ok(None),
+        Some(Response::Reconnect(reconnect)) => Ok(Some((socket, reconnect))),
+        Some(Response::Leave(_)) => Ok(None),
         other => bail!("the first message is not a reconnect response: {other:?}"),
     }
 }
@@ -79,8 +79,8 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
 }
 
 impl Socket {
-    /// The next message; `None` when the server closed.
-    pub(super) async fn next(&mut self) -> Result<Option<Told>> {
+    /// Receives the next signal response. Returns `None` if the server has closed the connection.
+    pub(super) async fn next(&mut self) -> Result<Option<Response>> {
         while let Some(frame) = self.0.next().await {
             match frame {
                 Ok(Message::Binary(bytes)) => {
@@ -97,8 +97,10 @@ impl Socket {
         Ok(None)
     }
 
-    pub(super) async fn send(&mut self, ask: Ask) -> Result<()> {
-        let request = proto::SignalRequest { message: Some(ask) };
+    pub(super) async fn send(&mut self, request: Request) -> Result<()> {
+        let request = proto::SignalRequest {
+            message: Some(request),
+        };
         self.0
             .send(Message::Binary(request.encode_to_vec().into()))
             .await

@@ -1,7 +1,7 @@
 //! A packet tap for load tests: counts RTP packets at the socket and decrypts only a sample.
 //!
 //! The tap wraps the runtime that gives the peer connection its sockets. SRTP headers are not
-//! encrypted, so the tap tracks every sequence number but passes on only one packet in [`SAMPLE`].
+//! encrypted, so the tap tracks every sequence number but passes on only one packet in [`SAMPLE_INTERVAL`].
 //! A subscriber then costs little more than its system calls. GRO further reduces the load on the
 //! clients' core only. Receiver reports and transport-wide feedback are sent as a browser would
 //! send them.
@@ -34,11 +34,12 @@ use webrtc::runtime::{
 use crate::tunnel::Tunnel;
 
 /// One in this many packets is decrypted. The rest are only counted.
-const SAMPLE: u64 = 64;
-/// Number of initial packets of a stream that are all decrypted, so that the track opens.
-const OPENING: u64 = 8;
+const SAMPLE_INTERVAL: u64 = 64;
+/// Number of packets at the start of a stream that bypass sampling. The peer connection needs them
+/// to report the new track.
+const INITIAL_PACKETS: u64 = 8;
 
-/// URI of transport-wide sequence numbers.
+/// URI of the RTP header extension for transport-wide sequence numbers.
 pub(super) const TWCC: &str =
     "http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01";
 /// Sender SSRC of the client's RTCP packets.
@@ -56,7 +57,7 @@ pub struct Tap {
 /// A snapshot of the cumulative counters of a [`Tap`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reading {
-    /// RTP packets.
+    /// Number of RTP packets received.
     pub packets: u64,
     /// Total size of the RTP datagrams, in bytes.
     pub bytes: u64,
@@ -75,7 +76,7 @@ impl Tap {
         }
     }
 
-    /// The counters now.
+    /// Returns the current values of the counters.
     #[must_use]
     pub fn read(&self) -> Reading {
         Reading {
@@ -86,7 +87,7 @@ impl Tap {
     }
 }
 
-/// One stream of one client.
+/// A client's receive statistics for one SSRC.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stream {
     packets: u64,
@@ -98,10 +99,12 @@ struct Stream {
 #[derive(Debug)]
 pub(super) struct Streams {
     tap: Arc<Tap>,
-    epoch: Instant,
-    /// Id of the transport-wide sequence number, once negotiated; 0: none.
+    started_at: Instant,
+    /// Negotiated id of the header extension for transport-wide sequence numbers, or 0 if there is
+    /// none.
     twcc: AtomicU8,
-    /// Shared by the socket task and the feedback task.
+    /// Statistics of the received packets. The socket task writes them, and the feedback task reads
+    /// them.
     received: Mutex<Received>,
 }
 
@@ -121,7 +124,7 @@ impl Streams {
     pub(super) fn new(tap: Arc<Tap>) -> Arc<Self> {
         Arc::new(Self {
             tap,
-            epoch: Instant::now(),
+            started_at: Instant::now(),
             twcc: AtomicU8::new(0),
             received: Mutex::default(),
         })
@@ -157,7 +160,7 @@ impl Streams {
             .fetch_add(datagram.len() as u64, Ordering::Relaxed);
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(number) = self.transport_number(datagram) {
-            let at = self.epoch.elapsed().as_micros() as u64;
+            let at = self.started_at.elapsed().as_micros() as u64;
             received.arrivals.record(number, at);
         }
         let stream = received.streams.entry(ssrc).or_default();
@@ -170,10 +173,11 @@ impl Streams {
         if step > 0 {
             stream.highest += u32::from(step.unsigned_abs());
         }
-        // A late packet was counted as missing when its successor came.
+        // Count skipped sequence numbers as missing. A late packet was counted that way earlier, so
+        // it lowers the count.
         let missing = if step > 0 { i64::from(step) - 1 } else { -1 };
         self.tap.missing.fetch_add(missing, Ordering::Relaxed);
-        stream.packets <= OPENING || stream.packets.is_multiple_of(SAMPLE)
+        stream.packets <= INITIAL_PACKETS || stream.packets.is_multiple_of(SAMPLE_INTERVAL)
     }
 
     fn transport_number(&self, datagram: &[u8]) -> Option<u16> {
@@ -207,7 +211,8 @@ impl Streams {
         if self.tap.reports_often { 2 } else { 10 }
     }
 
-    /// A receiver report.
+    /// Builds an RTCP receiver report for `ssrc`. Returns `None` if no packet of that stream has
+    /// arrived.
     pub(super) fn report(&self, ssrc: u32) -> Option<Box<dyn RtcpPacket>> {
         let received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         let stream = received.streams.get(&ssrc)?;
@@ -358,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_counted_until_they_are_filled() {
+    fn skipped_sequence_numbers_count_as_missing_until_they_arrive() {
         let tap = Arc::new(Tap::default());
         let streams = Streams::new(tap.clone());
         for sequence in [65_533_u16, 65_534, 1, 2, 0] {
@@ -373,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn tap_passes_control_packets_and_samples_rtp() {
+    fn tap_samples_only_rtp_packets() {
         let streams = Streams::new(Arc::default());
         assert!(streams.passes(&[0, 1, 0, 0]), "STUN");
         assert!(streams.passes(&[22; 60]), "DTLS");
@@ -383,13 +388,13 @@ mod tests {
         );
         assert_eq!(streams.tap.read().packets, 0);
         let passed = (0..640).filter(|number| streams.passes(&packet(*number)));
-        assert_eq!(passed.count() as u64, OPENING + 10);
+        assert_eq!(passed.count() as u64, INITIAL_PACKETS + 10);
         assert!(streams.report(7).is_some());
         assert!(streams.report(8).is_none());
     }
 
     #[test]
-    fn retain_filters_datagrams_within_a_gro_batch() {
+    fn filtering_a_gro_batch_removes_only_rejected_datagrams() {
         let mut buffer = *b"aabbccddxx";
         let kept = retain(&mut buffer, 7, 2, |datagram| datagram != b"bb");
         assert_eq!(&buffer[..kept], b"aaccd");

@@ -16,11 +16,11 @@ use testkit::cluster::{Cluster, binary, free_tcp, wait};
 use testkit::{room_service, token};
 
 /// Timeout for each step, long enough for a loaded two-core machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const ROOM: &str = "api";
-/// `SignalRequest { leave }`.
+/// The protobuf encoding of a `SignalRequest` with an empty leave request.
 const LEAVE: [u8; 2] = [0x42, 0x00];
-/// Headers of a WebSocket's request.
+/// HTTP headers of a WebSocket upgrade request.
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 
@@ -80,14 +80,14 @@ async fn api_call_retried_on_other_nodes_applies_once() -> Result<()> {
     }
     let mut heard = Vec::new();
     while heard.last() != Some(&vec![4, 16, 65]) {
-        let next = tokio::time::timeout(PATIENCE, listener.messages.recv()).await?;
+        let next = tokio::time::timeout(TIMEOUT, listener.messages.recv()).await?;
         let message = next.context("the connection is open")?;
         heard.push(message.user().unwrap_or_default().to_vec());
     }
     ensure!(heard == [vec![0, 0, 0], vec![4, 16, 65]], "heard {heard:?}");
     listener.leave().await;
 
-    // Retry on another node, as a caller would that lost the response.
+    // Simulate a lost response: delete the room, then repeat the same request on another node.
     let (status, answer) = call(&urls[0], "delete", "DeleteRoom", &room)?;
     ensure!((status, &answer) == (200, &json!({})), "{answer}");
     cluster.node(1).kill()?;
@@ -113,9 +113,9 @@ fn large_token(bytes: usize) -> Result<String> {
 }
 
 /// Sends a raw HTTP request and returns the response headers.
-fn ask(address: &str, request: &str) -> Result<String> {
+fn send_raw(address: &str, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
     read_headers(&mut stream)
 }
@@ -132,10 +132,10 @@ fn read_headers(stream: &mut TcpStream) -> Result<String> {
 }
 
 /// Negotiates `permessage-deflate` and checks that a compressed leave request is processed.
-fn a_compressed_message_is_understood(address: &str, url: &str) -> Result<()> {
+fn check_compressed_leave(address: &str, url: &str) -> Result<()> {
     let token = token::join(ROOM, "compressed", &json!({}));
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let offer = "Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits\r\n";
     write!(
         stream,
@@ -144,7 +144,8 @@ fn a_compressed_message_is_understood(address: &str, url: &str) -> Result<()> {
     let answer = read_headers(&mut stream)?.to_ascii_lowercase();
     let agreed = "sec-websocket-extensions: permessage-deflate;";
     ensure!(answer.contains(agreed), "{answer}");
-    // A stored deflate block, followed by the first byte of an empty block.
+    // Encode the leave request as an uncompressed DEFLATE block. The final zero starts the empty
+    // block that ends a message (RFC 7692 §7.2.1).
     let block = [0, 2, 0, !2, !0, LEAVE[0], LEAVE[1], 0];
     stream.write_all(&[0xc2, 0x80 | block.len() as u8, 0, 0, 0, 0])?;
     stream.write_all(&block)?;
@@ -153,7 +154,7 @@ fn a_compressed_message_is_understood(address: &str, url: &str) -> Result<()> {
 
 fn wait_until_gone(url: &str, identity: &str) -> Result<()> {
     let room = json!({ "room": ROOM });
-    wait(PATIENCE, &format!("{identity} leaves"), || {
+    wait(TIMEOUT, &format!("{identity} leaves"), || {
         let (_, listed) = call(url, "", "ListParticipants", &room)?;
         let present = listed["participants"].as_array().context("a list")?;
         Ok(present.iter().all(|one| one["identity"] != identity))
@@ -161,10 +162,10 @@ fn wait_until_gone(url: &str, identity: &str) -> Result<()> {
 }
 
 /// Checks that the node still processes a leave request after it has asked the client to resume.
-fn a_client_that_is_to_resume_may_leave(address: &str, url: &str) -> Result<()> {
+fn check_leave_after_resume_request(address: &str, url: &str) -> Result<()> {
     let token = token::join(ROOM, "tired", &json!({}));
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     write!(
         stream,
         "GET /rtc?access_token={token}&protocol=16 HTTP/1.1\r\nHost: a\r\n{UPGRADE}\r\n"
@@ -212,18 +213,18 @@ async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_
             "101",
         ),
     ] {
-        let answer = ask(&address, &request)?;
+        let answer = send_raw(&address, &request)?;
         ensure!(
             answer.starts_with(&format!("HTTP/1.1 {status}")),
             "{answer}"
         );
     }
 
-    a_compressed_message_is_understood(&address, &url)?;
-    a_client_that_is_to_resume_may_leave(&address, &url)?;
+    check_compressed_leave(&address, &url)?;
+    check_leave_after_resume_request(&address, &url)?;
 
     let request = "GET / HTTP/1.1\r\nHost: a\r\nOrigin: https://example.org\r\n\r\n";
-    let answer = ask(&address, request)?.to_ascii_lowercase();
+    let answer = send_raw(&address, request)?.to_ascii_lowercase();
     let allowed = "access-control-allow-origin: https://example.org\r\n";
     ensure!(
         answer.contains(allowed) && answer.contains("vary: origin"),
@@ -292,7 +293,7 @@ fn two_development_nodes_run_side_by_side() -> Result<()> {
     )?;
     for port in [ports[0], ports[3]] {
         let url = format!("http://127.0.0.1:{port}/");
-        wait(PATIENCE * 2, &format!("{url} answers"), || {
+        wait(TIMEOUT * 2, &format!("{url} answers"), || {
             Ok(room_service::agent().get(&url).call().is_ok())
         })?;
     }

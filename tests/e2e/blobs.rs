@@ -1,4 +1,4 @@
-//! Data blobs across nodes and regions.
+//! Tests that participants' data blobs are readable across nodes and regions.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use proto::signal_request::Message as Request;
 use proto::signal_response::Message as Response;
 use serde_json::json;
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, Place};
+use testkit::cluster::{Cluster, NodeSpec};
 use testkit::token;
 
 /// Sends a blob request and waits for its response. Returns the blob of a get request.
 async fn request(client: &Client, request: Request) -> Result<Option<proto::DataBlob>> {
     let mut responses = client.responses();
-    client.ask(request).await?;
+    client.request(request).await?;
     let response = async {
         loop {
             match &*responses.recv().await? {
@@ -30,9 +30,9 @@ async fn request(client: &Client, request: Request) -> Result<Option<proto::Data
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_blob_is_readable_from_every_node_and_region() -> Result<()> {
-    let placements = ["eu", "eu", "us"].map(|region| Place {
+    let placements = ["eu", "eu", "us"].map(|region| NodeSpec {
         region,
-        ..Place::here()
+        ..NodeSpec::here()
     });
     let cluster = Cluster::start_at(
         &placements,

@@ -20,7 +20,7 @@ async fn join(cluster: &Cluster, node: usize, identity: &str) -> Result<Client> 
     let token = token::join(ROOM, identity, &json!({}));
     let options = Options::new(&cluster.nodes[node].url, token);
     Client::connect(Options {
-        stays: true,
+        keeps_media: true,
         ..options
     })
     .await
@@ -44,7 +44,7 @@ async fn publish(client: &Client) -> Result<String> {
     Ok(track.sid)
 }
 
-/// Returns the packets up to the next one with speech.
+/// Receives packets until one has the payload `SPEECH`, and returns them all.
 async fn until_speech(client: &mut Client) -> Result<Vec<Packet>> {
     let mut packets = Vec::<Packet>::new();
     while packets.last().is_none_or(|last| last.payload != SPEECH) {
@@ -54,7 +54,7 @@ async fn until_speech(client: &mut Client) -> Result<Vec<Packet>> {
     Ok(packets)
 }
 
-/// Returns the packets up to the moment when the track stops.
+/// Receives packets until none arrives for `IDLE`, and returns them all.
 async fn until_idle(client: &mut Client) -> Result<Vec<Packet>> {
     let mut packets = Vec::new();
     let receive = async {
@@ -92,7 +92,7 @@ async fn mute_stops_audio_on_all_nodes_while_the_publisher_keeps_sending() -> Re
 
     let unmute = livekit_protocol::MuteTrackRequest { sid, muted: false };
     speaker
-        .ask(livekit_protocol::signal_request::Message::Mute(unmute))
+        .request(livekit_protocol::signal_request::Message::Mute(unmute))
         .await?;
     for (mut listener, mut packets) in listeners {
         packets.extend(until_speech(&mut listener).await?);
@@ -106,7 +106,7 @@ async fn mute_stops_audio_on_all_nodes_while_the_publisher_keeps_sending() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revoking_subscribe_or_source_permission_stops_audio() -> Result<()> {
+async fn revoking_subscribe_or_publish_source_permission_stops_audio() -> Result<()> {
     let cluster = Cluster::start(2)?;
     let speaker = join(&cluster, 0, "speaker").await?;
     publish(&speaker).await?;
@@ -156,7 +156,8 @@ async fn restored_connections_obey_mutes_and_permissions_before_the_client_resum
     let mute = json!({ "identity": "speaker", "track_sid": sid, "muted": true });
     api(&cluster, "MutePublishedTrack", mute)?;
     until_idle(&mut listener).await?;
-    // The audio must not have stopped merely because the resume timeout removed the speaker.
+    // Check that the speaker is still in the room. Otherwise its removal could be the reason why
+    // the audio stopped.
     api(&cluster, "GetParticipant", json!({ "identity": "speaker" }))?;
     cluster.stop()
 }

@@ -8,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 use livekit_protocol as proto;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, Place, free_tcp, wait};
+use testkit::cluster::{Cluster, NodeSpec, free_tcp, wait};
 use testkit::room_service::agent;
 use testkit::token;
 
 /// Timeout for each step, long enough for a loaded two-core machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn connect(cluster: &mut Cluster, node: u64, identity: &str) -> Result<Client> {
     let url = cluster.node(node).url.clone();
@@ -40,12 +40,12 @@ fn now_ms() -> u64 {
 }
 
 /// Kills `victim`, checks the takeover of its participants, and restarts it.
-async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
+async fn kill_and_check_takeover(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     let others: Vec<u64> = (1..=3).filter(|id| *id != victim).collect();
     let served = format!("at-{victim}-{what}");
     let lost = connect(cluster, victim, &served).await?;
-    let witness = connect(cluster, others[0], &format!("witness-{what}")).await?;
-    let mut told = witness.responses();
+    let observer = connect(cluster, others[0], &format!("witness-{what}")).await?;
+    let mut responses = observer.responses();
     let before = participants(cluster)?;
     ensure!(
         before
@@ -62,7 +62,7 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     let joined = connect(cluster, others[1], &format!("new-{what}")).await?;
     let joined_after = killed.elapsed();
     wait(
-        PATIENCE,
+        TIMEOUT,
         "the lost node's participants have new homes",
         || Ok(takeovers(cluster, &others)?.len() > known),
     )?;
@@ -99,7 +99,7 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     ensure!(states.get(&victim) == Some(&json!("lost")), "{states:?}");
 
     // The client on the surviving node must not have seen any participant leave.
-    while let Ok(message) = told.try_recv() {
+    while let Ok(message) = responses.try_recv() {
         if let proto::signal_response::Message::Update(update) = &*message {
             let gone = proto::participant_info::State::Disconnected as i32;
             let left = update.participants.iter().find(|info| info.state == gone);
@@ -107,30 +107,30 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
         }
     }
     drop(lost);
-    witness.leave().await;
+    observer.leave().await;
     joined.leave().await;
 
-    // A node that comes back serves again.
+    // Restart the killed node and check that it returns to the serving state.
     cluster.node(victim).start()?;
     cluster.wait_until_answers(victim)?;
     await_all_serving(cluster)
 }
 
-/// The state of each node by its id, as node `at` shows it.
-fn states(cluster: &Cluster, at: u64) -> Result<BTreeMap<u64, Value>> {
-    let nodes = cluster.admin_of(at, &["nodes"])?;
+/// Returns each node's state by node id, as reported by the node `node_id`.
+fn states(cluster: &Cluster, node_id: u64) -> Result<BTreeMap<u64, Value>> {
+    let nodes = cluster.admin_of(node_id, &["nodes"])?;
     let nodes = nodes["nodes"].as_array().context("a list")?;
     let state = |node: &Value| Ok((node["id"].as_u64().context("an id")?, node["state"].clone()));
     nodes.iter().map(state).collect()
 }
 
 fn await_all_serving(cluster: &Cluster) -> Result<()> {
-    wait(PATIENCE, "every node serves again", || {
+    wait(TIMEOUT, "every node serves again", || {
         Ok(states(cluster, 1)?.values().all(|state| state == "serving"))
     })
 }
 
-/// Returns the most complete takeover history among `nodes`.
+/// Queries each of `nodes` for its takeover history, and returns the most complete history.
 fn takeovers(cluster: &Cluster, nodes: &[u64]) -> Result<Vec<Value>> {
     let mut best: Vec<Value> = Vec::new();
     for node in nodes {
@@ -153,9 +153,9 @@ async fn participants_stay_in_the_room_when_their_node_is_killed() -> Result<()>
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let follower = (1..=3).find(|id| *id != leader).context("three nodes")?;
-    lose(&mut cluster, follower, "follower").await?;
+    kill_and_check_takeover(&mut cluster, follower, "follower").await?;
     let leader = cluster.leader()?;
-    lose(&mut cluster, leader, "leader").await?;
+    kill_and_check_takeover(&mut cluster, leader, "leader").await?;
     cluster.stop()
 }
 
@@ -166,13 +166,13 @@ async fn frozen_node_is_taken_over_and_serves_again_after_sigcont() -> Result<()
     let victim = (1..=3).find(|id| *id != leader).context("three nodes")?;
     let others: Vec<u64> = (1..=3).filter(|id| *id != victim).collect();
     let frozen = connect(&mut cluster, victim, "frozen").await?;
-    let witness = connect(&mut cluster, others[0], "witness").await?;
+    let observer = connect(&mut cluster, others[0], "witness").await?;
     let before = participants(&cluster)?;
 
     let stopped_ms = now_ms();
     cluster.node(victim).freeze()?;
     wait(
-        PATIENCE,
+        TIMEOUT,
         "the frozen node's participants have new homes",
         || Ok(!takeovers(&cluster, &others)?.is_empty()),
     )?;
@@ -197,22 +197,22 @@ async fn frozen_node_is_taken_over_and_serves_again_after_sigcont() -> Result<()
     await_all_serving(&cluster)?;
     let log = cluster.node(victim).log();
     ensure!(
-        log.contains("the lease has lapsed"),
+        log.contains("the lease has expired"),
         "the node did not fence itself"
     );
     drop(frozen);
-    witness.leave().await;
+    observer.leave().await;
     cluster.stop()
 }
 
-/// Returns the mode of each takeover by node `at`, oldest first.
-fn adoptions(cluster: &Cluster, at: u64) -> Result<Vec<String>> {
-    let all = takeovers(cluster, &[at])?;
-    let hows = all.iter().filter_map(|one| one["adoption"].as_str());
-    Ok(hows.map(str::to_owned).collect())
+/// Returns the mode of each takeover that the node `node_id` performed, oldest first.
+fn takeover_modes(cluster: &Cluster, node_id: u64) -> Result<Vec<String>> {
+    let all = takeovers(cluster, &[node_id])?;
+    let modes = all.iter().filter_map(|one| one["adoption"].as_str());
+    Ok(modes.map(str::to_owned).collect())
 }
 
-/// A client of node `home` that resumes only at node `next`.
+/// Connects a client to the node `home`. The client will resume only on the node `next`.
 async fn connect_resuming(cluster: &mut Cluster, home: u64, next: u64) -> Result<Client> {
     let token = token::join("failover", "mover", &json!({}));
     let options = Options::new(&cluster.node(home).url, token);
@@ -223,26 +223,26 @@ async fn connect_resuming(cluster: &mut Cluster, home: u64, next: u64) -> Result
         ..options
     })
     .await?;
-    // The answer shows that both connections are negotiated.
+    // Publish a track. The server's SDP answer proves that both peer connections are negotiated.
     client.publish("tone", "audio/opus").await?;
     Ok(client)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_draining_node_proxies_its_paths() -> Result<()> {
+async fn takeover_from_a_draining_node_uses_proxied_mode() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let client = connect_resuming(&mut cluster, 1, 2).await?;
     cluster.admin(&["drain-node", "1"])?;
-    wait(PATIENCE, "node 2 continues the session", || {
-        Ok(!adoptions(&cluster, 2)?.is_empty())
+    wait(TIMEOUT, "node 2 continues the session", || {
+        Ok(!takeover_modes(&cluster, 2)?.is_empty())
     })?;
-    assert_eq!(adoptions(&cluster, 2)?, ["proxied"]);
+    assert_eq!(takeover_modes(&cluster, 2)?, ["proxied"]);
     client.leave().await;
     cluster.stop()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
+async fn takeover_ignores_the_stale_proxy_of_an_earlier_home() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -251,11 +251,11 @@ async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
     let client = connect_resuming(&mut cluster, first, second).await?;
 
     cluster.node(first).freeze()?;
-    wait(PATIENCE, "the second home serves the client", || {
-        Ok(!adoptions(&cluster, second)?.is_empty())
+    wait(TIMEOUT, "the second home serves the client", || {
+        Ok(!takeover_modes(&cluster, second)?.is_empty())
     })?;
     cluster.node(first).thaw()?;
-    wait(PATIENCE, "the first home starts a proxy, too late", || {
+    wait(TIMEOUT, "the first home starts a proxy, too late", || {
         Ok(cluster
             .node(first)
             .log()
@@ -266,23 +266,23 @@ async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
     cluster.node(second).start()?;
     cluster.wait_until_answers(second)?;
     // The restarted process has an empty takeover history, so any entry is new.
-    wait(PATIENCE, "the second home claims the session again", || {
-        Ok(!adoptions(&cluster, second)?.is_empty())
+    wait(TIMEOUT, "the second home claims the session again", || {
+        Ok(!takeover_modes(&cluster, second)?.is_empty())
     })?;
-    let hows = adoptions(&cluster, second)?;
-    ensure!(hows.iter().all(|how| how != "proxied"), "{hows:?}");
+    let modes = takeover_modes(&cluster, second)?;
+    ensure!(modes.iter().all(|mode| mode != "proxied"), "{modes:?}");
     client.leave().await;
     cluster.stop()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_region_detects_a_frozen_node_and_leaves_idle_mode_on_join() -> Result<()> {
-    let places = [1, 2, 3].map(|node| Place {
+    let specs = [1, 2, 3].map(|node| NodeSpec {
         address: [127, 0, 0, node].into(),
-        ..Place::here()
+        ..NodeSpec::here()
     });
     let port = free_tcp()?;
-    let mut cluster = Cluster::start_at(&places, &json!({ "prometheus": { "port": port } }))?;
+    let mut cluster = Cluster::start_at(&specs, &json!({ "prometheus": { "port": port } }))?;
     let is_idle = |node: u64| -> Result<bool> {
         let url = format!("http://127.0.0.{node}:{port}/metrics");
         let text = agent().get(url).call()?.body_mut().read_to_string()?;
@@ -292,20 +292,20 @@ async fn idle_region_detects_a_frozen_node_and_leaves_idle_mode_on_join() -> Res
         Ok(gauge.context("the node has the metric")?.ends_with(" 1"))
     };
     let all_idle = || Ok(is_idle(1)? && is_idle(2)? && is_idle(3)?);
-    wait(PATIENCE, "all nodes are idle", all_idle)?;
+    wait(TIMEOUT, "all nodes are idle", all_idle)?;
 
     cluster.node(3).freeze()?;
-    wait(PATIENCE, "node 3 is lost", || {
+    wait(TIMEOUT, "node 3 is lost", || {
         Ok(states(&cluster, 1)?.get(&3) == Some(&json!("lost")))
     })?;
     cluster.node(3).thaw()?;
     await_all_serving(&cluster)?;
-    wait(PATIENCE, "all nodes are idle again", all_idle)?;
+    wait(TIMEOUT, "all nodes are idle again", all_idle)?;
 
     let client = connect(&mut cluster, 1, "first").await?;
     ensure!(!is_idle(1)?, "node 1 serves a participant");
-    wait(PATIENCE, "node 2 leaves idle mode", || Ok(!is_idle(2)?))?;
+    wait(TIMEOUT, "node 2 leaves idle mode", || Ok(!is_idle(2)?))?;
     client.leave().await;
-    wait(PATIENCE, "an empty room does not count", all_idle)?;
+    wait(TIMEOUT, "an empty room does not count", all_idle)?;
     cluster.stop()
 }

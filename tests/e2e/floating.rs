@@ -6,25 +6,25 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use flotilla_media::takeover::snapshot::JUMP;
+use flotilla_media::takeover::snapshot::SRTP_INDEX_SKIP;
 use serde_json::json;
 use testkit::client::{Client, Options, Packet};
-use testkit::cluster::{Cluster, Place, free_udp, wait};
+use testkit::cluster::{Cluster, NodeSpec, free_udp, wait};
 use testkit::token;
 use tokio::task::JoinHandle;
 
 const ROOM: &str = "floating";
 /// Timeout for each step, long enough for a loaded two-core machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn cluster() -> Result<Cluster> {
-    let place = |id: u8| Place {
+    let spec = |id: u8| NodeSpec {
         address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 10 + id)),
         floating: Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 20 + id))),
-        ..Place::here()
+        ..NodeSpec::here()
     };
     let settings = json!({ "rtc": { "udp_port": free_udp(1)? } });
-    Cluster::start_at(&[place(1), place(2), place(3)], &settings)
+    Cluster::start_at(&[spec(1), spec(2), spec(3)], &settings)
 }
 
 async fn join(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {
@@ -32,14 +32,14 @@ async fn join(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {
     let token = token::join(ROOM, identity, &json!({}));
     let options = Options::new(url, token);
     Client::connect(Options {
-        stays: true,
+        keeps_media: true,
         ..options
     })
     .await
 }
 
 /// Publishes an audio track and returns the task that sends its packets.
-async fn talk(client: &Client, interval: Duration) -> Result<JoinHandle<()>> {
+async fn publish_audio(client: &Client, interval: Duration) -> Result<JoinHandle<()>> {
     let (_, sender) = client.publish("tone", "audio/opus").await?;
     Ok(tokio::spawn(async move {
         let mut tick = tokio::time::interval(interval);
@@ -58,27 +58,27 @@ async fn talk(client: &Client, interval: Duration) -> Result<JoinHandle<()>> {
 }
 
 async fn next(client: &mut Client) -> Result<Packet> {
-    let packet = tokio::time::timeout(PATIENCE, client.packets.recv()).await;
+    let packet = tokio::time::timeout(TIMEOUT, client.packets.recv()).await;
     packet
         .context("nothing arrives")?
         .context("the session ended")
 }
 
 /// Collects packets until one arrives later than `since + span`.
-async fn hear(client: &mut Client, since: Instant, span: Duration) -> Result<Vec<Packet>> {
-    let mut heard = Vec::new();
+async fn receive_for(client: &mut Client, since: Instant, span: Duration) -> Result<Vec<Packet>> {
+    let mut received = Vec::new();
     loop {
         let packet = next(client).await?;
         let is_last = packet.at > since + span;
-        heard.push(packet);
+        received.push(packet);
         if is_last {
-            return Ok(heard);
+            return Ok(received);
         }
     }
 }
 
 /// Returns the longest interval without a packet after `since`.
-fn gap(packets: &[Packet], since: Instant) -> Duration {
+fn longest_silence(packets: &[Packet], since: Instant) -> Duration {
     let times = packets
         .iter()
         .map(|packet| packet.at)
@@ -107,10 +107,13 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
     let mut alice = join(&cluster, victim, "alice").await?;
     let mut bob = join(&cluster, other, "bob").await?;
     let frame = Duration::from_millis(20);
-    let talking = [talk(&alice, frame).await?, talk(&bob, frame).await?];
+    let publishers = [
+        publish_audio(&alice, frame).await?,
+        publish_audio(&bob, frame).await?,
+    ];
     for client in [&mut alice, &mut bob] {
         let begun = Instant::now();
-        hear(client, begun, Duration::from_secs(2)).await?;
+        receive_for(client, begun, Duration::from_secs(2)).await?;
     }
 
     for round in 0..2 {
@@ -124,15 +127,18 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
         let killed = Instant::now();
         cluster.node(dying).kill()?;
         let span = Duration::from_secs(3);
-        let (down, up) = tokio::join!(hear(&mut alice, killed, span), hear(&mut bob, killed, span));
+        let (down, up) = tokio::join!(
+            receive_for(&mut alice, killed, span),
+            receive_for(&mut bob, killed, span)
+        );
         let (down, up) = (
             down.context("media to alice")?,
             up.context("media from alice")?,
         );
         eprintln!(
             "round {round}: to the dead node's client {:?}, from it {:?}",
-            gap(&down, killed),
-            gap(&up, killed)
+            longest_silence(&down, killed),
+            longest_silence(&up, killed)
         );
         let sources: std::collections::BTreeSet<u32> = down.iter().map(|p| p.ssrc).collect();
         ensure!(sources.len() == 1, "expected one SSRC: {sources:?}");
@@ -147,7 +153,7 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
         cluster.wait_until_answers(dying)?;
         let began = Instant::now();
         // Wait for the next standby to get a checkpoint. Checkpoints are sent twice a second.
-        hear(&mut alice, began, Duration::from_millis(1500)).await?;
+        receive_for(&mut alice, began, Duration::from_millis(1500)).await?;
     }
 
     // Alice never resumes, so her session times out and the floating IPs return to their owners.
@@ -158,12 +164,14 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
         Ok(logs.into_iter().all(|(id, log)| {
             let own = format!("address=127.0.0.{}", 20 + id);
             let last = log.lines().rev().find(|line| {
-                line.contains(&own) && (line.contains("is here") || line.contains("is given up"))
+                line.contains(&own)
+                    && (line.contains("floating IP acquired")
+                        || line.contains("floating IP released"))
             });
-            last.is_some_and(|line| line.contains("is here"))
+            last.is_some_and(|line| line.contains("floating IP acquired"))
         }))
     })?;
-    for one in talking {
+    for one in publishers {
         one.abort();
     }
     bob.leave().await;
@@ -171,13 +179,15 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_checkpoints_renew_srtp_send_credit() -> Result<()> {
+async fn media_continues_past_the_initial_srtp_index_limit_while_checkpoints_are_acknowledged()
+-> Result<()> {
     let cluster = cluster()?;
     let alice = join(&cluster, 1, "alice").await?;
     let mut bob = join(&cluster, 1, "bob").await?;
-    let _sending = talk(&alice, Duration::from_millis(1)).await?;
-    // Without acknowledgements, the stream would pause after `JUMP` packets.
-    for _ in 0..JUMP + JUMP / 4 {
+    let _sending = publish_audio(&alice, Duration::from_millis(1)).await?;
+    // If the standby did not acknowledge checkpoints, the node would stop sending after
+    // `SRTP_INDEX_SKIP` packets.
+    for _ in 0..SRTP_INDEX_SKIP + SRTP_INDEX_SKIP / 4 {
         next(&mut bob).await?;
     }
     Ok(())

@@ -58,7 +58,7 @@ async fn media_between_followers_continues_when_the_leader_dies() -> Result<()> 
     let mut receiver = connect(url(&mut cluster, others[1]), "receiver").await?;
     let (_, track) = sender.publish("tone", "audio/opus").await?;
     let sending = tokio::spawn(async move {
-        // Five milliseconds between packets: a gap is seen to that precision.
+        // Send a packet every 5 ms, so that media outages are measured with 5 ms resolution.
         let mut tick = tokio::time::interval(Duration::from_millis(5));
         let mut late = Duration::ZERO;
         let mut last = Instant::now();
@@ -111,7 +111,7 @@ async fn media_between_followers_continues_when_the_leader_dies() -> Result<()> 
          {lost} breaks in the sequence"
     );
     ensure!(lost == 0, "{lost} breaks in the sequence");
-    // The sender, both nodes and the receiver may each be descheduled once.
+    // Allow four scheduling stalls: one each for the sender, the two nodes and the receiver.
     ensure!(
         gap < Duration::from_millis(50) + stall * 4,
         "media stopped for {gap:?}, the machine for at most {stall:?}"

@@ -1,4 +1,5 @@
-//! RTP and data between nodes, packet by packet.
+//! Tests that RTP packets and data messages reach participants on other nodes exactly once and in
+//! order.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ async fn join(cluster: &Cluster, node: usize, room: &str, identity: &str) -> Res
     Client::connect(Options::new(&cluster.nodes[node - 1].url, token)).await
 }
 
-/// Waits for packets that satisfy `enough`.
+/// Collects received packets until `enough` returns true for the collection.
 async fn collect(
     client: &mut Client,
     limit: Duration,
@@ -34,7 +35,7 @@ async fn collect(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_audio_packet_crosses_nodes_once_and_in_order() -> Result<()> {
+async fn relayed_audio_packets_arrive_once_and_in_order() -> Result<()> {
     let cluster = Cluster::start(3)?;
     let room = "audio";
     let one = join(&cluster, 1, room, "one").await?;
@@ -134,7 +135,7 @@ async fn reliable_messages_arrive_once_in_order_on_every_node() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_track_crosses_a_pair_of_nodes_once_for_many_subscribers() -> Result<()> {
+async fn subscribers_on_the_same_node_share_one_relay() -> Result<()> {
     let cluster = Cluster::start(2)?;
     let room = "many";
     let one = join(&cluster, 1, room, "one").await?;

@@ -5,32 +5,32 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use livekit_protocol as proto;
-use proto::signal_response::Message as Told;
+use proto::signal_response::Message as Response;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options, Sender};
-use testkit::cluster::{Cluster, Place, flotilla, wait};
+use testkit::cluster::{Cluster, NodeSpec, flotilla, wait};
 use testkit::room_service::{agent, call};
 use testkit::token;
 use tokio::sync::broadcast::Receiver;
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const ROOM: &str = "world";
 
-type Responses = Receiver<std::sync::Arc<Told>>;
+type Responses = Receiver<std::sync::Arc<Response>>;
 
-fn place(region: &'static str) -> Place {
-    Place {
+fn spec(region: &'static str) -> NodeSpec {
+    NodeSpec {
         region,
-        ..Place::here()
+        ..NodeSpec::here()
     }
 }
 
 /// Starts one node for each entry of `regions`.
 fn start(regions: &[&'static str]) -> Result<Cluster> {
-    let places: Vec<_> = regions.iter().copied().map(place).collect();
+    let specs: Vec<_> = regions.iter().copied().map(spec).collect();
     Cluster::start_at(
-        &places,
+        &specs,
         &json!({ "cluster": { "region_failure_detection": "3s" } }),
     )
 }
@@ -59,27 +59,36 @@ pub(crate) fn refused<T>(result: Result<T>, text: &str) -> Result<()> {
     Ok(())
 }
 
-async fn told(responses: &mut Responses, what: &str, is_it: impl Fn(&Told) -> bool) -> Result<()> {
+async fn expect_response(
+    responses: &mut Responses,
+    what: &str,
+    is_it: impl Fn(&Response) -> bool,
+) -> Result<()> {
     let found = async {
         while !is_it(&*responses.recv().await?) {}
         Ok(())
     };
-    timeout(PATIENCE, found)
+    timeout(TIMEOUT, found)
         .await
         .with_context(|| format!("missing signal response: {what}"))?
 }
 
-async fn dismissed(responses: &mut Responses, reason: proto::DisconnectReason) -> Result<()> {
-    told(
+async fn expect_leave(responses: &mut Responses, reason: proto::DisconnectReason) -> Result<()> {
+    expect_response(
         responses,
         reason.as_str_name(),
-        |told| matches!(told, Told::Leave(leave) if leave.reason() == reason),
+        |response| matches!(response, Response::Leave(leave) if leave.reason() == reason),
     )
     .await
 }
 
-/// Sends packets that end in `mark` until the listener has one. Returns its track's sid.
-pub(crate) async fn hears(listener: &mut Client, sender: &Sender, mark: u8) -> Result<String> {
+/// Sends audio packets whose last byte is `mark` until `listener` receives one. Returns the sid of
+/// the track on which it arrived.
+pub(crate) async fn expect_audio(
+    listener: &mut Client,
+    sender: &Sender,
+    mark: u8,
+) -> Result<String> {
     for count in 0..1500 {
         sender
             .write(count * 960, false, vec![0xf8, mark].into())
@@ -95,8 +104,8 @@ pub(crate) async fn hears(listener: &mut Client, sender: &Sender, mark: u8) -> R
 }
 
 /// Checks that the next data message contains `text`, and returns its sequence number.
-async fn reads(reader: &mut Client, text: &[u8]) -> Result<u32> {
-    let message = timeout(PATIENCE, reader.messages.recv())
+async fn expect_message(reader: &mut Client, text: &[u8]) -> Result<u32> {
+    let message = timeout(TIMEOUT, reader.messages.recv())
         .await?
         .context("the session ended")?;
     ensure!(message.user() == Some(text), "{message:?}");
@@ -113,16 +122,16 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
     let mut listeners = Vec::new();
     for node in 2..=5 {
         let mut listener = join(&cluster, node, &format!("at-{node}")).await?;
-        ensure!(hears(&mut listener, &sender, 1).await? == track.sid);
+        ensure!(expect_audio(&mut listener, &sender, 1).await? == track.sid);
         listeners.push((node, listener));
     }
     cluster.check_crossings(ROOM)?;
     anna.send(b"hello", "", true).await?;
     for (_, listener) in &mut listeners {
-        reads(listener, b"hello").await?;
+        expect_message(listener, b"hello").await?;
     }
 
-    // The gateway of nyc dies, and another node takes its place.
+    // Kill the gateway node of the region nyc. Another node must become the gateway.
     let routes = cluster.admin(&["routes"])?;
     let mut routes = routes["routes"].as_array().into_iter().flatten();
     let crossing = routes.find(|route| route["from"] == 1 && route["to_region"] == "nyc");
@@ -132,22 +141,23 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
     cluster.node(gateway).kill()?;
     listeners.retain(|(node, _)| *node as u64 != gateway);
     for (_, listener) in &mut listeners {
-        hears(listener, &sender, 2).await?;
+        expect_audio(listener, &sender, 2).await?;
     }
 
-    // A call in one region changes a participant of a second, and a read in the third has the change.
+    // Update a participant of the region fra through the API of the region sin. A read in nyc must
+    // return the update.
     let nyc = listeners[0].0;
     let publish = proto::PublishDataTrackRequest {
         pub_handle: 1,
         name: "pose".to_owned(),
         ..Default::default()
     };
-    anna.ask(proto::signal_request::Message::PublishDataTrackRequest(
+    anna.request(proto::signal_request::Message::PublishDataTrackRequest(
         publish,
     ))
     .await?;
-    told(&mut to_anna, "the data track", |response| {
-        matches!(response, Told::PublishDataTrackResponse(_))
+    expect_response(&mut to_anna, "the data track", |response| {
+        matches!(response, Response::PublishDataTrackResponse(_))
     })
     .await?;
     let updated = api(
@@ -172,10 +182,10 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
         "MutePublishedTrack",
         json!({ "identity": "anna", "track_sid": track.sid, "muted": true }),
     )?;
-    told(
+    expect_response(
         &mut to_anna,
         "the mute",
-        |told| matches!(told, Told::Mute(mute) if mute.muted),
+        |response| matches!(response, Response::Mute(mute) if mute.muted),
     )
     .await?;
     api(
@@ -184,8 +194,8 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
         "UpdateRoomMetadata",
         json!({ "metadata": "agenda" }),
     )?;
-    told(&mut to_anna, "the metadata", |told| {
-        matches!(told, Told::RoomUpdate(proto::RoomUpdate { room: Some(room) }) if room.metadata == "agenda")
+    expect_response(&mut to_anna, "the metadata", |response| {
+        matches!(response, Response::RoomUpdate(proto::RoomUpdate { room: Some(room) }) if room.metadata == "agenda")
     }).await?;
     api(
         &cluster,
@@ -193,12 +203,12 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
         "UpdateParticipant",
         json!({ "identity": "anna", "permission": { "can_subscribe": true } }),
     )?;
-    told(&mut to_anna, "the track's end", |told| {
-        matches!(told, Told::TrackUnpublished(_))
+    expect_response(&mut to_anna, "the track's end", |response| {
+        matches!(response, Response::TrackUnpublished(_))
     })
     .await?;
     api(&cluster, 1, "SendData", json!({ "data": "aGk=" }))?;
-    reads(&mut listeners[0].1, b"hi").await?;
+    expect_message(&mut listeners[0].1, b"hi").await?;
 
     api(
         &cluster,
@@ -206,12 +216,13 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
         "RemoveParticipant",
         json!({ "identity": "anna" }),
     )?;
-    dismissed(&mut to_anna, proto::DisconnectReason::ParticipantRemoved).await?;
+    expect_leave(&mut to_anna, proto::DisconnectReason::ParticipantRemoved).await?;
     refused(
         Client::connect(Options::new(&cluster.nodes[nyc - 1].url, token.clone())).await,
         "401",
     )?;
-    // Anna can join with a newer token. The revoked token cannot resume that session on any node.
+    // Anna can join again with a newer token. Her old, revoked token must not resume the new
+    // session on any node.
     let back = async {
         loop {
             match join(&cluster, 1, "anna").await {
@@ -220,7 +231,7 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
             }
         }
     };
-    let _anna = timeout(PATIENCE, back).await?;
+    let _anna = timeout(TIMEOUT, back).await?;
     for node in [1, nyc] {
         let resume = Options::new(&cluster.nodes[node - 1].url, format!("{token}&reconnect=1"));
         refused(Client::connect(resume).await, "Some(Leave(")?;
@@ -228,10 +239,10 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
 
     let mut to_first = listeners[2].1.responses();
     let second = join(&cluster, 1, "at-5").await?;
-    dismissed(&mut to_first, proto::DisconnectReason::DuplicateIdentity).await?;
+    expect_leave(&mut to_first, proto::DisconnectReason::DuplicateIdentity).await?;
     let mut to_second = second.responses();
     api(&cluster, 5, "DeleteRoom", json!({}))?;
-    dismissed(&mut to_second, proto::DisconnectReason::RoomDeleted).await
+    expect_leave(&mut to_second, proto::DisconnectReason::RoomDeleted).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -267,22 +278,22 @@ async fn concurrent_joins_in_three_regions_respect_max_participants() -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_after_region_loss_keeps_participant_and_track_sids() -> Result<()> {
     let mut cluster = start(&["fra", "nyc", "sin"])?;
-    let mut witness = join(&cluster, 1, "witness").await?;
-    let mut responses = witness.responses();
+    let mut observer = join(&cluster, 1, "witness").await?;
+    let mut responses = observer.responses();
     let mut seen = Vec::new();
     for node in [2, 3] {
         let anna = join(&cluster, node, "anna").await?;
         let (track, sender) = anna.publish("tone", "audio/opus").await?;
-        ensure!(hears(&mut witness, &sender, node as u8).await? == track.sid);
+        ensure!(expect_audio(&mut observer, &sender, node as u8).await? == track.sid);
         anna.send(b"first of this client", "", true).await?;
-        let number = reads(&mut witness, b"first of this client").await?;
+        let number = expect_message(&mut observer, b"first of this client").await?;
         seen.push((
             anna.join.participant.as_ref().map(|own| own.sid.clone()),
             track.sid,
             number,
         ));
         cluster.node(2).kill()?;
-        wait(PATIENCE, "nyc is lost", || {
+        wait(TIMEOUT, "nyc is lost", || {
             Ok(cluster.region_at(3, "nyc")?["status"] == "lost")
         })?;
     }
@@ -290,8 +301,8 @@ async fn rejoin_after_region_loss_keeps_participant_and_track_sids() -> Result<(
         seen[0].0 == seen[1].0 && seen[0].1 == seen[1].1 && seen[0].2 < seen[1].2,
         "{seen:?}"
     );
-    while let Ok(told) = responses.try_recv() {
-        if let Told::Update(update) = &*told {
+    while let Ok(response) = responses.try_recv() {
+        if let Response::Update(update) = &*response {
             let gone = proto::participant_info::State::Disconnected;
             ensure!(
                 update.participants.iter().all(|info| info.state() != gone),
@@ -300,7 +311,7 @@ async fn rejoin_after_region_loss_keeps_participant_and_track_sids() -> Result<(
         }
     }
     cluster.node(2).start()?;
-    wait(PATIENCE, "nyc is back", || {
+    wait(TIMEOUT, "nyc is back", || {
         Ok(cluster.region_at(1, "nyc")?["status"] == "serving")
     })?;
     ensure!(cluster.region_at(2, "nyc")?["participants"] == 0);
@@ -308,7 +319,7 @@ async fn rejoin_after_region_loss_keeps_participant_and_track_sids() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejoin_after_single_region_restart_keeps_the_sid() -> Result<()> {
+async fn rejoin_after_restart_of_the_only_node_keeps_the_participant_sid() -> Result<()> {
     let mut cluster = Cluster::start(1)?;
     let sid = |client: Client| client.join.participant.map(|own| own.sid);
     let before = join(&cluster, 1, "anna").await?;
@@ -363,7 +374,7 @@ async fn api_update_survives_a_concurrent_resume_in_another_region() -> Result<(
 }
 
 /// Returns the regions that a node recommends to a client, nearest first.
-fn named(cluster: &Cluster, node: usize, path: &str) -> Result<Vec<Value>> {
+fn nearest_regions(cluster: &Cluster, node: usize, path: &str) -> Result<Vec<Value>> {
     let request = agent().get(format!("{}{path}", cluster.nodes[node - 1].url));
     let request = request.header(
         "Authorization",
@@ -379,18 +390,18 @@ fn named(cluster: &Cluster, node: usize, path: &str) -> Result<Vec<Value>> {
 }
 
 #[test]
-fn an_operator_adds_fails_returns_and_removes_a_region() -> Result<()> {
+fn cli_manages_a_region_from_creation_to_removal() -> Result<()> {
     let mut cluster = start(&["fra"])?;
     let config = cluster.node(1).config().display().to_string();
     let region = |words: &[&str]| flotilla(&[&["region"], words, &["--config", &config]].concat());
     refused(region(&["fail", "fra"]), "only one region")?;
-    ensure!(named(&cluster, 1, "/settings/regions")? == ["fra"]);
+    ensure!(nearest_regions(&cluster, 1, "/settings/regions")? == ["fra"]);
 
     let nyc = json!({ "cluster": { "region_networks": ["192.0.2.0/24"] } });
-    cluster.add(place("nyc"), &nyc)?;
+    cluster.add(spec("nyc"), &nyc)?;
     let in_nyc = "/regions/nearest?address=192.0.2.7";
-    ensure!(named(&cluster, 1, in_nyc)? == ["nyc", "fra"]);
-    ensure!(named(&cluster, 1, "/settings/regions")? == ["fra", "nyc"]);
+    ensure!(nearest_regions(&cluster, 1, in_nyc)? == ["nyc", "fra"]);
+    ensure!(nearest_regions(&cluster, 1, "/settings/regions")? == ["fra", "nyc"]);
     refused(
         agent()
             .get(format!("{}{in_nyc}", cluster.nodes[0].url))
@@ -399,7 +410,7 @@ fn an_operator_adds_fails_returns_and_removes_a_region() -> Result<()> {
         "401",
     )?;
     refused(
-        cluster.add(place("sin"), &json!({ "cluster": { "node_id": 2 } })),
+        cluster.add(spec("sin"), &json!({ "cluster": { "node_id": 2 } })),
         "node id 2 is in use in region nyc",
     )?;
     refused(
@@ -410,16 +421,18 @@ fn an_operator_adds_fails_returns_and_removes_a_region() -> Result<()> {
 
     let health = |cluster: &Cluster| agent().get(&cluster.nodes[1].url).call().is_ok();
     region(&["fail", "nyc"])?;
-    wait(PATIENCE, "nyc fails its health check", || {
+    wait(TIMEOUT, "nyc fails its health check", || {
         Ok(!health(&cluster))
     })?;
-    ensure!(named(&cluster, 1, in_nyc)? == ["fra"] && region(&["list"])?.contains("failed"));
+    ensure!(
+        nearest_regions(&cluster, 1, in_nyc)? == ["fra"] && region(&["list"])?.contains("failed")
+    );
     refused(
         cluster.admin_of(2, &["fail-region", "fra"]),
         "no other region serves",
     )?;
     region(&["return", "nyc"])?;
-    wait(PATIENCE, "nyc passes its health check", || {
+    wait(TIMEOUT, "nyc passes its health check", || {
         Ok(health(&cluster))
     })?;
 
@@ -449,10 +462,10 @@ fn an_operator_adds_fails_returns_and_removes_a_region() -> Result<()> {
     // Replace the region, then restart its old node.
     region(&["fail", "nyc"])?;
     region(&["remove", "nyc"])?;
-    let new = cluster.add(place("nyc"), &nyc)?;
+    let new = cluster.add(spec("nyc"), &nyc)?;
     ensure!(cluster.admin_of(new, &["room", "unsafe"]).is_ok());
     cluster.node(2).start()?;
-    wait(PATIENCE, "the old node knows that it is replaced", || {
+    wait(TIMEOUT, "the old node knows that it is replaced", || {
         Ok(cluster.region_at(2, "nyc")?["term"] == 6)
     })?;
     ensure!(!health(&cluster) && cluster.region_at(1, "nyc")?["nodes"] == json!([new]));

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use flotilla_model::id::fnv1a;
-use livekit_protocol::signal_response::Message as Told;
+use livekit_protocol::signal_response::Message as Response;
 use serde_json::json;
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, Place};
+use testkit::cluster::{Cluster, NodeSpec};
 use testkit::token;
 
 const SHARDS: u16 = 2;
@@ -27,7 +27,7 @@ fn room_on(shard: u64) -> String {
         .expect("the range is unbounded")
 }
 
-/// UDP ports in an offer's candidates.
+/// Returns the UDP ports of the ICE candidates in an SDP offer.
 fn candidate_ports(sdp: &str) -> Vec<u16> {
     let candidates = sdp
         .lines()
@@ -41,7 +41,7 @@ fn candidate_ports(sdp: &str) -> Vec<u16> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
     let cluster = Cluster::start_at(
-        &[Place::here(), Place::here()],
+        &[NodeSpec::here(), NodeSpec::here()],
         &json!({ "rtc": { "shards": SHARDS } }),
     )?;
     let mut calls = Vec::new();
@@ -62,7 +62,7 @@ async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
         });
         let offered = async {
             loop {
-                if let Told::Offer(offer) = &*responses.recv().await? {
+                if let Response::Offer(offer) = &*responses.recv().await? {
                     return anyhow::Ok(candidate_ports(&offer.sdp));
                 }
             }

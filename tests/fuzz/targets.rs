@@ -37,7 +37,7 @@ mod store;
 #[path = "targets/turn.rs"]
 mod turn;
 
-/// A target: name and function.
+/// A fuzz target's name and entry point.
 pub(crate) type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets. Each has a folder in the corpus.
@@ -70,10 +70,10 @@ pub(crate) const TARGETS: &[Target] = &[
     ("admin_page", flotilla_node::api::admin::check_page),
 ];
 
-/// The target of this name.
+/// Returns the entry point of the fuzz target `name`.
 ///
 /// # Panics
-/// If there is none.
+/// Panics if no target has that name.
 #[must_use]
 pub(crate) fn target(name: &str) -> fn(&[u8]) {
     TARGETS

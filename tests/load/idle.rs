@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::json;
-use testkit::cluster::{Cluster, Node, Place};
+use testkit::cluster::{Cluster, Node, NodeSpec};
 use testkit::process::cpu_ns;
 
-use crate::lab::resident_bytes;
+use crate::calibration::Calibration;
 use crate::network::{CLIENT_CORE, SERVER_CORE};
-use crate::sealing::Sealing;
+use crate::runner::resident_bytes;
 use crate::table::{Row, Table, Unit};
 
 /// Warm-up time for leader election and for releasing startup memory.
-const SETTLED: Duration = Duration::from_secs(12);
+const WARM_UP: Duration = Duration::from_secs(12);
 /// Number of samples into which the measurement is divided.
 const WINDOWS: u32 = 5;
 
@@ -26,17 +26,20 @@ pub(crate) fn measure(
     seconds: u64,
 ) -> Result<()> {
     let start = |(_, binary): &(&str, &Path)| {
-        let place = Place {
+        let spec = NodeSpec {
             binary: Some(binary.to_path_buf()),
-            ..Place::here()
+            ..NodeSpec::here()
         };
-        Cluster::start_at(&[place.clone(), place.clone(), place], &json!({}))
+        Cluster::start_at(&[spec.clone(), spec.clone(), spec], &json!({}))
     };
     let clusters: Vec<Cluster> = builds.iter().map(start).collect::<Result<_>>()?;
-    std::thread::sleep(SETTLED);
-    // Keep both cores busy, as a call would. A core that wakes from sleep runs the same work more
-    // slowly.
-    let busy = [Sealing::start(SERVER_CORE)?, Sealing::start(CLIENT_CORE)?];
+    std::thread::sleep(WARM_UP);
+    // Keep both CPU cores busy during the measurement. A core that wakes from sleep is slower,
+    // which would inflate the CPU time.
+    let busy = [
+        Calibration::start(SERVER_CORE)?,
+        Calibration::start(CLIENT_CORE)?,
+    ];
     for _ in 0..WINDOWS {
         let before: Vec<u64> = clusters.iter().map(spent).collect::<Result<_>>()?;
         std::thread::sleep(Duration::from_secs(seconds) / WINDOWS);
@@ -65,7 +68,7 @@ fn processes(cluster: &Cluster) -> impl Iterator<Item = u32> {
     cluster.nodes.iter().filter_map(Node::pid)
 }
 
-/// CPU time of all nodes so far, nanoseconds.
+/// Returns the total CPU time of all nodes so far, in nanoseconds.
 fn spent(cluster: &Cluster) -> Result<u64> {
     let each = processes(cluster).map(|process| Ok(cpu_ns(process)?.values().sum::<u64>()));
     each.sum()

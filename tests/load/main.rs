@@ -8,13 +8,13 @@
 //! Another build (`--against PATH`) and LiveKit's server (`--livekit PATH`) can run the same
 //! workload in alternating one-second turns.
 
+mod calibration;
 mod idle;
-#[expect(clippy::print_stdout, reason = "prints the results")]
-mod lab;
 mod measure;
 mod network;
-mod scene;
-mod sealing;
+#[expect(clippy::print_stdout, reason = "prints the results")]
+mod runner;
+mod scenario;
 mod table;
 
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Parser;
 
-use scene::Scene;
+use scenario::Scenario;
 
 /// Measures the CPU and memory cost of forwarding and of idle nodes.
 #[derive(Parser)]
@@ -34,18 +34,18 @@ struct Arguments {
         value_delimiter = ',',
         default_value = "video:250,audio:500,tcp:250,tls:250"
     )]
-    scenes: Vec<Scene>,
+    scenes: Vec<Scenario>,
     /// Video packets delivered per second, all subscribers together.
     #[arg(long, default_value_t = 40_000)]
     rate: usize,
-    /// Measurement turns per server and scenario. Short turns spread machine noise evenly over the
-    /// servers.
+    /// Number of measurement intervals (turns) per server and scenario. The servers alternate, so
+    /// background load affects them equally.
     #[arg(long, default_value_t = 40)]
     turns: usize,
-    /// Seconds measured in a turn.
+    /// Duration of each measurement interval, in seconds.
     #[arg(long, default_value_t = 1)]
     seconds: u64,
-    /// Warm-up before each turn, in milliseconds.
+    /// Warm-up before each measurement interval, in milliseconds.
     #[arg(long, default_value_t = 200)]
     warmup_ms: u64,
     /// Duration of the idle measurement, in seconds. 0 skips it.
@@ -71,7 +71,7 @@ struct Arguments {
     /// JSON to merge into the LiveKit server's configuration. `null` removes a key.
     #[arg(long, default_value = "")]
     livekit_config: String,
-    /// Leaves the LiveKit server out of audio scenes, which shortens the run.
+    /// Skips the audio scenarios for the LiveKit server, which shortens the run.
     #[arg(long)]
     livekit_video_only: bool,
     /// Used by the program itself: run the clients in this process.
@@ -82,16 +82,16 @@ struct Arguments {
     certificate: Option<PathBuf>,
     /// Internal: runs the AES-GCM calibration loop until standard input closes.
     #[arg(long, hide = true)]
-    sealing: bool,
+    calibration: bool,
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    if arguments.sealing {
-        return sealing::run();
+    if arguments.calibration {
+        return calibration::run();
     }
     match &arguments.client {
         Some(url) => measure::clients(url, &arguments),
-        None => lab::run(&arguments),
+        None => runner::run(&arguments),
     }
 }

@@ -16,25 +16,25 @@ use testkit::tunnel::Tunnel;
 use tokio::time::MissedTickBehavior;
 
 use crate::Arguments;
-use crate::lab::{DOMAIN, TCP_PORT, TLS_PORT};
 use crate::network::{CLIENT_ADDRESS, SERVER_ADDRESS};
-use crate::scene::{Access, Scene};
+use crate::runner::{DOMAIN, TCP_PORT, TLS_PORT};
+use crate::scenario::{Access, Scenario};
 
 /// Maximum number of concurrent joins.
 const JOINS: usize = 8;
 /// How long every subscriber may take to receive its first packets.
 const START_MAX: Duration = Duration::from_secs(120);
-/// One in this many subscribers joins before the baseline memory sample. This excludes fixed costs
-/// from the memory per subscriber.
+/// Divisor that gives the number of subscribers that join before the baseline memory sample.
+/// Measuring from that baseline excludes the server's fixed costs.
 const FIRST_SHARE: usize = 10;
-/// Between measurement turns, only one in this many frames is sent.
-const FRAMES_PER_RESTING: u32 = 10;
+/// Factor by which the publisher lowers its frame rate while its server is not being measured.
+const THROTTLE_FACTOR: u32 = 10;
 /// Number of tracks added at the end, to measure the memory per subscription.
 pub(crate) const MORE_TRACKS: usize = 4;
 /// Delay between the first subscribers' joins and the baseline memory sample.
-const SETTLED: Duration = Duration::from_secs(1);
+const BASELINE_DELAY: Duration = Duration::from_secs(1);
 
-/// The clients' measurements of one turn.
+/// The clients' results for one measurement interval.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// Packets that the publisher sent.
@@ -47,7 +47,7 @@ pub(crate) struct Report {
     pub(crate) lost: i64,
     /// Duration of the measurement.
     pub(crate) seconds: f64,
-    /// CPU time that publisher and subscribers took.
+    /// CPU time used by the publisher and all subscribers.
     pub(crate) client_cpu_seconds: f64,
     /// Median time to join and establish the transport.
     pub(crate) joined_ms_p50: f64,
@@ -108,22 +108,28 @@ fn tunnel(access: Access, arguments: &Arguments) -> Result<Option<Tunnel>> {
 }
 
 async fn run(url: &str, arguments: &Arguments) -> Result<()> {
-    let scene = *arguments.scenes.first().context("a scene")?;
-    let count = scene.subscribers();
+    let scenario = *arguments.scenes.first().context("a scenario")?;
+    let count = scenario.subscribers();
     reachable(url).await?;
     let load = Load {
         url: url.to_owned(),
         is_bare: arguments.bare,
         tap: Arc::new(Tap::new(arguments.frequent_reports)),
-        tunnel: tunnel(scene.access(), arguments)?,
+        tunnel: tunnel(scenario.access(), arguments)?,
     };
     let tap = &load.tap;
     let publisher = Client::connect(options(&load, "publisher", true)).await?;
-    let (_, sender) = publisher.publish("load", scene.mime()).await?;
+    let (_, sender) = publisher.publish("load", scenario.mime()).await?;
     let sent = Arc::new(AtomicU64::new(0));
-    let rate = scene.published_rate(arguments.rate);
-    let rests = Arc::new(AtomicBool::new(false));
-    let sending = tokio::spawn(publish(scene, sender, rate, rests.clone(), sent.clone()));
+    let rate = scenario.published_rate(arguments.rate);
+    let throttled = Arc::new(AtomicBool::new(false));
+    let sending = tokio::spawn(publish(
+        scenario,
+        sender,
+        rate,
+        throttled.clone(),
+        sent.clone(),
+    ));
 
     let running = Arc::new(AtomicU64::new(0));
     let (latencies, mut samples) = tokio::sync::mpsc::channel(1 << 16);
@@ -138,17 +144,17 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
             let (client, took) = joined?;
             joins.push(took);
             let (running, latencies) = (running.clone(), latencies.clone());
-            tokio::spawn(receive(client, scene, running, latencies));
+            tokio::spawn(receive(client, scenario, running, latencies));
         }
         all_receive(&running, wanted).await?;
         if wanted == few as u64 {
-            tokio::time::sleep(SETTLED).await;
-            say(&format!("few {few}"));
+            tokio::time::sleep(BASELINE_DELAY).await;
+            print_line(&format!("few {few}"));
         }
     }
     joins.sort_unstable();
     let joined_ms_p50 = joins[joins.len() / 2].as_secs_f64() * 1000.0;
-    say("ready");
+    print_line("ready");
     let (turn, mut turns) = tokio::sync::mpsc::channel(1);
     std::thread::spawn(move || {
         let mut lines = std::io::stdin().lines();
@@ -157,27 +163,33 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
         {}
     });
     loop {
-        rests.store(true, Ordering::Relaxed);
+        throttled.store(true, Ordering::Relaxed);
         let Some(line) = turns.recv().await else {
             return Ok(());
         };
         if line == "more" {
             for tracks in 2..=1 + MORE_TRACKS {
-                let (_, sender) = publisher.publish("more", scene.mime()).await?;
-                tokio::spawn(publish(scene, sender, rate, rests.clone(), Arc::default()));
+                let (_, sender) = publisher.publish("more", scenario.mime()).await?;
+                tokio::spawn(publish(
+                    scenario,
+                    sender,
+                    rate,
+                    throttled.clone(),
+                    Arc::default(),
+                ));
                 all_receive(&running, (count * tracks) as u64).await?;
             }
-            say("ready");
+            print_line("ready");
             continue;
         }
-        rests.store(false, Ordering::Relaxed);
+        throttled.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(arguments.warmup_ms)).await;
         while samples.try_recv().is_ok() {}
         let (before, sent_before, cpu_before) = (tap.read(), sent.load(Ordering::Relaxed), cpu()?);
         let started = Instant::now();
-        say("begin");
+        print_line("begin");
         tokio::time::sleep(Duration::from_secs(arguments.seconds)).await;
-        say("end");
+        print_line("end");
         let seconds = started.elapsed().as_secs_f64();
         let (after, cpu_after) = (tap.read(), cpu()?);
         let sent = sent.load(Ordering::Relaxed) - sent_before;
@@ -206,11 +218,11 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
             latency_us_p50: p50,
             latency_us_p99: p99,
         };
-        say(&serde_json::to_string(&report)?);
+        print_line(&serde_json::to_string(&report)?);
     }
 }
 
-/// Waits until `wanted` subscriptions have had a packet.
+/// Waits until `wanted` subscriptions have each received a packet.
 async fn all_receive(running: &AtomicU64, wanted: u64) -> Result<()> {
     let deadline = Instant::now() + START_MAX;
     loop {
@@ -237,28 +249,28 @@ async fn join(load: &Load, number: usize) -> Result<(Client, Duration)> {
 /// Sends one burst of packets per frame. While throttled, sends only enough frames to keep the
 /// track alive.
 async fn publish(
-    scene: Scene,
+    scenario: Scenario,
     sender: Sender,
     packets_per_second: f64,
-    rests: Arc<AtomicBool>,
+    throttled: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
 ) -> Result<()> {
-    let burst = scene.burst();
+    let burst = scenario.burst();
     let period = Duration::from_secs_f64(burst as f64 / packets_per_second);
-    let ticks = (period.as_secs_f64() * scene.clock_rate()) as u32;
+    let ticks = (period.as_secs_f64() * scenario.clock_rate()) as u32;
     let mut tick = tokio::time::interval(period);
     // Skip missed ticks, because catching up would create unrealistically large bursts. The report
-    // shows the shortfall.
+    // shows if the send rate fell below its target.
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     for frame in 0_u32.. {
         tick.tick().await;
-        if rests.load(Ordering::Relaxed) && frame % FRAMES_PER_RESTING != 0 {
+        if throttled.load(Ordering::Relaxed) && frame % THROTTLE_FACTOR != 0 {
             continue;
         }
         let picture = (frame & 0x7fff) as u16;
         for part in 0..burst {
-            let mut payload = vec![0_u8; scene.payload_len()];
-            if matches!(scene, Scene::Video(..)) {
+            let mut payload = vec![0_u8; scenario.payload_len()];
+            if matches!(scenario, Scenario::Video(..)) {
                 describe_vp8(&mut payload, picture, part == 0);
             }
             let end = payload.len() - 8;
@@ -276,7 +288,7 @@ async fn publish(
 /// Counts a subscriber's active tracks and reports the latency of sampled packets.
 async fn receive(
     mut client: Client,
-    scene: Scene,
+    scenario: Scenario,
     running: Arc<AtomicU64>,
     latencies: tokio::sync::mpsc::Sender<u64>,
 ) {
@@ -287,7 +299,7 @@ async fn receive(
         }
         // The send time is at the end of the payload, because servers rewrite the start. Skip
         // padding-only packets.
-        if packet.payload.len() >= scene.payload_len() - 8
+        if packet.payload.len() >= scenario.payload_len() - 8
             && let Some(sent) = packet.payload.last_chunk()
         {
             let _ = latencies.try_send(now_us().saturating_sub(u64::from_be_bytes(*sent)));
@@ -315,9 +327,9 @@ fn now_us() -> u64 {
         })
 }
 
-/// CPU time of this process so far, seconds.
+/// Returns the CPU time of this process so far, in seconds.
 fn cpu() -> Result<f64> {
-    Ok(testkit::process::processor_time(std::process::id())?.as_secs_f64())
+    Ok(testkit::process::cpu_time(std::process::id())?.as_secs_f64())
 }
 
 async fn reachable(url: &str) -> Result<()> {
@@ -331,6 +343,6 @@ async fn reachable(url: &str) -> Result<()> {
 }
 
 #[expect(clippy::print_stdout, reason = "the parent process reads these lines")]
-fn say(line: &str) {
+fn print_line(line: &str) {
     println!("{line}");
 }

@@ -19,8 +19,8 @@ const FILES_MAX: u32 = 16_384;
 /// The CPU core that runs the clients.
 pub(crate) const CLIENT_CORE: &str = "1";
 pub(crate) const SERVER_CORE: &str = "0";
-/// The qdisc on the server's interface. Without a queue, packets are dropped while the clients are
-/// busy.
+/// The `tc` queueing discipline of the server's interface. Without a queue, veth drops packets
+/// while the clients are busy.
 const QUEUE: &str = "root pfifo limit 10000";
 
 /// The server and client namespaces, deleted on drop.

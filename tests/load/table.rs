@@ -4,36 +4,38 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::lab::OURS;
 use crate::measure::Report;
-use crate::scene::{Access, Scene};
+use crate::runner::OURS;
+use crate::scenario::{Access, Scenario};
 
 /// Minimum share of the target packet rate that the publisher must reach for a valid measurement.
 const SENT_SHARE_MIN: f64 = 0.95;
-/// The output notes when a server forwards less than this share of the packets. Its cost per packet
-/// remains valid.
+/// Share of forwarded packets below which the output warns that the server skipped packets. The
+/// measurement still counts.
 const FORWARDED_SHARE_MIN: f64 = 0.98;
 /// Maximum packet loss ratio of a valid measurement.
 const LOST_SHARE_MAX: f64 = 0.001;
-/// Quantile of the calibration times that defines the core's full speed.
+/// Quantile of the calibration loop's timings that is taken as the CPU core's full speed.
 const FAST_SHARE: f64 = 0.2;
-/// Maximum relative slowdown of the core in a turn that is counted.
+/// Maximum relative slowdown of the CPU core. Measurements on a slower core are excluded from the
+/// summary.
 const SPEED_CHANGE_MAX: f64 = 0.1;
 
-/// A server's CPU usage in one turn.
+/// A server's CPU usage in one measurement interval.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cost {
     /// CPU time of the server process.
     pub(crate) cpu: Duration,
-    /// Calibration time per packet on the server's core, in nanoseconds.
-    pub(crate) sealing_ns: f64,
+    /// Time that the calibration loop needed to encrypt one packet on the server's core, in
+    /// nanoseconds.
+    pub(crate) calibration_ns: f64,
 }
 
 /// One measurement of one server.
 #[derive(Clone, Debug)]
-pub(crate) struct Figure {
+pub(crate) struct Measurement {
     server: &'static str,
-    scene: Scene,
+    scenario: Scenario,
     cost: Cost,
     delivered_per_second: f64,
     packet_bytes: f64,
@@ -48,22 +50,22 @@ pub(crate) struct Figure {
     joined_ms: f64,
 }
 
-impl Figure {
+impl Measurement {
     pub(crate) const HEAD: &str = "server   scene         delivered/s  bytes  lost CPU us/pkt pkt/core-sec  seal ns    server   clients  p50 us   p99 us  join ms";
 
     pub(crate) fn new(
         server: &'static str,
-        scene: Scene,
+        scenario: Scenario,
         rate: usize,
         report: &Report,
         cost: Cost,
     ) -> Self {
-        let subscribers = scene.subscribers();
+        let subscribers = scenario.subscribers();
         let delivered = report.delivered.max(1) as f64;
-        let intended = scene.published_rate(rate) * subscribers as f64 * report.seconds;
+        let intended = scenario.published_rate(rate) * subscribers as f64 * report.seconds;
         Self {
             server,
-            scene,
+            scenario,
             cost,
             delivered_per_second: report.delivered as f64 / report.seconds,
             packet_bytes: report.bytes as f64 / delivered,
@@ -83,8 +85,8 @@ impl Figure {
         1e6 / self.per_packet_us
     }
 
-    /// Returns the reason why this measurement is invalid, if it is.
-    fn doubt(&self) -> Option<String> {
+    /// Returns the reason why this measurement is invalid, or `None` if it is valid.
+    fn invalid_reason(&self) -> Option<String> {
         if self.lost_share > LOST_SHARE_MAX {
             Some(format!("{} packets lost", self.lost))
         } else if self.sent_share < SENT_SHARE_MIN {
@@ -98,27 +100,27 @@ impl Figure {
     }
 }
 
-impl fmt::Display for Figure {
+impl fmt::Display for Measurement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{:<9}{:<15}{:>10.0}{:>7.0}{:>6}{:>11.2}{:>13.0}{:>9.0}{:>8.0} %{:>8.0} %{:>8}{:>9}{:>9.0}",
             self.server,
-            self.scene,
+            self.scenario,
             self.delivered_per_second,
             self.packet_bytes,
             self.lost,
             self.per_packet_us,
             self.per_core_second(),
-            self.cost.sealing_ns,
+            self.cost.calibration_ns,
             self.server_share * 100.0,
             self.client_share * 100.0,
             self.latency_us.0,
             self.latency_us.1,
             self.joined_ms,
         )?;
-        match self.doubt() {
-            Some(doubt) => write!(f, "  invalid: {doubt}"),
+        match self.invalid_reason() {
+            Some(invalid_reason) => write!(f, "  invalid: {invalid_reason}"),
             None if self.forwarded_share < FORWARDED_SHARE_MIN => write!(
                 f,
                 "  the server left out {:.0} %",
@@ -165,51 +167,62 @@ impl Row {
     }
 }
 
-/// The result of one turn, with its calibration time if one was measured.
+/// The result of one measurement interval, with the calibration loop's time per packet if that was
+/// measured.
 #[derive(Clone, Copy, Debug)]
 struct Value {
     value: Option<f64>,
-    sealing_ns: Option<f64>,
+    calibration_ns: Option<f64>,
 }
 
-/// All figures of a run: a value for each row, server and turn.
+/// All results of a benchmark run, by table row, server and measurement interval.
 #[derive(Default)]
 pub(crate) struct Table {
     rows: BTreeMap<Row, BTreeMap<&'static str, Vec<Value>>>,
 }
 
 impl Table {
-    /// Adds a server's result for the next turn. `None` marks an invalid measurement.
+    /// Appends a server's next result to `row`. `None` marks an invalid measurement.
     pub(crate) fn add(&mut self, row: Row, server: &'static str, value: Option<f64>) {
-        let sealing_ns = None;
-        self.push(row, server, Value { value, sealing_ns });
+        let calibration_ns = None;
+        self.push(
+            row,
+            server,
+            Value {
+                value,
+                calibration_ns,
+            },
+        );
     }
 
-    pub(crate) fn add_figure(&mut self, figure: &Figure) {
-        let count = figure.scene.subscribers();
-        let what = match figure.scene {
-            Scene::Video(_, Access::Udp) => "packets per core-second",
-            Scene::Video(_, Access::Tcp) => "packets per core-second over TCP",
-            Scene::Video(_, Access::Tls) => "packets per core-second over TURN and TLS",
-            Scene::Audio(_) => "lone packets per core-second",
+    pub(crate) fn add_measurement(&mut self, measurement: &Measurement) {
+        let count = measurement.scenario.subscribers();
+        let what = match measurement.scenario {
+            Scenario::Video(_, Access::Udp) => "packets per core-second",
+            Scenario::Video(_, Access::Tcp) => "packets per core-second over TCP",
+            Scenario::Video(_, Access::Tls) => "packets per core-second over TURN and TLS",
+            Scenario::Audio(_) => "lone packets per core-second",
         };
         let value = Value {
-            value: figure.doubt().is_none().then(|| figure.per_core_second()),
-            sealing_ns: Some(figure.cost.sealing_ns),
+            value: measurement
+                .invalid_reason()
+                .is_none()
+                .then(|| measurement.per_core_second()),
+            calibration_ns: Some(measurement.cost.calibration_ns),
         };
         let row = Row::new(&format!("{what}, {count} subscribers"), Unit::PerSecond);
-        self.push(row, figure.server, value);
+        self.push(row, measurement.server, value);
     }
 
-    /// Resident memory of one subscriber or subscription.
+    /// Records a server's resident memory per subscriber or per subscription.
     pub(crate) fn add_memory(
         &mut self,
         what: &str,
-        scene: Scene,
+        scenario: Scenario,
         server: &'static str,
         bytes: f64,
     ) {
-        let row = Row::new(&format!("memory of {what}, {scene}"), Unit::Kilobytes);
+        let row = Row::new(&format!("memory of {what}, {scenario}"), Unit::Kilobytes);
         self.add(row, server, Some(bytes / 1e3));
     }
 
@@ -219,13 +232,13 @@ impl Table {
     }
 }
 
-/// Returns each server's values from turns in which the core ran at full speed. One threshold
-/// applies to all servers of the row.
+/// Returns each server's values, excluding those measured while the CPU core was slow. The same
+/// speed threshold applies to all servers.
 fn counted(servers: &BTreeMap<&'static str, Vec<Value>>) -> BTreeMap<&'static str, Vec<f64>> {
     let speeds = servers.values().flatten();
-    let speeds = speeds.filter_map(|value| value.sealing_ns).collect();
+    let speeds = speeds.filter_map(|value| value.calibration_ns).collect();
     let fast = quantile(speeds, FAST_SHARE);
-    let is_fast = |value: &&Value| match (fast, value.sealing_ns) {
+    let is_fast = |value: &&Value| match (fast, value.calibration_ns) {
         (Some(fast), Some(ns)) => ns <= fast * (1.0 + SPEED_CHANGE_MAX),
         _ => true,
     };
@@ -254,7 +267,7 @@ fn quantile(mut values: Vec<f64>, share: f64) -> Option<f64> {
 /// the core's speed changed.
 fn ratio(ours: &[Value], others: &[Value]) -> Option<String> {
     let pairs = ours.iter().zip(others).filter_map(|(ours, other)| {
-        let speeds = ours.sealing_ns.zip(other.sealing_ns);
+        let speeds = ours.calibration_ns.zip(other.calibration_ns);
         let is_steady = speeds.is_none_or(|(a, b)| a.max(b) <= a.min(b) * (1.0 + SPEED_CHANGE_MAX));
         is_steady.then_some(ours.value? / other.value?)
     });
@@ -305,9 +318,14 @@ impl fmt::Display for Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::{BEFORE, LIVEKIT};
+    use crate::runner::{BEFORE, LIVEKIT};
 
-    fn figure(server: &'static str, cpu_ms: u64, lost: i64, sealing_ns: f64) -> Figure {
+    fn measurement(
+        server: &'static str,
+        cpu_ms: u64,
+        lost: i64,
+        calibration_ns: f64,
+    ) -> Measurement {
         let report = Report {
             sent: 10_000,
             delivered: 500_000,
@@ -321,23 +339,29 @@ mod tests {
         };
         let cost = Cost {
             cpu: Duration::from_millis(cpu_ms),
-            sealing_ns,
+            calibration_ns,
         };
-        Figure::new(server, Scene::Video(50, Access::Udp), 50_000, &report, cost)
+        Measurement::new(
+            server,
+            Scenario::Video(50, Access::Udp),
+            50_000,
+            &report,
+            cost,
+        )
     }
 
     #[test]
     fn summary_excludes_measurements_with_packet_loss_or_a_slow_core() {
         let mut table = Table::default();
-        for (before, lost, sealing) in [
+        for (before, lost, calibration) in [
             (2_000, 0, 300.0),
             (9_000, 50_000, 300.0),
             (9_000, 0, 500.0),
             (3_000, 0, 310.0),
             (4_000, 0, 305.0),
         ] {
-            table.add_figure(&figure(OURS, 1_000, 0, 300.0));
-            table.add_figure(&figure(BEFORE, before, lost, sealing));
+            table.add_measurement(&measurement(OURS, 1_000, 0, 300.0));
+            table.add_measurement(&measurement(BEFORE, before, lost, calibration));
         }
         let text = table.to_string();
         let expected = "| before | 166667 | 145833 to 208333 | 3 of 5 | 3.00 (2.50 to 3.50) |";
@@ -347,15 +371,18 @@ mod tests {
 
     #[test]
     fn invalid_measurement_reports_its_reason() {
-        assert_eq!(figure(LIVEKIT, 1_000, 3, 300.0).doubt(), None);
-        let lost = figure(LIVEKIT, 1_000, 5_000, 300.0);
+        assert_eq!(measurement(LIVEKIT, 1_000, 3, 300.0).invalid_reason(), None);
+        let lost = measurement(LIVEKIT, 1_000, 5_000, 300.0);
         assert!(lost.to_string().ends_with("5000 packets lost"), "{lost}");
-        let mut slow = figure(LIVEKIT, 1_000, 0, 300.0);
+        let mut slow = measurement(LIVEKIT, 1_000, 0, 300.0);
         slow.sent_share = 0.5;
         slow.forwarded_share = 0.9;
-        assert!(slow.doubt().is_some_and(|doubt| doubt.contains("50 %")));
+        assert!(
+            slow.invalid_reason()
+                .is_some_and(|invalid_reason| invalid_reason.contains("50 %"))
+        );
         slow.sent_share = 1.0;
-        assert!(slow.doubt().is_none());
+        assert!(slow.invalid_reason().is_none());
         assert!(slow.to_string().ends_with("left out 10 %"), "{slow}");
     }
 }

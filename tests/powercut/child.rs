@@ -16,14 +16,14 @@ use flotilla_storage::{Identity, Storage};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// The groups of every store.
+/// Names of the Raft groups that write to the store.
 pub(crate) const GROUPS: [&str; 2] = ["east", "west"];
 
 /// Reduced journal file size in bytes, used in a third of the runs.
 const SMALL_JOURNAL: u64 = 256 * 1024;
 
-/// Appends in flight per group.
-const FLIGHT: usize = 8;
+/// Maximum number of concurrent appends per Raft group.
+const IN_FLIGHT_MAX: usize = 8;
 
 /// Runs the workload until the process is killed or the power cut makes the store fail.
 pub(crate) fn work(folder: &Path, seed: u64, no_fdatasync: bool) -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ pub(crate) fn work(folder: &Path, seed: u64, no_fdatasync: bool) -> anyhow::Resu
         let worker = Worker::new(group, probe, &contents, rng);
         tasks.push(runtime.spawn(worker.run()));
     }
-    say("ready");
+    print_line("ready");
     for task in tasks {
         // The power cut appears here as an I/O error.
         let ended = runtime.block_on(task).context("a worker panicked")?;
@@ -98,7 +98,7 @@ pub(crate) fn snapshot_data(number: u64) -> Vec<u8> {
 }
 
 /// Writes one whole line to the parent process.
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut output = std::io::stdout().lock();
     // The write fails only if the parent has exited.
     writeln!(output, "{line}")
@@ -109,7 +109,7 @@ fn say(line: &str) {
 fn save_snapshots(group: &str, probe: &Probe, mut rng: StdRng) {
     loop {
         let number: u64 = rng.random_range(1..u64::MAX);
-        say(&format!("{group} snapshot+ {number}"));
+        print_line(&format!("{group} snapshot+ {number}"));
         let data = snapshot_data(number);
         if probe
             .snapshots()
@@ -118,7 +118,7 @@ fn save_snapshots(group: &str, probe: &Probe, mut rng: StdRng) {
         {
             return;
         }
-        say(&format!("{group} snapshot! {number}"));
+        print_line(&format!("{group} snapshot! {number}"));
         std::thread::sleep(std::time::Duration::from_millis(rng.random_range(0..100)));
     }
 }
@@ -129,7 +129,7 @@ struct Worker {
     probe: Probe,
     rng: StdRng,
     operation: u64,
-    /// Terms of the entries present; the first is at index `first`.
+    /// The term of each entry in the log, starting at log index `first`.
     terms: VecDeque<u64>,
     first: u64,
     purged: Option<(u64, u64)>,
@@ -155,7 +155,7 @@ impl Worker {
     }
 
     async fn run(mut self) -> std::io::Result<()> {
-        let mut flight = tokio::task::JoinSet::new();
+        let mut in_flight = tokio::task::JoinSet::new();
         loop {
             match self.rng.random_range(0..100) {
                 0..4 => self.truncate().await?,
@@ -170,15 +170,15 @@ impl Worker {
                     let (operation, entries) = self.next_append();
                     let queued = self.probe.append(entries).await?;
                     let group = self.group;
-                    flight.spawn(async move {
+                    in_flight.spawn(async move {
                         if queued.await.is_ok() {
-                            say(&format!("{group} done {operation}"));
+                            print_line(&format!("{group} done {operation}"));
                         }
                     });
                 }
             }
-            while flight.len() >= FLIGHT {
-                flight.join_next().await;
+            while in_flight.len() >= IN_FLIGHT_MAX {
+                in_flight.join_next().await;
             }
         }
     }
@@ -255,12 +255,12 @@ impl Worker {
     fn begin(&mut self, what: &str) -> u64 {
         let operation = self.operation;
         self.operation += 1;
-        say(&format!("{} begin {operation} {what}", self.group));
+        print_line(&format!("{} begin {operation} {what}", self.group));
         operation
     }
 
     fn done(&self, operation: u64) {
-        say(&format!("{} done {operation}", self.group));
+        print_line(&format!("{} done {operation}", self.group));
     }
 
     fn next(&self) -> u64 {

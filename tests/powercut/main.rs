@@ -32,7 +32,7 @@ use rand::{Rng, SeedableRng};
 
 use testkit::disk::{self, Disk};
 
-use crate::verify::{History, Left};
+use crate::verify::{History, Recovered};
 
 /// Timeout for opening the store after a power cut.
 const INSPECT_MAX: Duration = Duration::from_secs(60);
@@ -48,7 +48,8 @@ struct Arguments {
     /// Seed for the operations and the times of the cuts. Every run prints its seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Plants a defect; the run then succeeds only if it is found.
+    /// Enables a deliberate bug in the store. The run then succeeds only if verification detects
+    /// the bug.
     #[arg(long)]
     broken: Option<Broken>,
     /// Where the image of the disk is kept during the run; a temporary folder by default.
@@ -132,13 +133,13 @@ fn campaign(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let mut totals = Totals::default();
     let mut disk: Option<Disk> = None;
-    let mut left = Left::default();
+    let mut recovered = Recovered::default();
     for cut in 1..=arguments.cuts {
         // A fresh disk tests store creation. A reused disk tests repeated recovery and space reuse.
         let fresh = disk.is_none() || rng.random_ratio(1, 6);
         if fresh {
             drop(disk.take());
-            left = Left::default();
+            recovered = Recovered::default();
         }
         let mut mounted = match disk.take() {
             Some(disk) => disk,
@@ -146,13 +147,13 @@ fn campaign(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         };
         let as_left = folder.path().join("as-left");
         let keep = arguments.keep.as_ref().map(|_| as_left.as_path());
-        let result = one_cut(&mut mounted, &mut left, &mut rng, broken, keep)?;
+        let result = one_cut(&mut mounted, &mut recovered, &mut rng, broken, keep)?;
         if let (Some(keep), Outcome::Lost(_) | Outcome::Refused(_)) =
             (&arguments.keep, &result.outcome)
         {
             disk::copy_folder(&as_left, &keep.join(format!("seed{seed}-cut{cut}")))?;
         }
-        let verdict = match &result.outcome {
+        let summary = match &result.outcome {
             Outcome::Intact => "nothing lost".to_owned(),
             Outcome::Unreached => {
                 totals.unreached += 1;
@@ -169,7 +170,7 @@ fn campaign(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         };
         totals.acknowledged += result.acknowledged;
         println!(
-            "cut {cut:>3} {} after {:>4} ms, {:>6} acknowledged, {:>3} in flight: {verdict}",
+            "cut {cut:>3} {} after {:>4} ms, {:>6} acknowledged, {:>3} in flight: {summary}",
             if fresh { "new disk" } else { "old disk" },
             result.after.as_millis(),
             result.acknowledged,
@@ -221,7 +222,7 @@ enum Outcome {
 
 fn one_cut(
     disk: &mut Disk,
-    left: &mut Left,
+    recovered: &mut Recovered,
     rng: &mut StdRng,
     broken: bool,
     keep: Option<&Path>,
@@ -262,10 +263,10 @@ fn one_cut(
     let in_flight = history.begun() - acknowledged;
     let outcome = match inspect(&data)? {
         Err(refusal) => Outcome::Refused(refusal),
-        Ok(now) => match verify::check(left, &history, &now) {
+        Ok(now) => match verify::check(recovered, &history, &now) {
             Err(what) => Outcome::Lost(what),
             Ok(()) => {
-                *left = now;
+                *recovered = now;
                 if history.ready {
                     Outcome::Intact
                 } else {
@@ -317,14 +318,15 @@ fn read_history(output: impl std::io::Read, ready: &mpsc::Sender<()>) -> anyhow:
         }
         history.read(line.trim_end())?;
         if history.ready {
-            // The parent does not wait for this signal before an early cut.
+            // Ignore a send error: the parent does not wait for `ready` when it cuts the power
+            // during startup.
             ready.send(()).ok();
         }
     }
 }
 
 /// Reads the store in a subprocess, because recovery may fail, panic or hang.
-fn inspect(data: &Path) -> anyhow::Result<Result<Left, String>> {
+fn inspect(data: &Path) -> anyhow::Result<Result<Recovered, String>> {
     let mut child = Command::new(std::env::current_exe().context("cannot locate this executable")?)
         .arg("inspect")
         .arg(data)
@@ -363,5 +365,5 @@ fn inspect(data: &Path) -> anyhow::Result<Result<Left, String>> {
     if !status.success() {
         return Ok(Err(child_errors(&mut child).trim().to_owned()));
     }
-    Ok(Left::parse(&text).map_err(|error| format!("{error:#}")))
+    Ok(Recovered::parse(&text).map_err(|error| format!("{error:#}")))
 }

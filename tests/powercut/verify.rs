@@ -23,7 +23,7 @@ enum Operation {
 struct GroupHistory {
     operations: Vec<Operation>,
     /// Length of the prefix of `operations` that must be durable.
-    kept: usize,
+    durable: usize,
     snapshots: Vec<u64>,
     /// Number of acknowledged snapshots.
     saved: usize,
@@ -82,7 +82,7 @@ impl History {
             }
             "done" => {
                 let number: usize = words.number()?;
-                group.kept = group.kept.max(number + 1);
+                group.durable = group.durable.max(number + 1);
                 group.acknowledgements += 1;
             }
             "snapshot+" => group.snapshots.push(words.number()?),
@@ -95,7 +95,7 @@ impl History {
         Ok(())
     }
 
-    /// Operations and snapshots that were acknowledged.
+    /// Returns the number of acknowledged log operations and snapshots.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.groups
             .values()
@@ -118,7 +118,7 @@ impl History {
 struct Group {
     vote: Option<u64>,
     purged: Option<(u64, u64)>,
-    /// Term by index.
+    /// The term of each log entry, by log index.
     entries: BTreeMap<u64, u64>,
     snapshot: Option<u64>,
 }
@@ -169,17 +169,20 @@ impl Group {
 
 /// The contents of a store after recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Left {
+pub(crate) struct Recovered {
     groups: BTreeMap<String, Group>,
 }
 
-impl Left {
+impl Recovered {
     /// Parses the output of `powercut inspect`.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut left = Self::default();
+        let mut recovered = Self::default();
         for line in text.lines() {
             let mut words = Words(line.split(' '));
-            let group = left.groups.entry(words.word()?.to_owned()).or_default();
+            let group = recovered
+                .groups
+                .entry(words.word()?.to_owned())
+                .or_default();
             match words.word()? {
                 "vote" => group.vote = Some(words.number()?),
                 "purged" => group.purged = Some((words.number()?, words.number()?)),
@@ -190,12 +193,17 @@ impl Left {
                 other => bail!("unknown line `{other}`"),
             }
         }
-        Ok(left)
+        Ok(recovered)
     }
 }
 
-/// Whether `after` is a state that the history allows, starting from `before`.
-pub(crate) fn check(before: &Left, history: &History, after: &Left) -> Result<(), String> {
+/// Checks that the recovered state `after` can result from applying `history` to the state
+/// `before`.
+pub(crate) fn check(
+    before: &Recovered,
+    history: &History,
+    after: &Recovered,
+) -> Result<(), String> {
     let nothing = GroupHistory::default();
     let mut names: Vec<&String> = before.groups.keys().chain(history.groups.keys()).collect();
     names.extend(after.groups.keys());
@@ -203,22 +211,23 @@ pub(crate) fn check(before: &Left, history: &History, after: &Left) -> Result<()
     names.dedup();
     for name in names {
         let start = before.groups.get(name).cloned().unwrap_or_default();
-        let said = history.groups.get(name).unwrap_or(&nothing);
+        let reported = history.groups.get(name).unwrap_or(&nothing);
         let found = after.groups.get(name).cloned().unwrap_or_default();
-        check_log(start.clone(), said, &found).map_err(|what| format!("group {name}: {what}"))?;
-        check_snapshot(&start, said, &found).map_err(|what| format!("group {name}: {what}"))?;
+        check_log(start.clone(), reported, &found)
+            .map_err(|what| format!("group {name}: {what}"))?;
+        check_snapshot(&start, reported, &found).map_err(|what| format!("group {name}: {what}"))?;
     }
     Ok(())
 }
 
-fn check_log(start: Group, said: &GroupHistory, found: &Group) -> Result<(), String> {
+fn check_log(start: Group, reported: &GroupHistory, found: &Group) -> Result<(), String> {
     let mut state = start;
     state.snapshot = found.snapshot;
     let mut acknowledged = state.clone();
     let mut matching = (state == *found).then_some(0);
-    for (number, operation) in (1..).zip(&said.operations) {
+    for (number, operation) in (1..).zip(&reported.operations) {
         state.apply(operation);
-        if number == said.kept {
+        if number == reported.durable {
             acknowledged = state.clone();
         }
         if state == *found {
@@ -226,22 +235,22 @@ fn check_log(start: Group, said: &GroupHistory, found: &Group) -> Result<(), Str
         }
     }
     match matching {
-        Some(number) if number >= said.kept => Ok(()),
+        Some(number) if number >= reported.durable => Ok(()),
         Some(number) => Err(format!(
             "the state matches {number} operations, but {} were acknowledged: {}",
-            said.kept,
+            reported.durable,
             acknowledged.difference(found)
         )),
         None => Err(format!(
             "the state matches no prefix of the history; after {} acknowledged operations, expected {}",
-            said.kept,
+            reported.durable,
             acknowledged.difference(found)
         )),
     }
 }
 
-fn check_snapshot(start: &Group, said: &GroupHistory, found: &Group) -> Result<(), String> {
-    let (must, may) = said.snapshots.split_at(said.saved);
+fn check_snapshot(start: &Group, reported: &GroupHistory, found: &Group) -> Result<(), String> {
+    let (must, may) = reported.snapshots.split_at(reported.saved);
     let newest = must.last().copied().or(start.snapshot);
     if found.snapshot == newest || found.snapshot.is_some_and(|number| may.contains(&number)) {
         return Ok(());
@@ -252,7 +261,7 @@ fn check_snapshot(start: &Group, said: &GroupHistory, found: &Group) -> Result<(
     ))
 }
 
-/// The words of a line, one after the other.
+/// A parser for the space-separated words of a line.
 struct Words<'a>(std::str::Split<'a, char>);
 
 impl<'a> Words<'a> {
@@ -282,11 +291,11 @@ mod tests {
         history
     }
 
-    fn left(text: &str) -> Left {
-        Left::parse(text).expect("lines of an inspection")
+    fn recovered(text: &str) -> Recovered {
+        Recovered::parse(text).expect("lines of an inspection")
     }
 
-    const SAID: &[&str] = &[
+    const HISTORY: &[&str] = &[
         "ready",
         "east begin 0 append 0 3 1",
         "east begin 1 vote 2",
@@ -300,15 +309,15 @@ mod tests {
     ];
 
     #[test]
-    fn check_accepts_any_prefix_that_includes_all_acknowledged_operations() {
-        let before = Left::default();
+    fn verifier_accepts_any_history_prefix_with_all_acknowledged_operations() {
+        let before = Recovered::default();
         for text in [
             "east vote 2\neast entry 0 1\neast entry 1 1\neast entry 2 1\neast snapshot 7",
             "east vote 2\neast entry 0 1\neast entry 1 1\neast snapshot 7",
             "east vote 2\neast entry 0 1\neast entry 1 1\neast entry 2 3\neast snapshot 8",
         ] {
             assert_eq!(
-                check(&before, &history(SAID), &left(text)),
+                check(&before, &history(HISTORY), &recovered(text)),
                 Ok(()),
                 "{text}"
             );
@@ -316,8 +325,8 @@ mod tests {
     }
 
     #[test]
-    fn check_rejects_lost_writes_and_impossible_states() {
-        let before = Left::default();
+    fn verifier_rejects_lost_writes_and_impossible_states() {
+        let before = Recovered::default();
         for text in [
             "",
             "east entry 0 1\neast entry 1 1\neast entry 2 1\neast snapshot 7",
@@ -327,21 +336,25 @@ mod tests {
             "east vote 2\neast entry 0 1\neast entry 1 1\neast entry 2 1\neast snapshot 9",
         ] {
             assert!(
-                check(&before, &history(SAID), &left(text)).is_err(),
+                check(&before, &history(HISTORY), &recovered(text)).is_err(),
                 "{text}"
             );
         }
     }
 
     #[test]
-    fn check_requires_the_state_from_earlier_runs() {
-        let before = left("west vote 4\nwest purged 9 3\nwest entry 10 3");
-        let said = history(&["west begin 0 purge 10 3"]);
-        assert_eq!(check(&before, &said, &before), Ok(()));
+    fn verifier_requires_data_from_earlier_runs_to_survive() {
+        let before = recovered("west vote 4\nwest purged 9 3\nwest entry 10 3");
+        let reported = history(&["west begin 0 purge 10 3"]);
+        assert_eq!(check(&before, &reported, &before), Ok(()));
         assert_eq!(
-            check(&before, &said, &left("west vote 4\nwest purged 10 3")),
+            check(
+                &before,
+                &reported,
+                &recovered("west vote 4\nwest purged 10 3")
+            ),
             Ok(())
         );
-        assert!(check(&before, &said, &left("west purged 10 3")).is_err());
+        assert!(check(&before, &reported, &recovered("west purged 10 3")).is_err());
     }
 }

@@ -42,23 +42,26 @@ bugs! {
     /// A retried proposal gets a new request id.
     RetryUnderNewId = "retry-under-new-id",
     /// The media engine sends without checking the lease.
-    LeaseNotAsked = "lease-not-asked",
+    LeaseNotChecked = "lease-not-checked",
     /// The leader declares a node lost without indirect pings.
-    VerdictAlone = "verdict-alone",
-    /// A node allows an idle peer to pause its pings, but still counts the pause as silence.
-    PromiseForgotten = "promise-forgotten",
-    /// The previous home gets no claim and ignores the participant's move in the log.
-    FormerHomeKeepsOn = "former-home-keeps-on",
+    LossWithoutQuorum = "loss-without-quorum",
+    /// A node allows an idle peer to pause its pings, but its failure detector still counts those
+    /// pings as missed.
+    PingPauseIgnored = "ping-pause-ignored",
+    /// After a takeover, the previous home keeps serving the participant. It receives no claim and
+    /// ignores the move in the log.
+    PreviousHomeKeepsServing = "previous-home-keeps-serving",
     /// The media engine accepts relayed packets of any epoch.
     RelayEpochNotChecked = "relay-epoch-not-checked",
     /// The media engine keeps relaying a track that has no remote subscriber.
     RelayLeaked = "relay-leaked",
     /// Data messages are not replayed to a participant that has moved.
     MovesNotReplayed = "moves-not-replayed",
-    /// A data message is delivered before the node has applied the sender's revision.
-    AheadNotWaited = "ahead-not-waited",
-    /// After a takeover, the session acknowledges the highest sequence number that any one node
-    /// has.
+    /// A node delivers a data message before it has applied the state revision at which the message
+    /// was sent.
+    DataBeforeRevision = "data-before-revision",
+    /// After a takeover, the session acknowledges the client's data messages up to the highest
+    /// sequence number that any single node has received.
     SequenceFromOneNode = "sequence-from-one-node",
     /// The mesh delivers retransmitted frames twice.
     MeshRepeats = "mesh-repeats",

@@ -11,34 +11,35 @@ use flotilla_model::id::{ParticipantSid, TrackSid};
 use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
 use flotilla_signal::proto;
 use flotilla_signal::proto::leave_request::Action;
-use flotilla_signal::proto::signal_request::Message as Asked;
-use flotilla_signal::proto::signal_response::Message as Said;
+use flotilla_signal::proto::signal_request::Message as Request;
+use flotilla_signal::proto::signal_response::Message as Response;
 use flotilla_signal::token::{Claims, VideoGrant};
 use prost::Message as _;
 
 use crate::message::{Association, Message};
-use crate::net::End;
+use crate::net::Endpoint;
+use crate::observer::Fact;
 use crate::rng::Rng;
 use crate::time::{Time, ms, secs};
-use crate::witness::Fact;
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
-/// Base stream id of signal connections. The connection id is added to it.
+/// First simulated stream id for signal connections. Each connection uses this value plus its
+/// connection id.
 const SIGNAL: u64 = 1 << 30;
 /// Interval between a client's ticks.
-const BEAT: u64 = ms(400);
+const TICK_INTERVAL: u64 = ms(400);
 /// Timeout for one attempt to connect or resume.
-const ATTEMPT_MAX: u64 = secs(5);
+const CONNECT_TIMEOUT: u64 = secs(5);
 /// Number of failed resume attempts after which the client rejoins.
 const ATTEMPTS: u32 = 10;
 /// Number of ticks without connectivity after which the media connection has failed.
-const MISSES: u32 = 6;
+const MISSED_TICKS_MAX: u32 = 6;
 /// Idle timeout of the signal connection.
-const SILENCE_MAX: u64 = secs(15);
+const SIGNAL_TIMEOUT: u64 = secs(15);
 
 /// Time after the faults heal at which clients stop sending signal requests.
-const BEGINS_MAX: u64 = secs(32);
-const TALKS_MAX: u64 = secs(39);
+const REQUESTS_END: u64 = secs(32);
+const DATA_END: u64 = secs(39);
 
 /// A client's timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,11 +47,12 @@ pub enum Timer {
     /// The client joins its room.
     Join,
     /// The periodic tick, which checks connectivity and performs a random action.
-    Beat,
-    /// Retries the connection, unless the given generation is outdated.
-    Again(u64),
+    Tick,
+    /// Retries the connection. Holds the client's retry counter at scheduling time; the timer is
+    /// ignored if the counter has changed.
+    Retry(u64),
     /// The connection attempt with this id timed out.
-    Late(u64),
+    Timeout(u64),
 }
 
 /// The state of a client's signal connection.
@@ -84,13 +86,13 @@ pub struct Client {
     /// Issue time of the access token, in seconds since the run started.
     pub issued_at: u64,
     /// Whether the client tries to join the room.
-    pub wants_in: bool,
+    pub wants_to_join: bool,
     /// Start of the current signal or media outage. `None` while connected.
-    pub unwell_since: Option<Time>,
+    pub disconnected_since: Option<Time>,
     /// End of the last outage.
-    pub well_since: Time,
+    pub connected_since: Time,
     /// Start of the last outage that has ended.
-    pub unwell_from: Time,
+    pub last_outage_start: Time,
     /// Whether the client abandoned its session, by itself or at the server's request.
     pub gave_up: bool,
     /// Number of packets sent on each published track.
@@ -102,7 +104,7 @@ pub struct Client {
     /// Identities of the remote participants.
     pub others: BTreeMap<ParticipantSid, String>,
     /// Arrival time of the last packet of each track.
-    pub heard: BTreeMap<TrackSid, Time>,
+    pub last_packet_at: BTreeMap<TrackSid, Time>,
     /// Whether the client models an SDK built on the Rust core, instead of the JS SDK.
     native: bool,
     turn: u64,
@@ -128,16 +130,16 @@ impl Client {
             sid: None,
             association: None,
             issued_at: 0,
-            wants_in: true,
-            unwell_since: Some(Time(0)),
-            well_since: Time(0),
-            unwell_from: Time(0),
+            wants_to_join: true,
+            disconnected_since: Some(Time(0)),
+            connected_since: Time(0),
+            last_outage_start: Time(0),
             gave_up: false,
             tracks: BTreeMap::new(),
             sent: Vec::new(),
             received: BTreeMap::new(),
             others: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_packet_at: BTreeMap::new(),
             native: rng.per_mille(400),
             turn: 0,
             attempts: 0,
@@ -200,18 +202,21 @@ impl Client {
     }
 
     /// Records a media packet if it arrives on the current media connection.
-    pub fn hears(&mut self, now: Time, association: Association, track: &TrackSid) {
+    pub fn receive_packet(&mut self, now: Time, association: Association, track: &TrackSid) {
         if self.association == Some(association) {
-            self.heard.insert(track.clone(), now);
+            self.last_packet_at.insert(track.clone(), now);
         }
     }
 
-    /// Returns the length of the current outage, or of one that ended in the last five seconds.
+    /// Returns the duration of the client's current outage, or of an outage that ended in the last
+    /// five seconds.
     fn away(&self, now: Time) -> u64 {
         const MOMENT: u64 = secs(5);
-        match self.unwell_since {
+        match self.disconnected_since {
             Some(since) => now - since,
-            None if now - self.well_since < MOMENT => self.well_since - self.unwell_from,
+            None if now - self.connected_since < MOMENT => {
+                self.connected_since - self.last_outage_start
+            }
             None => 0,
         }
     }
@@ -223,7 +228,7 @@ impl Client {
         self.sent.clear();
         self.received.clear();
         self.others.clear();
-        self.heard.clear();
+        self.last_packet_at.clear();
         self.next_sequence = 1;
         self.asked_tracks = 0;
         self.resend_above = None;
@@ -263,29 +268,29 @@ impl World {
             Timer::Join => {
                 let now = self.now;
                 let client = &mut self.clients[number];
-                if client.phase == Phase::Out && client.wants_in {
+                if client.phase == Phase::Out && client.wants_to_join {
                     client.forget_session();
                     client.issued_at = client.issued_at.max(now.0 / 1_000_000);
                     client.gave_up = false;
                     self.open(number, false);
                 }
             }
-            Timer::Again(turn) => {
+            Timer::Retry(turn) => {
                 let client = &self.clients[number];
                 if client.turn == turn && client.phase == Phase::Broken {
                     let resume = client.sid.is_some() && !client.gave_up;
                     self.open(number, resume);
                 }
             }
-            Timer::Late(connection) => {
+            Timer::Timeout(connection) => {
                 if matches!(self.clients[number].phase, Phase::Opening(own, ..) if own == connection)
                 {
                     self.attempt_failed(number);
                 }
             }
-            Timer::Beat => {
-                self.after(BEAT, What::Client(number, Timer::Beat));
-                self.beat(number);
+            Timer::Tick => {
+                self.after(TICK_INTERVAL, SimEvent::Client(number, Timer::Tick));
+                self.client_tick(number);
             }
         }
     }
@@ -314,32 +319,35 @@ impl World {
         let connection = self.connections;
         let client = &mut self.clients[number];
         client.phase = Phase::Opening(connection, node, resume);
-        client.unwell_since.get_or_insert(self.now);
+        client.disconnected_since.get_or_insert(self.now);
         let connect = Box::new(client.connect(resume));
         let message = Message::Open {
             connection,
             connect,
         };
         self.stream(
-            End::Client(number),
-            End::Node(node),
+            Endpoint::Client(number),
+            Endpoint::Node(node),
             SIGNAL + connection,
             message,
         );
-        self.after(ATTEMPT_MAX, What::Client(number, Timer::Late(connection)));
+        self.after(
+            CONNECT_TIMEOUT,
+            SimEvent::Client(number, Timer::Timeout(connection)),
+        );
     }
 
     fn again(&mut self, number: usize, after: u64) {
         let turn = self.clients[number].turn;
-        self.after(after, What::Client(number, Timer::Again(turn)));
+        self.after(after, SimEvent::Client(number, Timer::Retry(turn)));
     }
 
     fn attempt_failed(&mut self, number: usize) {
         if let Phase::Opening(connection, node, _) = self.clients[number].phase {
             let message = Message::Close { connection };
             self.stream(
-                End::Client(number),
-                End::Node(node),
+                Endpoint::Client(number),
+                Endpoint::Node(node),
                 SIGNAL + connection,
                 message,
             );
@@ -367,8 +375,8 @@ impl World {
         if let Phase::In(connection, node) = client.phase {
             let message = Message::Close { connection };
             self.stream(
-                End::Client(number),
-                End::Node(node),
+                Endpoint::Client(number),
+                Endpoint::Node(node),
                 SIGNAL + connection,
                 message,
             );
@@ -377,14 +385,14 @@ impl World {
         client.phase = Phase::Broken;
         client.turn += 1;
         client.attempts = 0;
-        client.unwell_since.get_or_insert(self.now);
+        client.disconnected_since.get_or_insert(self.now);
         let wait = client.rng.range(ms(5), within);
         self.again(number, wait);
     }
 
     /// Handles a message that arrives at a client.
-    pub fn client_receives(&mut self, number: usize, from: End, message: Message) {
-        let End::Node(node) = from else {
+    pub fn client_receives(&mut self, number: usize, from: Endpoint, message: Message) {
+        let Endpoint::Node(node) = from else {
             return;
         };
         let now = self.now;
@@ -396,11 +404,11 @@ impl World {
         match message {
             Message::Opened { connection } if current != Some(connection) => {
                 let message = Message::Close { connection };
-                self.stream(End::Client(number), from, SIGNAL + connection, message);
+                self.stream(Endpoint::Client(number), from, SIGNAL + connection, message);
             }
             Message::Denied { connection, status } if current == Some(connection) => {
                 self.net
-                    .close((End::Client(number), from, SIGNAL + connection));
+                    .close((Endpoint::Client(number), from, SIGNAL + connection));
                 match status {
                     // The connection was refused, so the load balancer tries another node.
                     0 => {
@@ -415,9 +423,9 @@ impl World {
             }
             Message::Close { connection } => {
                 self.net
-                    .close((End::Client(number), from, SIGNAL + connection));
+                    .close((Endpoint::Client(number), from, SIGNAL + connection));
                 self.net
-                    .close((from, End::Client(number), SIGNAL + connection));
+                    .close((from, Endpoint::Client(number), SIGNAL + connection));
                 if current == Some(connection) {
                     if client.is_in() {
                         let within = if client.native { ms(30) } else { ms(500) };
@@ -433,7 +441,7 @@ impl World {
             } if current == Some(connection) => {
                 client.signal_heard = now;
                 if let Some(message) = response.message {
-                    self.client_told(number, node, connection, message);
+                    self.handle_response(number, node, connection, message);
                 }
             }
             Message::Check { association } => {
@@ -441,9 +449,13 @@ impl World {
                     let is_new = client.association != Some(association);
                     client.association = Some(association);
                     client.misses = 0;
-                    self.datagram(End::Client(number), from, Message::Checked { association });
+                    self.datagram(
+                        Endpoint::Client(number),
+                        from,
+                        Message::Checked { association },
+                    );
                     if is_new {
-                        self.send_again(number);
+                        self.retransmit(number);
                     }
                 }
             }
@@ -455,9 +467,9 @@ impl World {
         }
     }
 
-    fn client_told(&mut self, number: usize, node: u64, connection: u64, message: Said) {
+    fn handle_response(&mut self, number: usize, node: u64, connection: u64, message: Response) {
         match message {
-            Said::Join(join) => {
+            Response::Join(join) => {
                 let client = &mut self.clients[number];
                 let Some(me) = join.participant else {
                     return;
@@ -481,9 +493,9 @@ impl World {
                     sid: &sid,
                     instead_of: before.as_ref().filter(|_| resumed),
                 });
-                self.witness.coverage.joins += 1;
+                self.observer.coverage.joins += 1;
             }
-            Said::Reconnect(reconnect) => {
+            Response::Reconnect(reconnect) => {
                 let client = &mut self.clients[number];
                 client.phase = Phase::In(connection, node);
                 client.attempts = 0;
@@ -492,15 +504,15 @@ impl World {
                 let state = client.sync_state();
                 let sid = client.sid.clone();
                 let association = client.association;
-                let goes_on = association.is_some_and(|association| {
+                let keeps_transport = association.is_some_and(|association| {
                     association.node == node && self.has_peer(association)
                 });
-                if !goes_on {
+                if !keeps_transport {
                     self.clients[number].association = None;
                 }
-                self.ask(number, Asked::SyncState(state));
+                self.send_request(number, Request::SyncState(state));
                 if self.clients[number].association.is_some() {
-                    self.send_again(number);
+                    self.retransmit(number);
                 }
                 if let Some(sid) = sid {
                     self.fact(&Fact::Resumed {
@@ -509,15 +521,15 @@ impl World {
                         sid: &sid,
                     });
                 }
-                self.witness.coverage.resumes += 1;
+                self.observer.coverage.resumes += 1;
             }
-            Said::Leave(leave) => self.client_dismissed(number, &leave),
-            Said::Update(update) => {
+            Response::Leave(leave) => self.handle_leave(number, &leave),
+            Response::Update(update) => {
                 for info in update.participants {
-                    self.client_sees(number, info);
+                    self.handle_participant_update(number, info);
                 }
             }
-            Said::TrackPublished(published) => {
+            Response::TrackPublished(published) => {
                 if let Some(track) = published.track {
                     let client = &mut self.clients[number];
                     client.tracks.entry(TrackSid(track.sid)).or_insert(0);
@@ -527,7 +539,7 @@ impl World {
         }
     }
 
-    fn client_sees(&mut self, number: usize, info: proto::ParticipantInfo) {
+    fn handle_participant_update(&mut self, number: usize, info: proto::ParticipantInfo) {
         let sid = ParticipantSid(info.sid.clone());
         if self.clients[number].sid.as_ref() == Some(&sid) {
             return;
@@ -544,18 +556,18 @@ impl World {
         }
     }
 
-    fn client_dismissed(&mut self, number: usize, leave: &proto::LeaveRequest) {
+    fn handle_leave(&mut self, number: usize, leave: &proto::LeaveRequest) {
         let native = self.clients[number].native;
         match leave.action() {
             Action::Resume => self.broken(number, if native { ms(30) } else { ms(500) }),
             Action::Reconnect => {
                 let sid = self.clients[number].sid.clone();
-                let unwell = self.clients[number].unwell_since;
+                let outage = self.clients[number].disconnected_since;
                 if let Some(sid) = sid {
-                    self.fact(&Fact::ToldToRejoin {
+                    self.fact(&Fact::RejoinRequested {
                         client: number,
                         sid: &sid,
-                        unwell_since: unwell,
+                        disconnected_since: outage,
                     });
                 }
                 self.clients[number].gave_up = true;
@@ -571,16 +583,16 @@ impl World {
         let client = &mut self.clients[number];
         client.phase = Phase::Out;
         client.turn += 1;
-        client.unwell_since.get_or_insert(self.now);
+        client.disconnected_since.get_or_insert(self.now);
         client.gave_up = true;
         client.forget_session();
         let wait = client.rng.range(secs(1), secs(4));
         let issued = (self.now.0 + wait) / 1_000_000 + 1;
         self.clients[number].issued_at = issued;
-        self.after(wait, What::Client(number, Timer::Join));
+        self.after(wait, SimEvent::Client(number, Timer::Join));
     }
 
-    fn ask(&mut self, number: usize, message: Asked) {
+    fn send_request(&mut self, number: usize, message: Request) {
         let Phase::In(connection, node) = self.clients[number].phase else {
             return;
         };
@@ -592,8 +604,8 @@ impl World {
             request,
         };
         self.stream(
-            End::Client(number),
-            End::Node(node),
+            Endpoint::Client(number),
+            Endpoint::Node(node),
             SIGNAL + connection,
             message,
         );
@@ -608,7 +620,7 @@ impl World {
         let last = client.received.get(&sender).copied();
         // SDKs drop duplicate messages.
         if last.is_some_and(|last| packet.sequence <= last) {
-            self.witness.coverage.repeats_dropped += 1;
+            self.observer.coverage.repeats_dropped += 1;
             return;
         }
         client.received.insert(sender.clone(), packet.sequence);
@@ -660,17 +672,17 @@ impl World {
             association,
             payload,
         };
-        let lane = association.lane();
+        let stream_id = association.stream_id();
         self.stream(
-            End::Client(number),
-            End::Node(association.node),
-            lane,
+            Endpoint::Client(number),
+            Endpoint::Node(association.node),
+            stream_id,
             message,
         );
     }
 
     /// Retransmits the data messages that the node did not acknowledge in its resume response.
-    fn send_again(&mut self, number: usize) {
+    fn retransmit(&mut self, number: usize) {
         let client = &mut self.clients[number];
         let (Some(above), Some(association)) = (client.resend_above.take(), client.association)
         else {
@@ -687,7 +699,7 @@ impl World {
         }
     }
 
-    /// Whether the node still has its side of a media connection.
+    /// Returns true if the node's media engine still has a peer for this media connection.
     fn has_peer(&self, association: Association) -> bool {
         let node = self.nodes.get(&association.node);
         let process = node.and_then(|node| node.process.as_ref());
@@ -704,7 +716,7 @@ impl World {
         let Some(node) = self.nodes.get(&association.node) else {
             return false;
         };
-        let (own, other) = (End::Client(number), End::Node(association.node));
+        let (own, other) = (Endpoint::Client(number), Endpoint::Node(association.node));
         self.has_peer(association)
             && node.runs()
             && self.may_send(association.node)
@@ -712,7 +724,7 @@ impl World {
             && !self.net.is_cut(other, own)
     }
 
-    fn beat(&mut self, number: usize) {
+    fn client_tick(&mut self, number: usize) {
         let now = self.now;
         if number == 0 {
             self.note_quorum();
@@ -720,14 +732,14 @@ impl World {
         }
         let reaches = self.has_media(number);
         let client = &mut self.clients[number];
-        let well = reaches && client.is_in();
-        if well {
-            if let Some(since) = client.unwell_since.take() {
-                client.well_since = now;
-                client.unwell_from = since;
+        let connected = reaches && client.is_in();
+        if connected {
+            if let Some(since) = client.disconnected_since.take() {
+                client.connected_since = now;
+                client.last_outage_start = since;
             }
         } else {
-            client.unwell_since.get_or_insert(now);
+            client.disconnected_since.get_or_insert(now);
         }
         if !client.is_in() {
             return;
@@ -737,13 +749,14 @@ impl World {
         } else {
             client.misses += 1;
         }
-        if client.misses >= MISSES * 2 || (client.misses >= MISSES && client.association.is_some())
+        if client.misses >= MISSED_TICKS_MAX * 2
+            || (client.misses >= MISSED_TICKS_MAX && client.association.is_some())
         {
             client.misses = 0;
             self.broken(number, ms(100));
             return;
         }
-        if now - client.signal_heard > SILENCE_MAX {
+        if now - client.signal_heard > SIGNAL_TIMEOUT {
             self.broken(number, ms(100));
             return;
         }
@@ -764,7 +777,7 @@ impl World {
             })
             .collect();
         if let Some(association) = association {
-            let (own, node) = (End::Client(number), End::Node(association.node));
+            let (own, node) = (Endpoint::Client(number), Endpoint::Node(association.node));
             for (track, count) in packets {
                 let message = Message::Packet {
                     association,
@@ -777,8 +790,8 @@ impl World {
         let since_heal = self.now.0.saturating_sub(ms(self.plan.heal_ms()));
         let roll = match since_heal {
             // Clients stop before the run ends, so that in-flight requests and messages complete.
-            BEGINS_MAX.. if roll >= 400 => return,
-            TALKS_MAX.. => return,
+            REQUESTS_END.. if roll >= 400 => return,
+            DATA_END.. => return,
             _ => roll,
         };
         let client = &mut self.clients[number];
@@ -792,7 +805,7 @@ impl World {
             0..400 if association.is_some() => self.send_data(number),
             400..500 => {
                 let ping = proto::Ping::default();
-                self.ask(number, Asked::PingReq(ping));
+                self.send_request(number, Request::PingReq(ping));
             }
             500..560 if client.asked_tracks < 2 => {
                 client.asked_tracks += 1;
@@ -802,7 +815,7 @@ impl World {
                     source: proto::TrackSource::Microphone as i32,
                     ..proto::AddTrackRequest::default()
                 };
-                self.ask(number, Asked::AddTrack(request));
+                self.send_request(number, Request::AddTrack(request));
             }
             560..568 => {
                 if let Some(track) = client.tracks.keys().next() {
@@ -810,7 +823,7 @@ impl World {
                         sid: track.0.clone(),
                         muted: roll % 2 == 0,
                     };
-                    self.ask(number, Asked::Mute(request));
+                    self.send_request(number, Request::Mute(request));
                 }
             }
             568..576 => {
@@ -819,16 +832,16 @@ impl World {
                     request_id: 1,
                     ..proto::UpdateParticipantMetadata::default()
                 };
-                self.ask(number, Asked::UpdateMetadata(request));
+                self.send_request(number, Request::UpdateMetadata(request));
             }
             576..584 => {
-                if let Some(track) = client.heard.keys().next() {
+                if let Some(track) = client.last_packet_at.keys().next() {
                     let request = proto::UpdateSubscription {
                         track_sids: vec![track.0.clone()],
                         subscribe: roll % 2 == 0,
                         ..proto::UpdateSubscription::default()
                     };
-                    self.ask(number, Asked::Subscription(request));
+                    self.send_request(number, Request::Subscription(request));
                 }
             }
             584..587 if !self.healed => self.leave(number),
@@ -843,7 +856,7 @@ impl World {
             action: Action::Disconnect as i32,
             ..proto::LeaveRequest::default()
         };
-        self.ask(number, Asked::Leave(request));
+        self.send_request(number, Request::Leave(request));
         if let Some(sid) = self.clients[number].sid.clone() {
             self.fact(&Fact::Leaves {
                 client: number,

@@ -10,20 +10,20 @@ use flotilla_model::id::{NodeId, RequestId, UnixMillis};
 
 use crate::bug::Bug;
 use crate::message::Message;
-use crate::net::End;
+use crate::net::Endpoint;
 use crate::node::{Failure, Pending, Read, Reader, Waiter};
-use crate::raft::{Advance, Members, Out, RaftMessage, Replica};
+use crate::observer::Fact;
+use crate::raft::{AppliedEntry, Members, Out, RaftMessage, Replica};
 use crate::rng::Rng;
 use crate::time::{Time, ms, secs};
-use crate::witness::Fact;
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// Timeout for a proposal, including retries.
-const PROPOSE_MAX: u64 = secs(5);
+const PROPOSE_TIMEOUT: u64 = secs(5);
 /// Default timeout for a linearizable read, including retries.
-const READ_MAX: u64 = secs(5);
+const READ_TIMEOUT: u64 = secs(5);
 /// Time after which an unanswered proposal is sent to the leader again.
-const STALL: u64 = ms(1500);
+const RESEND_TIMEOUT: u64 = ms(1500);
 /// Time after which a learner replaces an unreachable voter. The production default is a minute.
 const REPLACE_AFTER: u64 = secs(20);
 
@@ -47,7 +47,11 @@ impl World {
     fn replica_out(&mut self, id: u64, out: Out) {
         match out {
             Out::Send(to, message) => {
-                self.datagram(End::Node(id), End::Node(to), Message::Raft(message));
+                self.datagram(
+                    Endpoint::Node(id),
+                    Endpoint::Node(to),
+                    Message::Raft(message),
+                );
             }
             Out::Sync(index) => {
                 let (low, high) = self.node(id).disk;
@@ -56,7 +60,7 @@ impl World {
                 if let Some(process) = &mut self.node(id).process {
                     process.syncing.get_or_insert(now);
                     let boot = process.boot;
-                    self.after(takes, What::Synced(id, boot, index));
+                    self.after(takes, SimEvent::Synced(id, boot, index));
                 }
             }
             Out::Applied(advance) => self.applied(id, *advance),
@@ -97,8 +101,8 @@ impl World {
         self.replica(id, |replica, _, _, out| replica.synced(index, out));
     }
 
-    fn applied(&mut self, id: u64, advance: Advance) {
-        if self.witness.is_first(advance.entry.index) {
+    fn applied(&mut self, id: u64, advance: AppliedEntry) {
+        if self.observer.is_first(advance.entry.index) {
             self.note_first(&advance);
         }
         self.fact(&Fact::Applied {
@@ -106,7 +110,7 @@ impl World {
             advance: &advance,
             hash: advance.hash,
         });
-        self.witness.coverage.note(self.now, &advance);
+        self.observer.coverage.note(self.now, &advance);
         let Some(process) = &mut self.node(id).process else {
             return;
         };
@@ -124,9 +128,9 @@ impl World {
         self.resolve_reads(id);
     }
 
-    /// Reports an entry's node losses and departures to the invariants, with the true state of the
-    /// nodes and clients. Runs when the first replica applies the entry.
-    fn note_first(&mut self, advance: &Advance) {
+    /// Reports the nodes that a log entry declares lost, and the participants that it removes, to
+    /// the invariants. Runs once, when the first replica applies the entry.
+    fn note_first(&mut self, advance: &AppliedEntry) {
         for (LoggedCommand { command, .. }, (_, result)) in
             advance.entry.commands.iter().zip(&advance.outcomes)
         {
@@ -145,7 +149,7 @@ impl World {
                     .as_ref()
                     .filter(|process| process.boot == *boot);
                 let holds = process.is_some_and(|process| process.lease.holds(self.instant()));
-                let fact = Fact::Condemned {
+                let fact = Fact::DeclaredLost {
                     node: node.0,
                     cause: *cause,
                     alive: process.is_some(),
@@ -174,12 +178,12 @@ impl World {
                 else {
                     continue;
                 };
-                let unwell = client.unwell_since.map(|since| self.now - since);
+                let outage = client.disconnected_since.map(|since| self.now - since);
                 let fact = Fact::LeftInLog {
                     client: client.number,
                     sid: &participant.sid,
                     reason: *reason,
-                    unwell,
+                    outage,
                 };
                 self.fact(&fact);
             }
@@ -198,7 +202,8 @@ impl World {
         RequestId(u128::from(self.rng.next()) << 64 | u128::from(self.rng.next()))
     }
 
-    /// Proposes a command under the given request id. Commands of sessions carry their origin.
+    /// Proposes a command under the given request id. If a session issued the command, the origin
+    /// identifies that session.
     pub fn propose_as(
         &mut self,
         id: u64,
@@ -206,12 +211,12 @@ impl World {
         (command, origin): (Command, Option<Origin>),
         waiter: Waiter,
     ) {
-        let only_in = matches!(waiter, Waiter::Verdict(_)).then(|| self.node(id).replica.term());
+        let only_in = matches!(waiter, Waiter::NodeLoss(_)).then(|| self.node(id).replica.term());
         let pending = Pending {
             command,
             origin,
             waiter,
-            deadline: self.now + PROPOSE_MAX,
+            deadline: self.now + PROPOSE_TIMEOUT,
             sent: None,
             only_in,
         };
@@ -219,8 +224,9 @@ impl World {
         self.send_proposals(id);
     }
 
-    /// Fails pending node-loss proposals if this node no longer leads the term they were made in.
-    fn drop_verdicts(&mut self, id: u64) {
+    /// Fails pending proposals to declare a node lost, if the proposer is no longer the leader of
+    /// the term in which it made them.
+    fn drop_stale_node_losses(&mut self, id: u64) {
         let node = self.node(id);
         let (leads, term) = (node.replica.leads(), node.replica.term());
         let Some(process) = &mut node.process else {
@@ -241,7 +247,7 @@ impl World {
     }
 
     fn send_proposals(&mut self, id: u64) {
-        self.drop_verdicts(id);
+        self.drop_stale_node_losses(id);
         let now = self.now;
         let node = self.node(id);
         let leader = node.replica.leader();
@@ -260,7 +266,7 @@ impl World {
         let mut again = Vec::new();
         let mut commands = Vec::new();
         for (request, pending) in &mut process.pending {
-            if pending.sent.is_some_and(|sent| now - sent < STALL) {
+            if pending.sent.is_some_and(|sent| now - sent < RESEND_TIMEOUT) {
                 continue;
             }
             if pending.sent.is_some() {
@@ -288,7 +294,7 @@ impl World {
             });
         } else {
             let message = Message::Raft(RaftMessage::Forward { commands });
-            self.datagram(End::Node(id), End::Node(leader), message);
+            self.datagram(Endpoint::Node(id), Endpoint::Node(leader), message);
         }
     }
 
@@ -340,7 +346,7 @@ impl World {
                 });
                 if !taken {
                     let message = Message::Raft(RaftMessage::NotLeader { requests });
-                    self.datagram(End::Node(id), End::Node(from), message);
+                    self.datagram(Endpoint::Node(id), Endpoint::Node(from), message);
                 }
             }
             RaftMessage::NotLeader { requests } => {
@@ -361,8 +367,8 @@ impl World {
 
     /// Starts a linearizable read. `within` overrides the timeout, in microseconds.
     pub fn read(&mut self, id: u64, reader: Reader, within: Option<u64>) {
-        let floor = self.witness.acknowledged_index();
-        let deadline = self.now + within.unwrap_or(READ_MAX);
+        let floor = self.observer.acknowledged_index();
+        let deadline = self.now + within.unwrap_or(READ_TIMEOUT);
         let index =
             (self.bug == Some(Bug::ReadWithoutIndex)).then(|| self.node(id).replica.applied());
         let process = self.process(id);
@@ -405,7 +411,7 @@ impl World {
                 });
             } else {
                 let message = Message::Raft(RaftMessage::AskIndex { id: number });
-                self.datagram(End::Node(id), End::Node(leader), message);
+                self.datagram(Endpoint::Node(id), Endpoint::Node(leader), message);
             }
         }
     }
@@ -438,7 +444,7 @@ impl World {
                 });
             }
             match read.reader {
-                Reader::Return => self.return_read(id, done),
+                Reader::Recovery => self.recovery_read(id, done),
                 Reader::Orphans(due) => self.orphans_read(id, due, done),
                 Reader::Resume {
                     client,
@@ -470,7 +476,7 @@ impl World {
         }
         if self.process(id).ticks.is_multiple_of(4) && self.node(id).replica.leads() {
             self.expire(id);
-            self.keep_voters(id);
+            self.reconcile_voters(id);
         }
     }
 
@@ -484,9 +490,9 @@ impl World {
         }
     }
 
-    /// Promotes a learner if voters are missing, or demotes an unreachable voter to make room for
-    /// one.
-    fn keep_voters(&mut self, id: u64) {
+    /// Promotes a learner if there are too few voters. Otherwise demotes an unreachable voter, so
+    /// that a learner can replace it.
+    fn reconcile_voters(&mut self, id: u64) {
         let now = self.now;
         let target = self.plan.voters as usize;
         let replica = &self.node(id).replica;
@@ -495,14 +501,14 @@ impl World {
             replica.lag(**learner).is_some_and(|lag| lag < 50)
                 && replica
                     .silent_since(**learner)
-                    .is_some_and(|heard| now - heard < ms(500))
+                    .is_some_and(|last_contact| now - last_contact < ms(500))
         };
         let ready = learners.iter().find(is_ready).copied();
         let is_silent = |voter: &&u64| {
             **voter != id
                 && replica
                     .silent_since(**voter)
-                    .is_some_and(|heard| now - heard > REPLACE_AFTER)
+                    .is_some_and(|last_contact| now - last_contact > REPLACE_AFTER)
         };
         let dead = voters.iter().find(is_silent).copied();
         let (mut voters, mut learners) = (voters.clone(), learners.clone());
@@ -533,7 +539,7 @@ impl World {
         {
             process.feed_due = true;
             let boot = process.boot;
-            self.after(wait, What::Feed(id, boot));
+            self.after(wait, SimEvent::Feed(id, boot));
         }
     }
 
@@ -548,13 +554,13 @@ impl World {
             process.feed.clear();
             process.fed = state.revision.0;
             process.fed_state = Arc::clone(&state);
-            let orders = process.reconciler.everything(&state);
+            let orders = process.reconciler.reconcile_all(&state);
             process.checkpoints.handle_gap(&state);
             process.rooms.restart(now, wall, Arc::clone(&state));
             let boot = process.boot;
             self.link_nodes(id, &state);
-            self.order_engine(id, orders.into_iter().map(|order| order.command).collect());
-            self.fact(&Fact::FedAnew {
+            self.command_engine(id, orders.into_iter().map(|order| order.command).collect());
+            self.fact(&Fact::FeedRestarted {
                 node: id,
                 boot,
                 state: &state,
@@ -572,21 +578,21 @@ impl World {
         };
         process.fed = change.revision.0;
         process.fed_state = Arc::clone(&change.state);
-        let of_nodes = change.events.iter().any(Event::is_of_nodes);
+        let of_nodes = change.events.iter().any(Event::is_node_event);
         let orders = process.reconciler.change(&change.events, &change.state);
         if of_nodes {
             let state = Arc::clone(&change.state);
             self.link_nodes(id, &state);
         }
-        self.order_engine(id, orders.into_iter().map(|order| order.command).collect());
+        self.command_engine(id, orders.into_iter().map(|order| order.command).collect());
         let process = self.process(id);
         process
             .checkpoints
             .handle_events(&change.before, &change.events);
-        process.rooms.pass_on(now, wall, &change);
+        process.rooms.dispatch_change(now, wall, &change);
         let boot = process.boot;
         let more = !process.feed.is_empty();
-        self.fact(&Fact::Fed {
+        self.fact(&Fact::FeedAdvanced {
             node: id,
             boot,
             change: &change,
@@ -597,14 +603,14 @@ impl World {
         }
     }
 
-    fn order_engine(&mut self, id: u64, commands: Vec<EngineCommand>) {
+    fn command_engine(&mut self, id: u64, commands: Vec<EngineCommand>) {
         let keeps_relays = self.bug == Some(Bug::RelayLeaked);
         let process = self.process(id);
         for command in commands {
             if keeps_relays && matches!(command, EngineCommand::StopRelayTo { .. }) {
                 continue;
             }
-            process.engine.order(command);
+            process.engine.handle_command(command);
         }
     }
 

@@ -12,10 +12,10 @@ use flotilla_signal::media::{self, Channel, Target};
 
 use crate::bug::Bug;
 use crate::message::{Association, Message};
-use crate::net::End;
+use crate::net::Endpoint;
+use crate::observer::{Fact, Packet};
 use crate::time::ms;
-use crate::witness::{Fact, Packet};
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// The media connection of one session.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub struct Engine {
 
 impl Engine {
     /// Handles a command from the reconciler.
-    pub fn order(&mut self, command: Command) {
+    pub fn handle_command(&mut self, command: Command) {
         match command {
             Command::SetLink { node, boot, .. } => {
                 self.links.insert(node, boot);
@@ -116,7 +116,7 @@ fn described(track: &Track) -> Vec<TrackCodec> {
 
 impl World {
     /// Handles a media command from a session.
-    pub fn order(&mut self, id: u64, key: u64, client: usize, command: media::Command) {
+    pub fn media_command(&mut self, id: u64, key: u64, client: usize, command: media::Command) {
         let boot = self.process(id).boot;
         if let media::Command::CreatePeers { .. } = &command {
             let peer = Peer {
@@ -128,7 +128,7 @@ impl World {
             };
             self.process(id).engine.peers.insert(key, peer);
             let wait = self.rng.range(ms(20), ms(120));
-            self.after(wait, What::Check(id, boot, key));
+            self.after(wait, SimEvent::Check(id, boot, key));
             return;
         }
         let Some(peer) = self.process(id).engine.peers.get_mut(&key) else {
@@ -144,7 +144,7 @@ impl World {
                     codecs,
                 };
                 let wait = self.rng.range(ms(10), ms(80));
-                self.after(wait, What::Engine(id, boot, key, Box::new(event)));
+                self.after(wait, SimEvent::Engine(id, boot, key, Box::new(event)));
             }
             media::Command::Unpublish { track } => {
                 peer.tracks.remove(&track);
@@ -161,7 +161,7 @@ impl World {
                 payload,
             } => {
                 let is_quiet = peer.quiet;
-                if self.may_send(id) && !is_quiet && !self.process(id).has_held(key) {
+                if self.may_send(id) && !is_quiet && !self.process(id).has_queued_data(key) {
                     let association = Association {
                         node: id,
                         boot,
@@ -171,10 +171,15 @@ impl World {
                         association,
                         payload,
                     };
-                    let lane = association.lane();
-                    self.stream(End::Node(id), End::Client(client), lane, message);
+                    let stream_id = association.stream_id();
+                    self.stream(
+                        Endpoint::Node(id),
+                        Endpoint::Client(client),
+                        stream_id,
+                        message,
+                    );
                 } else {
-                    self.process(id).engine_held(key, payload);
+                    self.process(id).queue_data(key, payload);
                 }
             }
             _ => {}
@@ -198,12 +203,12 @@ impl World {
         };
         if self.may_send(id) {
             self.datagram(
-                End::Node(id),
-                End::Client(client),
+                Endpoint::Node(id),
+                Endpoint::Client(client),
                 Message::Check { association },
             );
         }
-        self.after(ms(200), What::Check(id, boot, key));
+        self.after(ms(200), SimEvent::Check(id, boot, key));
     }
 
     /// Marks a session's peer as connected and opens its data channels.
@@ -222,7 +227,7 @@ impl World {
             events.push(media::Event::ChannelOpen { target, channel });
         }
         for event in events {
-            self.after(10, What::Engine(id, boot, key, Box::new(event)));
+            self.after(10, SimEvent::Engine(id, boot, key, Box::new(event)));
         }
     }
 
@@ -252,7 +257,7 @@ impl World {
                 number,
                 boot,
             };
-            self.datagram(End::Node(id), End::Node(node.0), message);
+            self.datagram(Endpoint::Node(id), Endpoint::Node(node.0), message);
         }
         self.forward(id, &track, epoch, number);
     }
@@ -301,7 +306,9 @@ impl World {
                 boot,
                 key,
             };
-            let heard = !self.net.is_cut(End::Node(id), End::Client(client));
+            let is_delivered = !self
+                .net
+                .is_cut(Endpoint::Node(id), Endpoint::Client(client));
             self.fact(&Fact::Sent(&Packet {
                 node: id,
                 subscriber: &sid,
@@ -310,8 +317,8 @@ impl World {
                 epoch,
                 number,
             }));
-            if heard {
-                self.clients[client].hears(self.now, association, track);
+            if is_delivered {
+                self.clients[client].receive_packet(self.now, association, track);
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Injects and reverts the faults of a plan. Also simulates an administrator whose requests race
-//! with the faults.
+//! Injects and reverts the faults of a simulation plan. Also simulates an administrator that sends
+//! requests during the faults.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,13 @@ use flotilla_model::command::{Command, ParticipantUpdate, Reply};
 use flotilla_model::id::{Identity, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 
-use crate::net::{CLEAR, End};
+use crate::net::{Endpoint, NORMAL};
 use crate::node::{DISK, FEED, Failure, Waiter};
+use crate::observer::Fact;
 use crate::plan::{Kind, Target};
 use crate::raft::Members;
 use crate::time::{Time, WallClock, ms};
-use crate::witness::Fact;
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// The action that reverts a fault.
 #[derive(Debug)]
@@ -22,11 +22,11 @@ pub enum Undo {
     /// Restarts these nodes.
     Start(Vec<u64>),
     /// Resumes a paused process.
-    Thaw(u64),
+    Unpause(u64),
     /// Restores these directed links.
-    Mend(Vec<(End, End)>),
+    RestoreLinks(Vec<(Endpoint, Endpoint)>),
     /// Stops flapping. Holds the links and whether they are currently cut.
-    Flap(Vec<(End, End)>, bool),
+    Flap(Vec<(Endpoint, Endpoint)>, bool),
     /// Ends a node's crash loop.
     Crashes(u64),
     /// Restores normal network delay and loss.
@@ -46,8 +46,8 @@ const CLOCK_SKEW_MS: u64 = 5_000;
 /// Minimum and maximum time between state changes of a flapping link.
 const FLAP: (u64, u64) = (ms(200), ms(1500));
 /// Downtime ranges of a process in a crash loop: the usual range and a longer one.
-const AWAY: [(u64, u64); 2] = [(ms(1), ms(20)), (ms(20), ms(300))];
-const LIVES: (u64, u64) = (ms(1), ms(1500));
+const DOWNTIME: [(u64, u64); 2] = [(ms(1), ms(20)), (ms(20), ms(300))];
+const UPTIME: (u64, u64) = (ms(1), ms(1500));
 
 impl World {
     fn find(&mut self, target: Target) -> u64 {
@@ -86,25 +86,25 @@ impl World {
         found.or_else(|| running.first().copied()).unwrap_or(1)
     }
 
-    fn ends(&self) -> (Vec<End>, Vec<End>) {
-        let nodes = self.nodes.keys().map(|id| End::Node(*id)).collect();
-        let clients = (0..self.clients.len()).map(End::Client).collect();
+    fn ends(&self) -> (Vec<Endpoint>, Vec<Endpoint>) {
+        let nodes = self.nodes.keys().map(|id| Endpoint::Node(*id)).collect();
+        let clients = (0..self.clients.len()).map(Endpoint::Client).collect();
         (nodes, clients)
     }
 
-    fn cut(&mut self, ways: Vec<(End, End)>) -> Undo {
-        for (from, to) in &ways {
+    fn cut(&mut self, links: Vec<(Endpoint, Endpoint)>) -> Undo {
+        for (from, to) in &links {
             self.net.cut(self.now, *from, *to);
         }
-        Undo::Mend(ways)
+        Undo::RestoreLinks(links)
     }
 
-    fn ways(&mut self, kind: Kind, id: u64) -> Vec<(End, End)> {
+    fn links(&mut self, kind: Kind, id: u64) -> Vec<(Endpoint, Endpoint)> {
         let (nodes, clients) = self.ends();
-        let own = End::Node(id);
-        let others: Vec<End> = nodes.iter().copied().filter(|end| *end != own).collect();
-        let there = |ends: &[End]| ends.iter().map(|end| (own, *end)).collect::<Vec<_>>();
-        let back = |ends: &[End]| ends.iter().map(|end| (*end, own)).collect::<Vec<_>>();
+        let own = Endpoint::Node(id);
+        let others: Vec<Endpoint> = nodes.iter().copied().filter(|end| *end != own).collect();
+        let there = |ends: &[Endpoint]| ends.iter().map(|end| (own, *end)).collect::<Vec<_>>();
+        let back = |ends: &[Endpoint]| ends.iter().map(|end| (*end, own)).collect::<Vec<_>>();
         match kind {
             Kind::Isolate | Kind::Flap => [there(&others), back(&others)].concat(),
             Kind::Vanish => [
@@ -133,21 +133,21 @@ impl World {
             _ => {
                 // Split nodes and clients randomly into two partitions.
                 let mut side = BTreeSet::from([own]);
-                let all: Vec<End> = others.iter().chain(&clients).copied().collect();
+                let all: Vec<Endpoint> = others.iter().chain(&clients).copied().collect();
                 for end in &all {
                     if self.rng.per_mille(450) {
                         side.insert(*end);
                     }
                 }
-                let mut ways = Vec::new();
+                let mut links = Vec::new();
                 for one in nodes.iter().chain(&clients) {
                     for other in nodes.iter().chain(&clients) {
                         if side.contains(one) != side.contains(other) {
-                            ways.push((*one, *other));
+                            links.push((*one, *other));
                         }
                     }
                 }
-                ways
+                links
             }
         }
     }
@@ -160,7 +160,7 @@ impl World {
         let fault = self.plan.faults[number];
         let id = self.find(fault.target);
         self.mark(id);
-        self.witness
+        self.observer
             .coverage
             .fault(fault.kind, self.nodes[&id].replica.leads());
         let undo = match fault.kind {
@@ -181,27 +181,27 @@ impl World {
                     return;
                 }
                 node.stalled = Some(Vec::new());
-                Undo::Thaw(id)
+                Undo::Unpause(id)
             }
             Kind::Flap => {
-                let ways = self.ways(fault.kind, id);
-                self.after(0, What::Flap(number, true));
-                Undo::Flap(ways, false)
+                let links = self.links(fault.kind, id);
+                self.after(0, SimEvent::Flap(number, true));
+                Undo::Flap(links, false)
             }
             Kind::Crashes => {
-                self.after(0, What::Flap(number, true));
+                self.after(0, SimEvent::Flap(number, true));
                 Undo::Crashes(id)
             }
             Kind::Slow => {
-                self.net.weather.delay = (ms(20), ms(120));
+                self.net.conditions.delay = (ms(20), ms(120));
                 Undo::Clear
             }
             Kind::Far => {
-                self.net.weather.delay = (ms(50), ms(50));
+                self.net.conditions.delay = (ms(50), ms(50));
                 Undo::Clear
             }
             Kind::Lossy => {
-                self.net.weather = crate::net::Weather {
+                self.net.conditions = crate::net::Conditions {
                     delay: (300, ms(60)),
                     loss: 120,
                     double: 60,
@@ -210,8 +210,8 @@ impl World {
                 Undo::Clear
             }
             Kind::Clock => {
-                // Up to the skew allowed at join, and a hundred times the drift of an ordinary
-                // clock.
+                // Pick an offset within the skew that joining nodes may have. Pick a drift of up to
+                // 1%, a hundred times that of an ordinary clock.
                 let offset_ms = self.rng.below(2 * CLOCK_SKEW_MS) as i64 - CLOCK_SKEW_MS as i64;
                 let drift_ppm = self.rng.below(20_000) as i64 - 10_000;
                 self.node(id).wall = WallClock {
@@ -246,12 +246,12 @@ impl World {
                 return;
             }
             kind => {
-                let ways = self.ways(kind, id);
-                self.cut(ways)
+                let links = self.links(kind, id);
+                self.cut(links)
             }
         };
         self.undo.insert(number, undo);
-        self.after(ms(fault.for_ms), What::Undo(number));
+        self.after(ms(fault.for_ms), SimEvent::Undo(number));
     }
 
     /// Toggles a flapping link or a crash-looping process, and schedules the next toggle.
@@ -259,9 +259,9 @@ impl World {
         if let Some(Undo::Crashes(id)) = self.undo.get(&number) {
             let id = *id;
             let (least, most) = if on {
-                AWAY[usize::from(self.rng.per_mille(300))]
+                DOWNTIME[usize::from(self.rng.per_mille(300))]
             } else {
-                LIVES
+                UPTIME
             };
             if on {
                 self.kill(id, false);
@@ -269,26 +269,26 @@ impl World {
                 self.start(id);
             }
             let wait = self.rng.range(least, most);
-            self.after(wait, What::Flap(number, !on));
+            self.after(wait, SimEvent::Flap(number, !on));
             return;
         }
-        let Some(Undo::Flap(ways, is_cut)) = self.undo.get_mut(&number) else {
+        let Some(Undo::Flap(links, is_cut)) = self.undo.get_mut(&number) else {
             return;
         };
         if *is_cut != on {
             *is_cut = on;
-            let ways = ways.clone();
-            for (from, to) in ways {
+            let links = links.clone();
+            for (from, to) in links {
                 if on {
                     self.net.cut(self.now, from, to);
                 } else {
-                    self.net.mend(from, to);
+                    self.net.restore(from, to);
                 }
             }
             self.free_streams();
         }
         let wait = self.rng.range(FLAP.0, FLAP.1);
-        self.after(wait, What::Flap(number, !on));
+        self.after(wait, SimEvent::Flap(number, !on));
     }
 
     /// Reverts the plan's fault with index `number`.
@@ -303,18 +303,18 @@ impl World {
                 }
             }
             Undo::Crashes(id) => self.start(id),
-            Undo::Thaw(id) => self.thaw(id),
-            Undo::Mend(ways) => {
-                for (from, to) in ways {
-                    self.net.mend(from, to);
+            Undo::Unpause(id) => self.unpause(id),
+            Undo::RestoreLinks(links) => {
+                for (from, to) in links {
+                    self.net.restore(from, to);
                 }
             }
-            Undo::Flap(ways, is_cut) => {
-                for (from, to) in ways.into_iter().filter(|_| is_cut) {
-                    self.net.mend(from, to);
+            Undo::Flap(links, is_cut) => {
+                for (from, to) in links.into_iter().filter(|_| is_cut) {
+                    self.net.restore(from, to);
                 }
             }
-            Undo::Clear => self.net.weather = CLEAR,
+            Undo::Clear => self.net.conditions = NORMAL,
             Undo::Disk(id) => self.node(id).disk = DISK,
             Undo::Feed(id) => self.node(id).feed = FEED,
             Undo::Serve(id) => self.set_state(id, NodeState::Serving),
@@ -323,7 +323,7 @@ impl World {
         self.free_streams();
     }
 
-    fn thaw(&mut self, id: u64) {
+    fn unpause(&mut self, id: u64) {
         if let Some(stalled) = self.node(id).stalled.take() {
             for what in stalled {
                 self.after(0, what);
@@ -337,11 +337,11 @@ impl World {
         for number in open {
             self.end_fault(number);
         }
-        self.net.mend_all();
-        self.net.weather = CLEAR;
+        self.net.restore_all();
+        self.net.conditions = NORMAL;
         let all: Vec<u64> = self.nodes.keys().copied().collect();
         for id in all {
-            self.thaw(id);
+            self.unpause(id);
             self.node(id).disk = DISK;
             self.node(id).feed = FEED;
             self.start(id);
@@ -365,7 +365,7 @@ impl World {
 
     /// Retries membership changes until they take effect, as an operator would. An isolated leader
     /// may have accepted a change without committing it.
-    fn keep_members(&mut self) {
+    fn reconcile_members(&mut self) {
         let Some(leader) = self.newest_leader() else {
             return;
         };
@@ -445,7 +445,7 @@ impl World {
         );
         self.kill(id, false);
         self.node(id).removed = true;
-        self.witness.coverage.removed += 1;
+        self.observer.coverage.removed += 1;
         true
     }
 
@@ -469,16 +469,16 @@ impl World {
             self.nodes
                 .insert(id, crate::node::Node::new(id, Members::default(), bug));
             self.start(id);
-            self.witness.coverage.added += 1;
+            self.observer.coverage.added += 1;
         }
     }
 
     /// Records whether a quorum of voters is available and whether it has a leader.
     pub fn note_quorum(&mut self) {
         if !self.net.joins_nodes() {
-            self.witness.cut(self.now);
+            self.observer.cut(self.now);
         }
-        let is_lossy = self.net.weather.loss >= 50;
+        let is_lossy = self.net.conditions.loss >= 50;
         let leader = self
             .nodes
             .values()
@@ -488,8 +488,12 @@ impl World {
             .unwrap_or_default();
         let reaches = |one: &u64, other: &u64| {
             one == other
-                || !self.net.is_cut(End::Node(*one), End::Node(*other))
-                    && !self.net.is_cut(End::Node(*other), End::Node(*one))
+                || !self
+                    .net
+                    .is_cut(Endpoint::Node(*one), Endpoint::Node(*other))
+                    && !self
+                        .net
+                        .is_cut(Endpoint::Node(*other), Endpoint::Node(*one))
         };
         let works = |id: &u64| {
             let node = self.nodes.get(id);
@@ -500,8 +504,8 @@ impl World {
             let reached = working.iter().filter(|other| reaches(one, other)).count();
             reached > voters.len() / 2
         });
-        let calm = !is_lossy && self.net.weather.delay.1 < ms(50);
-        let all_well = working.len()
+        let steady = !is_lossy && self.net.conditions.delay.1 < ms(50);
+        let all_healthy = working.len()
             == self
                 .nodes
                 .values()
@@ -509,19 +513,20 @@ impl World {
                 .count()
                 .min(voters.len())
             && self.net.is_whole();
-        self.witness.quorum(self.now, can && calm, all_well && calm);
+        self.observer
+            .quorum(self.now, can && steady, all_healthy && steady);
         let leads = |one: &u64| {
             let reached = working.iter().filter(|other| reaches(one, other)).count();
             self.nodes[one].replica.leads() && reached > voters.len() / 2
         };
         let is_led = working.iter().any(leads);
-        let leaderless = self.witness.leaderless(self.now, can && !is_led);
-        self.fact(&Fact::Watched { leaderless });
+        let leaderless = self.observer.leaderless(self.now, can && !is_led);
+        self.fact(&Fact::LeaderSample { leaderless });
     }
 
     /// Occasionally updates metadata or removes a participant, as a server API caller would.
     pub fn administrate(&mut self) {
-        self.keep_members();
+        self.reconcile_members();
         if self.clients.is_empty() {
             return;
         }
@@ -552,8 +557,8 @@ impl World {
                 metadata: format!("r{stamp}"),
             },
             50..56 if !self.healed => {
-                // Tokens carry the true time in whole seconds. Round up to revoke all tokens issued
-                // so far.
+                // A token's issue time is in whole seconds and has no clock skew. Round up, so that
+                // all tokens issued so far are revoked.
                 let before = UnixMillis((1_700_000_000 + stamp / 1_000_000 + 1) * 1000);
                 self.fact(&Fact::Removes { client: number });
                 Command::Leave {
@@ -570,10 +575,10 @@ impl World {
         self.propose(at, command, Waiter::Admin(stamp));
     }
 
-    /// Counts an administrator's command if it succeeded.
+    /// Increments the coverage counter for administrator commands if the command succeeded.
     pub fn admin_decided(&mut self, _operation: u64, result: &Result<Reply, Failure>) {
         if result.is_ok() {
-            self.witness.coverage.administered += 1;
+            self.observer.coverage.administered += 1;
         }
     }
 

@@ -1,7 +1,7 @@
 //! The invariants that every run must satisfy, one per file. Numbers such as I2 refer to the list
 //! in `docs/testing.md`.
 
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 use crate::world::World;
 
 pub mod acknowledged;
@@ -14,6 +14,7 @@ pub mod homes;
 pub mod leader;
 pub mod leaks;
 pub mod log;
+pub mod node_loss;
 pub mod once;
 pub mod owner;
 pub mod presence;
@@ -25,18 +26,17 @@ pub mod serving;
 pub mod sid;
 pub mod state;
 pub mod time;
-pub mod verdict;
 
 /// A property that must hold during a run or at its end.
 pub trait Invariant {
     /// Returns the name shown in violations.
     fn name(&self) -> &'static str;
 
-    /// Checks one fact.
+    /// Checks one observed simulation event against the invariant.
     ///
     /// # Errors
     /// Returns a description of the violation.
-    fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String>;
+    fn observe(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String>;
 
     /// Checks the final state, after the cluster has settled.
     ///
@@ -51,27 +51,27 @@ pub trait Invariant {
 #[must_use]
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
-        Box::<state::Equal>::default(),
-        Box::<log::Stays>::default(),
-        Box::<leader::One>::default(),
-        Box::<election::Ends>::default(),
-        Box::<acknowledged::Kept>::default(),
-        Box::<once::Applied>::default(),
-        Box::<owner::One>::default(),
-        Box::<serving::One>::default(),
-        Box::<fence::Order>::default(),
-        Box::<verdict::Sound>::default(),
-        Box::<feed::Whole>::default(),
-        Box::<presence::True>::default(),
+        Box::<state::StateMachineSafety>::default(),
+        Box::<log::LeaderCompleteness>::default(),
+        Box::<leader::ElectionSafety>::default(),
+        Box::<election::ElectionLiveness>::default(),
+        Box::<acknowledged::Durability>::default(),
+        Box::<once::AppliedOnce>::default(),
+        Box::<owner::SingleOwner>::default(),
+        Box::<serving::SingleHome>::default(),
+        Box::<fence::EpochOrder>::default(),
+        Box::<node_loss::NodeLossSafety>::default(),
+        Box::<feed::GaplessFeed>::default(),
+        Box::<presence::Presence>::default(),
         Box::<sid::Stable>::default(),
         Box::<data::ExactlyOnce>::default(),
-        Box::<relay::Needed>::default(),
-        Box::<revocation::Holds>::default(),
-        Box::<room::One>::default(),
-        Box::<homes::Spread>::default(),
+        Box::<relay::RelaysMatchRoutes>::default(),
+        Box::<revocation::Revocation>::default(),
+        Box::<room::SingleRoom>::default(),
+        Box::<homes::LiveHomes>::default(),
         Box::<read::Fresh>::default(),
-        Box::<time::Rises>::default(),
-        Box::<convergence::Reached>::default(),
-        Box::<leaks::None>::default(),
+        Box::<time::MonotonicTime>::default(),
+        Box::<convergence::Convergence>::default(),
+        Box::<leaks::NoLeaks>::default(),
     ]
 }

@@ -2,7 +2,7 @@
 //! messages.
 //!
 //! A link numbers its frames and buffers them until they are acknowledged. It retransmits them
-//! after a reconnect, as long as both processes live.
+//! after a reconnect, unless either process has restarted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,49 +19,49 @@ use tokio::sync::oneshot;
 
 use crate::bug::Bug;
 use crate::message::Message;
-use crate::net::End;
-use crate::node::{Claiming, LettingGo};
+use crate::net::Endpoint;
+use crate::node::{IncomingClaim, OutgoingClaim};
+use crate::observer::Fact;
 use crate::time::{ms, secs};
-use crate::witness::Fact;
 use crate::world::World;
 
 /// Idle timeout after which a link reconnects.
 const SILENCE_MAX: u64 = secs(3);
 /// Interval between connection attempts.
 const RETRY: u64 = ms(300);
-/// Timeout for the replies to a claim.
-const CLAIM_MAX: u64 = ms(600);
-/// Timeout for claim replies from nodes that are declared lost.
-const CLAIM_LOST_MAX: u64 = ms(20);
+/// Timeout for the other nodes' replies when a new home claims a session.
+const CLAIM_TIMEOUT: u64 = ms(600);
+/// Shorter timeout for replies to a session claim, used for nodes that are declared lost.
+const LOST_NODE_CLAIM_TIMEOUT: u64 = ms(20);
 /// Timeout for a session to stop after another node claims it.
-const LET_GO_MAX: u64 = ms(200);
-/// Base stream id of mesh links.
+const RELEASE_TIMEOUT: u64 = ms(200);
+/// First simulated stream id for mesh links.
 const MESH: u64 = 1 << 40;
 
 impl World {
     /// Dispatches a message that arrives at a node.
-    pub fn node_receives(&mut self, id: u64, from: End, message: Message) {
+    pub fn node_receives(&mut self, id: u64, from: Endpoint, message: Message) {
         if self.node(id).process.is_none() {
             self.answer_for_dead(id, from, &message);
             return;
         }
         match (from, message) {
-            (End::Node(from), Message::Raft(message)) => {
+            (Endpoint::Node(from), Message::Raft(message)) => {
                 if !self.node(id).removed {
                     self.raft_receives(id, from, message);
                 }
             }
             (
-                End::Node(from),
+                Endpoint::Node(from),
                 message @ (Message::Hello { .. }
                 | Message::Welcome { .. }
                 | Message::Frame { .. }
-                | Message::Beat { .. }
-                | Message::Echo { .. }
+                | Message::Heartbeat { .. }
+                | Message::HeartbeatAck { .. }
                 | Message::Acknowledge { .. }),
             ) => self.link_receives(id, from, message),
             (
-                End::Node(from),
+                Endpoint::Node(from),
                 Message::Claim {
                     id: number,
                     request,
@@ -69,14 +69,14 @@ impl World {
             ) => {
                 self.claimed_by(id, from, number, request);
             }
-            (End::Node(_), Message::Held { id: number, reply }) => {
+            (Endpoint::Node(_), Message::ClaimReply { id: number, reply }) => {
                 if let Some(claiming) = self.process(id).claiming.get_mut(&number) {
                     claiming.open.remove(&reply.answered_by());
                     claiming.replies.push(reply.into_reply());
                 }
             }
             (
-                End::Node(from),
+                Endpoint::Node(from),
                 Message::Relay {
                     track,
                     epoch,
@@ -86,26 +86,26 @@ impl World {
             ) => {
                 self.engine_relayed(id, from, boot, track, epoch, number);
             }
-            (End::Node(from), message) => self.sign_receives(id, from, message),
-            (End::Client(client), message) => self.session_receives(id, client, message),
+            (Endpoint::Node(from), message) => self.liveness_receives(id, from, message),
+            (Endpoint::Client(client), message) => self.session_receives(id, client, message),
         }
     }
 
     /// Resets or refuses a connection to an exited process, as the kernel does if the machine has
     /// power.
-    fn answer_for_dead(&mut self, id: u64, from: End, message: &Message) {
+    fn answer_for_dead(&mut self, id: u64, from: Endpoint, message: &Message) {
         if !self.node(id).powered {
             return;
         }
-        let own = End::Node(id);
+        let own = Endpoint::Node(id);
         match message {
             Message::Ping { .. }
             | Message::Hello { .. }
             | Message::Frame { .. }
-            | Message::Beat { .. } => {
+            | Message::Heartbeat { .. } => {
                 self.datagram(own, from, Message::Refused { broke: true });
             }
-            Message::Knock => self.datagram(own, from, Message::Refused { broke: false }),
+            Message::ConnectProbe => self.datagram(own, from, Message::Refused { broke: false }),
             Message::Open { connection, .. } => {
                 let message = Message::Denied {
                     connection: *connection,
@@ -138,7 +138,7 @@ impl World {
         }
         self.listen_to(id, &others);
         if is_idle(state) {
-            self.process(id).book.keep_former_promises();
+            self.process(id).liveness.honor_previous_grace();
         }
     }
 
@@ -166,20 +166,27 @@ impl World {
         self.sessions_soon(id);
     }
 
-    fn lane(boot: u64, stream: u64) -> u64 {
+    fn stream_id(boot: u64, stream: u64) -> u64 {
         MESH + boot * 4096 + stream
     }
 
-    /// Sends a reliable frame to node `to`, optionally for one boot id only. Returns false if there
-    /// is no link.
-    pub fn send_frame(&mut self, id: u64, to: u64, meant: Option<BootId>, body: Body) -> bool {
+    /// Sends a reliable frame to node `to`. With `target_boot`, the frame is dropped if that
+    /// process restarts. Returns false if there is no link.
+    pub fn send_frame(
+        &mut self,
+        id: u64,
+        to: u64,
+        target_boot: Option<BootId>,
+        body: Body,
+    ) -> bool {
         let process = self.process(id);
         let boot = process.boot;
         let Some(link) = process.links.get_mut(&to) else {
             return false;
         };
         link.sequence += 1;
-        link.kept.push_back((link.sequence, meant, body.clone()));
+        link.unacked
+            .push_back((link.sequence, target_boot, body.clone()));
         if link.connected {
             let (stream, sequence) = (link.stream, link.sequence);
             let message = Message::Frame {
@@ -189,9 +196,9 @@ impl World {
                 body: Box::new(body),
             };
             self.stream(
-                End::Node(id),
-                End::Node(to),
-                Self::lane(boot.0, stream),
+                Endpoint::Node(id),
+                Endpoint::Node(to),
+                Self::stream_id(boot.0, stream),
                 message,
             );
         }
@@ -215,7 +222,7 @@ impl World {
         let mut hellos = Vec::new();
         let mut beats = Vec::new();
         for (other, link) in &mut process.links {
-            if link.connected && now - link.heard > SILENCE_MAX {
+            if link.connected && now - link.last_response_at > SILENCE_MAX {
                 link.connected = false;
             }
             if !link.connected && link.retry <= now {
@@ -228,15 +235,15 @@ impl World {
         }
         for (other, stream) in hellos {
             let message = Message::Hello { boot, stream };
-            self.datagram(End::Node(id), End::Node(other), message);
+            self.datagram(Endpoint::Node(id), Endpoint::Node(other), message);
         }
         for (other, stream) in beats {
             let sent = now;
-            let message = Message::Beat { boot, stream, sent };
+            let message = Message::Heartbeat { boot, stream, sent };
             self.stream(
-                End::Node(id),
-                End::Node(other),
-                Self::lane(boot.0, stream),
+                Endpoint::Node(id),
+                Endpoint::Node(other),
+                Self::stream_id(boot.0, stream),
                 message,
             );
         }
@@ -245,7 +252,7 @@ impl World {
     fn link_receives(&mut self, id: u64, from: u64, message: Message) {
         let (now, instant, base) = (self.now, self.instant(), self.base);
         let repeats = self.bug == Some(Bug::MeshRepeats);
-        let (own, other) = (End::Node(id), End::Node(from));
+        let (own, other) = (Endpoint::Node(id), Endpoint::Node(from));
         let process = self.process(id);
         match message {
             Message::Hello { boot, stream } => {
@@ -280,13 +287,14 @@ impl World {
                 }
                 if let Some(known) = link.boot.filter(|known| *known != boot) {
                     // The peer restarted, so drop the frames addressed to its previous process.
-                    link.kept.retain(|(_, meant, _)| *meant != Some(known));
+                    link.unacked
+                        .retain(|(_, target_boot, _)| *target_boot != Some(known));
                 }
                 link.boot = Some(boot);
                 link.connected = true;
-                link.heard = now;
-                link.kept.retain(|(number, ..)| *number > sequence);
-                let again: Vec<_> = link.kept.iter().cloned().collect();
+                link.last_response_at = now;
+                link.unacked.retain(|(number, ..)| *number > sequence);
+                let again: Vec<_> = link.unacked.iter().cloned().collect();
                 for (sequence, _, body) in again {
                     let message = Message::Frame {
                         boot: own_boot,
@@ -294,7 +302,7 @@ impl World {
                         sequence,
                         body: Box::new(body),
                     };
-                    self.stream(own, other, Self::lane(own_boot.0, stream), message);
+                    self.stream(own, other, Self::stream_id(own_boot.0, stream), message);
                 }
             }
             Message::Frame {
@@ -319,31 +327,36 @@ impl World {
                     self.take_body(id, from, boot, *body);
                 }
             }
-            Message::Beat { boot, stream, sent } => {
+            Message::Heartbeat { boot, stream, sent } => {
                 let sender = process.senders.entry(from).or_default();
                 if sender.boot == boot && sender.stream == stream {
-                    process.book.reached(NodeId(from), boot, None, instant);
+                    process
+                        .liveness
+                        .record_link_message(NodeId(from), boot, None, instant);
                     let boot = process.boot;
-                    self.datagram(own, other, Message::Echo { boot, stream, sent });
+                    self.datagram(own, other, Message::HeartbeatAck { boot, stream, sent });
                 }
             }
-            Message::Echo { boot, stream, sent } => {
+            Message::HeartbeatAck { boot, stream, sent } => {
                 if let Some(link) = process.links.get_mut(&from)
                     && link.stream == stream
                 {
-                    link.heard = now;
-                    process
-                        .book
-                        .reached(NodeId(from), boot, Some(base.instant(sent)), instant);
+                    link.last_response_at = now;
+                    process.liveness.record_link_message(
+                        NodeId(from),
+                        boot,
+                        Some(base.instant(sent)),
+                        instant,
+                    );
                 }
             }
             Message::Acknowledge { stream, sequence } => {
                 if let Some(link) = process.links.get_mut(&from)
                     && link.stream == stream
                 {
-                    link.heard = now;
+                    link.last_response_at = now;
                     if !repeats {
-                        link.kept.retain(|(number, ..)| *number > sequence);
+                        link.unacked.retain(|(number, ..)| *number > sequence);
                     }
                 }
             }
@@ -354,13 +367,13 @@ impl World {
     fn take_body(&mut self, id: u64, from: u64, boot: BootId, mut body: Body) {
         let now = self.instant();
         if let Body::Data(data) = &body {
-            self.fact(&Fact::TakesData {
+            self.fact(&Fact::NodeReceivedData {
                 node: id,
                 from,
                 data,
             });
         }
-        if self.bug == Some(Bug::AheadNotWaited)
+        if self.bug == Some(Bug::DataBeforeRevision)
             && let Body::Data(data) = &mut body
         {
             data.revision = 0;
@@ -378,7 +391,8 @@ impl World {
         self.rooms_changed(id);
     }
 
-    /// Sends a session's claim to all connected nodes, which reply with their state of the session.
+    /// Claims a session for its new home. Sends the claim to all connected nodes, which reply with
+    /// the session state that they store.
     pub fn claim(
         &mut self,
         id: u64,
@@ -388,7 +402,7 @@ impl World {
         epoch: Epoch,
         replaced: Option<Epoch>,
     ) {
-        let asked = self.now;
+        let sent_at = self.now;
         let process = self.process(id);
         let open: BTreeSet<u64> = process
             .links
@@ -399,16 +413,16 @@ impl World {
         let number = process.number();
         process.claiming.insert(
             number,
-            Claiming {
+            OutgoingClaim {
                 key,
                 open: open.clone(),
                 replies: Vec::new(),
                 epoch,
                 replaced,
-                asked,
+                sent_at,
             },
         );
-        if self.bug == Some(Bug::FormerHomeKeepsOn) {
+        if self.bug == Some(Bug::PreviousHomeKeepsServing) {
             return;
         }
         for other in open {
@@ -422,63 +436,62 @@ impl World {
                 id: number,
                 request,
             };
-            self.stream(End::Node(id), End::Node(other), 2, message);
+            self.stream(Endpoint::Node(id), Endpoint::Node(other), 2, message);
         }
     }
 
     fn claimed_by(&mut self, id: u64, from: u64, number: u64, request: proto::ClaimRequest) {
         let (room, sid) = (RoomName(request.room), ParticipantSid(request.sid));
-        let (let_go, gone) = oneshot::channel();
-        let deadline = self.now + LET_GO_MAX;
+        let (release_tx, released) = oneshot::channel();
+        let deadline = self.now + RELEASE_TIMEOUT;
         let process = self.process(id);
         let served = process
             .rooms
-            .let_go(&room, &sid, Epoch(request.epoch), let_go);
-        process.letting_go.push(LettingGo {
+            .release(&room, &sid, Epoch(request.epoch), release_tx);
+        process.incoming_claims.push(IncomingClaim {
             from,
             id: number,
             room,
             sid,
-            gone: served.then_some(gone),
+            released: served.then_some(released),
             deadline,
         });
         self.sessions_soon(id);
         self.answer_claims(id);
     }
 
-    /// Replies to each incoming claim whose local session has stopped or timed out.
+    /// Replies to other nodes' session claims, once the claimed local session has stopped or the
+    /// wait for it has timed out.
     pub fn answer_claims(&mut self, id: u64) {
         let (now, instant) = (self.now, self.instant());
         let process = self.process(id);
         let mut answers = Vec::new();
         let mut waiting = Vec::new();
-        for mut letting in std::mem::take(&mut process.letting_go) {
-            let is_gone = letting
-                .gone
+        for mut claim in std::mem::take(&mut process.incoming_claims) {
+            let is_gone = claim
+                .released
                 .as_mut()
-                .is_none_or(|gone| gone.try_recv().is_ok());
-            if is_gone || letting.deadline <= now {
+                .is_none_or(|released| released.try_recv().is_ok());
+            if is_gone || claim.deadline <= now {
                 let reply = proto::ClaimReply {
-                    served: letting.gone.is_some(),
-                    ..process
-                        .rooms
-                        .claim_reply(instant, &letting.room, &letting.sid)
+                    served: claim.released.is_some(),
+                    ..process.rooms.claim_reply(instant, &claim.room, &claim.sid)
                 };
-                let reply = process.checkpoints.complete_reply(&letting.sid, reply);
-                answers.push((letting.from, letting.id, reply));
+                let reply = process.checkpoints.complete_reply(&claim.sid, reply);
+                answers.push((claim.from, claim.id, reply));
             } else {
-                waiting.push(letting);
+                waiting.push(claim);
             }
         }
-        process.letting_go = waiting;
+        process.incoming_claims = waiting;
         for (to, number, reply) in answers {
-            let reply = Box::new(HeldReply { by: id, reply });
-            let message = Message::Held { id: number, reply };
-            self.stream(End::Node(id), End::Node(to), 3, message);
+            let reply = Box::new(PeerClaimReply { by: id, reply });
+            let message = Message::ClaimReply { id: number, reply };
+            self.stream(Endpoint::Node(id), Endpoint::Node(to), 3, message);
         }
     }
 
-    /// Completes the claims that have all replies or have timed out.
+    /// Completes each outgoing session claim that has received all replies or has timed out.
     pub fn claims_tick(&mut self, id: u64) {
         self.answer_claims(id);
         let now = self.now;
@@ -489,10 +502,10 @@ impl World {
         };
         let mut over = Vec::new();
         for (number, claiming) in &mut self.process(id).claiming {
-            if claiming.asked + CLAIM_LOST_MAX <= now {
+            if claiming.sent_at + LOST_NODE_CLAIM_TIMEOUT <= now {
                 claiming.open.retain(|node| !is_lost(node));
             }
-            if claiming.open.is_empty() || claiming.asked + CLAIM_MAX <= now {
+            if claiming.open.is_empty() || claiming.sent_at + CLAIM_TIMEOUT <= now {
                 over.push(*number);
             }
         }
@@ -503,9 +516,9 @@ impl World {
         }
     }
 
-    fn end_claim(&mut self, id: u64, claiming: Claiming) {
+    fn end_claim(&mut self, id: u64, claiming: OutgoingClaim) {
         let now = self.instant();
-        let Claiming {
+        let OutgoingClaim {
             key,
             mut replies,
             epoch,
@@ -541,19 +554,19 @@ impl World {
             last_sequence,
             acknowledged: claim::acknowledged(&replies),
         });
-        self.witness.coverage.ice_restarts += u64::from(mode == Mode::IceRestart);
+        self.observer.coverage.ice_restarts += u64::from(mode == Mode::IceRestart);
         self.sessions_soon(id);
     }
 }
 
-/// A claim reply with the id of its sender.
+/// A node's reply to a session claim, with that node's id.
 #[derive(Clone, Debug)]
-pub struct HeldReply {
+pub struct PeerClaimReply {
     by: u64,
     reply: proto::ClaimReply,
 }
 
-impl HeldReply {
+impl PeerClaimReply {
     const fn answered_by(&self) -> u64 {
         self.by
     }

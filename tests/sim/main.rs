@@ -8,7 +8,7 @@ use sim::bug::Bug;
 use sim::plan::Plan;
 use sim::planted::{catch, hunt, plan_of};
 use sim::regions::{self, RegionBug};
-use sim::run::{Record, run, run_seeds, run_telling, shrink};
+use sim::run::{Record, run, run_seeds, run_with_trace, shrink};
 
 /// Runs simulated clusters and checks their invariants.
 #[derive(Parser)]
@@ -19,7 +19,7 @@ struct Options {
     /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Runs clusters of several regions, and then their planted bugs.
+    /// Runs the multi-region simulation, then checks that it detects each planted bug.
     #[arg(long)]
     regions: bool,
     /// Number of worker threads.
@@ -31,17 +31,18 @@ struct Options {
     /// Runs one plan instead of seeds.
     #[arg(long)]
     plan: Option<PathBuf>,
-    /// Runs the plan with up to this many seeds, until one violates an invariant. With a planted
-    /// bug, that seed must pass without the bug.
+    /// Number of seeds to try with the plan, stopping at the first invariant violation. If the plan
+    /// has a planted bug, only violations caused by that bug count.
     #[arg(long, default_value_t = 0)]
     vary: u64,
     /// Prints a trace of the run to standard error.
     #[arg(long)]
-    tell: bool,
-    /// Runs the planted bugs' plans of this folder and prints a table.
+    trace: bool,
+    /// Folder with one plan per planted bug. Runs each plan and prints a table of the results.
     #[arg(long)]
     bugs: Option<PathBuf>,
-    /// Searches for plans that detect the planted bugs, and writes the missing ones to this folder.
+    /// Folder of plans for the planted bugs. For each bug without a working plan, searches for a
+    /// plan that exposes the bug and saves it there.
     #[arg(long)]
     hunt: Option<PathBuf>,
     /// Maximum number of runs for shrinking a failing plan. 0 disables shrinking.
@@ -62,7 +63,7 @@ fn main() -> anyhow::Result<()> {
         if options.vary > 0 {
             return vary_plan(&plan, options.from, options.vary, options.shrink);
         }
-        let outcome = run_telling(&plan, options.tell);
+        let outcome = run_with_trace(&plan, options.trace);
         println!("trace {:016x}", outcome.trace);
         return match outcome.violation {
             Some(violation) => Err(anyhow::anyhow!("{violation}")),

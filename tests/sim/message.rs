@@ -34,34 +34,34 @@ pub enum Message {
         /// When the ping was sent.
         sent: Time,
         /// Whether the sender is unhealthy.
-        ailing: bool,
-        /// Time for which the receiver may pause its pings without being suspected.
-        rest: Option<Duration>,
+        unhealthy: bool,
+        /// Time for which the pinging node may pause its pings without being suspected of failure.
+        ping_pause: Option<Duration>,
     },
     /// A connect probe, which tests whether a process listens on the node's port.
-    Knock,
+    ConnectProbe,
     /// The process with this boot id accepted a connect probe.
-    Answer(BootId),
+    ProbeAccepted(BootId),
     /// A TCP reset from the kernel of a node whose process has exited.
     Refused {
         /// True if an open stream was reset, false if a connect probe was refused.
         broke: bool,
     },
     /// An indirect ping (SWIM): asks the receiver whether it can reach a node.
-    Inquire {
+    IndirectPing {
         /// Request id.
         id: u64,
         /// The suspected node.
         node: u64,
         /// Boot id of the suspected process.
         boot: BootId,
-        /// Silence after which the suspect counts as unreachable.
-        bound: Duration,
+        /// Time without a response after which the suspected node counts as unreachable.
+        failure_timeout: Duration,
         /// Timeout for the response.
         within: Duration,
     },
     /// The response to an indirect ping.
-    Found {
+    IndirectPingReply {
         /// Request id.
         id: u64,
         /// The suspect's status as seen by the sender.
@@ -95,7 +95,7 @@ pub enum Message {
         body: Box<Body>,
     },
     /// A link's heartbeat.
-    Beat {
+    Heartbeat {
         /// Boot id of the sender.
         boot: BootId,
         /// Stream id, which increases with each reconnect of the link.
@@ -104,7 +104,7 @@ pub enum Message {
         sent: Time,
     },
     /// The response to a heartbeat.
-    Echo {
+    HeartbeatAck {
         /// Boot id of the sender.
         boot: BootId,
         /// Stream id, which increases with each reconnect of the link.
@@ -127,17 +127,17 @@ pub enum Message {
         request: proto::ClaimRequest,
     },
     /// The response to a claim.
-    Held {
+    ClaimReply {
         /// Request id.
         id: u64,
-        /// The sender's stored state of the session.
-        reply: Box<crate::links::HeldReply>,
+        /// The session state that the replying node stores.
+        reply: Box<crate::links::PeerClaimReply>,
     },
     /// A relayed packet.
     Relay {
         /// The track that the packet belongs to.
         track: TrackSid,
-        /// Publisher's epoch at the sender.
+        /// The publisher's epoch, as known to the relaying node.
         epoch: Epoch,
         /// Sequence number of the packet.
         number: u64,
@@ -199,7 +199,7 @@ pub enum Message {
         /// A `DataPacket`.
         payload: Bytes,
     },
-    /// A media packet of the client.
+    /// A media packet that a client publishes.
     Packet {
         /// The media connection that carries the packet.
         association: Association,
@@ -224,7 +224,7 @@ pub struct Association {
 impl Association {
     /// Returns the stream id of the reliable data channel, for both directions.
     #[must_use]
-    pub const fn lane(&self) -> u64 {
+    pub const fn stream_id(&self) -> u64 {
         4 + self.boot.0 * 1000 + self.key
     }
 }

@@ -12,7 +12,7 @@ use crate::time::{Time, ms};
 
 /// A network endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum End {
+pub enum Endpoint {
     /// A node.
     Node(u64),
     /// A client.
@@ -20,11 +20,11 @@ pub enum End {
 }
 
 /// Identifies an ordered stream by sender, receiver and stream id.
-pub type Lane = (End, End, u64);
+pub type StreamKey = (Endpoint, Endpoint, u64);
 
 /// Delay, loss and duplication, applied to all links.
 #[derive(Clone, Debug)]
-pub struct Weather {
+pub struct Conditions {
     /// Minimum and maximum one-way delay, in microseconds.
     pub delay: (u64, u64),
     /// Loss rate, per mille.
@@ -37,13 +37,12 @@ pub struct Weather {
 
 /// Maximum extra delay of a late datagram.
 const LATE_MAX: u64 = ms(3_000);
-/// Time for which TCP keeps sending while the reverse direction is cut. The initial window is ten
-/// segments and the first timeout 200 ms (RFC 6928, RFC 6298). Each small message takes one
-/// segment.
-const WINDOW: u64 = ms(500);
+/// Time after which a TCP stream stalls when its acknowledgements are blocked. It approximates how
+/// long small messages take to fill the initial window of ten segments (RFC 6928).
+const STALL_AFTER: u64 = ms(500);
 
 /// Network conditions without faults.
-pub const CLEAR: Weather = Weather {
+pub const NORMAL: Conditions = Conditions {
     delay: (300, 4_000),
     loss: 1,
     double: 1,
@@ -52,13 +51,14 @@ pub const CLEAR: Weather = Weather {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// Arrival time of the last message sent.
+    /// Scheduled arrival time of the most recently sent message. Later messages must not arrive
+    /// before it.
     last: Time,
     held: VecDeque<Message>,
     flush_due: bool,
 }
 
-/// The overlapping cuts of one directed link.
+/// The outage of one directed link: how many active faults cut it, and since when.
 #[derive(Clone, Copy, Debug)]
 struct Cut {
     count: u32,
@@ -69,33 +69,34 @@ struct Cut {
 #[derive(Debug)]
 pub struct Net {
     /// Current network conditions.
-    pub weather: Weather,
-    cut: BTreeMap<(End, End), Cut>,
-    streams: BTreeMap<Lane, Stream>,
+    pub conditions: Conditions,
+    cut: BTreeMap<(Endpoint, Endpoint), Cut>,
+    streams: BTreeMap<StreamKey, Stream>,
     /// Streams that were closed with undelivered messages. They deliver nothing more.
-    broken: BTreeSet<Lane>,
+    broken: BTreeSet<StreamKey>,
     /// Time of each endpoint's last power loss.
-    dark: BTreeMap<End, Time>,
+    power_lost_at: BTreeMap<Endpoint, Time>,
     /// Arrival time of the last detoured message for each sender and receiver.
-    carried: BTreeMap<(End, End), Time>,
+    detoured: BTreeMap<(Endpoint, Endpoint), Time>,
 }
 
 impl Default for Net {
     fn default() -> Self {
         Self {
-            weather: CLEAR,
+            conditions: NORMAL,
             cut: BTreeMap::new(),
             streams: BTreeMap::new(),
             broken: BTreeSet::new(),
-            dark: BTreeMap::new(),
-            carried: BTreeMap::new(),
+            power_lost_at: BTreeMap::new(),
+            detoured: BTreeMap::new(),
         }
     }
 }
 
 impl Net {
-    /// Cuts a directed link. Overlapping cuts are counted.
-    pub fn cut(&mut self, now: Time, from: End, to: End) {
+    /// Cuts a directed link. A link that is cut several times stays down until every cut is
+    /// reverted.
+    pub fn cut(&mut self, now: Time, from: Endpoint, to: Endpoint) {
         let fresh = Cut {
             count: 0,
             since: now,
@@ -104,7 +105,7 @@ impl Net {
     }
 
     /// Reverts one cut of a directed link.
-    pub fn mend(&mut self, from: End, to: End) {
+    pub fn restore(&mut self, from: Endpoint, to: Endpoint) {
         if let Some(cut) = self.cut.get_mut(&(from, to)) {
             cut.count -= 1;
             if cut.count == 0 {
@@ -114,20 +115,20 @@ impl Net {
     }
 
     /// Restores all links.
-    pub fn mend_all(&mut self) {
+    pub fn restore_all(&mut self) {
         self.cut.clear();
     }
 
     /// Returns true if the directed link is cut.
     #[must_use]
-    pub fn is_cut(&self, from: End, to: End) -> bool {
+    pub fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
         !self.cut.is_empty() && self.cut.contains_key(&(from, to))
     }
 
     /// Returns true if a cut in either direction blocks reliable streams on this link.
     #[must_use]
-    pub fn is_stalled(&self, now: Time, from: End, to: End) -> bool {
-        let unanswered = |cut: &Cut| now - cut.since >= WINDOW;
+    pub fn is_stalled(&self, now: Time, from: Endpoint, to: Endpoint) -> bool {
+        let unanswered = |cut: &Cut| now - cut.since >= STALL_AFTER;
         self.is_cut(from, to) || self.cut.get(&(to, from)).is_some_and(unanswered)
     }
 
@@ -140,61 +141,69 @@ impl Net {
     /// Returns true if no link between two nodes is cut.
     #[must_use]
     pub fn joins_nodes(&self) -> bool {
-        let between = |(from, to): &(End, End)| matches!((from, to), (End::Node(_), End::Node(_)));
+        let between = |(from, to): &(Endpoint, Endpoint)| {
+            matches!((from, to), (Endpoint::Node(_), Endpoint::Node(_)))
+        };
         !self.cut.keys().any(between)
     }
 
     /// Returns the arrival times of a datagram sent now: none if it is lost, two if it is
     /// duplicated.
-    pub fn datagram(&mut self, now: Time, rng: &mut Rng, from: End, to: End) -> Vec<Time> {
-        if self.is_cut(from, to) || rng.per_mille(self.weather.loss) {
+    pub fn datagram(
+        &mut self,
+        now: Time,
+        rng: &mut Rng,
+        from: Endpoint,
+        to: Endpoint,
+    ) -> Vec<Time> {
+        if self.is_cut(from, to) || rng.per_mille(self.conditions.loss) {
             return Vec::new();
         }
-        let copies = 1 + usize::from(rng.per_mille(self.weather.double));
-        let (low, high) = self.weather.delay;
-        let late = self.weather.late;
+        let copies = 1 + usize::from(rng.per_mille(self.conditions.double));
+        let (low, high) = self.conditions.delay;
+        let late = self.conditions.late;
         (0..copies)
             .map(|_| {
                 let is_late = late > 0 && rng.per_mille(late);
-                let wanders = if is_late { rng.range(0, LATE_MAX) } else { 0 };
-                now + rng.range(low, high) + wanders
+                let extra_delay = if is_late { rng.range(0, LATE_MAX) } else { 0 };
+                now + rng.range(low, high) + extra_delay
             })
             .collect()
     }
 
     /// Returns the in-order arrival time of a stream message. [`Self::hold`] queues the message if
     /// the link is cut by then.
-    pub fn stream(&mut self, now: Time, rng: &mut Rng, lane: Lane) -> Time {
-        let (low, high) = self.weather.delay;
+    pub fn stream(&mut self, now: Time, rng: &mut Rng, key: StreamKey) -> Time {
+        let (low, high) = self.conditions.delay;
         let mut due = now + rng.range(low, high);
-        if rng.per_mille(self.weather.loss) {
+        if rng.per_mille(self.conditions.loss) {
             due = due + ms(rng.range(50, 250));
         }
-        let last = &mut self.streams.entry(lane).or_default().last;
+        let last = &mut self.streams.entry(key).or_default().last;
         *last = due.max(*last);
         *last
     }
 
     /// Returns the in-order arrival time of a detoured message, which takes two hops.
-    pub fn carried(&mut self, now: Time, rng: &mut Rng, from: End, to: End) -> Time {
-        let (low, high) = self.weather.delay;
+    pub fn detoured(&mut self, now: Time, rng: &mut Rng, from: Endpoint, to: Endpoint) -> Time {
+        let (low, high) = self.conditions.delay;
         let mut due = now + rng.range(low, high) + rng.range(low, high);
-        if rng.per_mille(self.weather.loss) {
+        if rng.per_mille(self.conditions.loss) {
             due = due + ms(rng.range(50, 250));
         }
-        let last = self.carried.entry((from, to)).or_default();
+        let last = self.detoured.entry((from, to)).or_default();
         *last = due.max(*last);
         *last
     }
 
     /// Queues an arriving message if its stream is stalled or has a backlog. Returns the message if
     /// it can be delivered now.
-    pub fn hold(&mut self, now: Time, lane: Lane, message: Message) -> Option<Message> {
-        if self.broken.contains(&lane) {
+    pub fn hold(&mut self, now: Time, key: StreamKey, message: Message) -> Option<Message> {
+        if self.broken.contains(&key) {
             return None;
         }
-        let is_stalled = self.is_stalled(now, lane.0, lane.1);
-        let stream = self.streams.entry(lane).or_default();
+        let is_stalled = self.is_stalled(now, key.0, key.1);
+        let stream = self.streams.entry(key).or_default();
         if is_stalled || !stream.held.is_empty() {
             stream.held.push_back(message);
             None
@@ -204,8 +213,8 @@ impl Net {
     }
 
     /// Records an endpoint's power loss and drops the messages that it would have retransmitted.
-    pub fn darken(&mut self, now: Time, end: End) {
-        self.dark.insert(end, now);
+    pub fn power_off(&mut self, now: Time, end: Endpoint) {
+        self.power_lost_at.insert(end, now);
         for ((from, ..), stream) in &mut self.streams {
             if *from == end {
                 stream.held.clear();
@@ -213,24 +222,24 @@ impl Net {
         }
     }
 
-    /// Returns true if a stream message arriving now would have needed a retransmission after its
-    /// sender lost power.
+    /// Returns true if a stream message must be dropped: its sender lost power before it could have
+    /// retransmitted the message.
     #[must_use]
-    pub fn is_lost(&self, now: Time, from: End, sent: Time) -> bool {
-        let gone = self.dark.get(&from);
-        gone.is_some_and(|gone| sent <= *gone && *gone + self.weather.delay.1 < now)
+    pub fn is_lost(&self, now: Time, from: Endpoint, sent: Time) -> bool {
+        let lost_at = self.power_lost_at.get(&from);
+        lost_at.is_some_and(|lost_at| sent <= *lost_at && *lost_at + self.conditions.delay.1 < now)
     }
 
     /// Returns the streams that have a backlog and are no longer stalled. The caller must flush
     /// each once.
-    pub fn freed(&mut self, now: Time) -> Vec<Lane> {
-        let waits = |(lane, stream): (&Lane, &Stream)| {
+    pub fn freed(&mut self, now: Time) -> Vec<StreamKey> {
+        let waits = |(key, stream): (&StreamKey, &Stream)| {
             let is_due = !stream.held.is_empty() && !stream.flush_due;
-            (is_due && !self.is_stalled(now, lane.0, lane.1)).then_some(*lane)
+            (is_due && !self.is_stalled(now, key.0, key.1)).then_some(*key)
         };
-        let freed: Vec<Lane> = self.streams.iter().filter_map(waits).collect();
-        for lane in &freed {
-            if let Some(stream) = self.streams.get_mut(lane) {
+        let freed: Vec<StreamKey> = self.streams.iter().filter_map(waits).collect();
+        for key in &freed {
+            if let Some(stream) = self.streams.get_mut(key) {
                 stream.flush_due = true;
             }
         }
@@ -238,9 +247,9 @@ impl Net {
     }
 
     /// Takes a stream's backlog, in order. Returns nothing if the stream has stalled again.
-    pub fn flush(&mut self, now: Time, lane: Lane) -> Vec<Message> {
-        let is_stalled = self.is_stalled(now, lane.0, lane.1);
-        let Some(stream) = self.streams.get_mut(&lane) else {
+    pub fn flush(&mut self, now: Time, key: StreamKey) -> Vec<Message> {
+        let is_stalled = self.is_stalled(now, key.0, key.1);
+        let Some(stream) = self.streams.get_mut(&key) else {
             return Vec::new();
         };
         stream.flush_due = false;
@@ -250,12 +259,12 @@ impl Net {
         stream.held.drain(..).collect()
     }
 
-    /// Closes a stream. Messages in flight still arrive, unless the dropped backlog would leave a
-    /// gap before them.
-    pub fn close(&mut self, lane: Lane) {
-        let closed = self.streams.remove(&lane);
+    /// Closes a stream and drops its backlog. Messages in flight still arrive only if the backlog
+    /// was empty, so the receiver sees no message skipped.
+    pub fn close(&mut self, key: StreamKey) {
+        let closed = self.streams.remove(&key);
         if closed.is_some_and(|stream| !stream.held.is_empty()) {
-            self.broken.insert(lane);
+            self.broken.insert(key);
         }
     }
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::detours::Detours;
-use flotilla_control::liveness::detector::{FailureConfig, Judge};
+use flotilla_control::liveness::detector::{FailureConfig, FailureDetector};
 use flotilla_control::liveness::fence::{Guard, GuardConfig};
 use flotilla_control::liveness::lease::Lease;
-use flotilla_control::liveness::quorum::Case;
-use flotilla_control::liveness::table::{Question, SignBook};
+use flotilla_control::liveness::quorum::Suspicion;
+use flotilla_control::liveness::table::{IndirectPing, LivenessTable};
 use flotilla_control::orphans::Orphans;
 use flotilla_control::{drain, rebalance};
 use flotilla_model::State;
@@ -27,19 +27,19 @@ use flotilla_signal::token::Keys;
 use tokio::sync::oneshot;
 
 use crate::bug::Bug;
+use crate::detours::DetourSearch;
 use crate::engine::Engine;
-use crate::net::End;
+use crate::net::Endpoint;
+use crate::observer::Fact;
 use crate::raft::{Members, Replica};
 use crate::sessions::Task;
 use crate::time::{Time, WallClock, ms};
-use crate::ways::Seeking;
-use crate::witness::Fact;
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// Failure detection timeout, equal to the production default.
-pub const BOUND: Duration = Duration::from_millis(500);
-/// Time after which a node is lost if it is unhealthy or only the leader cannot reach it. Equal to
-/// the production default.
+pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after which the leader declares a node lost that is unhealthy, or that other nodes can
+/// reach but the leader cannot. Equal to the production default.
 pub const LOST_AFTER: Duration = Duration::from_secs(10);
 /// Interval between a node's ticks.
 pub const TICK: u64 = ms(25);
@@ -57,7 +57,7 @@ pub struct Node {
     /// The process, or `None` while the node is down.
     pub process: Option<Process>,
     /// Events deferred while the process is paused. `None` if it is not paused.
-    pub stalled: Option<Vec<What>>,
+    pub stalled: Option<Vec<SimEvent>>,
     /// Whether the machine has power, so that its kernel resets connections to an exited process.
     pub powered: bool,
     /// The machine's wall clock.
@@ -69,7 +69,7 @@ pub struct Node {
     /// Whether the node was removed from the cluster.
     pub removed: bool,
     /// Whether the plan will restart the process.
-    pub due_back: bool,
+    pub restart_scheduled: bool,
 }
 
 /// The operation that waits for a proposal's result.
@@ -80,11 +80,11 @@ pub enum Waiter {
     /// The node's registration at startup.
     Register,
     /// The node's repeated registration during lease recovery.
-    Return,
-    /// The barrier write during lease recovery.
+    Recovery,
+    /// The write with which a node that is recovering its lease waits for all earlier log entries.
     Barrier,
-    /// The declaration that this node is lost.
-    Verdict(NodeId),
+    /// The leader's proposal to declare the given node lost.
+    NodeLoss(NodeId),
     /// The removal of a participant that has no session.
     Orphan,
     /// The move of participants off a draining node.
@@ -106,9 +106,10 @@ pub struct Pending {
     pub waiter: Waiter,
     /// Time at which the request times out.
     pub deadline: Time,
-    /// Time of the last transmission to the current leader.
+    /// Time at which the proposal was last sent to the current leader.
     pub sent: Option<Time>,
-    /// If set, the proposal is valid only while this node leads this term.
+    /// If set, the Raft term in which the proposing node must still be the leader. Otherwise the
+    /// proposal fails.
     pub only_in: Option<u64>,
 }
 
@@ -116,8 +117,8 @@ pub struct Pending {
 #[derive(Debug)]
 pub enum Reader {
     /// Lease recovery.
-    Return,
-    /// The removal of orphans whose resume timeout has expired.
+    Recovery,
+    /// The removal of participants that have had no session for the whole resume timeout.
     Orphans(Vec<flotilla_control::orphans::Orphan>),
     /// A resume for a participant that is not in the local state.
     Resume {
@@ -147,22 +148,23 @@ pub struct Read {
 
 /// The progress of lease recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Return {
+pub enum RecoveryState {
     /// No recovery is running.
     No,
     /// A read or write of the log is in flight.
-    UnderWay,
-    /// Waiting since this time for the sessions of moved participants to stop.
-    Strays(Time),
+    InFlight,
+    /// Waiting for the local sessions of participants with a new home to stop. Holds the start time
+    /// of the wait.
+    StoppingSessions(Time),
     /// The last attempt failed. The next one starts at this time.
     Pause(Time),
 }
 
 /// An indirect probe of a suspected node that waits for responses.
 #[derive(Debug)]
-pub struct Asked {
-    /// The suspect and the responses so far.
-    pub case: Case,
+pub struct PendingProbe {
+    /// The suspected node, and the other nodes' reports on it so far.
+    pub suspicion: Suspicion,
     /// Nodes that have not responded.
     pub open: BTreeSet<u64>,
     /// Time at which the request times out.
@@ -171,18 +173,18 @@ pub struct Asked {
 
 /// An indirect ping from another node that waits for this node's response.
 #[derive(Debug)]
-pub struct Answering {
+pub struct IncomingProbe {
     /// The requesting node.
     pub from: u64,
     /// Request id.
     pub id: u64,
-    /// The suspect and the timeouts.
-    pub question: Question,
+    /// The request, which names the suspected node and the timeouts.
+    pub ping: IndirectPing,
 }
 
-/// An outgoing claim that waits for replies.
+/// A session claim that this node has sent as the new home, and whose replies are pending.
 #[derive(Debug)]
-pub struct Claiming {
+pub struct OutgoingClaim {
     /// Key of the claiming session.
     pub key: u64,
     /// Nodes that have not replied.
@@ -191,25 +193,25 @@ pub struct Claiming {
     pub replies: Vec<proto::ClaimReply>,
     /// The session's new epoch.
     pub epoch: Epoch,
-    /// The epoch that the move replaced.
+    /// The participant's epoch before the takeover.
     pub replaced: Option<Epoch>,
-    /// Send time of the claim.
-    pub asked: Time,
+    /// Time at which the session claim was sent.
+    pub sent_at: Time,
 }
 
-/// An incoming claim that waits for the local session to stop.
+/// Another node's claim of a session. The reply is deferred until the local session has stopped.
 #[derive(Debug)]
-pub struct LettingGo {
+pub struct IncomingClaim {
     /// The claiming node.
     pub from: u64,
-    /// Request id of the claim.
+    /// Request id of the session claim, repeated in the reply.
     pub id: u64,
     /// Room of the claimed participant.
     pub room: RoomName,
     /// Sid of the claimed participant.
     pub sid: ParticipantSid,
     /// Completes when the session has stopped. `None` if this node had no session.
-    pub gone: Option<oneshot::Receiver<()>>,
+    pub released: Option<oneshot::Receiver<()>>,
     /// Time at which the request times out.
     pub deadline: Time,
 }
@@ -224,11 +226,11 @@ pub struct Link {
     /// Whether the handshake has completed.
     pub connected: bool,
     /// Arrival time of the last response.
-    pub heard: Time,
+    pub last_response_at: Time,
     /// Time of the next connection attempt.
     pub retry: Time,
     /// Unacknowledged frames in order: sequence number, target boot id and payload.
-    pub kept: VecDeque<(u64, Option<BootId>, Body)>,
+    pub unacked: VecDeque<(u64, Option<BootId>, Body)>,
     /// Sequence number of the last frame queued.
     pub sequence: u64,
 }
@@ -242,18 +244,18 @@ pub struct Sender {
     pub sequence: u64,
     /// Id of the newest stream.
     pub stream: u64,
-    /// Whether the stream lost a frame, after which it delivers no more.
+    /// Whether the stream has lost a frame. All its later frames are then dropped.
     pub broken: bool,
 }
 
 /// The state of the ping stream to one node.
 #[derive(Debug)]
-pub enum Pulse {
+pub enum PingStream {
     /// Connected. Holds the peer's boot id and the time of the next ping.
     Open(BootId, Time),
     /// Disconnected. Holds the backoff, the time of the next connect probe and the send time of the
     /// probe in flight.
-    Knocking(u64, Time, Option<Time>),
+    Probing(u64, Time, Option<Time>),
 }
 
 /// A running process.
@@ -270,7 +272,7 @@ pub struct Process {
     pub open: bool,
     /// Session configuration.
     pub config: Arc<SessionConfig>,
-    /// The hub's room state.
+    /// The node's local rooms, which route events and data messages to sessions.
     pub rooms: Rooms,
     /// Stored session checkpoints.
     pub checkpoints: Store,
@@ -278,7 +280,7 @@ pub struct Process {
     pub sessions: BTreeMap<u64, Task>,
     /// Next session's key.
     pub next_key: u64,
-    /// Whether a run of the sessions is scheduled.
+    /// Whether an event is scheduled that lets the sessions process their queued inputs.
     pub sessions_due: bool,
     /// Applied changes that are not dispatched yet.
     pub feed: VecDeque<Arc<Change>>,
@@ -298,41 +300,41 @@ pub struct Process {
     pub lease: Lease,
     /// Renews the lease.
     pub guard: Guard,
-    /// Whether sessions were last notified that the lease is valid.
+    /// Whether the lease is valid, as last reported to the sessions.
     pub holds: bool,
     /// Progress of lease recovery.
-    pub returning: Return,
+    pub recovery: RecoveryState,
     /// The failure detector.
-    pub judge: Judge,
+    pub detector: FailureDetector,
     /// Liveness of the other nodes.
-    pub book: SignBook,
+    pub liveness: LivenessTable,
     /// Ping streams by node id.
-    pub pulses: BTreeMap<u64, Pulse>,
+    pub ping_streams: BTreeMap<u64, PingStream>,
     /// The failure detector's indirect probes in flight, by request id.
-    pub cases: BTreeMap<u64, Asked>,
-    /// Suspects that are not probed again before the given time.
+    pub probes: BTreeMap<u64, PendingProbe>,
+    /// Suspected nodes, each with the earliest time at which it may be probed again.
     pub pauses: Vec<(Time, NodeId)>,
     /// Incoming indirect pings that wait for a response.
-    pub answering: Vec<Answering>,
+    pub incoming_probes: Vec<IncomingProbe>,
     /// Chooses detours around cut links.
     pub detours: Detours,
     /// Detour searches in flight, by request id.
-    pub seeking: BTreeMap<u64, Seeking>,
+    pub detour_search: BTreeMap<u64, DetourSearch>,
     /// Transit node of detoured connections, by destination node.
-    pub connections_round: BTreeMap<u64, u64>,
+    pub connection_detours: BTreeMap<u64, u64>,
     /// Transit node of detoured media packets, by destination node.
-    pub packets_round: BTreeMap<u64, u64>,
-    /// Outgoing claims by request id.
-    pub claiming: BTreeMap<u64, Claiming>,
-    /// Incoming claims that wait for a session to stop.
-    pub letting_go: Vec<LettingGo>,
+    pub packet_detours: BTreeMap<u64, u64>,
+    /// Pending session claims that this node has sent, by request id.
+    pub claiming: BTreeMap<u64, OutgoingClaim>,
+    /// Other nodes' session claims that wait for the local session to stop.
+    pub incoming_claims: Vec<IncomingClaim>,
     /// Outbound mesh links by node id.
     pub links: BTreeMap<u64, Link>,
     /// Inbound mesh links by node id.
     pub senders: BTreeMap<u64, Sender>,
     /// Proposals in flight.
     pub pending: BTreeMap<RequestId, Pending>,
-    /// Leader that proposals were sent to.
+    /// The leader to which the pending proposals were last sent.
     pub leader: Option<u64>,
     /// Linearizable reads in flight, by request id.
     pub reads: BTreeMap<u64, Read>,
@@ -366,7 +368,7 @@ impl Node {
             disk: DISK,
             feed: FEED,
             removed: false,
-            due_back: false,
+            restart_scheduled: false,
         }
     }
 
@@ -394,12 +396,12 @@ impl Process {
         let guarded = GuardConfig {
             node,
             boot,
-            bound: BOUND,
+            failure_timeout: FAILURE_TIMEOUT,
             lost_after: LOST_AFTER,
         };
         let failure = FailureConfig {
-            bound: BOUND,
-            patience: LOST_AFTER,
+            failure_timeout: FAILURE_TIMEOUT,
+            lost_after: LOST_AFTER,
         };
         let orphaned = if bug == Some(Bug::OrphansLeaveAtOnce) {
             Duration::ZERO
@@ -427,19 +429,19 @@ impl Process {
             guard: Guard::new(guarded, lease.clone(), instant),
             lease,
             holds: false,
-            returning: Return::No,
-            judge: Judge::new(node, failure),
-            book: SignBook::default(),
-            pulses: BTreeMap::new(),
-            cases: BTreeMap::new(),
+            recovery: RecoveryState::No,
+            detector: FailureDetector::new(node, failure),
+            liveness: LivenessTable::default(),
+            ping_streams: BTreeMap::new(),
+            probes: BTreeMap::new(),
             pauses: Vec::new(),
-            answering: Vec::new(),
-            detours: Detours::new(BOUND),
-            seeking: BTreeMap::new(),
-            connections_round: BTreeMap::new(),
-            packets_round: BTreeMap::new(),
+            incoming_probes: Vec::new(),
+            detours: Detours::new(FAILURE_TIMEOUT),
+            detour_search: BTreeMap::new(),
+            connection_detours: BTreeMap::new(),
+            packet_detours: BTreeMap::new(),
             claiming: BTreeMap::new(),
-            letting_go: Vec::new(),
+            incoming_claims: Vec::new(),
             links: BTreeMap::new(),
             senders: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -518,12 +520,12 @@ impl World {
         }
         node.powered = true;
         node.stalled = None;
-        node.due_back = false;
+        node.restart_scheduled = false;
         node.replica.restart(now, &mut rng);
         let state = Arc::clone(node.replica.state());
         node.process = Some(Process::new(id, boot, now, instant, &state, bug));
         let phase = self.rng.below(TICK);
-        self.after(phase, What::Tick(id, boot));
+        self.after(phase, SimEvent::Tick(id, boot));
         self.feed_soon(id);
         self.fact(&Fact::Started { node: id, boot });
     }
@@ -541,7 +543,7 @@ impl World {
             boot: process.boot,
         });
         if power {
-            self.net.darken(self.now, End::Node(id));
+            self.net.power_off(self.now, Endpoint::Node(id));
             return;
         }
         // The kernel resets the process's open connections.
@@ -552,7 +554,7 @@ impl World {
             .filter(|other| *other != id)
             .collect();
         for other in others {
-            self.datagram_surely(id, other);
+            self.send_reset(id, other);
         }
         for task in process.sessions.values() {
             if let Some(connection) = task.connection {
@@ -561,11 +563,11 @@ impl World {
         }
     }
 
-    fn datagram_surely(&mut self, from: u64, to: u64) {
+    fn send_reset(&mut self, from: u64, to: u64) {
         use crate::message::Message;
-        use crate::net::End;
+        use crate::net::Endpoint;
         let message = Message::Refused { broke: true };
-        self.datagram(End::Node(from), End::Node(to), message);
+        self.datagram(Endpoint::Node(from), Endpoint::Node(to), message);
     }
 
     /// Delivers a proposal's result to its waiter.
@@ -587,9 +589,9 @@ impl World {
         match waiter {
             Waiter::Session(key) => self.session_decided(id, key, request, result),
             Waiter::Register => self.process(id).registered = result.is_ok(),
-            Waiter::Return => self.return_registered(id, result.is_ok()),
-            Waiter::Barrier => self.return_written(id, result.is_ok()),
-            Waiter::Verdict(suspect) => self.process(id).judge.settled(suspect),
+            Waiter::Recovery => self.recovery_registered(id, result.is_ok()),
+            Waiter::Barrier => self.recovery_written(id, result.is_ok()),
+            Waiter::NodeLoss(suspect) => self.process(id).detector.allow_recheck(suspect),
             Waiter::Expire => self.process(id).expiring = false,
             Waiter::Admin(operation) => self.admin_decided(operation, &result),
             Waiter::Orphan | Waiter::Moves => {}
@@ -602,6 +604,6 @@ impl World {
 pub enum Failure {
     /// Refused by the state machine.
     Rejected(Rejection),
-    /// The proposal timed out, or its leader lost the term.
+    /// The proposal timed out, or its proposer is no longer the leader of the required term.
     Unavailable,
 }

@@ -27,7 +27,7 @@ pub enum Kind {
     Kill,
     /// The process is killed and starts again, over and over.
     Crashes,
-    /// The machine loses its power and has it again afterwards.
+    /// The machine loses power, and restarts when the fault ends.
     Power,
     /// All machines lose power, and restart afterwards.
     Blackout,
@@ -45,7 +45,7 @@ pub enum Kind {
     Deaf,
     /// The link between the node and one other node is cut.
     Link,
-    /// As [`Kind::Isolate`], on and off.
+    /// The node's links to all other nodes are repeatedly cut and restored.
     Flap,
     /// The node is cut off from clients.
     Clients,
@@ -120,7 +120,7 @@ pub struct Timed {
     pub for_ms: u64,
 }
 
-/// A run's plan.
+/// The inputs of one simulation run: seed, cluster size and faults.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
     /// Seed of the random number generator.
@@ -133,15 +133,17 @@ pub struct Plan {
     pub clients: usize,
     /// The faults to inject.
     pub faults: Vec<Timed>,
-    /// The bug that is planted.
+    /// The deliberate bug to enable in this run, if any.
     pub bug: Option<Bug>,
 }
 
 /// Fault-free time at the start of a run.
 const QUIET_MS: u64 = 7_000;
-/// Time from the end of the last fault until the whole cluster is healed.
-const REST_MS: u64 = 1_000;
-/// Time from healing to the end of the run. It lets abandoned sessions expire and new ones connect.
+/// Delay from the end of the last planned fault until the simulator restores all links and restarts
+/// all stopped nodes.
+const HEAL_DELAY_MS: u64 = 1_000;
+/// Duration of the fault-free phase at the end of a run. It lets abandoned sessions expire and
+/// clients reconnect.
 pub const SETTLE_MS: u64 = 42_000;
 
 impl Plan {
@@ -201,10 +203,10 @@ impl Plan {
     #[must_use]
     pub fn heal_ms(&self) -> u64 {
         let ends = self.faults.iter().map(|fault| fault.at_ms + fault.for_ms);
-        ends.max().unwrap_or(QUIET_MS) + REST_MS
+        ends.max().unwrap_or(QUIET_MS) + HEAL_DELAY_MS
     }
 
-    /// When the run ends, milliseconds.
+    /// Returns the time at which the run ends, in milliseconds.
     #[must_use]
     pub fn end_ms(&self) -> u64 {
         self.heal_ms() + SETTLE_MS
@@ -244,7 +246,7 @@ impl FromStr for Target {
 }
 
 impl fmt::Display for Plan {
-    /// A line for the cluster, a line per fault; `#` begins a comment.
+    /// Writes the plan file format: one line for the cluster, then one line per fault.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -5,15 +5,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::bug::Bug;
+use crate::observer::Violation;
 use crate::plan::Plan;
 use crate::run::{run, shrink};
-use crate::witness::Violation;
 
-/// Maximum number of seeds to try with a plan. Any timing change can alter which seed triggers the
-/// bug. If none of them does, the plan is outdated.
+/// Maximum number of seeds to try with a planted bug's plan. Several are needed, because timing
+/// changes in the code alter which seed triggers the bug.
 const SEEDS_MAX: u64 = 400;
 
-/// A bug that was caught.
+/// A planted bug that the simulator has detected.
 #[derive(Clone, Debug)]
 pub struct Caught {
     /// The planted bug.
@@ -42,10 +42,11 @@ pub fn plan_of(folder: &Path, bug: Bug) -> Result<Plan, String> {
     }
 }
 
-/// Runs a bug's plan with and without the bug.
+/// Runs a planted bug's plan to find a seed that violates an invariant with the bug and passes
+/// without it.
 ///
 /// # Errors
-/// Fails if no seed violates an invariant only with the bug.
+/// Fails if no such seed is found.
 pub fn catch(folder: &Path, bug: Bug) -> Result<Caught, String> {
     let plan = plan_of(folder, bug)?;
     let began = Instant::now();

@@ -24,7 +24,7 @@ use flotilla_raft::Change;
 mod election;
 mod message;
 
-pub use message::{Advance, Logged, Members, Out, RaftMessage, Snapshot};
+pub use message::{AppliedEntry, LogEntry, Members, Out, RaftMessage, Snapshot};
 
 use crate::bug::Bug;
 use crate::rng::Rng;
@@ -37,8 +37,8 @@ const ELECTION: (u64, u64) = (ms(150), ms(300));
 /// Log length above which the log is compacted into a snapshot.
 const SNAPSHOT_AFTER: usize = 40;
 /// Number of entries between state hashes.
-const HASHED: u64 = 16;
-/// Entries per append.
+const HASH_INTERVAL: u64 = 16;
+/// Maximum number of entries in one AppendEntries request.
 const APPEND_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,7 +54,7 @@ struct Peer {
     matched: u64,
     next: u64,
     round: u64,
-    heard: Time,
+    last_contact: Time,
 }
 
 #[derive(Clone, Debug)]
@@ -70,13 +70,13 @@ struct Read {
 pub struct Replica {
     id: u64,
     bug: Option<Bug>,
-    // On disk.
+    // Persistent state, which survives a restart.
     term: u64,
     voted: Option<u64>,
     base: Snapshot,
-    log: VecDeque<Arc<Logged>>,
+    log: VecDeque<Arc<LogEntry>>,
     synced: u64,
-    // In memory.
+    // Volatile state, which a restart discards.
     role: Role,
     leader: Option<u64>,
     votes: BTreeSet<u64>,
@@ -86,15 +86,15 @@ pub struct Replica {
     state: State,
     published: Arc<State>,
     members: Members,
-    heard: Time,
+    last_contact: Time,
     timeout: u64,
     beat: Time,
     round: u64,
     peers: BTreeMap<u64, Peer>,
     reads: Vec<Read>,
     /// An acknowledgement that waits for the disk sync: leader, term and match index.
-    owed: Option<(u64, u64, u64)>,
-    gone: Option<u64>,
+    pending_ack: Option<(u64, u64, u64)>,
+    exited_leader: Option<u64>,
 }
 
 impl Replica {
@@ -126,14 +126,14 @@ impl Replica {
             published: Arc::new(state.clone()),
             state,
             members,
-            heard: Time(0),
+            last_contact: Time(0),
             timeout: ELECTION.1,
             beat: Time(0),
             round: 0,
             peers: BTreeMap::new(),
             reads: Vec::new(),
-            owed: None,
-            gone: None,
+            pending_ack: None,
+            exited_leader: None,
         }
     }
 
@@ -158,9 +158,9 @@ impl Replica {
         self.votes.clear();
         self.peers.clear();
         self.reads.clear();
-        self.owed = None;
-        self.gone = None;
-        self.heard = now;
+        self.pending_ack = None;
+        self.exited_leader = None;
+        self.last_contact = now;
         self.follow_members();
         self.resample(rng);
     }
@@ -217,7 +217,7 @@ impl Replica {
     /// Returns the time of a member's last response. Meaningful only on the leader.
     #[must_use]
     pub fn silent_since(&self, member: u64) -> Option<Time> {
-        self.peers.get(&member).map(|peer| peer.heard)
+        self.peers.get(&member).map(|peer| peer.last_contact)
     }
 
     /// Returns the number of entries that a member lacks. Meaningful only on the leader.
@@ -244,12 +244,12 @@ impl Replica {
 
     /// Returns the entry at `index`, unless it is compacted or not yet appended.
     #[must_use]
-    pub fn entry(&self, index: u64) -> Option<&Arc<Logged>> {
+    pub fn entry(&self, index: u64) -> Option<&Arc<LogEntry>> {
         let offset = index.checked_sub(self.base.index + 1)?;
         self.log.get(usize::try_from(offset).ok()?)
     }
 
-    /// Returns the timestamp of the last entry, which is the lower bound for the next one.
+    /// Returns the timestamp of the last log entry. The next entry's timestamp must not be lower.
     fn newest_at(&self) -> UnixMillis {
         self.log
             .back()
@@ -273,7 +273,7 @@ impl Replica {
             for id in all {
                 self.peers.entry(id).or_insert_with(|| Peer {
                     next: last + 1,
-                    heard: now,
+                    last_contact: now,
                     ..Peer::default()
                 });
             }
@@ -304,11 +304,12 @@ impl Replica {
             if now - self.beat >= HEARTBEAT {
                 self.beat(now, out);
             }
-        } else if self.members.voters.contains(&self.id) && now - self.heard >= self.timeout {
+        } else if self.members.voters.contains(&self.id) && now - self.last_contact >= self.timeout
+        {
             // Like openraft, keep reporting the last leader during the pre-vote.
-            self.heard = now;
+            self.last_contact = now;
             self.resample(rng);
-            self.stand(true, out);
+            self.start_election(true, out);
         }
     }
 
@@ -386,12 +387,12 @@ impl Replica {
     /// Appends a membership change. Returns false unless this replica leads, has committed in its
     /// term and has no change pending.
     pub fn change_members(&mut self, members: Members, out: &mut Vec<Out>) -> bool {
-        let under_way = self
+        let in_flight = self
             .log
             .iter()
             .any(|entry| entry.index > self.commit && entry.members.is_some());
         let settled = self.term_at(self.commit) == Some(self.term);
-        if self.role != Role::Leader || under_way || !settled {
+        if self.role != Role::Leader || in_flight || !settled {
             return false;
         }
         let at = self.newest_at();
@@ -408,7 +409,7 @@ impl Replica {
     ) {
         let index = self.last().0 + 1;
         let changes = members.is_some();
-        self.log.push_back(Arc::new(Logged {
+        self.log.push_back(Arc::new(LogEntry {
             term: self.term,
             index,
             at,
@@ -428,12 +429,12 @@ impl Replica {
         self.synced = self.synced.max(index.min(self.last().0));
         if self.role == Role::Leader {
             self.advance(out);
-        } else if let Some((leader, term, like)) = self.owed
+        } else if let Some((leader, term, match_index)) = self.pending_ack
             && term == self.term
         {
-            let matched = like.min(self.synced);
-            if matched == like {
-                self.owed = None;
+            let matched = match_index.min(self.synced);
+            if matched == match_index {
+                self.pending_ack = None;
             }
             let message = RaftMessage::Appended {
                 term,
@@ -525,9 +526,9 @@ impl Replica {
                 .collect();
             let hash = entry
                 .index
-                .is_multiple_of(HASHED)
+                .is_multiple_of(HASH_INTERVAL)
                 .then(|| state_hash(&self.state));
-            out.push(Out::Applied(Box::new(Advance {
+            out.push(Out::Applied(Box::new(AppliedEntry {
                 hash,
                 entry,
                 outcomes,
@@ -571,7 +572,7 @@ impl Replica {
         }
         self.role = Role::Follower;
         self.reads.clear();
-        self.owed = None;
+        self.pending_ack = None;
     }
 
     /// Handles a message from another replica.
@@ -610,8 +611,8 @@ impl Replica {
                 term,
                 last,
                 pre,
-                gone,
-            } => self.vote(now, from, term, last, pre, gone, out),
+                exited_leader,
+            } => self.vote(now, from, term, last, pre, exited_leader, out),
             RaftMessage::Voted { term, granted, pre } => {
                 if pre.is_none() && term > self.term {
                     self.step_down(term);
@@ -658,11 +659,11 @@ impl Replica {
             self.step_down(term);
         }
         if self.leader != Some(from) {
-            self.gone = None;
+            self.exited_leader = None;
             self.resample(rng);
         }
         self.leader = Some(from);
-        self.heard = now;
+        self.last_contact = now;
         true
     }
 
@@ -670,12 +671,12 @@ impl Replica {
         &mut self,
         from: u64,
         prev: (u64, u64),
-        entries: Vec<Arc<Logged>>,
+        entries: Vec<Arc<LogEntry>>,
         commit: u64,
         round: u64,
         out: &mut Vec<Out>,
     ) {
-        let like = prev.0 + entries.len() as u64;
+        let match_index = prev.0 + entries.len() as u64;
         let fits = prev.0 < self.base.index || self.term_at(prev.0) == Some(prev.1);
         if !fits {
             let message = RaftMessage::Appended {
@@ -709,8 +710,8 @@ impl Replica {
             self.follow_members();
             out.push(Out::Sync(self.last().0));
         }
-        let matched = like.min(self.own_match());
-        self.owed = (matched < like).then_some((from, self.term, like));
+        let matched = match_index.min(self.own_match());
+        self.pending_ack = (matched < match_index).then_some((from, self.term, match_index));
         let message = RaftMessage::Appended {
             term: self.term,
             fits: true,
@@ -718,7 +719,7 @@ impl Replica {
             round,
         };
         out.push(Out::Send(from, message));
-        let commit = commit.min(like);
+        let commit = commit.min(match_index);
         if commit > self.commit {
             self.commit = commit;
             self.apply(out);
@@ -772,7 +773,7 @@ impl Replica {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
-        peer.heard = now;
+        peer.last_contact = now;
         peer.round = peer.round.max(round);
         if fits {
             peer.matched = peer.matched.max(matched);

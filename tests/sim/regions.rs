@@ -4,8 +4,8 @@
 //! real       state, export, encoding, mirror, region failure detector, orphans, relays
 //! modelled   a region's log (it commits at once), feeds, clients
 //! ```
-//! [`crate::world`] simulates the inside of one region. Feeds have no detours here, so a bad link
-//! is worse than in a real cluster.
+//! [`crate::world`] simulates the nodes within one region. Here, replication never detours around a
+//! cut link, so a cut has more effect than in a real cluster.
 
 mod clients;
 mod faults;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::fixture::regions::Site;
 use flotilla_control::orphans::Orphans;
-use flotilla_control::regions::{Observations, RegionJudge};
+use flotilla_control::regions::{Observations, RegionDetector};
 use flotilla_model::command::Command;
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::region::{RegionCommand, RegionStatus, Report};
@@ -26,43 +26,44 @@ use crate::rng::Rng;
 use crate::time::{Base, Time, ms};
 use clients::Client;
 use feed::Feed;
+use invariants::History;
 pub use invariants::Violation;
-use invariants::Watch;
 
 /// Milliseconds since the start of a run.
 type Ms = u64;
 
 const STEP: Ms = 20;
 /// Time at which faults and client actions stop.
-const CALM_FROM: Ms = 120_000;
-/// End of a run. Leaves time for an orphan to expire, and for a record that it displaced to be
-/// imported again.
-const END: Ms = CALM_FROM + 50_000;
+const FAULTS_END: Ms = 120_000;
+/// End time of a run. The fault-free phase lets a participant without a client expire, and a
+/// conflicting record from another region then be imported.
+const END: Ms = FAULTS_END + 50_000;
 const DETECTION: Duration = Duration::from_secs(5);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A planted bug for the multi-region simulation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionBug {
-    /// A leader keeps importing after a gap in a feed.
+    /// A region's leader keeps importing from another region's feed after it has missed a batch.
     GapIgnored,
-    /// Tombstones are not exported.
+    /// A region does not export the tombstones that record deletions.
     NoTombstones,
-    /// A region that starts again exports its orphans as if they had clients.
+    /// A restarted region exports participants that have no session as if their clients were
+    /// connected.
     OrphansExported,
-    /// A participant leaves as soon as its former region withdraws it.
+    /// A participant is removed as soon as its previous region stops exporting it.
     WithdrawnLeaves,
     /// A region declares another region lost without a majority.
-    VerdictAlone,
-    /// The participants of a silent region leave at once.
+    LossWithoutQuorum,
+    /// The participants of an unreachable region are removed without a grace period.
     EvictsEarly,
-    /// Imported records that lost a conflict are never retried.
-    LosersForgotten,
-    /// A takeover by another region does not raise the term.
+    /// An imported record that was rejected because of a conflict is never imported again.
+    ConflictsNotRetried,
+    /// A takeover by another region does not increment the participant's term.
     TermNotRaised,
-    /// Changes wait for the feed's heartbeat.
+    /// Changes are sent to other regions only with the next heartbeat, instead of immediately.
     LateBatches,
-    /// Tracks go straight to each node of another region.
+    /// Tracks are relayed directly to each node of another region, bypassing its gateway.
     NoGateway,
 }
 
@@ -73,15 +74,15 @@ impl RegionBug {
         Self::NoTombstones,
         Self::OrphansExported,
         Self::WithdrawnLeaves,
-        Self::VerdictAlone,
+        Self::LossWithoutQuorum,
         Self::EvictsEarly,
-        Self::LosersForgotten,
+        Self::ConflictsNotRetried,
         Self::TermNotRaised,
         Self::LateBatches,
         Self::NoGateway,
     ];
 
-    /// The first seed that has a violation with this bug and none without it.
+    /// Returns the first seed that violates an invariant with this bug and passes without it.
     #[must_use]
     pub fn catch(self, seeds: impl Iterator<Item = u64>) -> Option<(u64, Violation)> {
         let mut found = seeds.filter_map(|seed| Some((seed, run(seed, Some(self)).err()?)));
@@ -92,20 +93,20 @@ impl RegionBug {
 /// Event counts by name.
 pub type Coverage = BTreeMap<&'static str, u64>;
 
-/// Runs one seed.
+/// Runs the multi-region simulation with one seed.
 ///
 /// # Errors
-/// The first invariant that broke.
+/// Returns the first invariant violation.
 pub fn run(seed: u64, bug: Option<RegionBug>) -> Result<Coverage, Violation> {
-    let mut planet = Planet::new(seed, bug);
-    while planet.now < END {
-        planet.step()?;
+    let mut simulation = Simulation::new(seed, bug);
+    while simulation.now < END {
+        simulation.step()?;
     }
-    planet.check_agreement()?;
-    Ok(planet.coverage)
+    simulation.check_agreement()?;
+    Ok(simulation.coverage)
 }
 
-/// Runs seeds on several threads. Returns what they covered, and the seeds that failed.
+/// Runs seeds on several threads. Returns the combined event counts and the seeds that failed.
 #[must_use]
 pub fn run_seeds(seeds: std::ops::Range<u64>, threads: usize) -> (Coverage, Vec<(u64, Violation)>) {
     let (mut coverage, mut failed) = (Coverage::new(), Vec::new());
@@ -118,7 +119,7 @@ pub fn run_seeds(seeds: std::ops::Range<u64>, threads: usize) -> (Coverage, Vec<
     });
     for (seed, outcome) in outcomes.try_iter() {
         match outcome {
-            Ok(met) => met
+            Ok(counts) => counts
                 .into_iter()
                 .for_each(|(what, count)| *coverage.entry(what).or_default() += count),
             Err(violation) => failed.push((seed, violation)),
@@ -127,12 +128,12 @@ pub fn run_seeds(seeds: std::ops::Range<u64>, threads: usize) -> (Coverage, Vec<
     (coverage, failed)
 }
 
-/// A region, and what its processes hold in memory.
+/// A simulated region: its replicated state and its leader's in-memory state.
 struct Region {
     site: Site,
     /// The restart time, while the region is down.
     down_until: Option<Ms>,
-    judge: RegionJudge,
+    detector: RegionDetector,
     seen: Observations,
     orphans: [Orphans; 3],
 }
@@ -143,7 +144,7 @@ impl Region {
             orphans: site.nodes.map(|node| Orphans::new(node, RESUME_TIMEOUT)),
             site,
             down_until: None,
-            judge: RegionJudge::new(now, DETECTION, Report::default()),
+            detector: RegionDetector::new(now, DETECTION, Report::default()),
             seen: Observations::default(),
         }
     }
@@ -153,20 +154,20 @@ impl Region {
     }
 }
 
-struct Planet {
+struct Simulation {
     base: Base,
     now: Ms,
     rng: Rng,
     bug: Option<RegionBug>,
     regions: Vec<Region>,
-    /// By exporting region, then by importing region.
+    /// The replication feeds, indexed by exporting region and then by importing region.
     feeds: Vec<Vec<Feed>>,
     clients: Vec<Client>,
-    watch: Watch,
+    history: History,
     coverage: Coverage,
 }
 
-impl Planet {
+impl Simulation {
     fn new(seed: u64, bug: Option<RegionBug>) -> Self {
         let (mut rng, base) = (Rng::new(seed), Base::new());
         let count = rng.range(5, 10);
@@ -178,12 +179,13 @@ impl Planet {
             now: 0,
             bug,
             regions: regions.collect(),
-            // From neighbouring cities to opposite sides of the earth.
+            // One-way delays range from 5 ms (neighbouring cities) to 160 ms (opposite sides of the
+            // earth).
             feeds: (0..count)
                 .map(|_| (0..count).map(|_| Feed::new(rng.range(5, 160))).collect())
                 .collect(),
             clients: (0..clients::COUNT).map(Client::new).collect(),
-            watch: Watch::default(),
+            history: History::default(),
             coverage: Coverage::new(),
             rng,
         }
@@ -197,7 +199,7 @@ impl Planet {
         self.bug == Some(bug)
     }
 
-    fn met(&mut self, what: &'static str) {
+    fn cover(&mut self, what: &'static str) {
         *self.coverage.entry(what).or_default() += 1;
     }
 
@@ -215,7 +217,7 @@ impl Planet {
                 self.step_feed(from, at);
             }
             if self.regions[at].is_up() && self.now.is_multiple_of(200) {
-                self.judge(at)?;
+                self.detect_failures(at)?;
                 self.expire(at);
             }
             self.follow_events(at)?;
@@ -223,17 +225,20 @@ impl Planet {
         self.check_lag()
     }
 
-    fn judge(&mut self, at: usize) -> Result<(), Violation> {
+    fn detect_failures(&mut self, at: usize) -> Result<(), Violation> {
         let now = self.instant();
         let Region {
-            site, judge, seen, ..
+            site,
+            detector,
+            seen,
+            ..
         } = &mut self.regions[at];
-        let mut commands = judge.look(now, &site.state, seen);
+        let mut commands = detector.tick(now, &site.state, seen);
         let regions = &site.state.regions;
         for (name, record) in regions.others().filter(|(name, _)| regions.is_silent(name)) {
             let (region, term) = (name.clone(), record.term);
             match self.bug {
-                Some(RegionBug::VerdictAlone) => commands.push(RegionCommand::SetStatus {
+                Some(RegionBug::LossWithoutQuorum) => commands.push(RegionCommand::SetStatus {
                     region,
                     term,
                     status: RegionStatus::Lost,
@@ -249,7 +254,8 @@ impl Planet {
         Ok(())
     }
 
-    /// Expires due deadlines in a region and removes its timed-out orphans.
+    /// Processes the expired deadlines of region `at`, and removes its participants whose clients
+    /// did not resume in time.
     fn expire(&mut self, at: usize) {
         let now = self.instant();
         let Region { site, orphans, .. } = &mut self.regions[at];
@@ -263,7 +269,7 @@ impl Planet {
         for orphans in orphans {
             let has_client =
                 |_: &_, sid: &_| self.clients.iter().any(|client| client.is_at(at, sid));
-            for orphan in orphans.look(now, &site.state, has_client) {
+            for orphan in orphans.tick(now, &site.state, has_client) {
                 site.done(Command::Leave {
                     room: orphan.room,
                     identity: orphan.identity,

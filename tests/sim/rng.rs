@@ -3,12 +3,13 @@
 //! SplitMix64 (Steele, Lea, Flood 2014) is implemented here so that dependency updates cannot
 //! change runs.
 
-/// A seeded random number generator. Independent components fork their own.
+/// A seeded random number generator. Independent components each derive a generator with
+/// [`Self::fork`].
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The generator of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed ^ 0x5851_f42d_4c95_7f2d)
@@ -31,12 +32,12 @@ impl Rng {
         value ^ (value >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number in `0..bound`. `bound` must not be 0.
     pub const fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a random number in `low..=high`.
     pub const fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }

@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
+use crate::observer::{Coverage, Violation};
 use crate::plan::Plan;
 use crate::time::{Time, ms};
-use crate::witness::{Coverage, Violation};
 use crate::world::World;
 
 /// The result of a run.
@@ -24,21 +24,21 @@ pub struct Outcome {
 /// Runs a plan to its end, or to the first violation.
 #[must_use]
 pub fn run(plan: &Plan) -> Outcome {
-    run_telling(plan, false)
+    run_with_trace(plan, false)
 }
 
 /// Runs a plan like [`run`], and optionally prints a trace to standard error.
 #[must_use]
-pub fn run_telling(plan: &Plan, tells: bool) -> Outcome {
+pub fn run_with_trace(plan: &Plan, prints_trace: bool) -> Outcome {
     let end = Time(ms(plan.end_ms()));
     let mut world = World::new(plan.clone());
-    world.witness.tells = tells;
+    world.observer.prints_trace = prints_trace;
     let violation = match world.run_until(end) {
         Err(violation) => Some(violation),
         Ok(()) => {
-            let mut witness = std::mem::take(&mut world.witness);
-            let violation = witness.end(&world);
-            world.witness = witness;
+            let mut observer = std::mem::take(&mut world.observer);
+            let violation = observer.end(&world);
+            world.observer = observer;
             violation
         }
     };
@@ -51,7 +51,7 @@ pub fn run_telling(plan: &Plan, tells: bool) -> Outcome {
         violation,
         trace: world.trace() ^ world.trace_end,
         simulated: world.now.0,
-        coverage: world.witness.coverage,
+        coverage: world.observer.coverage,
     }
 }
 
@@ -190,10 +190,10 @@ pub fn run_seeds(from: u64, count: u64, threads: u64, most: usize) -> Record {
     };
     let mut record = Record::default();
     std::thread::scope(|scope| {
-        let under_way: Vec<_> = (0..threads)
+        let in_flight: Vec<_> = (0..threads)
             .map(|thread| scope.spawn(move || work(thread)))
             .collect();
-        for thread in under_way {
+        for thread in in_flight {
             match thread.join() {
                 Ok(part) => record.merge(part),
                 Err(panic) => std::panic::resume_unwind(panic),

@@ -9,7 +9,7 @@ use flotilla_model::command::Reply;
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_model::participant::{LeaveReason, Participant};
-use flotilla_node::inbox::{Inbox, Message as Inward, Outlet};
+use flotilla_node::inbox::{Inbox, InboxReceiver, Message as InboxMessage};
 use flotilla_node::mesh::{Body, proto as mesh};
 use flotilla_node::receipt::Pending;
 use flotilla_signal::connect::Connect;
@@ -23,18 +23,19 @@ use tokio::sync::oneshot;
 
 use crate::bug::Bug;
 use crate::message::{Association, Message};
-use crate::net::End;
+use crate::net::Endpoint;
 use crate::node::{Failure, Process, Reader, Waiter};
+use crate::observer::Fact;
 use crate::time::{Time, secs};
-use crate::witness::Fact;
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// How long a client that was told to resume may take to close its connection.
-const FAREWELL_MAX: u64 = secs(2);
-/// Base stream id of signal connections. The connection id is added to it.
+const LINGER_TIMEOUT: u64 = secs(2);
+/// First simulated stream id for signal connections. Each connection uses this value plus its
+/// connection id.
 const SIGNAL: u64 = 1 << 30;
 
-/// A session's task.
+/// The state of the simulated task that drives one session.
 pub struct Task {
     /// The production session state machine.
     pub session: Session,
@@ -44,36 +45,37 @@ pub struct Task {
     pub sid: ParticipantSid,
     /// Index of the client.
     pub client: usize,
-    /// Newest signal connection.
+    /// Id of the client's most recent signal connection.
     pub connection: Option<u64>,
-    /// A claim result that the session has not received yet.
+    /// The result of claiming the participant from the other nodes, until it is passed to the
+    /// session.
     pub claimed: Option<Claimed>,
-    /// The participant's epoch when its resume arrived.
+    /// The participant's epoch at the time when the client's resume request arrived.
     pub previous_epoch: Epoch,
-    outlet: Outlet,
+    receiver: InboxReceiver,
     outcomes: VecDeque<(RequestId, Result<Reply, CommitError>)>,
     /// The signal connection that waits for the join to commit.
     admission: Option<u64>,
-    let_go: Option<oneshot::Sender<()>>,
+    release_tx: Option<oneshot::Sender<()>>,
     ended: Option<LeaveReason>,
-    farewell: Option<(u64, Time)>,
-    held: VecDeque<Bytes>,
-    told: bool,
+    lingering: Option<(u64, Time)>,
+    queued_data: VecDeque<Bytes>,
+    reported_serving: bool,
 }
 
 impl Process {
     /// Returns true if the session has queued outbound data messages.
     #[must_use]
-    pub fn has_held(&self, key: u64) -> bool {
+    pub fn has_queued_data(&self, key: u64) -> bool {
         self.sessions
             .get(&key)
-            .is_some_and(|task| !task.held.is_empty())
+            .is_some_and(|task| !task.queued_data.is_empty())
     }
 
     /// Queues an outbound data message until the node may send again.
-    pub fn engine_held(&mut self, key: u64, payload: Bytes) {
+    pub fn queue_data(&mut self, key: u64, payload: Bytes) {
         if let Some(task) = self.sessions.get_mut(&key) {
-            task.held.push_back(payload);
+            task.queued_data.push_back(payload);
         }
     }
 }
@@ -103,7 +105,7 @@ impl World {
                     }
                     self.input(id, key, Input::SignalClosed);
                     if !self.process(id).holds {
-                        self.input(id, key, Input::LeaseLapsed);
+                        self.input(id, key, Input::LeaseExpired);
                     }
                 }
             }
@@ -145,8 +147,8 @@ impl World {
     pub fn close_connection(&mut self, id: u64, client: usize, connection: u64) {
         let message = Message::Close { connection };
         self.stream(
-            End::Node(id),
-            End::Client(client),
+            Endpoint::Node(id),
+            Endpoint::Client(client),
             SIGNAL + connection,
             message,
         );
@@ -155,8 +157,8 @@ impl World {
     fn deny(&mut self, id: u64, client: usize, connection: u64, status: u16) {
         let message = Message::Denied { connection, status };
         self.stream(
-            End::Node(id),
-            End::Client(client),
+            Endpoint::Node(id),
+            Endpoint::Client(client),
             SIGNAL + connection,
             message,
         );
@@ -168,8 +170,8 @@ impl World {
             response,
         };
         self.stream(
-            End::Node(id),
-            End::Client(client),
+            Endpoint::Node(id),
+            Endpoint::Client(client),
             SIGNAL + connection,
             message,
         );
@@ -232,11 +234,11 @@ impl World {
             return true;
         }
         let old = task.connection.replace(connection);
-        task.farewell = None;
+        task.lingering = None;
         if let Some(old) = old {
             self.close_connection(id, client, old);
         }
-        self.witness.coverage.resumed_here += 1;
+        self.observer.coverage.resumed_here += 1;
         self.opened(id, client, connection);
         let resuming = Resuming {
             claims: connect.claims.clone(),
@@ -246,7 +248,8 @@ impl World {
         true
     }
 
-    /// Adopts or refuses a resuming client after the linearizable read.
+    /// Continues a resume after its linearizable read: takes over the participant's session, or
+    /// refuses the client.
     pub fn resume_read(
         &mut self,
         id: u64,
@@ -260,7 +263,7 @@ impl World {
         match found {
             Some(participant) => self.adopt(id, client, connection, *connect, participant),
             None => {
-                self.witness.coverage.refused += 1;
+                self.observer.coverage.refused += 1;
                 self.opened(id, client, connection);
                 self.respond(id, client, connection, Box::new(resume_refusal()));
                 self.close_connection(id, client, connection);
@@ -271,8 +274,8 @@ impl World {
     fn opened(&mut self, id: u64, client: usize, connection: u64) {
         let message = Message::Opened { connection };
         self.stream(
-            End::Node(id),
-            End::Client(client),
+            Endpoint::Node(id),
+            Endpoint::Client(client),
             SIGNAL + connection,
             message,
         );
@@ -294,15 +297,15 @@ impl World {
                 wall,
             },
         );
-        let (inbox, outlet) = Inbox::new();
+        let (inbox, receiver) = Inbox::new();
         process
             .rooms
             .register(session.room(), session.sid(), session.identity(), &inbox);
-        let key = self.seat(id, session, client, outlet);
+        let key = self.add_task(id, session, client, receiver);
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.admission = Some(connection);
         }
-        self.follow_up(id, key);
+        self.drain_outputs(id, key);
     }
 
     fn adopt(
@@ -327,7 +330,7 @@ impl World {
                 wall,
             },
         );
-        let (inbox, outlet) = Inbox::new();
+        let (inbox, receiver) = Inbox::new();
         let (room, sid) = (session.room().clone(), session.sid().clone());
         if !process
             .rooms
@@ -336,17 +339,23 @@ impl World {
             self.close_connection(id, client, connection);
             return;
         }
-        let key = self.seat(id, session, client, outlet);
+        let key = self.add_task(id, session, client, receiver);
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.connection = Some(connection);
             task.previous_epoch = previous_epoch;
         }
-        self.witness.coverage.adoptions += 1;
+        self.observer.coverage.adoptions += 1;
         self.opened(id, client, connection);
-        self.follow_up(id, key);
+        self.drain_outputs(id, key);
     }
 
-    fn seat(&mut self, id: u64, session: Session, client: usize, outlet: Outlet) -> u64 {
+    fn add_task(
+        &mut self,
+        id: u64,
+        session: Session,
+        client: usize,
+        receiver: InboxReceiver,
+    ) -> u64 {
         let process = self.process(id);
         let key = process.next_key;
         process.next_key += 1;
@@ -358,14 +367,14 @@ impl World {
             connection: None,
             claimed: None,
             previous_epoch: Epoch::default(),
-            outlet,
+            receiver,
             outcomes: VecDeque::new(),
             admission: None,
-            let_go: None,
+            release_tx: None,
             ended: None,
-            farewell: None,
-            held: VecDeque::new(),
-            told: false,
+            lingering: None,
+            queued_data: VecDeque::new(),
+            reported_serving: false,
         };
         process.sessions.insert(key, task);
         key
@@ -376,12 +385,12 @@ impl World {
         let now = self.instant();
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.session.handle(now, input);
-            self.follow_up(id, key);
+            self.drain_outputs(id, key);
         }
     }
 
     /// Passes a media engine event to a session.
-    pub fn engine_says(&mut self, id: u64, key: u64, event: media::Event) {
+    pub fn engine_event(&mut self, id: u64, key: u64, event: media::Event) {
         self.input(id, key, Input::Media(event));
     }
 
@@ -403,18 +412,19 @@ impl World {
         }
     }
 
-    /// Schedules a run of the node's sessions, unless one is scheduled.
+    /// Schedules an event that lets the node's sessions process their queued inputs, unless that
+    /// event is already scheduled.
     pub fn sessions_soon(&mut self, id: u64) {
         let wait = self.rng.range(10, 600);
         let process = self.process(id);
         if !process.sessions_due {
             process.sessions_due = true;
             let boot = process.boot;
-            self.after(wait, What::Sessions(id, boot));
+            self.after(wait, SimEvent::Sessions(id, boot));
         }
     }
 
-    /// Lets each session process its queued inputs. Defers some at random, to model task
+    /// Lets each session process its queued inputs. Randomly postpones some sessions, to model task
     /// scheduling.
     pub fn run_sessions(&mut self, id: u64) {
         self.process(id).sessions_due = false;
@@ -446,7 +456,7 @@ impl World {
             if outcome_first && let Some((request, result)) = task.outcomes.pop_front() {
                 task.session
                     .handle(now, Input::Committed { request, result });
-            } else if let Some(message) = task.outlet.try_receive() {
+            } else if let Some(message) = task.receiver.try_receive() {
                 self.take(id, key, message);
             } else if let Some((request, result)) = task.outcomes.pop_front() {
                 task.session
@@ -456,18 +466,18 @@ impl World {
             } else {
                 return;
             }
-            self.follow_up(id, key);
+            self.drain_outputs(id, key);
         }
     }
 
-    fn take(&mut self, id: u64, key: u64, message: Inward) {
+    fn take(&mut self, id: u64, key: u64, message: InboxMessage) {
         let now = self.instant();
-        let keeps_on = self.bug == Some(Bug::FormerHomeKeepsOn);
+        let keeps_on = self.bug == Some(Bug::PreviousHomeKeepsServing);
         let Some(task) = self.process(id).sessions.get_mut(&key) else {
             return;
         };
         match message {
-            Inward::Event { change, index } => {
+            InboxMessage::Event { change, index } => {
                 let Some(Event::Room {
                     room,
                     change: event,
@@ -478,7 +488,7 @@ impl World {
                 };
                 if keeps_on
                     && matches!(event, flotilla_model::event::RoomEvent::ParticipantMoved { participant: p, .. } if p.sid == task.sid)
-                    && task.told
+                    && task.reported_serving
                 {
                     return;
                 }
@@ -489,13 +499,15 @@ impl World {
                 };
                 task.session.handle(now, input);
             }
-            Inward::Data(data, _) => task.session.handle(now, Input::Data(data)),
-            Inward::EarlyData(data) => task.session.handle(now, Input::EarlyData(data)),
-            Inward::RepeatsPending(is_pending) => {
-                task.session.handle(now, Input::RepeatsPending(is_pending));
+            InboxMessage::Data(data, _) => task.session.handle(now, Input::Data(data)),
+            InboxMessage::EarlyData(data) => task.session.handle(now, Input::EarlyData(data)),
+            InboxMessage::ReplaysPending(is_pending) => {
+                task.session.handle(now, Input::ReplaysPending(is_pending));
             }
-            Inward::LetGo(epoch, gone) if task.session.epoch().is_none_or(|own| own < epoch) => {
-                task.let_go = Some(gone);
+            InboxMessage::Release(epoch, gone)
+                if task.session.epoch().is_none_or(|own| own < epoch) =>
+            {
+                task.release_tx = Some(gone);
                 let (client, connection) = (task.client, task.connection.take());
                 task.ended = Some(LeaveReason::Unknown);
                 if let Some(connection) = connection {
@@ -503,22 +515,22 @@ impl World {
                 }
                 self.end_session(id, key);
             }
-            Inward::Snapshot(state) => {
+            InboxMessage::Snapshot(state) => {
                 let room = state.rooms.get(&task.room).cloned();
                 let room = room.as_ref();
                 task.session.handle(now, Input::Snapshot { room });
             }
-            Inward::Drain => task.session.handle(now, Input::Drain),
-            Inward::LeaseLapsed => task.session.handle(now, Input::LeaseLapsed),
-            Inward::LeaseHolds => task.session.handle(now, Input::LeaseHolds),
-            Inward::Shutdown => task.session.handle(now, Input::Shutdown),
+            InboxMessage::Drain => task.session.handle(now, Input::Drain),
+            InboxMessage::LeaseExpired => task.session.handle(now, Input::LeaseExpired),
+            InboxMessage::LeaseRenewed => task.session.handle(now, Input::LeaseRenewed),
+            InboxMessage::Shutdown => task.session.handle(now, Input::Shutdown),
             _ => {}
         }
     }
 
     /// Handles all pending outputs of a session.
-    fn follow_up(&mut self, id: u64, key: u64) {
-        let until = self.now + FAREWELL_MAX;
+    fn drain_outputs(&mut self, id: u64, key: u64) {
+        let until = self.now + LINGER_TIMEOUT;
         let state = Arc::clone(self.node(id).replica.state());
         while let Some(task) = self.process(id).sessions.get_mut(&key)
             && let Some(output) = task.session.poll()
@@ -541,7 +553,7 @@ impl World {
                     self.claim(id, key, &room, &sid, epoch, replaced)
                 }
                 Output::Read => unreachable!("simulated clients request no data blobs"),
-                Output::Media(command) => self.order(id, key, client, command),
+                Output::Media(command) => self.media_command(id, key, client, command),
                 Output::Data(data) => {
                     let now = self.instant();
                     self.process(id)
@@ -559,8 +571,8 @@ impl World {
                         self.close_connection(id, client, connection);
                     }
                 }
-                Output::Close(Close::Farewell) => {
-                    task.farewell = task.connection.take().map(|connection| (connection, until));
+                Output::Close(Close::Graceful) => {
+                    task.lingering = task.connection.take().map(|connection| (connection, until));
                 }
                 Output::Close(Close::Session { reason }) => {
                     task.ended = Some(reason);
@@ -577,9 +589,9 @@ impl World {
             return;
         };
         if let Some(epoch) = task.session.epoch()
-            && !task.told
+            && !task.reported_serving
         {
-            task.told = true;
+            task.reported_serving = true;
             let sid = task.sid.clone();
             self.fact(&Fact::Serves {
                 node: id,
@@ -608,9 +620,9 @@ impl World {
         let Some(task) = self.process(id).sessions.get_mut(&key) else {
             return;
         };
-        let farewell = task.farewell.map(|(connection, _)| connection);
+        let lingering = task.lingering.map(|(connection, _)| connection);
         let is_leave = matches!(response.message, Some(signal_response::Message::Leave(_)));
-        let connection = task.connection.or(farewell.filter(|_| is_leave));
+        let connection = task.connection.or(lingering.filter(|_| is_leave));
         if let Some(connection) = connection {
             self.respond(id, client, connection, response);
         }
@@ -622,9 +634,9 @@ impl World {
             return;
         };
         let (room, sid, client) = (task.room.clone(), task.sid.clone(), task.client);
-        let let_go = task.let_go.take();
+        let release_tx = task.release_tx.take();
         let admission = task.admission.take();
-        let farewell = task.farewell.take();
+        let lingering = task.lingering.take();
         process.rooms.unregister(&room, &sid);
         process.engine.peers.remove(&key);
         process.sessions.remove(&key);
@@ -634,8 +646,11 @@ impl World {
             boot: process.boot,
             key,
         };
-        self.net
-            .close((End::Node(id), End::Client(client), association.lane()));
+        self.net.close((
+            Endpoint::Node(id),
+            Endpoint::Client(client),
+            association.stream_id(),
+        ));
         if is_last && self.bug == Some(Bug::RoomClosedWhenLocallyEmpty) {
             let room = room.clone();
             self.propose(
@@ -644,13 +659,13 @@ impl World {
                 Waiter::Orphan,
             );
         }
-        if let Some(let_go) = let_go {
-            let _ = let_go.send(());
+        if let Some(release_tx) = release_tx {
+            let _ = release_tx.send(());
         }
         if let Some(connection) = admission {
             self.deny(id, client, connection, 503);
         }
-        if let Some((connection, _)) = farewell {
+        if let Some((connection, _)) = lingering {
             self.close_connection(id, client, connection);
         }
     }
@@ -665,19 +680,19 @@ impl World {
                 continue;
             };
             let client = task.client;
-            if let Some((connection, at)) = task.farewell
+            if let Some((connection, at)) = task.lingering
                 && at <= now
             {
-                task.farewell = None;
+                task.lingering = None;
                 self.close_connection(id, client, connection);
             }
             let Some(task) = self.process(id).sessions.get_mut(&key) else {
                 continue;
             };
-            if sends && !task.held.is_empty() {
-                for payload in std::mem::take(&mut task.held) {
+            if sends && !task.queued_data.is_empty() {
+                for payload in std::mem::take(&mut task.queued_data) {
                     let channel = media::Channel::Reliable;
-                    self.order(
+                    self.media_command(
                         id,
                         key,
                         client,
@@ -694,12 +709,13 @@ impl World {
                 .is_some_and(|deadline| deadline <= instant)
             {
                 task.session.handle(instant, Input::Timeout);
-                self.follow_up(id, key);
+                self.drain_outputs(id, key);
             }
         }
     }
 
-    /// Sends a checkpoint to the session's standbys. It is not sealed, and has a placeholder for the keys.
+    /// Sends a checkpoint to the session's standbys. Unlike in production, the checkpoint is
+    /// unencrypted and contains placeholder keys.
     fn checkpoint_session(&mut self, id: u64, key: u64) {
         let now = self.instant();
         let state = Arc::clone(self.node(id).replica.state());
@@ -720,12 +736,12 @@ impl World {
         let checkpoint = process.checkpoints.put_local(now, checkpoint);
         let room = state.rooms.get(&task.room);
         let participant = room.and_then(|room| room.participants.get(task.session.identity()));
-        let keepers: Vec<NodeId> = participant
+        let standbys: Vec<NodeId> = participant
             .into_iter()
             .flat_map(|participant| state.standbys(participant))
             .collect();
-        for keeper in keepers {
-            self.send_frame(id, keeper.0, None, Body::Checkpoint(checkpoint.clone()));
+        for standby in standbys {
+            self.send_frame(id, standby.0, None, Body::Checkpoint(checkpoint.clone()));
         }
     }
 }

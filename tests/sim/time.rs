@@ -9,13 +9,13 @@ use flotilla_model::id::UnixMillis;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Time(pub u64);
 
-/// Milliseconds as a span of virtual time.
+/// Converts milliseconds to microseconds, the unit of virtual time.
 #[must_use]
 pub const fn ms(count: u64) -> u64 {
     count * 1000
 }
 
-/// Seconds as a span of virtual time.
+/// Converts seconds to microseconds, the unit of virtual time.
 #[must_use]
 pub const fn secs(count: u64) -> u64 {
     count * 1_000_000
@@ -58,7 +58,7 @@ impl Base {
     #[must_use]
     pub fn time(self, instant: Instant) -> Time {
         let since = instant.saturating_duration_since(self.0);
-        // Round up, so that a timer never fires early and has to be set again.
+        // Round up. A timer that fired early would have to be scheduled again.
         Time(since.as_nanos().div_ceil(1000) as u64)
     }
 }
@@ -69,10 +69,10 @@ impl Default for Base {
     }
 }
 
-/// Wall clock at the beginning of every run.
+/// Wall clock time at the start of every run, in Unix milliseconds.
 const WALL: u64 = 1_700_000_000_000;
 
-/// A node's wall clock, which may drift and jump. Only timestamps may depend on it.
+/// A node's wall clock, which may drift and jump. It is used for timestamps, never for timeouts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WallClock {
     /// Offset from true time, in milliseconds.

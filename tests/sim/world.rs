@@ -1,11 +1,11 @@
 //! The event loop that simulates a cluster, its clients and its network.
 //!
 //! ```text
-//! queue ─ World::step ─┬─ node ticks, feeds, sessions ─ consensus.rs, detect.rs, links.rs, sessions.rs
+//! queue ─ World::step ─┬─ node ticks, feeds, sessions ─ consensus.rs, liveness.rs, links.rs, sessions.rs
 //!                      ├─ arrivals ─ node or client
 //!                      ├─ clients ─ client.rs
 //!                      └─ faults ─ faults.rs
-//!                 facts ─► witness.rs ─► invariants/*
+//!                 facts ─► observer.rs ─► invariants/*
 //! ```
 //! The loop is single-threaded. All randomness comes from the seed, and nothing reads a real clock.
 
@@ -18,16 +18,16 @@ use flotilla_signal::media;
 use crate::bug::Bug;
 use crate::client::{Client, Timer};
 use crate::message::Message;
-use crate::net::{End, Lane, Net};
+use crate::net::{Endpoint, Net, StreamKey};
 use crate::node::Node;
+use crate::observer::{Fact, Observer, Violation};
 use crate::plan::Plan;
 use crate::rng::Rng;
 use crate::time::{Base, Time, ms};
-use crate::witness::{Fact, Violation, Witness};
 
 /// An event in the simulator's queue.
 #[derive(Debug)]
-pub enum What {
+pub enum SimEvent {
     /// A node's periodic tick.
     Tick(u64, BootId),
     /// A node's disk has synced the log up to this index.
@@ -41,11 +41,11 @@ pub enum What {
     /// A node's media engine sends a connectivity check.
     Check(u64, BootId, u64),
     /// A message arrives.
-    Arrive(End, End, Option<u64>, Time, Box<Message>),
+    Arrive(Endpoint, Endpoint, Option<u64>, Time, Box<Message>),
     /// A message arrives through a transit node.
-    Carried(End, u64, End, Box<Message>),
+    Detoured(Endpoint, u64, Endpoint, Box<Message>),
     /// A previously stalled stream delivers its backlog.
-    Flush(Lane),
+    Flush(StreamKey),
     /// A client's timer.
     Client(usize, Timer),
     /// The plan's fault with this index begins.
@@ -60,7 +60,7 @@ pub enum What {
     Heal,
 }
 
-impl What {
+impl SimEvent {
     /// Returns the node that handles this event. The event is deferred while that node is paused.
     const fn node(&self) -> Option<u64> {
         match self {
@@ -70,8 +70,8 @@ impl What {
             | Self::Sessions(node, _)
             | Self::Engine(node, ..)
             | Self::Check(node, ..)
-            | Self::Arrive(_, End::Node(node), ..)
-            | Self::Carried(_, _, End::Node(node), _) => Some(*node),
+            | Self::Arrive(_, Endpoint::Node(node), ..)
+            | Self::Detoured(_, _, Endpoint::Node(node), _) => Some(*node),
             _ => None,
         }
     }
@@ -92,23 +92,23 @@ impl What {
             Self::Flap(number, on) => (12, *number as u64, *on as u64),
             Self::Start(node) => (13, *node, 0),
             Self::Heal => (14, 0, 0),
-            Self::Carried(from, via, to, _) => (15, end(*from) << 8 | end(*to), *via),
+            Self::Detoured(from, via, to, _) => (15, end(*from) << 8 | end(*to), *via),
         };
         kind << 56 ^ one << 32 ^ other
     }
 }
 
-const fn end(end: End) -> u64 {
+const fn end(end: Endpoint) -> u64 {
     match end {
-        End::Node(node) => node,
-        End::Client(client) => 128 + client as u64,
+        Endpoint::Node(node) => node,
+        Endpoint::Client(client) => 128 + client as u64,
     }
 }
 
 struct Queued {
     at: Time,
     serial: u64,
-    what: What,
+    event: SimEvent,
 }
 
 impl PartialEq for Queued {
@@ -141,15 +141,15 @@ pub struct World {
     pub rng: Rng,
     /// The network.
     pub net: Net,
-    /// Nodes by id, also those that are down.
+    /// All nodes by id, including nodes that are down.
     pub nodes: BTreeMap<u64, Node>,
-    /// Clients.
+    /// The simulated clients.
     pub clients: Vec<Client>,
     /// Checks invariants and counts coverage.
-    pub witness: Witness,
-    /// The plan.
+    pub observer: Observer,
+    /// The seed, cluster size and faults of this run.
     pub plan: Plan,
-    /// The bug that is planted.
+    /// The deliberate bug that is enabled in this run, if any.
     pub bug: Option<Bug>,
     /// Whether the fault phase has ended.
     pub healed: bool,
@@ -177,7 +177,7 @@ impl World {
             net: Net::default(),
             nodes: BTreeMap::new(),
             clients: Vec::new(),
-            witness: Witness::new(),
+            observer: Observer::new(),
             bug: plan.bug,
             healed: false,
             boots: 0,
@@ -189,11 +189,11 @@ impl World {
             undo: BTreeMap::new(),
             plan,
         };
-        world.found();
+        world.bootstrap();
         world
     }
 
-    fn found(&mut self) {
+    fn bootstrap(&mut self) {
         let members = crate::raft::Members {
             voters: (1..=self.plan.voters.min(self.plan.nodes)).collect(),
             learners: (self.plan.voters + 1..=self.plan.nodes).collect(),
@@ -202,36 +202,36 @@ impl World {
             self.nodes
                 .insert(id, Node::new(id, members.clone(), self.bug));
             let at = self.rng.range(0, ms(100));
-            self.at(Time(at), What::Start(id));
+            self.at(Time(at), SimEvent::Start(id));
         }
         let mut rng = self.rng.fork(7);
         for number in 0..self.plan.clients {
             self.clients.push(Client::new(number, &mut rng));
             let at = Time(ms(1500) + rng.range(0, ms(2500)));
-            self.at(at, What::Client(number, Timer::Join));
+            self.at(at, SimEvent::Client(number, Timer::Join));
             let beat = Time(rng.range(0, ms(400)));
-            self.at(beat, What::Client(number, Timer::Beat));
+            self.at(beat, SimEvent::Client(number, Timer::Tick));
         }
         for (number, timed) in self.plan.faults.clone().iter().enumerate() {
-            self.at(Time(ms(timed.at_ms)), What::Fault(number));
+            self.at(Time(ms(timed.at_ms)), SimEvent::Fault(number));
         }
         let heal = Time(ms(self.plan.heal_ms()));
-        self.at(heal, What::Heal);
+        self.at(heal, SimEvent::Heal);
     }
 
     /// Schedules an event at a virtual time.
-    pub fn at(&mut self, at: Time, what: What) {
+    pub fn at(&mut self, at: Time, event: SimEvent) {
         self.serial += 1;
         self.queue.push(Reverse(Queued {
             at: at.max(self.now),
             serial: self.serial,
-            what,
+            event,
         }));
     }
 
     /// Schedules an event after `micros` microseconds.
-    pub fn after(&mut self, micros: u64, what: What) {
-        self.at(self.now + micros, what);
+    pub fn after(&mut self, micros: u64, event: SimEvent) {
+        self.at(self.now + micros, event);
     }
 
     /// Returns the hash of all events so far.
@@ -252,12 +252,12 @@ impl World {
         while let Some(Reverse(next)) = self.queue.peek()
             && next.at <= end
         {
-            let Some(Reverse(Queued { at, what, .. })) = self.queue.pop() else {
+            let Some(Reverse(Queued { at, event, .. })) = self.queue.pop() else {
                 break;
             };
             self.now = at;
-            self.step(what);
-            if let Some(violation) = self.witness.violation() {
+            self.step(event);
+            if let Some(violation) = self.observer.violation() {
                 return Err(violation);
             }
         }
@@ -265,45 +265,47 @@ impl World {
         Ok(())
     }
 
-    fn step(&mut self, what: What) {
-        if let Some(node) = what.node()
+    fn step(&mut self, event: SimEvent) {
+        if let Some(node) = event.node()
             && let Some(node) = self.nodes.get_mut(&node)
             && let Some(stalled) = &mut node.stalled
         {
-            stalled.push(what);
+            stalled.push(event);
             return;
         }
-        self.mark(self.now.0 ^ what.digest());
-        match what {
-            What::Tick(node, boot) => self.with(node, boot, |world| world.tick(node)),
-            What::Synced(node, boot, index) => {
+        self.mark(self.now.0 ^ event.digest());
+        match event {
+            SimEvent::Tick(node, boot) => self.with(node, boot, |world| world.tick(node)),
+            SimEvent::Synced(node, boot, index) => {
                 self.with(node, boot, |world| world.disk_synced(node, index));
             }
-            What::Feed(node, boot) => self.with(node, boot, |world| world.follow_feed(node)),
-            What::Sessions(node, boot) => self.with(node, boot, |world| world.run_sessions(node)),
-            What::Engine(node, boot, key, event) => {
-                self.with(node, boot, |world| world.engine_says(node, key, *event));
+            SimEvent::Feed(node, boot) => self.with(node, boot, |world| world.follow_feed(node)),
+            SimEvent::Sessions(node, boot) => {
+                self.with(node, boot, |world| world.run_sessions(node))
             }
-            What::Check(node, boot, key) => {
+            SimEvent::Engine(node, boot, key, event) => {
+                self.with(node, boot, |world| world.engine_event(node, key, *event));
+            }
+            SimEvent::Check(node, boot, key) => {
                 self.with(node, boot, |world| world.engine_checks(node, key));
             }
-            What::Arrive(from, to, lane, sent, message) => {
+            SimEvent::Arrive(from, to, lane, sent, message) => {
                 if lane.is_none() || !self.net.is_lost(self.now, from, sent) {
                     self.arrive(from, to, lane, *message);
                 }
             }
-            What::Carried(from, via, to, message) => self.carried(from, via, to, *message),
-            What::Flush(lane) => {
+            SimEvent::Detoured(from, via, to, message) => self.detoured(from, via, to, *message),
+            SimEvent::Flush(lane) => {
                 for message in self.net.flush(self.now, lane) {
                     self.arrive(lane.0, lane.1, Some(lane.2), message);
                 }
             }
-            What::Client(client, timer) => self.client_timer(client, timer),
-            What::Fault(number) => self.begin_fault(number),
-            What::Undo(number) => self.end_fault(number),
-            What::Flap(number, on) => self.flap(number, on),
-            What::Start(node) => self.start(node),
-            What::Heal => self.heal(),
+            SimEvent::Client(client, timer) => self.client_timer(client, timer),
+            SimEvent::Fault(number) => self.begin_fault(number),
+            SimEvent::Undo(number) => self.end_fault(number),
+            SimEvent::Flap(number, on) => self.flap(number, on),
+            SimEvent::Start(node) => self.start(node),
+            SimEvent::Heal => self.heal(),
         }
     }
 
@@ -316,26 +318,26 @@ impl World {
     }
 
     /// Sends a message unreliably.
-    pub fn datagram(&mut self, from: End, to: End, message: Message) {
-        if let Some(via) = self.by_way_of(from, to, &message) {
-            self.carry(from, via, to, message);
+    pub fn datagram(&mut self, from: Endpoint, to: Endpoint, message: Message) {
+        if let Some(via) = self.transit_node(from, to, &message) {
+            self.send_via(from, via, to, message);
             return;
         }
         for at in self.net.datagram(self.now, &mut self.rng, from, to) {
             let message = Box::new(message.clone());
-            self.at(at, What::Arrive(from, to, None, self.now, message));
+            self.at(at, SimEvent::Arrive(from, to, None, self.now, message));
         }
     }
 
     /// Sends a message on a reliable, ordered stream.
-    pub fn stream(&mut self, from: End, to: End, lane: u64, message: Message) {
-        if let Some(via) = self.by_way_of(from, to, &message) {
-            self.carry(from, via, to, message);
+    pub fn stream(&mut self, from: Endpoint, to: Endpoint, lane: u64, message: Message) {
+        if let Some(via) = self.transit_node(from, to, &message) {
+            self.send_via(from, via, to, message);
             return;
         }
-        let way = (from, to, lane);
-        let at = self.net.stream(self.now, &mut self.rng, way);
-        let arrives = What::Arrive(from, to, Some(lane), self.now, Box::new(message));
+        let stream = (from, to, lane);
+        let at = self.net.stream(self.now, &mut self.rng, stream);
+        let arrives = SimEvent::Arrive(from, to, Some(lane), self.now, Box::new(message));
         self.at(at, arrives);
     }
 
@@ -343,19 +345,19 @@ impl World {
     pub fn free_streams(&mut self) {
         for lane in self.net.freed(self.now) {
             let wait = self.rng.range(ms(5), ms(300));
-            self.after(wait, What::Flush(lane));
+            self.after(wait, SimEvent::Flush(lane));
         }
     }
 
-    fn arrive(&mut self, from: End, to: End, lane: Option<u64>, message: Message) {
+    fn arrive(&mut self, from: Endpoint, to: Endpoint, lane: Option<u64>, message: Message) {
         let message = match lane {
             Some(lane) => match self.net.hold(self.now, (from, to, lane), message) {
                 Some(message) => message,
                 None => return,
             },
             None if self.net.is_cut(from, to) => return,
-            // Raft uses TCP, so a cut in the reverse direction blocks it too. Raft retries the
-            // dropped message.
+            // Drop a Raft message if either direction is cut, because TCP needs both. Raft will
+            // retry the message.
             None if matches!(message, Message::Raft(_))
                 && self.net.is_stalled(self.now, from, to) =>
             {
@@ -364,14 +366,14 @@ impl World {
             None => message,
         };
         match to {
-            End::Node(node) => self.node_receives(node, from, message),
-            End::Client(client) => self.client_receives(client, from, message),
+            Endpoint::Node(node) => self.node_receives(node, from, message),
+            Endpoint::Client(client) => self.client_receives(client, from, message),
         }
     }
 
-    /// Reports a fact to the invariants.
+    /// Reports an observed event to the invariant checkers.
     pub fn fact(&mut self, fact: &Fact<'_>) {
-        self.witness.see(self.now, fact);
+        self.observer.observe(self.now, fact);
     }
 
     /// Mixes a string into the trace hash.

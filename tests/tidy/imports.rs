@@ -1,4 +1,5 @@
-//! Refuses upward imports in `src/node`, which keeps its top-level modules free of cycles.
+//! Checks that each top-level module of `src/node` imports only from lower layers, which prevents
+//! import cycles.
 
 use std::fs;
 
@@ -47,7 +48,7 @@ fn node_modules_import_only_lower_modules() {
 }
 
 #[test]
-fn planted_upward_imports_are_detected() {
+fn import_check_detects_imports_from_higher_layers() {
     for (file, text, count) in [
         ("hub.rs", "use crate::session::Task;", 1),
         (
@@ -90,7 +91,7 @@ fn check(file: &str, text: &str) -> Vec<String> {
     let tokens = tokens(text);
     let mut rest = &tokens[..];
     let mut used = Vec::new();
-    // The module depth inside each open brace.
+    // A stack with one entry per unclosed brace: the module nesting depth inside that brace.
     let mut depths = Vec::new();
     while !rest.is_empty() {
         let depth = depths.last().copied().unwrap_or(module.len());
@@ -152,7 +153,7 @@ fn resolve<'a>(
 }
 
 /// Splits Rust source into words and punctuation. Each comment or literal is one token.
-fn tokens(text: &str) -> Vec<&str> {
+pub(crate) fn tokens(text: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {

@@ -52,7 +52,7 @@ async fn hold(number: u32, port: SocketAddr, opened: Counter, closed: Counter) {
     }
 }
 
-/// Calls of unknown methods, per node and tick.
+/// Number of requests for unknown Twirp methods that each node gets per `TICK`.
 const CALLS_PER_TICK: u32 = 25;
 const TICK: Duration = Duration::from_millis(20);
 /// Interval between scrapes of a node's metrics.
@@ -92,7 +92,7 @@ pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec
     ])
 }
 
-/// Pipelines calls of unknown methods and discards the responses.
+/// Pipelines requests for unknown Twirp methods and discards the responses.
 async fn call_names(source: u32, port: SocketAddr, calls: Counter) {
     for round in 0_u32.. {
         let Ok(stream) = connect(source, port).await else {
@@ -140,7 +140,7 @@ async fn scrape(port: SocketAddr) -> Result<u64> {
     }
 }
 
-/// Number of concurrent slow requests per node and kind.
+/// Number of concurrent slow requests per node for each `Slow` variant.
 const SLOW_REQUESTS: u32 = 25;
 /// Size of a request body, just below the default request limit.
 const BODY_BYTES: usize = 9_900_000;

@@ -28,8 +28,8 @@ const BUFFERED_MAX: usize = 64 * 1024;
 /// Number of messages sent between checks of the buffered amount.
 const BURST: usize = 50;
 /// Time for which the slow reader blocks its runtime in each cycle.
-const ASLEEP: Duration = Duration::from_millis(400);
-const AWAKE: Duration = Duration::from_millis(20);
+const READER_BLOCK_TIME: Duration = Duration::from_millis(400);
+const READER_RUN_TIME: Duration = Duration::from_millis(20);
 
 /// Floods the room with small reliable messages while another participant reads slowly.
 pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
@@ -44,8 +44,8 @@ pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<
         runtime.block_on(async {
             let _client = join(2, &reader, "slow-reader").await?;
             loop {
-                sleep(AWAKE).await;
-                std::thread::sleep(ASLEEP);
+                sleep(READER_RUN_TIME).await;
+                std::thread::sleep(READER_BLOCK_TIME);
             }
         })
     });
@@ -93,7 +93,7 @@ pub(super) async fn large_writes(nodes: &[Target], time: Duration) -> Result<Vec
             let (change, size) = large_change(number);
             let request = timeout(
                 end.saturating_duration_since(Instant::now()),
-                client.ask(change),
+                client.request(change),
             );
             if !matches!(request.await, Ok(Ok(()))) {
                 break;
@@ -109,7 +109,7 @@ pub(super) async fn large_writes(nodes: &[Target], time: Duration) -> Result<Vec
     ])
 }
 
-/// Returns a unique large update and its size in bytes.
+/// Returns a large participant update that is unique to `number`, and its size in bytes.
 fn large_change(number: u32) -> (Request, usize) {
     let text = |length: usize| format!("{number:08}").repeat(length / 8);
     match number % 3 {
@@ -145,7 +145,7 @@ fn large_change(number: u32) -> (Request, usize) {
     }
 }
 
-/// Metadata size of the participant in the mute flood.
+/// Size of the attacker's participant metadata in the `MuteFlood` scenario.
 const METADATA_BYTES: usize = 60_000;
 
 /// Mutes and unmutes a track as fast as possible, as a participant with large metadata.
@@ -165,7 +165,7 @@ pub(super) async fn mute_flood(nodes: &[Target], time: Duration) -> Result<Vec<S
             metadata: "a".repeat(METADATA_BYTES),
             ..Default::default()
         };
-        client.ask(Request::UpdateMetadata(update)).await?;
+        client.request(Request::UpdateMetadata(update)).await?;
         let (info, track) = client.publish("mute", "audio/opus").await?;
         for number in 0_u32..20 {
             let payload = Bytes::from_static(&[0xf8; 80]);
@@ -179,7 +179,7 @@ pub(super) async fn mute_flood(nodes: &[Target], time: Duration) -> Result<Vec<S
             });
             let request = timeout(
                 end.saturating_duration_since(Instant::now()),
-                client.ask(change),
+                client.request(change),
             );
             if !matches!(request.await, Ok(Ok(()))) {
                 break;

@@ -79,7 +79,7 @@ pub(in crate::abuse) async fn drain(stream: &mut TcpStream, time: Duration) {
     let _ = tokio::time::timeout(time, reading).await;
 }
 
-/// Number of clients that never read, per node and request kind.
+/// Number of clients that send requests but never read the responses, per node and request type.
 const NON_READERS: u32 = 4;
 
 /// Floods the nodes with WebSocket pings, signal pings and HTTP requests, and reads no response.
@@ -116,11 +116,11 @@ pub(super) async fn unread_replies(nodes: &[Target], time: Duration) -> Result<V
     Ok(vec![bytes])
 }
 
-/// Rate of joins, all at one node.
+/// Number of joins per second in the `LargeJoins` attack. All target the same node.
 const JOINS_PER_SECOND: u32 = 30;
-/// Number of identities that the joins rotate through.
+/// Number of participant identities that the `LargeJoins` attack uses in turn.
 const JOINERS: u32 = 10;
-/// Number of media sections in a large offer, as after publishing and unpublishing many tracks.
+/// Number of media sections in a large SDP offer, as after publishing and unpublishing many tracks.
 const SECTIONS: usize = 150;
 
 /// Joins repeatedly with a large SDP offer.
@@ -165,7 +165,7 @@ pub(super) async fn large_joins(nodes: &[Target], time: Duration) -> Result<Vec<
     ])
 }
 
-/// Builds a Chromium-style offer with many `recvonly` video sections.
+/// Builds a Chromium-style SDP offer with many `recvonly` video sections.
 fn large_offer() -> String {
     let mids: Vec<String> = (0..SECTIONS).map(|mid| mid.to_string()).collect();
     let mut sdp = format!(
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn large_offer_is_between_500_kb_and_1_mb() {
+    fn large_sdp_offer_is_between_500_kb_and_1_mb() {
         let sdp = large_offer();
         assert!((500_000..1_000_000).contains(&sdp.len()), "{}", sdp.len());
         assert_eq!(sdp.matches("m=video").count(), SECTIONS);

@@ -1,6 +1,6 @@
 //! Tests the failover checker on synthetic observations.
 
-use super::super::agents::{Event, Numbered};
+use super::super::agents::{Event, TimedMessage};
 use super::*;
 
 fn steady(from: Ms, to: Ms, step: Ms) -> Vec<Ms> {
@@ -12,10 +12,11 @@ fn client(identity: &str, home: u64, others: &[&str]) -> Client {
     let mut seen = Observations::default();
     for other in others {
         for media in Media::ALL {
-            let stamps = steady(0.0, 10_000.0, media.interval_ms());
-            seen.stamps.insert((media, (*other).to_owned()), stamps);
+            let progress_times = steady(0.0, 10_000.0, media.interval_ms());
+            seen.progress_times
+                .insert((media, (*other).to_owned()), progress_times);
         }
-        let messages = (0..200).map(|number| Numbered {
+        let messages = (0..200).map(|number| TimedMessage {
             number,
             at: number as Ms * 50.0 + 1.0,
         });
@@ -23,7 +24,7 @@ fn client(identity: &str, home: u64, others: &[&str]) -> Client {
             .insert((*other).to_owned(), messages.collect());
     }
     seen.sent = (0..200)
-        .map(|number| Numbered {
+        .map(|number| TimedMessage {
             number,
             at: number as Ms * 50.0,
         })
@@ -33,7 +34,7 @@ fn client(identity: &str, home: u64, others: &[&str]) -> Client {
         identity: identity.to_owned(),
         kind: Kind::Python,
         home,
-        hears: None,
+        publishers: None,
         seen,
     }
 }
@@ -53,8 +54,11 @@ fn pair() -> [Client; 2] {
 }
 
 fn silence(client: &mut Client, media: Media, sender: &str, from: Ms, to: Ms) {
-    let stamps = client.seen.stamps.get_mut(&(media, sender.to_owned()));
-    stamps
+    let progress_times = client
+        .seen
+        .progress_times
+        .get_mut(&(media, sender.to_owned()));
+    progress_times
         .expect("a stream of the sender")
         .retain(|stamp| *stamp <= from || *stamp >= to);
 }
@@ -68,7 +72,7 @@ fn undisturbed_call_has_no_violations() {
 }
 
 #[test]
-fn gap_is_attributed_to_its_path_and_media_kind() {
+fn media_gap_is_attributed_to_its_route_and_media_kind() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4300.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -85,7 +89,7 @@ fn gap_is_attributed_to_its_path_and_media_kind() {
 }
 
 #[test]
-fn gap_before_the_fault_is_ignored() {
+fn media_gap_before_the_fault_is_ignored() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 2000.0, 3900.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -99,7 +103,7 @@ fn stream_that_never_recovers_counts_as_a_lost_track() {
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
     assert_eq!(analysis.counts.tracks_lost, 1);
     assert!(analysis.gaps.iter().any(|gap| gap.open && gap.ms > 5000.0));
-    clients[1].seen.stamps.clear();
+    clients[1].seen.progress_times.clear();
     assert_eq!(
         analyze(&window(FaultScope::Node(1)), &clients)
             .counts
@@ -111,8 +115,8 @@ fn stream_that_never_recovers_counts_as_a_lost_track() {
 #[test]
 fn unsubscribed_stream_does_not_count_as_lost() {
     let mut clients = pair();
-    clients[1].seen.stamps.clear();
-    clients[1].hears = Some(Vec::new());
+    clients[1].seen.progress_times.clear();
+    clients[1].publishers = Some(Vec::new());
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
     assert_eq!((analysis.counts.tracks_lost, analysis.gaps.len()), (0, 2));
 }
@@ -191,7 +195,7 @@ fn full_reconnects_and_missing_participants_are_counted() {
 }
 
 #[test]
-fn reconnect_time_is_measured_for_clients_of_the_target_node() {
+fn reconnect_time_is_measured_for_clients_of_the_failed_node() {
     let mut clients = pair();
     clients[0].seen.events.push(Event {
         at: 4350.0,

@@ -32,7 +32,7 @@ fn media(node: u8, port: u16, ssrc: u32, sequences: std::ops::Range<u32>) -> Vec
 }
 
 #[test]
-fn accepts_a_takeover_with_inherited_keys() {
+fn accepts_a_takeover_that_keeps_the_srtp_keys() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 65_000..65_600),
@@ -74,7 +74,7 @@ fn detects_a_new_home_that_reuses_srtp_indices() {
 }
 
 #[test]
-fn detects_index_reuse_without_a_takeover() {
+fn detects_srtp_index_reuse_without_a_takeover() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.push(datagram(2.0, 1, 5000, true, rtp(7, 5, &[9, 9, 9, 9])));
@@ -82,7 +82,7 @@ fn detects_index_reuse_without_a_takeover() {
 }
 
 #[test]
-fn identical_retransmission_is_not_index_reuse() {
+fn identical_retransmission_is_not_srtp_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.extend(media(1, 5000, 7, 5..6));
@@ -90,14 +90,14 @@ fn identical_retransmission_is_not_index_reuse() {
 }
 
 #[test]
-fn sequence_number_rollover_is_not_index_reuse() {
+fn sequence_number_rollover_is_not_srtp_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..70_000));
     assert!(run(wire).passed());
 }
 
 #[test]
-fn detects_index_reuse_just_after_a_rollover() {
+fn detects_srtp_index_reuse_just_after_a_sequence_number_rollover() {
     // A different payload under a sequence number from just before the rollover maps to the same
     // index.
     let mut wire = connect(1, 5000, "a:x", Some(1));
@@ -157,7 +157,7 @@ fn floating_ip_holders_are_distinguished_by_mac_address() {
 }
 
 #[test]
-fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
+fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
     let found = run(media(1, 5000, 7, 0..10));
     assert_eq!((found.unattributed, found.generations), (10, 0));
     assert!(found.passed());
@@ -182,7 +182,7 @@ fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
 }
 
 #[test]
-fn rtcp_to_an_unknown_address_does_not_inherit_a_key_generation() {
+fn rtcp_to_a_new_client_address_is_not_attributed_to_existing_keys() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.push(datagram(1.0, 1, 5000, true, rtcp(1, 7, &[1; 20])));
     wire.push(datagram(1.0, 1, 4000, true, rtcp(1, 7, &[2; 20])));
@@ -223,7 +223,7 @@ fn detects_a_proxy_that_also_sends_its_own_packets() {
 }
 
 #[test]
-fn detects_index_reuse_between_the_proxied_and_the_direct_path() {
+fn detects_srtp_index_reuse_between_the_proxied_and_the_direct_path() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -235,7 +235,7 @@ fn detects_index_reuse_between_the_proxied_and_the_direct_path() {
 }
 
 #[test]
-fn floating_ip_takeover_by_a_previous_home_requires_an_index_jump() {
+fn floating_ip_takeover_by_a_previous_home_requires_an_srtp_index_jump() {
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
             datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
@@ -254,7 +254,7 @@ fn floating_ip_takeover_by_a_previous_home_requires_an_index_jump() {
     let found = run([begun.clone(), taken.clone()].concat());
     assert!(found.passed(), "{found:?}");
     assert_eq!((found.moves, found.proxied), (2, 0));
-    // Without an index jump, node 1 counts as a stale home.
+    // Without a jump in the SRTP index, node 1 is reported as a previous home that still sends.
     let stale = as_node(1, media(2, 5001, 7, 300..301));
     assert_eq!(run([begun.clone(), stale].concat()).older_after_newer, 1);
     // Node 2 counts as a stale home if it still sends after the takeover.
@@ -283,7 +283,7 @@ fn former_proxy_becomes_home_again_after_an_ice_restart() {
 }
 
 #[test]
-fn dtls_sequence_jump_identifies_a_floating_ip_takeover() {
+fn dtls_sequence_number_jump_identifies_a_floating_ip_takeover() {
     let as_node = |node: u8, mut datagram: Datagram| {
         datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
         datagram
@@ -323,7 +323,7 @@ fn unanswered_ice_check_does_not_change_the_home() {
         media(2, 5000, 7, 73_400..73_500),
     ]
     .concat();
-    // The client checks the previous home with that node's ufrag, or with the new home's.
+    // The client sends an ICE check to the previous home, with the ufrag of either home.
     for user in ["a:y", "b:y"] {
         let mut wire = valid.clone();
         wire.push(datagram(0.0, 1, 5000, false, stun(user, 9)));

@@ -1,4 +1,4 @@
-//! Leaders that die or are replaced, and clusters without a majority.
+//! Tests leader failure, leadership transfer and loss of quorum.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,10 +10,10 @@ use futures_util::FutureExt;
 use tracing::Subscriber;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-use crate::harness::{Cluster, assert_says, create, eventually, has_room, refused, request};
+use crate::harness::{Cluster, assert_contains, create, eventually, has_room, refused, request};
 
 #[tokio::test]
-async fn no_acknowledged_write_is_lost_with_the_leader() {
+async fn acknowledged_writes_survive_a_leader_crash() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -31,7 +31,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
                         break;
                     }
                     let name = format!("{prefix}-{n}");
-                    // Writers on the killed node never hear again.
+                    // Writers on the killed node may never get a reply.
                     let written = group.propose(request(), create(&name));
                     match tokio::time::timeout(Duration::from_secs(6), written).await {
                         Ok(Ok(_)) => {
@@ -52,14 +52,14 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
     let killed = Instant::now();
     let first_after = || {
         let acknowledged = acknowledged.lock().expect("no panic");
-        // Answers that were on their way at the kill do not count.
+        // Ignore replies that were in flight when the leader was killed.
         let after = killed + Duration::from_millis(100);
         acknowledged
             .iter()
             .map(|(at, _)| *at)
             .find(|at| *at > after)
     };
-    eventually("writes go on", || first_after().is_some()).await;
+    eventually("writes resume", || first_after().is_some()).await;
     let gap = first_after().expect("just seen") - killed;
     assert!(gap < Duration::from_secs(2), "no write for {gap:?}");
     eventually("writes flow again", || count() > 300).await;
@@ -81,7 +81,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
 }
 
 #[tokio::test]
-async fn a_request_applies_once_across_leaders() {
+async fn retried_request_is_applied_once_despite_a_leader_change() {
     let cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     let request = request();
@@ -95,10 +95,10 @@ async fn a_request_applies_once_across_leaders() {
         .expect("handed over");
     for node in cluster.nodes.values() {
         let again = node.propose_as(request, create("once")).await;
-        assert_eq!(again.expect("answered alike").version, first.version);
+        assert_eq!(again.expect("deduplicated").version, first.version);
     }
-    // Under another request id the same room is no longer new, but its version tells that nothing
-    // was applied in between.
+    // A new request id returns the existing room. Its unchanged version shows that the retries had
+    // no effect.
     let other = cluster
         .any()
         .propose(create("once"))
@@ -109,7 +109,7 @@ async fn a_request_applies_once_across_leaders() {
 }
 
 #[tokio::test]
-async fn the_same_request_at_once_on_all_nodes_applies_once() {
+async fn concurrent_duplicate_requests_apply_once() {
     let cluster = Cluster::of(3, |_| {}).await;
     let mut feed = cluster.any().group.feed();
     let request = request();
@@ -133,36 +133,36 @@ async fn the_same_request_at_once_on_all_nodes_applies_once() {
 }
 
 #[tokio::test]
-async fn what_a_leader_says_ends_with_its_term() {
+async fn proposal_bound_to_a_term_fails_unless_the_node_leads_that_term() {
     let cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
     let node = &cluster.nodes[&leader];
-    let say = |term, name: &str| {
+    let propose_in_term = |term, name: &str| {
         let (group, command) = (node.group.clone(), create(name));
         node.on(async move { group.propose_in_term(term, request(), command).await })
     };
     let term = node.group.status().term;
-    say(term, "in-time").await.expect("it leads");
-    let error = refused(say(term + 1, "too-early").await);
+    propose_in_term(term, "in-time").await.expect("it leads");
+    let error = refused(propose_in_term(term + 1, "too-early").await);
     assert!(matches!(error, ProposeError::NoLeader { .. }), "{error}");
     let group = node.group.clone();
     node.on(async move { group.transfer_leader(NodeId(follower)).await })
         .await
         .expect("handed over");
-    // What anybody may say goes to the new leader.
-    node.propose(create("anybody")).await.expect("forwarded");
+    // An ordinary proposal is forwarded to the new leader.
+    node.propose(create("forwarded")).await.expect("forwarded");
     for of in [term, node.group.status().term] {
-        let error = refused(say(of, "too-late").await);
+        let error = refused(propose_in_term(of, "too-late").await);
         assert!(matches!(error, ProposeError::NoLeader { .. }), "{error}");
     }
     let state = cluster.any().read().await.expect("readable");
-    assert!(has_room(&state, "in-time") && has_room(&state, "anybody"));
+    assert!(has_room(&state, "in-time") && has_room(&state, "forwarded"));
     assert!(!has_room(&state, "too-early") && !has_room(&state, "too-late"));
 }
 
 #[tokio::test]
-async fn a_minority_refuses_with_a_clear_reason() {
+async fn reads_and_writes_without_a_quorum_fail_with_a_reason() {
     let mut cluster = Cluster::of(3, |config| {
         config.propose_timeout = Duration::from_secs(2);
         config.read_timeout = Duration::from_secs(2);
@@ -174,7 +174,7 @@ async fn a_minority_refuses_with_a_clear_reason() {
         cluster.kill(*id);
     }
     let node = &cluster.nodes[&leader];
-    // The first may be in the old leader's log; later ones are refused before.
+    // The first proposal may reach the old leader's log. Later proposals are refused outright.
     let error = refused(node.propose(create("perhaps")).await);
     assert!(
         matches!(
@@ -185,11 +185,11 @@ async fn a_minority_refuses_with_a_clear_reason() {
     );
     let error = refused(node.propose(create("no")).await);
     assert!(matches!(error, ProposeError::NoLeader { .. }), "{error}");
-    assert_says(&error, &["majority", "1, 2, 3"]);
+    assert_contains(&error, &["majority", "1, 2, 3"]);
     let error = refused(node.read().await);
     assert!(matches!(error, ReadError::NoLeader { .. }), "{error}");
-    assert_says(&error, &["majority", "1, 2, 3"]);
-    // What it has can still be looked at.
+    assert_contains(&error, &["majority", "1, 2, 3"]);
+    // Stale local reads still work.
     assert_eq!(node.group.state().rooms.len(), 0);
     cluster.start(others[0]).await;
     let written = cluster.nodes[&others[0]].propose(create("again")).await;
@@ -199,7 +199,7 @@ async fn a_minority_refuses_with_a_clear_reason() {
 }
 
 #[tokio::test]
-async fn a_stopping_leader_hands_over() {
+async fn leader_transfers_leadership_on_shutdown() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     cluster
@@ -208,7 +208,7 @@ async fn a_stopping_leader_hands_over() {
         .await
         .expect("applied");
     cluster.stop(leader).await;
-    // No election timeout has passed: the successor was told.
+    // Leadership was transferred, so a new leader exists without an election timeout.
     let next = cluster.any().group.status();
     assert!(next.leader.is_some_and(|id| id.0 != leader), "{next:?}");
     let written = cluster.any().propose(create("after")).await;
@@ -221,9 +221,9 @@ async fn a_stopping_leader_hands_over() {
     cluster.await_equal().await;
 }
 
-/// Elections by timeout would take ten seconds here.
+/// The election timeout is ten seconds, so only `campaign` can elect a leader in time.
 #[tokio::test]
-async fn a_campaign_replaces_a_dead_leader_at_once() {
+async fn forced_election_replaces_a_dead_leader_before_the_election_timeout() {
     let mut cluster = Cluster::of(3, |config| {
         config.election = (Duration::from_secs(10), Duration::from_secs(11));
     })
@@ -235,7 +235,7 @@ async fn a_campaign_replaces_a_dead_leader_at_once() {
         let campaign = async move { group.campaign(NodeId(gone)).await };
         cluster.nodes[&follower].on(campaign).await.expect("runs");
     };
-    // Whoever is not the leader is no reason to stand.
+    // `campaign` does nothing if the suspected node is not the leader.
     let term = cluster.any().group.status().term;
     campaign(&cluster, 9).await;
     campaign(&cluster, follower).await;
@@ -254,7 +254,7 @@ async fn a_campaign_replaces_a_dead_leader_at_once() {
 }
 
 #[tokio::test]
-async fn a_group_that_stopped_says_so() {
+async fn group_reports_its_stop_reason_after_shutdown() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let group = cluster.nodes[&1].group.clone();
     let running = group.stopped().now_or_never();
@@ -264,16 +264,16 @@ async fn a_group_that_stopped_says_so() {
         async move { group.stopped().await }
     });
     cluster.stop(1).await;
-    eventually("the waiting task hears of it", || stopped.is_finished()).await;
+    eventually("`stopped` resolves", || stopped.is_finished()).await;
     let reason = stopped.await.expect("no panic");
     assert!(!reason.is_empty());
-    assert_eq!(group.stopped().await, reason, "it stays so");
+    assert_eq!(group.stopped().await, reason, "the reason is stable");
 }
 
-/// Counts the tries of a read that came to nothing.
-struct Tries(Arc<AtomicU64>);
+/// Counts failed ReadIndex attempts by their log events.
+struct AttemptCounter(Arc<AtomicU64>);
 
-impl<S: Subscriber> Layer<S> for Tries {
+impl<S: Subscriber> Layer<S> for AttemptCounter {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
         if event.metadata().target() == "flotilla_raft::reader" {
             self.0.fetch_add(1, Ordering::Relaxed);
@@ -282,10 +282,10 @@ impl<S: Subscriber> Layer<S> for Tries {
 }
 
 #[tokio::test]
-async fn a_read_without_a_leader_asks_now_and_then() {
-    let tries = Arc::new(AtomicU64::new(0));
-    // This thread runs the whole group.
-    let counting = tracing_subscriber::registry().with(Tries(Arc::clone(&tries)));
+async fn read_without_a_leader_retries_at_a_bounded_rate() {
+    let attempts = Arc::new(AtomicU64::new(0));
+    // A thread-local subscriber suffices, because this thread runs the whole group.
+    let counting = tracing_subscriber::registry().with(AttemptCounter(Arc::clone(&attempts)));
     let _counted = tracing::subscriber::set_default(counting);
     let folder = tempfile::tempdir().expect("a temporary folder");
     let start = || {
@@ -297,15 +297,17 @@ async fn a_read_without_a_leader_asks_now_and_then() {
         )
     };
     let group = start().await.expect("starts");
-    group.bootstrap().await.expect("founds");
+    group.bootstrap().await.expect("bootstraps");
     group.shutdown().await;
     drop(group);
-    // Nobody leads before the first election, although openraft has reported a lot by then.
-    tries.store(0, Ordering::Relaxed);
+    // Read right after a restart: there is no leader yet, and earlier metrics updates must not
+    // cause a busy retry loop.
+    attempts.store(0, Ordering::Relaxed);
     let group = start().await.expect("starts again");
-    group.read().await.expect("somebody is elected");
-    // A try every 20 ms, and a few for what changed meanwhile.
-    let tries = tries.load(Ordering::Relaxed);
-    assert!((1..=60).contains(&tries), "{tries} tries");
+    group.read().await.expect("a leader is elected");
+    // Expect one ReadIndex attempt per retry delay (20 ms) until the election, plus a few triggered
+    // by metrics changes.
+    let attempts = attempts.load(Ordering::Relaxed);
+    assert!((1..=60).contains(&attempts), "{attempts} tries");
     group.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! The feed across nodes.
+//! Tests that change feeds agree across nodes.
 
 use flotilla_model::id::Revision;
 use flotilla_raft::FeedError;
@@ -42,7 +42,7 @@ async fn every_node_sees_the_same_changes_in_order() {
 }
 
 #[tokio::test]
-async fn readers_resume_on_another_node() {
+async fn change_feed_can_be_resumed_on_another_node() {
     let cluster = Cluster::of(3, |_| {}).await;
     for n in 0..10 {
         let name = format!("room-{n}");
@@ -70,7 +70,7 @@ async fn readers_resume_on_another_node() {
 }
 
 #[tokio::test]
-async fn a_feed_ends_with_its_group() {
+async fn change_feed_ends_when_the_raft_group_stops() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let mut feed = cluster.any().group.feed();
     cluster.stop(1).await;

@@ -1,4 +1,4 @@
-//! Nodes to test with. A test waits for conditions, never for time to pass.
+//! An in-process test cluster. Tests wait for conditions, never for fixed delays.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -19,8 +19,8 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-/// Longest wait for anything; the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for every wait, generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Node {
     pub(crate) id: NodeId,
@@ -54,8 +54,7 @@ impl Cluster {
         }
     }
 
-    /// `count` nodes: the first founds the cluster, the others join it; all are voters, up to the
-    /// target.
+    /// Bootstraps a cluster of `count` nodes and waits until up to three are voters.
     pub(crate) async fn of(count: u64, settings: fn(&mut GroupConfig)) -> Self {
         let mut cluster = Self::new(settings);
         cluster.grow(count).await;
@@ -93,7 +92,7 @@ impl Cluster {
         config
     }
 
-    /// Starts a node, or starts it again where it was.
+    /// Starts a node, reusing its data folder and address on a restart.
     pub(crate) async fn start(&mut self, id: u64) {
         self.start_with(id, |_| {}).await;
     }
@@ -120,8 +119,9 @@ impl Cluster {
         let (stop, stopped) = oneshot::channel::<()>();
         let group = runtime
             .spawn(async move {
-                // The folder of a killed predecessor is locked until its last task is gone.
-                let deadline = Instant::now() + PATIENCE;
+                // Retry, because a killed instance of this node holds the data folder's lock until
+                // its last task ends.
+                let deadline = Instant::now() + TIMEOUT;
                 let group = loop {
                     match Group::start(config.clone(), channels.clone()).await {
                         Ok(group) => break group,
@@ -154,16 +154,16 @@ impl Cluster {
     }
 
     /// Makes a node start at another address next time.
-    pub(crate) fn move_away(&mut self, id: u64) {
+    pub(crate) fn forget_address(&mut self, id: u64) {
         self.addresses.remove(&id);
     }
 
-    /// Ends a node without a word, as `kill -9` would.
+    /// Stops a node abruptly, like `kill -9`.
     pub(crate) fn kill(&mut self, id: u64) {
         drop(self.nodes.remove(&id).expect("runs"));
     }
 
-    /// Ends a node, and its data folder.
+    /// Kills a node and deletes its data folder.
     pub(crate) async fn wipe(&mut self, id: u64) {
         self.kill(id);
         let data = self.data(id);
@@ -174,7 +174,7 @@ impl Cluster {
         .await;
     }
 
-    /// Ends a node in an orderly way.
+    /// Shuts a node down gracefully.
     pub(crate) async fn stop(&mut self, id: u64) {
         let mut node = self.nodes.remove(&id).expect("runs");
         let group = node.group.clone();
@@ -208,7 +208,7 @@ impl Cluster {
         ids.find(|id| *id != leader).expect("more than one node")
     }
 
-    /// Waits until all nodes have applied the same, and compares their states.
+    /// Waits until all nodes have caught up, and compares their state hashes.
     pub(crate) async fn await_equal(&self) {
         let any = self.any();
         let revision = any.read().await.expect("readable").revision;
@@ -243,7 +243,7 @@ impl Node {
         let group = self.group.clone();
         self.on(async move { group.bootstrap().await })
             .await
-            .expect("founds");
+            .expect("bootstraps");
     }
 
     pub(crate) async fn join(&self, seeds: &[String]) -> Result<(), JoinError> {
@@ -280,7 +280,7 @@ impl Drop for Node {
 }
 
 async fn bind(address: String) -> TcpListener {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match TcpListener::bind(&address).await {
             Ok(listener) => return listener,
@@ -320,22 +320,22 @@ pub(crate) fn members(node: &Node) -> Vec<u64> {
 
 /// Waits for a condition.
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Asserts that a text has all these parts.
-pub(crate) fn assert_says(error: &impl ToString, parts: &[&str]) {
+/// Asserts that the error message contains all `parts`.
+pub(crate) fn assert_contains(error: &impl ToString, parts: &[&str]) {
     let text = error.to_string();
     for part in parts {
         assert!(text.contains(part), "{part:?} is missing in {text:?}");
     }
 }
 
-/// The value of a result that has to be an error.
+/// Returns the error of `result`. Panics on success.
 pub(crate) fn refused<T: Debug, E>(result: Result<T, E>) -> E {
     match result {
         Ok(value) => panic!("not refused: {value:?}"),

@@ -1,4 +1,4 @@
-//! What joining checks, and what it says.
+//! Tests the checks and error messages of joining a cluster.
 
 use flotilla_model::command::{Command, CreateRoom};
 use flotilla_model::id::NodeId;
@@ -6,36 +6,36 @@ use flotilla_raft::{BootstrapError, ChannelsConfig, JoinError, ProposeError, Tls
 use flotilla_storage::{Identity, Storage};
 
 use crate::harness::{
-    Cluster, assert_says, create, eventually, has_room, members, refused, voters,
+    Cluster, assert_contains, create, eventually, has_room, members, refused, voters,
 };
 
 #[tokio::test]
-async fn a_wrong_secret_is_refused() {
+async fn join_with_a_wrong_cluster_secret_is_refused() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
     cluster.channels = ChannelsConfig::new("another secret");
     cluster.start(2).await;
     let error = refused(cluster.nodes[&2].join(&seeds).await);
     assert!(matches!(error, JoinError::WrongSecret { .. }), "{error}");
-    assert_says(&error, &["wrong cluster secret", &seeds[0]]);
+    assert_contains(&error, &["wrong cluster secret", &seeds[0]]);
 }
 
 #[tokio::test]
-async fn an_id_in_use_is_refused() {
+async fn join_with_a_node_id_in_use_is_refused() {
     let mut cluster = Cluster::of(2, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
-    // Another machine with the id of a live node.
+    // Start a second node with the id of a live member.
     let taken = cluster.nodes[&2].address.clone();
     let mut other = Cluster::new(|_| {});
     other.start(2).await;
     let error = refused(other.nodes[&2].join(&seeds).await);
     assert!(matches!(error, JoinError::DuplicateNode(_)), "{error}");
-    assert_says(&error, &["node id 2", &taken, "alive"]);
-    // The same, when the seed itself has the id.
+    assert_contains(&error, &["node id 2", &taken, "alive"]);
+    // The join also fails when the seed itself has the duplicate id.
     let error = refused(other.nodes[&2].join(std::slice::from_ref(&taken)).await);
-    assert_says(&error, &["node id 2", "in use", &taken]);
+    assert_contains(&error, &["node id 2", "in use", &taken]);
     cluster.kill(2);
-    // One of two voters is gone; nothing can be added now, but the answer is still clear.
+    // With one of two voters down, the join must still fail with a clear error.
     let error = refused(other.nodes[&2].join(&seeds).await);
     assert!(
         matches!(
@@ -47,7 +47,7 @@ async fn an_id_in_use_is_refused() {
 }
 
 #[tokio::test]
-async fn a_wiped_node_cannot_come_back_under_its_id() {
+async fn wiped_node_cannot_rejoin_while_its_id_is_still_a_member() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster
         .any()
@@ -60,10 +60,10 @@ async fn a_wiped_node_cannot_come_back_under_its_id() {
     cluster.start(wiped).await;
     let error = refused(cluster.nodes[&wiped].join(&seeds).await);
     assert!(matches!(error, JoinError::DuplicateNode(_)), "{error}");
-    assert_says(&error, &["other data", "new id"]);
+    assert_contains(&error, &["other data", "new id"]);
     assert!(!cluster.nodes[&wiped].group.is_initialized());
     assert!(!has_room(&cluster.nodes[&wiped].group.state(), "kept"));
-    // The others are not impressed.
+    // The remaining members still commit writes.
     cluster.kill(wiped);
     cluster
         .any()
@@ -72,9 +72,9 @@ async fn a_wiped_node_cannot_come_back_under_its_id() {
         .expect("applied");
 }
 
-/// What a leader has written without a majority is gone with it.
+/// The first leader's uncommitted membership entry is lost when that leader dies.
 #[tokio::test]
-async fn who_joins_by_a_leader_without_a_majority_joins_by_the_next() {
+async fn join_retries_with_the_next_leader_if_the_first_lacks_a_quorum() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let seeds: Vec<String> = (1..=3)
         .map(|id| cluster.nodes[&id].address.clone())
@@ -88,29 +88,31 @@ async fn who_joins_by_a_leader_without_a_majority_joins_by_the_next() {
     let group = cluster.nodes[&4].group.clone();
     let joining = group.clone();
     let joined = tokio::spawn(async move { joining.join(&seeds).await });
-    eventually("it has the entry that adds it", || group.is_initialized()).await;
+    eventually("node 4 has the membership entry", || group.is_initialized()).await;
     assert!(!group.is_member());
     cluster.kill(leader);
     for other in &others {
         cluster.start(*other).await;
     }
     joined.await.expect("no panic").expect("joins");
-    eventually("it knows that a majority agreed", || group.is_member()).await;
+    eventually("the membership is committed", || group.is_member()).await;
     let written = cluster.nodes[&4].propose(create("room")).await;
     written.expect("applied");
     assert!(members(&cluster.nodes[&others[0]]).contains(&4));
 }
 
-/// On its way through the log it meets the membership in which it was the only voter, under its id and with other data.
+/// The node replays a membership where its old incarnation was the only voter. It must not elect
+/// itself.
 #[tokio::test]
-async fn a_wiped_founder_that_was_removed_comes_back_as_a_new_node() {
+async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
     let mut cluster = Cluster::new(|_| {});
     cluster.start(1).await;
     cluster.nodes[&1].bootstrap().await;
-    // Enough that it stays at this membership for a while.
+    // Write many entries while node 1 is the only voter, so that replaying this part of the log
+    // takes a while.
     for number in 0..1000 {
         let Command::CreateRoom(room) = create(&format!("early {number}")) else {
-            unreachable!("it is one");
+            unreachable!("`create` returns `CreateRoom`");
         };
         let large = Command::CreateRoom(CreateRoom {
             metadata: "m".repeat(20_000),
@@ -138,7 +140,7 @@ async fn a_wiped_founder_that_was_removed_comes_back_as_a_new_node() {
     cluster.await_equal().await;
     let status = cluster.nodes[&leader].group.status();
     assert_eq!((status.leader, status.term), (Some(NodeId(leader)), term));
-    // It has all rights of a voter.
+    // The rejoined node counts toward the quorum.
     let other = 5 - leader;
     cluster.kill(leader);
     cluster.nodes[&other]
@@ -153,9 +155,9 @@ async fn a_wiped_founder_that_was_removed_comes_back_as_a_new_node() {
         .expect("applied");
 }
 
-/// What a node revokes up to now is not what its own clock says if that is behind.
+/// A slow local clock must not move the cutoff of a token revocation into the past.
 #[tokio::test]
-async fn a_clock_that_falls_behind_does_not_say_what_time_it_is() {
+async fn group_time_never_precedes_the_last_applied_timestamp() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
     let clock = flotilla_raft::Clock::default();
@@ -175,7 +177,7 @@ async fn a_clock_that_falls_behind_does_not_say_what_time_it_is() {
 }
 
 #[tokio::test]
-async fn a_skewed_clock_is_named() {
+async fn join_with_a_skewed_clock_reports_the_skew() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
     for (id, offset, direction) in [(2, 61_000, "ahead of"), (3, -61_000, "behind")] {
@@ -187,12 +189,12 @@ async fn a_skewed_clock_is_named() {
             panic!("{error}");
         };
         assert!((55_000..67_000).contains(skew_ms), "{skew_ms}");
-        assert_says(&error, &[direction, "NTP"]);
+        assert_contains(&error, &[direction, "NTP"]);
     }
 }
 
 #[tokio::test]
-async fn clusters_do_not_mix() {
+async fn member_cannot_bootstrap_or_join_another_cluster() {
     let cluster = Cluster::of(2, |_| {}).await;
     let other = Cluster::of(1, |_| {}).await;
     let node = &cluster.nodes[&2];
@@ -200,7 +202,7 @@ async fn clusters_do_not_mix() {
     let group = node.group.clone();
     let error = refused(node.on(async move { group.bootstrap().await }).await);
     assert!(matches!(error, BootstrapError::Initialized(_)), "{error}");
-    // A member stays where it is, whoever it is pointed at.
+    // A member keeps its cluster, even when given a seed of another cluster.
     node.join(&[other.any().address.clone()])
         .await
         .expect("is a member already");
@@ -209,7 +211,7 @@ async fn clusters_do_not_mix() {
 }
 
 #[tokio::test]
-async fn data_of_another_cluster_is_refused() {
+async fn join_with_a_data_folder_of_another_cluster_is_refused() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let identity = Identity {
         cluster: Some("C_elsewhere".to_owned()),
@@ -222,24 +224,24 @@ async fn data_of_another_cluster_is_refused() {
     let seeds = [cluster.nodes[&1].address.clone()];
     let error = refused(cluster.nodes[&2].join(&seeds).await);
     assert!(matches!(error, JoinError::OtherCluster { .. }), "{error}");
-    assert_says(&error, &["C_elsewhere", "empty data folder"]);
-    let found = cluster.any().group.cluster_id().expect("founded");
-    assert_says(&error, &[&found]);
+    assert_contains(&error, &["C_elsewhere", "empty data folder"]);
+    let found = cluster.any().group.cluster_id().expect("bootstrapped");
+    assert_contains(&error, &[&found]);
 }
 
 #[tokio::test]
-async fn before_it_joins_a_node_says_so() {
+async fn proposal_fails_on_a_node_that_has_not_joined_a_cluster() {
     let mut cluster = Cluster::new(|config| {
         config.propose_timeout = std::time::Duration::from_millis(200);
     });
     cluster.start(1).await;
     let error = refused(cluster.any().propose(create("no")).await);
     assert!(matches!(error, ProposeError::NoLeader { .. }), "{error}");
-    assert_says(&error, &["in no cluster", "found one or join one"]);
+    assert_contains(&error, &["in no cluster", "bootstrap or join one"]);
 }
 
 #[tokio::test]
-async fn nodes_join_through_any_member_in_any_order() {
+async fn node_joins_through_a_follower_despite_a_dead_seed() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
@@ -262,16 +264,16 @@ async fn nodes_join_through_any_member_in_any_order() {
 }
 
 #[tokio::test]
-async fn a_node_may_come_back_at_another_address() {
+async fn restarted_node_announces_its_new_address() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     for id in [cluster.follower().await, cluster.leader().await] {
         cluster.kill(id);
-        cluster.move_away(id);
+        cluster.forget_address(id);
         cluster.start(id).await;
         let name = format!("after {id} moved");
         cluster.any().propose(create(&name)).await.expect("applied");
         for node in cluster.nodes.values() {
-            eventually("everybody has the address and the room", || {
+            eventually("all nodes have the address and the room", || {
                 let members = node.group.status().members;
                 let moved = members.iter().find(|member| member.node.0 == id);
                 moved.is_some_and(|moved| moved.address == cluster.nodes[&id].address)
@@ -297,7 +299,7 @@ fn tls(node: &str) -> Option<Tls> {
 }
 
 #[tokio::test]
-async fn certificates_are_checked_both_ways() {
+async fn mutual_tls_admits_only_trusted_certificates() {
     let mut cluster = Cluster::new(|_| {});
     cluster.channels.tls = tls("node");
     cluster.grow(3).await;
@@ -307,17 +309,17 @@ async fn certificates_are_checked_both_ways() {
     }
     cluster.await_equal().await;
     let seeds = [cluster.nodes[&1].address.clone()];
-    // Without a certificate, and with one of another authority.
-    for stranger in [None, tls("stranger")] {
-        cluster.channels.tls = stranger;
+    // Try to join without a certificate, then with a certificate from an untrusted authority.
+    for untrusted in [None, tls("untrusted")] {
+        cluster.channels.tls = untrusted;
         cluster.start(4).await;
         let group = cluster.nodes[&4].group.clone();
         let seeds = seeds.clone();
         let joined = cluster.nodes[&4].on(async move {
-            let patience = std::time::Duration::from_secs(3);
-            tokio::time::timeout(patience, group.join(&seeds)).await
+            let timeout = std::time::Duration::from_secs(3);
+            tokio::time::timeout(timeout, group.join(&seeds)).await
         });
-        assert!(!matches!(joined.await, Ok(Ok(()))), "joined without proof");
+        assert!(!matches!(joined.await, Ok(Ok(()))), "untrusted node joined");
         cluster.kill(4);
     }
 }

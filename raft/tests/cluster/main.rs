@@ -1,5 +1,6 @@
-//! Groups of several nodes in one process: real gRPC on loopback, real storage in folders of their
-//! own, each node on a runtime of its own so that it can be killed at once.
+//! Multi-node tests in one process, with real gRPC on loopback and real storage.
+//!
+//! Each node has its own runtime, so a test can kill it instantly.
 
 mod failure;
 mod feed;

@@ -1,4 +1,4 @@
-//! Everybody proposes, everybody applies the same; restarts and snapshots.
+//! Tests proposals, replication, restarts and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn every_node_proposes_and_reads_its_own_writes() {
 }
 
 #[tokio::test]
-async fn rejections_come_back_from_every_node() {
+async fn state_machine_rejection_reaches_the_proposer_on_every_node() {
     let cluster = Cluster::of(3, |_| {}).await;
     for node in cluster.nodes.values() {
         let command = Command::SetRoomMetadata {
@@ -46,7 +46,7 @@ async fn rejections_come_back_from_every_node() {
 }
 
 #[tokio::test]
-async fn many_writers_share_few_entries() {
+async fn concurrent_proposals_are_batched_into_few_entries() {
     let cluster = Cluster::of(3, |_| {}).await;
     let before = cluster.any().group.status().last_log.expect("a log");
     let mut writers = tokio::task::JoinSet::new();
@@ -66,7 +66,7 @@ async fn many_writers_share_few_entries() {
 }
 
 #[tokio::test]
-async fn a_cluster_restarts_where_it_was() {
+async fn state_survives_a_full_cluster_restart() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     for n in 0..20 {
         let name = format!("room-{n}");
@@ -86,15 +86,15 @@ async fn a_cluster_restarts_where_it_was() {
     assert_eq!(after.rooms.len(), before.rooms.len());
     assert!(after.revision >= before.revision);
     let reply = cluster.nodes[&2].propose(create("afterwards")).await;
-    reply.expect("goes on");
+    reply.expect("applied");
     cluster.await_equal().await;
 }
 
 #[tokio::test]
-async fn a_restart_uses_the_snapshot() {
+async fn restarted_node_restores_its_state_from_the_snapshot() {
     let mut cluster = Cluster::of(1, |config| {
         config.snapshot_entries = 20;
-        config.log_kept = 5;
+        config.retained_entries = 5;
     })
     .await;
     for n in 0..100 {
@@ -115,10 +115,10 @@ async fn a_restart_uses_the_snapshot() {
 }
 
 #[tokio::test]
-async fn few_large_changes_do_not_stay_in_the_log() {
+async fn log_is_purged_when_it_exceeds_the_byte_limit() {
     let cluster = Cluster::of(1, |config| {
         config.snapshot_bytes = 1 << 20;
-        config.log_bytes_kept = 2 << 20;
+        config.retained_bytes = 2 << 20;
     })
     .await;
     let node = cluster.any();
@@ -137,8 +137,8 @@ async fn few_large_changes_do_not_stay_in_the_log() {
     .await;
 }
 
-/// A node's record and a participant that it serves.
-async fn enter(cluster: &Cluster, identity: &str) {
+/// Registers a node, creates a room and joins the participant `identity`.
+async fn join_room(cluster: &Cluster, identity: &str) {
     let node = cluster.any();
     let record = flotilla_model::cluster::Node {
         region: "default".into(),
@@ -192,9 +192,9 @@ fn rename(name: &str) -> Command {
 }
 
 #[tokio::test]
-async fn the_log_refuses_commands_of_a_former_home_or_session() {
+async fn commands_from_a_previous_home_or_session_are_rejected() {
     let cluster = Cluster::of(1, |_| {}).await;
-    enter(&cluster, "ann").await;
+    join_room(&cluster, "ann").await;
     let node = cluster.any();
     for (sid, home, expected) in [
         ("PA_1", NodeId(7), Some(Rejection::StaleEpoch)),
@@ -209,18 +209,18 @@ async fn the_log_refuses_commands_of_a_former_home_or_session() {
 }
 
 #[tokio::test]
-async fn what_is_there_already_is_not_logged() {
+async fn no_op_command_is_not_appended_to_the_raft_log() {
     let cluster = Cluster::of(1, |_| {}).await;
-    enter(&cluster, "ann").await;
+    join_room(&cluster, "ann").await;
     let group = cluster.any().group.clone();
-    let ask = |name| group.propose_unless_met(request(), rename(name));
-    let first = ask("Ann").await.expect("applied");
+    let propose_rename = |name| group.propose_unless_noop(request(), rename(name));
+    let first = propose_rename("Ann").await.expect("applied");
     let revision = group.state().revision;
     for _ in 0..100 {
-        assert_eq!(ask("Ann").await, Ok(first.clone()));
+        assert_eq!(propose_rename("Ann").await, Ok(first.clone()));
     }
     assert_eq!(group.state().revision, revision);
-    assert_ne!(ask("Anna").await, Ok(first));
+    assert_ne!(propose_rename("Anna").await, Ok(first));
     assert_eq!(group.state().revision.0, revision.0 + 1);
 }
 
@@ -228,7 +228,7 @@ async fn what_is_there_already_is_not_logged() {
 async fn new_and_lagging_nodes_catch_up_by_snapshot() {
     let mut cluster = Cluster::of(2, |config| {
         config.snapshot_entries = 50;
-        config.log_kept = 10;
+        config.retained_entries = 10;
     })
     .await;
     cluster.start(3).await;
@@ -246,7 +246,7 @@ async fn new_and_lagging_nodes_catch_up_by_snapshot() {
         status.purged.is_some_and(|purged| purged.index > 100)
     })
     .await;
-    // A new node, and one that was away.
+    // Node 3 is lagging and node 4 is new.
     cluster.start(3).await;
     cluster.start(4).await;
     let seeds = [cluster.nodes[&1].address.clone()];
@@ -263,7 +263,7 @@ async fn new_and_lagging_nodes_catch_up_by_snapshot() {
 }
 
 #[tokio::test]
-async fn deadlines_are_met_through_the_log() {
+async fn empty_room_expires_on_all_nodes_after_its_timeout() {
     let cluster = Cluster::of(3, |_| {}).await;
     let mut command = create("short");
     if let Command::CreateRoom(create) = &mut command {

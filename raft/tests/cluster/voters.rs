@@ -1,4 +1,4 @@
-//! Who votes: replacement of the dead, removal, handing over.
+//! Tests voter replacement, node removal and leadership transfer.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use flotilla_model::id::NodeId;
 use flotilla_raft::{ChangeError, Role};
 
 use crate::harness::{
-    Cluster, assert_says, create, eventually, has_room, members, refused, voters,
+    Cluster, assert_contains, create, eventually, has_room, members, refused, voters,
 };
 
 #[tokio::test]
@@ -26,18 +26,21 @@ async fn a_dead_voter_is_replaced_by_a_live_learner() {
         voters.contains(&learner) && !voters.contains(&dead)
     })
     .await;
-    assert!(members(node).contains(&dead), "it may come back");
-    node.propose(create("goes on")).await.expect("applied");
+    assert!(
+        members(node).contains(&dead),
+        "the dead voter stays a learner"
+    );
+    node.propose(create("after")).await.expect("applied");
     cluster.start(dead).await;
     let back = &cluster.nodes[&dead];
     eventually("it follows as a learner", || {
-        has_room(&back.group.state(), "goes on") && back.group.status().role == Role::Learner
+        has_room(&back.group.state(), "after") && back.group.status().role == Role::Learner
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_dead_voter_without_replacement_stays() {
+async fn dead_voter_is_kept_when_no_learner_can_replace_it() {
     let mut cluster = Cluster::of(3, |config| {
         config.replace_dead_after = Duration::from_millis(300);
     })
@@ -50,16 +53,16 @@ async fn a_dead_voter_without_replacement_stays() {
         let dead = status.members.iter().find(|m| m.node.0 == follower);
         dead.and_then(|dead| dead.silent).unwrap_or_default()
     };
-    eventually("it has been dead for long", || {
+    eventually("the replacement timeout has passed", || {
         silent() > Duration::from_millis(1200)
     })
     .await;
     assert_eq!(voters(leader), [1, 2, 3]);
-    leader.propose(create("goes on")).await.expect("applied");
+    leader.propose(create("after")).await.expect("applied");
 }
 
 #[tokio::test]
-async fn a_removed_leader_hands_over_first() {
+async fn leader_transfers_leadership_before_it_is_removed() {
     let cluster = Cluster::of(4, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
@@ -74,13 +77,13 @@ async fn a_removed_leader_hands_over_first() {
     })
     .await;
     assert!(!members(node).contains(&leader));
-    let successor = node.group.status().leader.expect("somebody leads");
+    let successor = node.group.status().leader.expect("a leader exists");
     assert_ne!(successor.0, leader);
-    node.propose(create("goes on")).await.expect("applied");
+    node.propose(create("after")).await.expect("applied");
 }
 
 #[tokio::test]
-async fn impossible_changes_are_refused() {
+async fn invalid_node_removals_and_leadership_transfers_are_refused() {
     let cluster = Cluster::of(1, |_| {}).await;
     let node = cluster.any();
     for (change, parts) in [
@@ -91,16 +94,16 @@ async fn impossible_changes_are_refused() {
         let removed = node.on(async move { group.remove_node(NodeId(change)).await });
         let error = refused(removed.await);
         assert!(matches!(error, ChangeError::Refused(_)), "{error}");
-        assert_says(&error, &parts);
+        assert_contains(&error, &parts);
     }
     let group = node.group.clone();
     let transferred = node.on(async move { group.transfer_leader(NodeId(9)).await });
-    assert_says(&refused(transferred.await), &["node 9", "not a voter"]);
+    assert_contains(&refused(transferred.await), &["node 9", "not a voter"]);
 }
 
-/// A leader cannot tell at once whether who is silent is dead: it may lead since a moment ago.
+/// A new leader has no acknowledgements yet, so a removal must wait before treating voters as dead.
 #[tokio::test]
-async fn a_removal_waits_for_a_majority_that_comes_back() {
+async fn node_removal_waits_for_the_quorum_to_recover() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     let mut others = (1..=3).filter(|id| *id != leader);
@@ -108,7 +111,7 @@ async fn a_removal_waits_for_a_majority_that_comes_back() {
     loop {
         cluster.kill(away);
         let group = cluster.nodes[&leader].group.clone();
-        eventually("it is silent for long", || {
+        eventually("the killed voter counts as dead", || {
             let members = group.status().members;
             let away = members.iter().find(|member| member.node.0 == away);
             away.and_then(|away| away.silent) > Some(Duration::from_millis(2500))
@@ -122,8 +125,8 @@ async fn a_removal_waits_for_a_majority_that_comes_back() {
         match removal.await.expect("no panic") {
             Ok(()) => break,
             Err(error) => {
-                assert_says(&error, &["no majority", "bring the others back first"]);
-                // The machine may be slow.
+                assert_contains(&error, &["no majority", "bring the others back first"]);
+                // A refusal is acceptable only if a slow machine delayed the restart.
                 assert!(back > Duration::from_millis(1500), "{error}");
             }
         }
@@ -137,10 +140,10 @@ async fn a_removal_waits_for_a_majority_that_comes_back() {
 }
 
 #[tokio::test]
-async fn leadership_moves_on_request() {
+async fn leadership_is_transferred_to_the_requested_node() {
     let cluster = Cluster::of(3, |_| {}).await;
     for to in [2, 3, 1, 1] {
-        // Asked of a node that does not matter.
+        // Any node accepts the transfer request.
         let node = cluster.any();
         let group = node.group.clone();
         node.on(async move { group.transfer_leader(NodeId(to)).await })

@@ -1,4 +1,4 @@
-//! The cluster port over the simulated network: how nodes call each other, and take calls.
+//! The dialer and listener of the cluster port on turmoil's simulated network.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ pub(crate) fn host(node: u64) -> String {
     format!("n{node}")
 }
 
-/// Where a node's cluster port is.
+/// Returns the address of a node's cluster port.
 pub(crate) fn address(node: u64) -> String {
     format!("{}:{PORT}", host(node))
 }

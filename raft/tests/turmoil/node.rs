@@ -1,8 +1,7 @@
-//! A node under simulation: the real store, group and cluster port, on a simulated disk and network.
+//! A simulated node: the real storage, group and cluster port on a simulated disk and network.
 //!
-//! The function [`run`] is what a machine does after its power is on: it opens what the disk has, serves
-//! the cluster port, founds or joins the cluster, and lets the work of [`crate::work`] go on until its
-//! group stops or its runtime is taken away.
+//! On each boot, [`run`] opens the storage, serves the cluster port, and bootstraps or joins. It
+//! then runs the workload ([`crate::workload`]) until the group stops or the host crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,122 +16,123 @@ use flotilla_raft::{
 use flotilla_storage::simulation::SimulatedDisk;
 use flotilla_storage::{Identity, Storage};
 
+use crate::checker::Checker;
 use crate::network::{address, dialer, incoming};
 use crate::plan::Plan;
-use crate::record::Record;
-use crate::work::{self, Work};
+use crate::workload::{self, Workload};
 
-/// How often a node is asked what it is and has.
-const LOOK: Duration = Duration::from_millis(25);
-/// Wait before joining or bootstrap is tried again.
-const AGAIN: Duration = Duration::from_millis(200);
+/// Interval between samples of a node's Raft status.
+const STATUS_INTERVAL: Duration = Duration::from_millis(25);
+/// Delay before a join or bootstrap is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What nodes and the world share. All of it is used by one thread; locks are never held across an await.
-pub(crate) struct Stage {
+/// State shared by the nodes and the simulation loop. It has one thread, and no lock is held across
+/// an await.
+pub(crate) struct Shared {
     pub(crate) plan: Plan,
-    pub(crate) record: Record,
+    pub(crate) checker: Checker,
     pub(crate) disks: BTreeMap<u64, SimulatedDisk>,
     pub(crate) clocks: BTreeMap<u64, Clock>,
-    pub(crate) work: Work,
-    founded: AtomicBool,
-    cast: Mutex<Cast>,
+    pub(crate) workload: Workload,
+    bootstrapped: AtomicBool,
+    nodes: Mutex<Nodes>,
 }
 
-/// Who is who at the moment.
+/// The current membership and process state of all nodes.
 #[derive(Default)]
-pub(crate) struct Cast {
-    /// Groups that run.
+pub(crate) struct Nodes {
+    /// Running groups by node id.
     pub(crate) groups: BTreeMap<u64, Group>,
     /// Nodes that are, or are to become, members.
     pub(crate) members: BTreeSet<u64>,
-    /// Nodes that were removed for good.
+    /// Permanently removed nodes.
     pub(crate) removed: BTreeSet<u64>,
-    /// Nodes whose group has stopped: their process is to be started again.
+    /// Nodes whose group has stopped and that need a restart.
     pub(crate) stopped: BTreeSet<u64>,
-    /// Nodes whose disk was made to fail.
-    pub(crate) excused: BTreeSet<u64>,
+    /// Nodes with an injected disk error, which are allowed to stop.
+    pub(crate) faulty_disks: BTreeSet<u64>,
 }
 
-impl Stage {
-    pub(crate) fn new(plan: Plan, record: Record) -> Self {
+impl Shared {
+    pub(crate) fn new(plan: Plan, checker: Checker) -> Self {
         let all = 1..=plan.nodes + 1;
         let disks = all
             .clone()
             .map(|node| (node, SimulatedDisk::new(plan.seed ^ (node << 32))));
         let clocks = all.map(|node| (node, Clock::default()));
-        let cast = Cast {
+        let nodes = Nodes {
             members: (1..=plan.nodes).collect(),
-            ..Cast::default()
+            ..Nodes::default()
         };
         Self {
             disks: disks.collect(),
             clocks: clocks.collect(),
-            work: Work::new(&plan),
-            founded: AtomicBool::new(false),
-            cast: Mutex::new(cast),
+            workload: Workload::new(&plan),
+            bootstrapped: AtomicBool::new(false),
+            nodes: Mutex::new(nodes),
             plan,
-            record,
+            checker,
         }
     }
 
-    pub(crate) fn cast(&self) -> MutexGuard<'_, Cast> {
-        self.cast.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn nodes(&self) -> MutexGuard<'_, Nodes> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn config(&self, node: u64) -> GroupConfig {
         let mut config = GroupConfig::new(NodeId(node), address(node), "data");
         config.voters_target = self.plan.voters;
         config.snapshot_entries = self.plan.snapshot_entries;
-        config.log_kept = self.plan.log_kept;
+        config.retained_entries = self.plan.retained_entries;
         config.replace_dead_after = Duration::from_secs(3);
         config.snapshot_timeout = Duration::from_secs(10);
         config.propose_timeout = Duration::from_secs(2);
         config.read_timeout = Duration::from_secs(2);
-        // Clocks are made to jump by hours.
+        // Disable the skew check, because clock faults shift clocks by up to an hour.
         config.clock_skew_max = Duration::from_secs(1_000_000);
         config.clock = self.clocks[&node].clone();
         config
     }
 }
 
-/// What a node does while it has power.
-pub(crate) async fn run(stage: Arc<Stage>, node: u64) -> turmoil::Result {
-    let disk = &stage.disks[&node];
-    match start(&stage, node).await {
+/// Runs a node from boot until its host crashes.
+pub(crate) async fn run(shared: Arc<Shared>, node: u64) -> turmoil::Result {
+    let disk = &shared.disks[&node];
+    match start(&shared, node).await {
         Ok(group) => {
-            stage.cast().groups.insert(node, group.clone());
+            shared.nodes().groups.insert(node, group.clone());
             let reason = group.stopped().await;
-            let excused = stage.cast().excused.contains(&node);
-            if disk.is_on() && !excused {
+            let may_stop = shared.nodes().faulty_disks.contains(&node);
+            if disk.is_on() && !may_stop {
                 let text = format!("the group of node {node} stopped by itself: {reason}");
-                stage.record.violation(text);
+                shared.checker.violation(text);
             }
-            stage.record.note(format_args!("node {node} stopped"));
-            stage.cast().stopped.insert(node);
+            shared.checker.note(format_args!("node {node} stopped"));
+            shared.nodes().stopped.insert(node);
         }
         Err(error) => {
-            let excused = stage.cast().excused.contains(&node);
-            if disk.is_on() && !excused {
+            let may_stop = shared.nodes().faulty_disks.contains(&node);
+            if disk.is_on() && !may_stop {
                 let text = format!("node {node} does not start: {error:#}");
-                stage.record.violation(text);
+                shared.checker.violation(text);
             }
-            stage.cast().stopped.insert(node);
+            shared.nodes().stopped.insert(node);
         }
     }
     std::future::pending().await
 }
 
-async fn start(stage: &Arc<Stage>, node: u64) -> anyhow::Result<Group> {
-    stage.record.note(format_args!("node {node} starts"));
-    stage.record.seen().figures.starts += 1;
+async fn start(shared: &Arc<Shared>, node: u64) -> anyhow::Result<Group> {
+    shared.checker.note(format_args!("node {node} starts"));
+    shared.checker.history().stats.starts += 1;
     let identity = Identity {
         cluster: None,
         node,
     };
-    let storage = Storage::open_simulated("data", &stage.disks[&node], identity)
-        .context("its store does not open")?;
-    let channels = Channels::dialed_by(ChannelsConfig::new("a secret of the tests"), dialer());
-    let group = Group::start_in(storage, stage.config(node), channels.clone()).await?;
+    let storage = Storage::open_simulated("data", &shared.disks[&node], identity)
+        .context("cannot open storage")?;
+    let channels = Channels::with_dialer(ChannelsConfig::new("a secret of the tests"), dialer());
+    let group = Group::start_in(storage, shared.config(node), channels.clone()).await?;
     let routes = Groups::from(group.clone()).routes(&channels);
     let connections = incoming().await?;
     tokio::spawn(async move {
@@ -142,54 +142,56 @@ async fn start(stage: &Arc<Stage>, node: u64) -> anyhow::Result<Group> {
             panic!("the cluster port is not served: {error}");
         }
     });
-    tokio::spawn(enter(Arc::clone(stage), node, group.clone()));
+    tokio::spawn(join_cluster(Arc::clone(shared), node, group.clone()));
     Ok(group)
 }
 
-/// Founds or joins the cluster, as often as it takes, and then works.
-async fn enter(stage: Arc<Stage>, node: u64, group: Group) {
-    tokio::spawn(watch(Arc::clone(&stage), node, group.clone()));
-    tokio::spawn(look(Arc::clone(&stage), node, group.clone()));
+/// Bootstraps or joins the cluster with retries, then starts the workload.
+async fn join_cluster(shared: Arc<Shared>, node: u64, group: Group) {
+    tokio::spawn(watch(Arc::clone(&shared), node, group.clone()));
+    tokio::spawn(report_status(Arc::clone(&shared), node, group.clone()));
     while !group.is_member() {
-        if !stage.cast().members.contains(&node) {
-            tokio::time::sleep(AGAIN).await;
+        if !shared.nodes().members.contains(&node) {
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
-        if node == 1 && !stage.founded.load(Ordering::Relaxed) {
-            let founded = group.bootstrap().await;
-            stage.record.note(format_args!("founded: {founded:?}"));
+        if node == 1 && !shared.bootstrapped.load(Ordering::Relaxed) {
+            let bootstrapped = group.bootstrap().await;
+            shared
+                .checker
+                .note(format_args!("bootstrap: {bootstrapped:?}"));
             continue;
         }
-        let seeds: Vec<String> = (1..=stage.plan.nodes)
+        let seeds: Vec<String> = (1..=shared.plan.nodes)
             .filter(|seed| *seed != node)
             .map(address)
             .collect();
         match group.join(&seeds).await {
             Ok(()) => break,
             Err(error @ (JoinError::DuplicateNode(_) | JoinError::OtherCluster { .. })) => {
-                let text = format!("node {node} is not let in: {error}");
-                stage.record.violation(text);
+                let text = format!("node {node} cannot join: {error}");
+                shared.checker.violation(text);
                 return;
             }
             Err(error) => {
-                stage.record.note(format_args!("node {node}: {error}"));
-                tokio::time::sleep(AGAIN).await;
+                shared.checker.note(format_args!("node {node}: {error}"));
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
     if node == 1 {
-        stage.founded.store(true, Ordering::Relaxed);
+        shared.bootstrapped.store(true, Ordering::Relaxed);
     }
-    stage.record.note(format_args!("node {node} is in"));
-    work::begin(&stage, node, &group);
+    shared.checker.note(format_args!("node {node} joined"));
+    workload::begin(&shared, node, &group);
 }
 
-/// Follows the feed, as sessions and reconcilers do: no change may be missing or come twice.
-async fn watch(stage: Arc<Stage>, node: u64, group: Group) {
-    let record = &stage.record;
+/// Checks that the node's feed has no gaps, duplicates or reordering.
+async fn watch(shared: Arc<Shared>, node: u64, group: Group) {
+    let checker = &shared.checker;
     let applied = group.applied();
     if let Some(index) = applied.log_index {
-        record.state(node, index, &applied.state);
+        checker.state(node, index, &applied.state);
     }
     let mut feed = group.feed();
     let (mut last, mut index, mut at) = (feed.start().revision, applied.log_index, applied.at);
@@ -197,45 +199,45 @@ async fn watch(stage: Arc<Stage>, node: u64, group: Group) {
         match feed.next().await {
             Ok(change) => {
                 if change.revision != Revision(last.0 + 1) {
-                    record.violation(format!(
+                    checker.violation(format!(
                         "the feed of node {node} goes from revision {last} to {}",
                         change.revision
                     ));
                 }
                 if Some(change.log_index) < index || change.at < at {
-                    record.violation(format!(
+                    checker.violation(format!(
                         "the feed of node {node} goes back at revision {}",
                         change.revision
                     ));
                 }
                 (last, index, at) = (change.revision, Some(change.log_index), change.at);
-                record.state(node, change.log_index, &change.state);
-                record.note(format_args!(
+                checker.state(node, change.log_index, &change.state);
+                checker.note(format_args!(
                     "{node}: {} {}",
                     change.log_index, change.revision
                 ));
-                record.seen().figures.changes += 1;
+                checker.history().stats.changes += 1;
             }
             Err(FeedError::Lagged(_)) => {
                 feed = group.feed();
                 let start = feed.start().revision;
                 if start <= last {
-                    record.violation(format!(
+                    checker.violation(format!(
                         "node {node} was at revision {last}, lagged, and begins again at {start}"
                     ));
                 }
                 last = start;
-                record.seen().figures.lags += 1;
+                checker.history().stats.lags += 1;
             }
             Err(FeedError::Stopped) => return,
         }
     }
 }
 
-/// Notes what a node says of itself.
-async fn look(stage: Arc<Stage>, node: u64, group: Group) {
+/// Periodically reports the node's Raft status to the checker.
+async fn report_status(shared: Arc<Shared>, node: u64, group: Group) {
     loop {
-        tokio::time::sleep(LOOK).await;
-        stage.record.status(node, &group.status());
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        shared.checker.status(node, &group.status());
     }
 }

@@ -1,7 +1,6 @@
-//! What goes wrong and when: drawn from the seed before anything runs.
+//! The fault schedule, generated from the seed before the run.
 //!
-//! Times are of the simulation. A plan breaks things in its first part and heals everything before the
-//! last; nothing says that a majority has to be left in between.
+//! All times are simulated. Faults may break the quorum, but all heal before the final phase.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,52 +8,52 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Whom a fault is for.
+/// The node that a fault targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Target {
-    /// This node.
+    /// The node with this id.
     Node(u64),
-    /// Whoever leads at that moment.
+    /// The leader at the time of the fault.
     Leader,
 }
 
-/// What goes wrong.
+/// A fault to inject.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Fault {
-    /// The process ends without a word; what it wrote is still there.
+    /// Kills the process. Unsynced writes survive.
     Kill(Target),
-    /// The power of the machine goes.
+    /// Cuts the machine's power. Unsynced writes may be lost.
     PowerCut(Target),
-    /// The power goes inside the store's work, so many disk operations from now.
+    /// Cuts the machine's power after this many more disk operations.
     PowerCutInside(Target, u64),
-    /// The power of all machines goes at once.
+    /// Cuts the power of all machines at once.
     PowerCutAll,
-    /// A sync reports an error, so many syncs from now.
+    /// Makes one `fsync` fail, after the given number of successful ones.
     BadSector(Target, u64),
-    /// The disk takes between these times for a commit.
+    /// Sets the disk's commit latency to this range, in milliseconds.
     SlowDisk(Target, Range<u64>),
-    /// Nobody hears anybody on the other side.
-    Halves(Vec<u64>),
-    /// A node reaches nobody and nobody reaches it.
+    /// Partitions these nodes from the rest.
+    Partition(Vec<u64>),
+    /// Partitions one node from all others.
     Isolate(Target),
-    /// A node hears the others, who do not hear it.
-    Mute(Target),
-    /// One link carries nothing.
+    /// Drops a node's outbound traffic only.
+    DropOutbound(Target),
+    /// Cuts the link between two nodes.
     Link(u64, u64),
-    /// What is sent on one link arrives when it is released.
+    /// Delays all messages between two nodes until the fault ends.
     Hold(u64, u64),
-    /// Messages get lost at this rate, in thousandths. TCP is not repeated here, so a connection
-    /// that has lost one is of no use any more.
+    /// Drops messages at this rate, in thousandths. Simulated TCP does not retransmit, so a loss
+    /// breaks the connection.
     Loss(u32),
-    /// Messages take up to so many milliseconds.
+    /// Raises the maximum message latency to this many milliseconds.
     Latency(u64),
-    /// The wall clock jumps, milliseconds.
+    /// Offsets the wall clock by this many milliseconds.
     Clock(Target, i64),
-    /// A leader is told to hand over.
+    /// Requests a leadership transfer.
     Transfer,
-    /// A node stands for election at once, as if it knew the leader to be gone.
+    /// Makes this node start an election as if the leader were dead.
     Campaign(u64),
-    /// A member is removed for good, and a spare node takes its place.
+    /// Replaces a member with the spare node.
     Replace,
     /// A node builds a snapshot now.
     Snapshot(u64),
@@ -64,66 +63,66 @@ pub(crate) enum Fault {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Event {
     pub(crate) at: Duration,
-    pub(crate) lasts: Duration,
+    pub(crate) duration: Duration,
     pub(crate) fault: Fault,
 }
 
-/// What a run is.
+/// The parameters and fault schedule of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
-    /// How long it runs.
+    /// Simulated duration of the run.
     pub(crate) length: Duration,
-    /// When everything heals.
+    /// The time at which all faults heal.
     pub(crate) heal: Duration,
-    /// Nodes that begin; one more is spare.
+    /// Initial number of members, excluding one spare node.
     pub(crate) nodes: u64,
     pub(crate) voters: usize,
     pub(crate) snapshot_entries: u64,
-    pub(crate) log_kept: u64,
+    pub(crate) retained_entries: u64,
     /// Latency of the network, milliseconds.
     pub(crate) latency: Range<u64>,
     pub(crate) registers: u64,
-    /// Between a writer's writes, milliseconds.
+    /// Range of the delay between writes, in milliseconds.
     pub(crate) pause: Range<u64>,
     pub(crate) events: Vec<Event>,
 }
 
-/// How far a wall clock jumps ahead at most. Requests are remembered for five minutes of the log's time:
-/// a write that is repeated across a longer jump may be applied twice.
+/// Maximum forward clock jump. It must stay below the five minutes for which request ids are
+/// deduplicated, or a retry could be applied twice.
 const CLOCK_AHEAD_MS: i64 = 200_000;
 
-/// Before this nothing goes wrong: the cluster is being formed.
-pub(crate) const CALM: Duration = Duration::from_secs(4);
-/// Left for the cluster to heal, writers to end, and the last look; a third of a short run.
-const LAST: Duration = Duration::from_secs(14);
+/// Initial fault-free period in which the cluster forms.
+pub(crate) const WARMUP: Duration = Duration::from_secs(4);
+/// Final fault-free period for recovery and checks. Capped at a third of the run.
+const RECOVERY: Duration = Duration::from_secs(14);
 
 impl Plan {
-    /// The plan of a seed. Short runs have few faults.
+    /// Generates the plan for `seed`. The number of faults grows with `length`.
     pub(crate) fn new(seed: u64, length: Duration) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = [3, 3, 4, 5, 5][rng.random_range(0..5)];
         let most = [3, 6, 12][rng.random_range(0..3)];
-        let heal = (length - LAST.min(length / 3)).max(CALM);
-        // Every run leaves out some kinds, so that those it has get a deeper look.
+        let heal = (length - RECOVERY.min(length / 3)).max(WARMUP);
+        // Each run omits some fault kinds, to exercise the remaining kinds more often.
         let kinds: Vec<u32> = (0..18).filter(|_| rng.random_bool(0.6)).collect();
         let gap = [400..1200, 800..3000, 2000..6000][rng.random_range(0..3)].clone();
         let mut events = Vec::new();
-        let mut at = CALM;
+        let mut at = WARMUP;
         while !kinds.is_empty() {
             at += Duration::from_millis(rng.random_range(gap.clone()));
             if at >= heal {
                 break;
             }
             let kind = kinds[rng.random_range(0..kinds.len())];
-            let lasts = match rng.random_range(0..4) {
+            let duration = match rng.random_range(0..4) {
                 0 => rng.random_range(50..400),
                 1 | 2 => rng.random_range(400..3000),
                 _ => rng.random_range(3000..9000),
             };
             events.push(Event {
                 at,
-                lasts: Duration::from_millis(lasts),
+                duration: Duration::from_millis(duration),
                 fault: fault(&mut rng, kind, nodes),
             });
         }
@@ -138,7 +137,7 @@ impl Plan {
                 3
             },
             snapshot_entries: rng.random_range(40..400),
-            log_kept: rng.random_range(0..60),
+            retained_entries: rng.random_range(0..60),
             latency: 1..most,
             registers: rng.random_range(1..5),
             pause: [20..120, 60..400][rng.random_range(0..2)].clone(),
@@ -164,10 +163,10 @@ fn fault(rng: &mut StdRng, kind: u32, nodes: u64) -> Fault {
         6 => Fault::SlowDisk(target, 20..rng.random_range(60..900)),
         7 | 8 => {
             let side = (1..=nodes).filter(|_| rng.random_bool(0.5)).collect();
-            Fault::Halves(side)
+            Fault::Partition(side)
         }
         9 => Fault::Isolate(target),
-        10 => Fault::Mute(target),
+        10 => Fault::DropOutbound(target),
         11 => Fault::Link(one, other),
         12 => Fault::Hold(one, other),
         13 => Fault::Loss(rng.random_range(2..60)),

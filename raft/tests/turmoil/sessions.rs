@@ -1,9 +1,8 @@
-//! People under simulation: the real session of `flotilla-signal`, driven as the node's shell drives it,
-//! on the real group and feed.
+//! Simulated clients that drive real `flotilla-signal` sessions on the real group and feed.
 //!
-//! A person joins, changes its metadata, publishes and mutes a track, loses its connection and resumes,
-//! and leaves. The engine is played: it says that media is up and describes tracks. A client believes
-//! only what responses say; in the end the log has to agree with it.
+//! A client joins, updates its metadata, publishes and mutes a track, disconnects, resumes and
+//! leaves. A stub replaces the media engine. Clients track only the responses they receive, and the
+//! final replicated state must agree with them.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -21,7 +20,7 @@ use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
 use flotilla_signal::media;
 use flotilla_signal::proto;
-use flotilla_signal::proto::signal_request::Message as Asked;
+use flotilla_signal::proto::signal_request::Message as RequestMessage;
 use flotilla_signal::proto::signal_response::Message;
 use flotilla_signal::session::{
     Claimed, Close, CommitError, Input, Joining, Output, Resuming, Session,
@@ -29,84 +28,84 @@ use flotilla_signal::session::{
 use flotilla_signal::token::{Claims, Keys, VideoGrant};
 use tokio::time::Instant;
 
-use crate::node::Stage;
+use crate::node::Shared;
 
-/// People who are connected to a node at a time.
-const PEOPLE: u64 = 2;
-/// Rooms they meet in.
+/// Number of concurrent clients per node.
+const CLIENTS: u64 = 2;
+/// Number of rooms that clients choose from.
 const ROOMS: u64 = 2;
-/// How long a proposal of a session may take.
-const TRY: Duration = Duration::from_millis(1500);
-/// How often a client says that it is there.
+/// Timeout for a session's proposal.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Interval between a client's pings.
 const PING: Duration = Duration::from_secs(4);
 
-/// Begins sessions on a node, once it is registered.
-pub(crate) fn begin(stage: &Arc<Stage>, node: u64, group: &Group) {
-    let (stage, group) = (Arc::clone(stage), group.clone());
+/// Registers a node and starts its clients.
+pub(crate) fn begin(shared: &Arc<Shared>, node: u64, group: &Group) {
+    let (shared, group) = (Arc::clone(shared), group.clone());
     tokio::spawn(async move {
         let boot = BootId(rand::random());
         while !register(node, boot, &group).await {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        for seat in 0..PEOPLE {
-            tokio::spawn(seat_of(Arc::clone(&stage), node, seat, group.clone()));
+        for slot in 0..CLIENTS {
+            tokio::spawn(run_clients(Arc::clone(&shared), node, slot, group.clone()));
         }
     });
 }
 
 async fn register(node: u64, boot: BootId, group: &Group) -> bool {
-    let record = Node {
+    let registration = Node {
         boot,
         cluster_address: crate::network::address(node),
         ..fixture::node(node)
     };
     let request = RequestId(rand::random());
     group
-        .propose_within(request, Command::PutNode(record), TRY)
+        .propose_within(request, Command::PutNode(registration), ATTEMPT_TIMEOUT)
         .await
         .is_ok()
 }
 
-/// One person after the other.
-async fn seat_of(stage: Arc<Stage>, node: u64, seat: u64, group: Group) {
+/// Runs one client after another until the workload ends.
+async fn run_clients(shared: Arc<Shared>, node: u64, slot: u64, group: Group) {
     let mut count = 0u64;
-    while !stage.work.is_ending() {
+    while !shared.workload.is_ending() {
         tokio::time::sleep(Duration::from_millis(rand::random_range(50..1500))).await;
-        let identity = format!("p{node}-{seat}-{}", count % 3);
+        let identity = format!("p{node}-{slot}-{}", count % 3);
         count += 1;
         let room = format!("room-{}", rand::random_range(0..ROOMS));
-        Person::new(&stage, node, &group, &identity, &room)
-            .live()
+        Client::new(&shared, node, &group, &identity, &room)
+            .run()
             .await;
     }
 }
 
 type Proposal = Pin<Box<dyn Future<Output = (RequestId, Result<Reply, CommitError>)> + Send>>;
 
-struct Person {
-    stage: Arc<Stage>,
+struct Client {
+    shared: Arc<Shared>,
     node: u64,
     group: Group,
     session: Session,
     feed: Feed,
     claims: Claims,
     proposal: Option<Proposal>,
-    /// What the engine has to say.
+    /// Pending events from the stub media engine.
     media: Vec<media::Event>,
     connected: bool,
     joined: bool,
     tracks: BTreeMap<String, bool>,
-    /// The last proposal came to nothing: nobody knows what the log has.
+    /// Whether the outcome of the last proposal is unknown.
     in_doubt: bool,
     next_act: Instant,
     next_ping: Instant,
 }
 
-impl Person {
-    fn new(stage: &Arc<Stage>, node: u64, group: &Group, identity: &str, room: &str) -> Self {
+impl Client {
+    fn new(shared: &Arc<Shared>, node: u64, group: &Group, identity: &str, room: &str) -> Self {
         let keys = Keys::new(vec![("devkey".to_owned(), "secret".to_owned())]);
         let config = SessionConfig::new(NodeId(node), keys);
-        let wall = stage.clocks[&node].now();
+        let wall = shared.clocks[&node].now();
         let claims = Claims {
             sub: identity.to_owned(),
             exp: Some(wall.0 / 1000 + 365 * 24 * 3600),
@@ -134,7 +133,7 @@ impl Person {
             },
         );
         Self {
-            stage: Arc::clone(stage),
+            shared: Arc::clone(shared),
             node,
             group: group.clone(),
             session,
@@ -151,7 +150,7 @@ impl Person {
         }
     }
 
-    async fn live(mut self) {
+    async fn run(mut self) {
         let room = self.session.room().clone();
         let sid = self.session.sid().to_string();
         loop {
@@ -167,7 +166,7 @@ impl Person {
             tokio::select! {
                 biased;
                 change = self.feed.next() => match change {
-                    Ok(change) => self.hear(&room, &change.events, &change.state),
+                    Ok(change) => self.handle_events(&room, &change.events, &change.state),
                     Err(FeedError::Lagged(_)) => {
                         self.feed = self.group.feed();
                         let state = Arc::clone(self.feed.start());
@@ -189,18 +188,18 @@ impl Person {
                 () = tokio::time::sleep_until(self.next_ping) => {
                     self.next_ping = Instant::now() + PING;
                     if self.connected && self.joined {
-                        self.ask(Asked::PingReq(proto::Ping::default()));
+                        self.send_request(RequestMessage::PingReq(proto::Ping::default()));
                     }
                 }
                 () = tokio::time::sleep_until(self.next_act) => self.act(),
             }
         }
-        self.stage
-            .work
+        self.shared
+            .workload
             .session_over(self.node, &sid, !self.in_doubt);
     }
 
-    fn hear(&mut self, room: &RoomName, events: &[Event], state: &flotilla_model::State) {
+    fn handle_events(&mut self, room: &RoomName, events: &[Event], state: &flotilla_model::State) {
         let now = Instant::now().into_std();
         for event in events {
             if let Event::Room {
@@ -214,7 +213,7 @@ impl Person {
         }
     }
 
-    fn ask(&mut self, message: Asked) {
+    fn send_request(&mut self, message: RequestMessage) {
         let request = proto::SignalRequest {
             message: Some(message),
         };
@@ -222,11 +221,11 @@ impl Person {
         self.session.handle(now, Input::Request(Box::new(request)));
     }
 
-    /// The client does something.
+    /// Performs a random client action.
     fn act(&mut self) {
         let pause = rand::random_range(100..1500);
         self.next_act = Instant::now() + Duration::from_millis(pause);
-        if !self.joined || self.stage.work.is_ending() {
+        if !self.joined || self.shared.workload.is_ending() {
             return;
         }
         let now = Instant::now().into_std();
@@ -249,12 +248,14 @@ impl Person {
             return;
         }
         match rand::random_range(0..10) {
-            0..=3 => self.ask(Asked::UpdateMetadata(proto::UpdateParticipantMetadata {
-                metadata: format!("m{}", rand::random_range(0..1000)),
-                ..Default::default()
-            })),
+            0..=3 => self.send_request(RequestMessage::UpdateMetadata(
+                proto::UpdateParticipantMetadata {
+                    metadata: format!("m{}", rand::random_range(0..1000)),
+                    ..Default::default()
+                },
+            )),
             4 | 5 if self.tracks.is_empty() => {
-                self.ask(Asked::AddTrack(proto::AddTrackRequest {
+                self.send_request(RequestMessage::AddTrack(proto::AddTrackRequest {
                     cid: "mic".to_owned(),
                     source: proto::TrackSource::Microphone as i32,
                     ..Default::default()
@@ -264,19 +265,19 @@ impl Person {
                 if let Some((sid, muted)) = self.tracks.iter_mut().next() {
                     *muted = !*muted;
                     let (sid, muted) = (sid.clone(), *muted);
-                    self.ask(Asked::Mute(proto::MuteTrackRequest { sid, muted }));
+                    self.send_request(RequestMessage::Mute(proto::MuteTrackRequest { sid, muted }));
                 }
             }
             6 => {
                 self.connected = false;
                 self.session.handle(now, Input::SignalClosed);
             }
-            7 => self.ask(Asked::Leave(proto::LeaveRequest::default())),
-            _ => self.ask(Asked::PingReq(proto::Ping::default())),
+            7 => self.send_request(RequestMessage::Leave(proto::LeaveRequest::default())),
+            _ => self.send_request(RequestMessage::PingReq(proto::Ping::default())),
         }
     }
 
-    /// Carries out what the session wants; whether it has ended.
+    /// Handles the session's outputs. Returns true if the session has ended.
     fn drain(&mut self) -> bool {
         while let Some(output) = self.session.poll() {
             match output {
@@ -285,7 +286,9 @@ impl Person {
                     assert!(self.proposal.is_none(), "one proposal at a time");
                     let group = self.group.clone();
                     self.proposal = Some(Box::pin(async move {
-                        let answer = group.propose_within(request, command, TRY).await;
+                        let answer = group
+                            .propose_within(request, command, ATTEMPT_TIMEOUT)
+                            .await;
                         let result = answer.map_err(|error| match error {
                             ProposeError::Rejected(reason) => CommitError::Rejected(reason),
                             other => CommitError::Unavailable(other.to_string()),
@@ -300,7 +303,7 @@ impl Person {
                     self.session.handle(now, Input::Claimed(claimed));
                 }
                 Output::Read | Output::Data(_) | Output::Refuse(_) => {}
-                Output::Close(Close::Signal | Close::Farewell) => self.connected = false,
+                Output::Close(Close::Signal | Close::Graceful) => self.connected = false,
                 Output::Close(Close::Session { .. }) => return true,
             }
         }
@@ -308,23 +311,23 @@ impl Person {
     }
 
     fn reply(&mut self, message: Option<Message>) {
-        self.stage.record.seen().figures.replies += 1;
+        self.shared.checker.history().stats.replies += 1;
         match message {
             Some(Message::Join(join)) => {
                 self.joined = true;
                 let own = join.participant.map(|own| own.sid).unwrap_or_default();
                 if own != self.session.sid().as_str() {
-                    self.stage.record.violation(format!(
+                    self.shared.checker.violation(format!(
                         "a join response is for {own}, the session is {}",
                         self.session.sid()
                     ));
                 }
-                self.stage
-                    .record
+                self.shared
+                    .checker
                     .note(format_args!("{own} joined at node {}", self.node));
-                self.stage.record.seen().figures.sessions += 1;
+                self.shared.checker.history().stats.sessions += 1;
                 let room = self.session.room().to_string();
-                self.stage.work.session_begun(self.node, &own, &room);
+                self.shared.workload.session_begun(self.node, &own, &room);
             }
             Some(Message::TrackPublished(published)) => {
                 if let Some(track) = published.track {
@@ -335,7 +338,7 @@ impl Person {
         }
     }
 
-    /// Plays the engine.
+    /// Responds to a media command in place of the real engine.
     fn engine(&mut self, command: media::Command) {
         match command {
             media::Command::CreatePeers { .. } => {

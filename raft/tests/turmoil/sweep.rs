@@ -1,4 +1,4 @@
-//! Many seeds, each in a process of its own: starts them, reads their reports, sums up.
+//! Runs each seed in a child process and summarizes the reports.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -14,21 +14,21 @@ use serde::{Deserialize, Serialize};
 use crate::Options;
 use crate::world::Outcome;
 
-/// Longest processor time that a seed may take: a hundred times what they take. A simulation that does not
-/// end is a failure.
-pub(crate) const PROCESSOR_MAX: Duration = Duration::from_secs(300);
-/// Longest time that a seed may take on a machine that has other things to do.
-const PATIENCE: Duration = Duration::from_secs(3600);
-/// Simulated seconds of the run that is done twice with every log line compared.
-const TWICE_SECONDS: u64 = 12;
-/// Log lines it has to have at least, or it proves little.
-const TWICE_LINES: u64 = 10_000;
-/// Seeds with lying disks, of which one at least has to fail.
-const LYING: std::ops::Range<u64> = 1..9;
-/// Seeds when nothing else is said.
+/// CPU time limit per seed, about 100 times the usual cost. Exceeding it fails the seed.
+pub(crate) const CPU_TIME_MAX: Duration = Duration::from_secs(300);
+/// Wall-clock timeout per seed, generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+/// Simulated duration of the determinism check, in seconds.
+const DETERMINISM_SECONDS: u64 = 12;
+/// Minimum number of trace lines for a meaningful determinism check.
+const DETERMINISM_LINES_MIN: u64 = 10_000;
+/// The seeds that are simulated with disks that ignore `fsync`. At least one seed must report a
+/// violation.
+const LYING_DISK_SEEDS: std::ops::Range<u64> = 1..9;
+/// The default seeds.
 const SEEDS: std::ops::Range<u64> = 1..51;
 
-/// What a seed's process says.
+/// The result of one seed, which its child process prints as JSON.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Report {
     seed: u64,
@@ -36,27 +36,27 @@ pub(crate) struct Report {
     digest: u64,
     lines: u64,
     simulated_ms: u64,
-    processor_ms: u64,
-    figures: BTreeMap<String, u64>,
+    cpu_ms: u64,
+    stats: BTreeMap<String, u64>,
 }
 
 impl Report {
-    pub(crate) fn new(seed: u64, outcome: &Outcome, processor: Duration) -> Self {
-        let (figures, disk) = (&outcome.figures, &outcome.disk);
+    pub(crate) fn new(seed: u64, outcome: &Outcome, cpu: Duration) -> Self {
+        let (stats, disk) = (&outcome.stats, &outcome.disk);
         let mut named: BTreeMap<String, u64> = [
-            ("writes", figures.writes),
-            ("writes of unknown outcome", figures.unknown),
-            ("writes refused for certain", figures.refused),
-            ("linearizable reads", figures.reads),
-            ("reads without an answer", figures.reads_failed),
-            ("changes on feeds", figures.changes),
-            ("feeds that lagged", figures.lags),
-            ("starts of nodes", figures.starts),
-            ("leaders", figures.leaders),
-            ("leaders of a term that had one", figures.leaders_of_a_term),
-            ("members removed", figures.membership),
-            ("sessions", figures.sessions),
-            ("signal responses", figures.replies),
+            ("writes", stats.writes),
+            ("writes of unknown outcome", stats.unknown),
+            ("definitely failed writes", stats.refused),
+            ("linearizable reads", stats.reads),
+            ("failed reads", stats.reads_failed),
+            ("changes on feeds", stats.changes),
+            ("feeds that lagged", stats.lags),
+            ("node starts", stats.starts),
+            ("leaders", stats.leaders),
+            ("additional leaders in a term", stats.repeat_leaders),
+            ("members removed", stats.membership),
+            ("sessions", stats.sessions),
+            ("signal responses", stats.replies),
             ("disk operations", disk.operations),
             ("power cuts", disk.cuts),
             ("power cuts inside an operation", disk.cuts_inside),
@@ -65,9 +65,9 @@ impl Report {
             ("unsynced names lost", disk.names_lost),
             ("unsynced records lost", disk.records_lost),
         ]
-        .map(|(name, figure)| (name.to_owned(), figure))
+        .map(|(name, count)| (name.to_owned(), count))
         .into();
-        for (kind, count) in &figures.faults {
+        for (kind, count) in &stats.faults {
             named.insert(format!("fault: {kind}"), *count);
         }
         Self {
@@ -76,8 +76,8 @@ impl Report {
             digest: outcome.digest,
             lines: outcome.lines,
             simulated_ms: millis(outcome.simulated),
-            processor_ms: millis(processor),
-            figures: named,
+            cpu_ms: millis(cpu),
+            stats: named,
         }
     }
 
@@ -90,7 +90,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Does what the options say.
+/// Runs the requested seeds, or the default checks if none are given.
 pub(crate) fn run(options: &Options) -> ExitCode {
     let good = match &options.seeds {
         Some(seeds) => {
@@ -98,10 +98,10 @@ pub(crate) fn run(options: &Options) -> ExitCode {
             summary(&reports)
         }
         None => {
-            let checks = [same_twice, lying_disks_are_found, default_sweep];
+            let checks = [check_determinism, lying_disks_are_found, default_sweep];
             let passed = checks.iter().filter(|check| check(options)).count();
             let failed = checks.len() - passed;
-            say(&format!("{passed} passed; {failed} failed"));
+            print_line(&format!("{passed} passed; {failed} failed"));
             failed == 0
         }
     };
@@ -112,17 +112,17 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     }
 }
 
-/// The same seed gives the same log lines, at every level, of everything that runs.
-fn same_twice(options: &Options) -> bool {
+/// Checks that two runs of one seed produce identical logs, with all log levels enabled.
+fn check_determinism(options: &Options) -> bool {
     let seed = SEEDS.start;
-    let reports = sweep([seed, seed], TWICE_SECONDS, options, &["--logs"]);
+    let reports = sweep([seed, seed], DETERMINISM_SECONDS, options, &["--logs"]);
     let [one, two] = &reports[..] else {
-        say("determinism: a run did not report");
+        print_line("determinism: a run did not report");
         return false;
     };
     let same = (one.digest, one.lines) == (two.digest, two.lines);
-    let enough = one.lines >= TWICE_LINES;
-    say(&format!(
+    let enough = one.lines >= DETERMINISM_LINES_MIN;
+    print_line(&format!(
         "determinism: seed {seed} twice, {} and {} lines, digests {:016x} and {:016x}: {}",
         one.lines,
         two.lines,
@@ -137,14 +137,19 @@ fn same_twice(options: &Options) -> bool {
     same && enough && one.violations.is_empty()
 }
 
-/// A disk that does not keep what it says it has synced is found out.
+/// Checks that the simulation detects disks that ignore syncs.
 fn lying_disks_are_found(options: &Options) -> bool {
-    let reports = sweep(LYING, options.seconds, options, &["--lying-disks"]);
+    let reports = sweep(
+        LYING_DISK_SEEDS,
+        options.seconds,
+        options,
+        &["--lying-disks"],
+    );
     let found: Vec<&Report> = reports
         .iter()
         .filter(|report| !report.violations.is_empty())
         .collect();
-    say(&format!(
+    print_line(&format!(
         "lying disks: found with {} of {} seeds{}",
         found.len(),
         reports.len(),
@@ -162,7 +167,7 @@ fn default_sweep(options: &Options) -> bool {
     summary(&reports)
 }
 
-/// Runs seeds, several at a time; reports in the order of the seeds.
+/// Runs seeds in parallel and returns their reports in seed order.
 fn sweep(
     seeds: impl IntoIterator<Item = u64>,
     seconds: u64,
@@ -184,7 +189,7 @@ fn sweep(
                         .unwrap_or_else(PoisonError::into_inner)
                         .pop_front();
                     let Some(seed) = next else { return };
-                    // The receiver lives as long as the scope.
+                    // The send cannot fail, because the receiver outlives the scoped threads.
                     let _ = sender.send(child(seed, seconds, options, more));
                 }
             });
@@ -196,19 +201,19 @@ fn sweep(
     })
 }
 
-/// Tells what came of a seed.
+/// Prints the result of one seed.
 fn progress(report: &Report) {
-    say(&format!(
-        "seed {}: digest {:016x}, {} lines, {:.1} s simulated in {:.1} processor seconds, {} violations",
+    print_line(&format!(
+        "seed {}: digest {:016x}, {} lines, {:.1} s simulated in {:.1} CPU seconds, {} violations",
         report.seed,
         report.digest,
         report.lines,
         report.simulated_ms as f64 / 1000.0,
-        report.processor_ms as f64 / 1000.0,
+        report.cpu_ms as f64 / 1000.0,
         report.violations.len()
     ));
     for violation in report.violations.iter().take(5) {
-        say(&format!("  {violation}"));
+        print_line(&format!("  {violation}"));
     }
 }
 
@@ -219,12 +224,12 @@ fn child(seed: u64, seconds: u64, options: &Options, more: &[&str]) -> Report {
         digest: 0,
         lines: 0,
         simulated_ms: 0,
-        processor_ms: 0,
-        figures: BTreeMap::new(),
+        cpu_ms: 0,
+        stats: BTreeMap::new(),
     };
     let program = match std::env::current_exe() {
         Ok(program) => program,
-        Err(error) => return failed(format!("this program is not found: {error}")),
+        Err(error) => return failed(format!("cannot find the test executable: {error}")),
     };
     let mut command = Command::new(program);
     command
@@ -245,7 +250,7 @@ fn child(seed: u64, seconds: u64, options: &Options, more: &[&str]) -> Report {
     }
     let mut process = match command.spawn() {
         Ok(process) => process,
-        Err(error) => return failed(format!("no process: {error}")),
+        Err(error) => return failed(format!("cannot spawn child: {error}")),
     };
     let mut out = process.stdout.take().expect("it is piped");
     let mut err = process.stderr.take().expect("it is piped");
@@ -254,46 +259,46 @@ fn child(seed: u64, seconds: u64, options: &Options, more: &[&str]) -> Report {
         let _ = out.read_to_string(&mut text);
         text
     });
-    let complaints = thread::spawn(move || {
+    let stderr = thread::spawn(move || {
         let mut text = String::new();
         let _ = err.read_to_string(&mut text);
         text
     });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let status = loop {
         match process.try_wait() {
             Ok(Some(status)) => break status,
             Ok(None) if Instant::now() < deadline => thread::sleep(Duration::from_millis(5)),
             _ => {
-                // It is still there; whether it ends now or did just before is the same.
+                // Ignore errors: the child may have exited since the last poll.
                 let _ = process.kill();
                 let _ = process.wait();
-                return failed(format!("no end within {PATIENCE:?}"));
+                return failed(format!("timed out after {TIMEOUT:?}"));
             }
         }
     };
     let text = reading.join().unwrap_or_default();
-    let complaints = complaints.join().unwrap_or_default();
+    let stderr = stderr.join().unwrap_or_default();
     let report = text
         .lines()
         .find_map(|line| serde_json::from_str(line).ok());
     report.unwrap_or_else(|| match status.signal() {
         Some(libc::SIGKILL | libc::SIGXCPU) => failed(format!(
-            "ended by {status}; it may use {PROCESSOR_MAX:?} of processor time"
+            "killed by {status}; the CPU time limit is {CPU_TIME_MAX:?}"
         )),
-        _ => failed(format!("{status}: {}", complaints.trim())),
+        _ => failed(format!("{status}: {}", stderr.trim())),
     })
 }
 
-/// Prints what came of it; whether nothing was violated, and enough happened to mean something.
+/// Prints the totals. Returns true if no seed failed and the required coverage was reached.
 fn summary(reports: &[Report]) -> bool {
-    let mut figures: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut simulated, mut processor) = (0, 0);
+    let mut stats: BTreeMap<&str, u64> = BTreeMap::new();
+    let (mut simulated, mut cpu) = (0, 0);
     for report in reports {
         simulated += report.simulated_ms;
-        processor += report.processor_ms;
-        for (name, figure) in &report.figures {
-            *figures.entry(name).or_default() += figure;
+        cpu += report.cpu_ms;
+        for (name, count) in &report.stats {
+            *stats.entry(name).or_default() += count;
         }
     }
     let failed: Vec<u64> = reports
@@ -302,26 +307,29 @@ fn summary(reports: &[Report]) -> bool {
         .map(|report| report.seed)
         .collect();
     let mut text = format!(
-        "{} seeds, {} simulated seconds, {:.1} per processor second, failed: {failed:?}\n",
+        "{} seeds, {} simulated seconds, {:.1} per CPU second, failed: {failed:?}\n",
         reports.len(),
         simulated / 1000,
-        simulated as f64 / (processor as f64).max(1.0),
+        simulated as f64 / (cpu as f64).max(1.0),
     );
-    for (name, figure) in &figures {
-        let _ = writeln!(text, "{figure:>10} {name}");
+    for (name, count) in &stats {
+        let _ = writeln!(text, "{count:>10} {name}");
     }
-    say(&text);
-    let happened = |name: &str| figures.get(name).is_some_and(|figure| *figure > 0);
-    let vacuous: Vec<&str> = NEEDED.into_iter().filter(|name| !happened(name)).collect();
+    print_line(&text);
+    let happened = |name: &str| stats.get(name).is_some_and(|count| *count > 0);
+    let vacuous: Vec<&str> = REQUIRED_COUNTERS
+        .into_iter()
+        .filter(|name| !happened(name))
+        .collect();
     let enough = reports.len() < SEEDS.clone().count() || vacuous.is_empty();
     if !enough {
-        say(&format!("this proves nothing: none of {vacuous:?}"));
+        print_line(&format!("insufficient coverage: none of {vacuous:?}"));
     }
     failed.is_empty() && enough
 }
 
-/// What has to have happened in a whole sweep.
-const NEEDED: [&str; 9] = [
+/// Counters that must be nonzero for a full run to be meaningful.
+const REQUIRED_COUNTERS: [&str; 9] = [
     "writes",
     "writes of unknown outcome",
     "linearizable reads",
@@ -329,11 +337,11 @@ const NEEDED: [&str; 9] = [
     "members removed",
     "power cuts inside an operation",
     "unsynced sectors lost",
-    "fault: halves",
+    "fault: partition",
     "fault: power cut of all",
 ];
 
-#[expect(clippy::print_stdout, reason = "this program talks to a terminal")]
-pub(crate) fn say(text: &str) {
+#[expect(clippy::print_stdout, reason = "test report on stdout")]
+pub(crate) fn print_line(text: &str) {
     println!("{text}");
 }

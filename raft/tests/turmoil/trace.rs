@@ -1,7 +1,7 @@
-//! The trace of a simulation: every line goes into a digest and, if asked for, to a file.
+//! The simulation's trace: every line is hashed, and optionally written to a file.
 //!
-//! With [`Trace::follow_logs`] the log lines of everything that runs are part of it, at the finest level:
-//! two runs with equal digests did the same things in the same order.
+//! [`Trace::follow_logs`] adds all log events at every level. Equal digests then show that two runs
+//! were identical.
 
 use std::fmt::{self, Write as _};
 use std::fs::File;
@@ -15,7 +15,7 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 
-/// A trace. Clones write to the same.
+/// A shared handle to the simulation's trace.
 #[derive(Clone)]
 pub(crate) struct Trace {
     lines: Arc<Mutex<Lines>>,
@@ -43,7 +43,7 @@ impl Trace {
         })
     }
 
-    /// Takes a line.
+    /// Appends a line with the simulated time `at`.
     pub(crate) fn line(&self, at: Duration, text: fmt::Arguments<'_>) {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let mut buffer = std::mem::take(&mut lines.text);
@@ -56,13 +56,13 @@ impl Trace {
         }
         lines.count += 1;
         if let Some(file) = &mut lines.file {
-            // The digest is what counts; a full disk shows in the next command.
+            // Ignore write errors: the checks depend only on the digest.
             let _ = file.write_all(buffer.as_bytes());
         }
         lines.text = buffer;
     }
 
-    /// Digest and number of lines.
+    /// Returns the trace's hash and its number of lines.
     pub(crate) fn digest(&self) -> (u64, u64) {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(file) = &mut lines.file {
@@ -71,10 +71,10 @@ impl Trace {
         (lines.digest, lines.count)
     }
 
-    /// Takes every log line of this process from now on.
+    /// Adds all further log events of this process to the trace.
     pub(crate) fn follow_logs(&self) {
         let subscriber = tracing_subscriber::registry().with(Logs(self.clone()));
-        // Set once per process, at its start.
+        // This cannot fail, because each process sets its subscriber only once.
         let _ = tracing::subscriber::set_global_default(subscriber);
     }
 }
@@ -93,7 +93,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Logs {
         }
         let _ = write!(text, " {} {}", metadata.level(), metadata.target());
         event.record(&mut Fields(&mut text));
-        self.0.line(crate::record::now(), format_args!("{text}"));
+        self.0.line(crate::checker::now(), format_args!("{text}"));
     }
 }
 

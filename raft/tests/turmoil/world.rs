@@ -1,5 +1,4 @@
-//! The world: machines, their network, and what goes wrong with them, one simulated millisecond after
-//! the other.
+//! The simulation loop: steps hosts and network by one millisecond, and injects the planned faults.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,22 +8,22 @@ use flotilla_model::State;
 use flotilla_raft::Role;
 use flotilla_storage::simulation::{DiskStats, SimulatedDisk};
 
+use crate::checker::{Checker, Stats};
 use crate::entropy;
 use crate::network::host;
-use crate::node::{self, Stage};
-use crate::plan::{CALM, Event, Fault, Plan, Target};
-use crate::record::{Figures, Record};
+use crate::node::{self, Shared};
+use crate::plan::{Event, Fault, Plan, Target, WARMUP};
 use crate::trace::Trace;
-use crate::work::Change;
+use crate::workload::Change;
 
 const TICK: Duration = Duration::from_millis(1);
-/// How long a process takes to be started again.
-const RESTART: std::ops::Range<u64> = 20..1500;
+/// Range of the delay before a process restarts, in milliseconds.
+const RESTART_DELAY_MS: std::ops::Range<u64> = 20..1500;
 
-/// What came of a run.
+/// The result of one run.
 pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
-    pub(crate) figures: Figures,
+    pub(crate) stats: Stats,
     pub(crate) disk: DiskStats,
     pub(crate) digest: u64,
     pub(crate) lines: u64,
@@ -33,14 +32,14 @@ pub(crate) struct Outcome {
 
 struct World<'a> {
     sim: turmoil::Sim<'a>,
-    stage: Arc<Stage>,
+    shared: Arc<Shared>,
     events: Vec<Event>,
-    /// When to undo what.
+    /// Scheduled repairs of active faults.
     undo: Vec<(Duration, Undo)>,
-    /// Machines that are off, and when they are on again.
+    /// Stopped nodes and their restart times.
     off: Vec<(u64, Duration)>,
-    /// When all disks begin to lie about syncs, if they do.
-    lies_from: Option<Duration>,
+    /// The time from which all disks ignore syncs, if enabled.
+    ignore_syncs_from: Option<Duration>,
 }
 
 enum Undo {
@@ -53,7 +52,7 @@ enum Undo {
 
 /// Runs a plan to its end, or to the first violation.
 pub(crate) fn run(plan: Plan, trace: &Trace, lying_disks: bool) -> Outcome {
-    let record = Record::new(trace.clone());
+    let checker = Checker::new(trace.clone());
     let mut builder = turmoil::Builder::new();
     builder
         .rng_seed(plan.seed)
@@ -62,44 +61,48 @@ pub(crate) fn run(plan: Plan, trace: &Trace, lying_disks: bool) -> Outcome {
         .min_message_latency(Duration::from_millis(plan.latency.start))
         .max_message_latency(Duration::from_millis(plan.latency.end))
         .tcp_capacity(4096)
-        // A port is never free again if a connection was given up while it was being opened.
+        // Use a wide port range, because a run makes many connection attempts.
         .ephemeral_ports(10_000..=u16::MAX)
         .enable_random_order();
     let mut events = plan.events.clone();
     events.reverse();
-    let stage = Arc::new(Stage::new(plan, record));
+    let shared = Arc::new(Shared::new(plan, checker));
     let mut world = World {
         sim: builder.build(),
-        stage: Arc::clone(&stage),
+        shared: Arc::clone(&shared),
         events,
         undo: Vec::new(),
         off: Vec::new(),
-        lies_from: lying_disks.then_some(CALM),
+        ignore_syncs_from: lying_disks.then_some(WARMUP),
     };
-    for node in 1..=stage.plan.nodes + 1 {
-        let stage = Arc::clone(&stage);
+    for node in 1..=shared.plan.nodes + 1 {
+        let shared = Arc::clone(&shared);
         world
             .sim
-            .host(host(node), move || node::run(Arc::clone(&stage), node));
+            .host(host(node), move || node::run(Arc::clone(&shared), node));
     }
-    world.play();
+    world.run();
     world.outcome(trace)
 }
 
 impl World<'_> {
-    fn play(&mut self) {
-        let plan = self.stage.plan.clone();
+    fn run(&mut self) {
+        let plan = self.shared.plan.clone();
         let mut healed = false;
-        // Whatever is still under way at the end gets this much longer.
-        let patience = plan.length + Duration::from_secs(10);
-        while self.stage.record.violations().is_empty() {
+        // Allow extra time for in-flight operations to finish.
+        let deadline = plan.length + Duration::from_secs(10);
+        while self.shared.checker.violations().is_empty() {
             let now = self.sim.elapsed();
-            if now >= patience || (now >= plan.length && self.has_converged()) {
+            if now >= deadline || (now >= plan.length && self.has_converged()) {
                 break;
             }
             entropy::set_elapsed(now);
-            if self.lies_from.take_if(|from| *from <= now).is_some() {
-                self.stage
+            if self
+                .ignore_syncs_from
+                .take_if(|from| *from <= now)
+                .is_some()
+            {
+                self.shared
                     .disks
                     .values()
                     .for_each(SimulatedDisk::ignore_syncs);
@@ -113,46 +116,46 @@ impl World<'_> {
             }
             self.machines(now);
             if let Err(error) = self.sim.step() {
-                self.stage
-                    .record
+                self.shared
+                    .checker
                     .violation(format!("a node failed: {error}"));
             }
         }
-        if self.stage.record.violations().is_empty() {
-            self.last_look();
-            self.hear_clients();
+        if self.shared.checker.violations().is_empty() {
+            self.check_convergence();
+            self.check_clients();
         }
     }
 
-    /// Compares what clients believe with the log. A session hears of a change a moment after it, so
-    /// what counts is what is still disputed after another while.
-    fn hear_clients(&mut self) {
-        let first = self.disputed();
+    /// Compares the clients' view with the replicated state. Sessions lag slightly, so only
+    /// mismatches that persist for 500 ms are violations.
+    fn check_clients(&mut self) {
+        let first = self.mismatches();
         for _ in 0..500 {
             entropy::set_elapsed(self.sim.elapsed());
             if let Err(error) = self.sim.step() {
                 let text = format!("a node failed: {error}");
-                self.stage.record.violation(text);
+                self.shared.checker.violation(text);
                 return;
             }
         }
-        for text in self.disputed().intersection(&first) {
-            self.stage.record.violation(text.clone());
+        for text in self.mismatches().intersection(&first) {
+            self.shared.checker.violation(text.clone());
         }
     }
 
-    fn disputed(&self) -> BTreeSet<String> {
-        let group = self.stage.cast().groups.values().next().cloned();
+    fn mismatches(&self) -> BTreeSet<String> {
+        let group = self.shared.nodes().groups.values().next().cloned();
         group.map_or_else(BTreeSet::new, |group| {
-            self.stage
-                .work
-                .disputed(&group.state())
+            self.shared
+                .workload
+                .mismatches(&group.state())
                 .into_iter()
                 .collect()
         })
     }
 
-    /// Lets happen what is due.
+    /// Applies the repairs and faults that are due.
     fn faults(&mut self, now: Duration) {
         let mut index = 0;
         while index < self.undo.len() {
@@ -165,78 +168,78 @@ impl World<'_> {
         }
         while self.events.last().is_some_and(|event| event.at <= now) {
             if let Some(event) = self.events.pop() {
-                self.happen(&event, now);
+                self.inject(&event, now);
             }
         }
     }
 
-    fn happen(&mut self, event: &Event, now: Duration) {
-        let record = self.stage.record.clone();
-        record.note(format_args!("{:?}", event.fault));
-        let until = now + event.lasts;
+    fn inject(&mut self, event: &Event, now: Duration) {
+        let checker = self.shared.checker.clone();
+        checker.note(format_args!("{:?}", event.fault));
+        let until = now + event.duration;
         let kind = match &event.fault {
             Fault::Kill(target) => {
-                let node = self.one(*target);
-                self.stage.disks[&node].halt();
+                let node = self.resolve(*target);
+                self.shared.disks[&node].halt();
                 self.take_down(node, until);
                 "kill"
             }
             Fault::PowerCut(target) => {
-                let node = self.one(*target);
-                self.stage.disks[&node].cut();
+                let node = self.resolve(*target);
+                self.shared.disks[&node].cut();
                 self.take_down(node, until);
                 "power cut"
             }
             Fault::PowerCutInside(target, operations) => {
-                let node = self.one(*target);
-                self.stage.disks[&node].cut_after(*operations);
+                let node = self.resolve(*target);
+                self.shared.disks[&node].cut_after(*operations);
                 "power cut inside"
             }
             Fault::PowerCutAll => {
                 for node in self.machines_on() {
-                    self.stage.disks[&node].cut();
+                    self.shared.disks[&node].cut();
                     self.take_down(node, until);
                 }
                 "power cut of all"
             }
             Fault::BadSector(target, syncs) => {
-                let node = self.one(*target);
-                self.stage.cast().excused.insert(node);
-                self.stage.disks[&node].fail_sync_after(*syncs);
+                let node = self.resolve(*target);
+                self.shared.nodes().faulty_disks.insert(node);
+                self.shared.disks[&node].fail_sync_after(*syncs);
                 "bad sector"
             }
             Fault::SlowDisk(target, millis) => {
-                let node = self.one(*target);
+                let node = self.resolve(*target);
                 let (least, most) = (millis.start, millis.end);
-                self.stage.disks[&node]
+                self.shared.disks[&node]
                     .set_latency(Duration::from_millis(least), Duration::from_millis(most));
                 self.undo.push((until, Undo::Disk(node)));
                 "slow disk"
             }
-            Fault::Halves(side) => {
+            Fault::Partition(side) => {
                 let others = self.all().into_iter().filter(|node| !side.contains(node));
                 let others: Vec<u64> = others.collect();
                 let pairs = side
                     .iter()
                     .flat_map(|one| others.iter().map(|other| (*one, *other)));
                 self.cut(pairs.collect(), until);
-                "halves"
+                "partition"
             }
             Fault::Isolate(target) => {
-                let node = self.one(*target);
+                let node = self.resolve(*target);
                 let others = self.all().into_iter().filter(|other| *other != node);
                 self.cut(others.map(|other| (node, other)).collect(), until);
                 "isolation"
             }
-            Fault::Mute(target) => {
-                let node = self.one(*target);
+            Fault::DropOutbound(target) => {
+                let node = self.resolve(*target);
                 let others: Vec<u64> = self.all().into_iter().filter(|n| *n != node).collect();
                 for other in &others {
                     self.sim.partition_oneway(host(node), host(*other));
                 }
                 let pairs = others.into_iter().map(|other| (node, other)).collect();
                 self.undo.push((until, Undo::Repair(pairs)));
-                "mute"
+                "outbound partition"
             }
             Fault::Link(one, other) => {
                 self.cut(vec![(*one, *other)], until);
@@ -259,14 +262,14 @@ impl World<'_> {
                 "latency"
             }
             Fault::Clock(target, offset) => {
-                let node = self.one(*target);
-                self.stage.clocks[&node].set_offset(*offset);
+                let node = self.resolve(*target);
+                self.shared.clocks[&node].set_offset(*offset);
                 "clock"
             }
             Fault::Transfer => {
-                let members: Vec<u64> = self.stage.cast().members.iter().copied().collect();
+                let members: Vec<u64> = self.shared.nodes().members.iter().copied().collect();
                 let to = members[usize::try_from(now.as_millis()).unwrap_or(0) % members.len()];
-                self.stage.work.want(Change::Transfer(to));
+                self.shared.workload.queue_change(Change::Transfer(to));
                 "transfer"
             }
             Fault::Campaign(node) => {
@@ -278,48 +281,48 @@ impl World<'_> {
                 "replace"
             }
             Fault::Snapshot(node) => {
-                let group = self.stage.cast().groups.get(node).cloned();
+                let group = self.shared.nodes().groups.get(node).cloned();
                 if let Some(group) = group {
                     self.on(*node, async move {
-                        // A group that stops has nothing to build.
+                        // Ignore the error from a stopped group.
                         let _ = group.trigger_snapshot().await;
                     });
                 }
                 "snapshot"
             }
         };
-        record.seen().fault(kind);
+        checker.history().fault(kind);
     }
 
-    /// Has a node do something.
+    /// Queues a task for a node's runtime.
     fn on(&mut self, node: u64, task: impl Future<Output = ()> + Send + 'static) {
-        self.stage.work.errand(node, Box::pin(task));
+        self.shared.workload.queue_task(node, Box::pin(task));
     }
 
     fn campaign(&mut self, node: u64) {
-        let group = self.stage.cast().groups.get(&node).cloned();
+        let group = self.shared.nodes().groups.get(&node).cloned();
         if let Some(group) = group
             && let Some(leader) = group.status().leader
         {
             self.on(node, async move {
-                // A group that stops stands for nothing.
+                // Ignore the error from a stopped group.
                 let _ = group.campaign(leader).await;
             });
         }
     }
 
-    /// The spare node enters, and somebody else leaves for good.
+    /// Adds the spare node and permanently removes another member.
     fn replace(&mut self) {
-        let spare = self.stage.plan.nodes + 1;
-        let mut cast = self.stage.cast();
-        if cast.members.contains(&spare) || cast.members.len() < 3 {
+        let spare = self.shared.plan.nodes + 1;
+        let mut nodes = self.shared.nodes();
+        if nodes.members.contains(&spare) || nodes.members.len() < 3 {
             return;
         }
-        cast.members.insert(spare);
-        let gone = cast.members.iter().copied().find(|node| *node != 1);
-        drop(cast);
+        nodes.members.insert(spare);
+        let gone = nodes.members.iter().copied().find(|node| *node != 1);
+        drop(nodes);
         if let Some(gone) = gone {
-            self.stage.work.want(Change::Remove(gone));
+            self.shared.workload.queue_change(Change::Remove(gone));
         }
     }
 
@@ -333,28 +336,28 @@ impl World<'_> {
             Undo::Release(one, other) => self.sim.release(host(one), host(other)),
             Undo::Loss => self.sim.set_fail_rate(0.0),
             Undo::Latency => {
-                let most = self.stage.plan.latency.end;
+                let most = self.shared.plan.latency.end;
                 self.sim
                     .set_max_message_latency(Duration::from_millis(most));
             }
-            Undo::Disk(node) => self.stage.disks[&node]
+            Undo::Disk(node) => self.shared.disks[&node]
                 .set_latency(Duration::from_micros(200), Duration::from_millis(2)),
         }
     }
 
     fn heal(&mut self) {
-        self.stage.record.note(format_args!("heal"));
+        self.shared.checker.note(format_args!("heal"));
         self.events.clear();
         for (_, undo) in std::mem::take(&mut self.undo) {
             self.undo(undo);
         }
         let now = self.sim.elapsed();
         for (node, on) in &mut self.off {
-            if !self.stage.cast().removed.contains(node) {
+            if !self.shared.nodes().removed.contains(node) {
                 *on = now;
             }
         }
-        self.stage.work.end();
+        self.shared.workload.end();
     }
 
     fn cut(&mut self, pairs: Vec<(u64, u64)>, until: Duration) {
@@ -364,21 +367,21 @@ impl World<'_> {
         self.undo.push((until, Undo::Repair(pairs)));
     }
 
-    fn one(&self, target: Target) -> u64 {
+    fn resolve(&self, target: Target) -> u64 {
         match target {
             Target::Node(node) => node,
             Target::Leader => {
-                let cast = self.stage.cast();
+                let nodes = self.shared.nodes();
                 let leads = |(node, group): (&u64, &flotilla_raft::Group)| {
                     (group.status().role == Role::Leader).then_some(*node)
                 };
-                cast.groups.iter().find_map(leads).unwrap_or(1)
+                nodes.groups.iter().find_map(leads).unwrap_or(1)
             }
         }
     }
 
     fn all(&self) -> Vec<u64> {
-        (1..=self.stage.plan.nodes + 1).collect()
+        (1..=self.shared.plan.nodes + 1).collect()
     }
 
     fn machines_on(&self) -> Vec<u64> {
@@ -387,38 +390,40 @@ impl World<'_> {
         all.filter(|node| !off.contains(node)).collect()
     }
 
-    /// Ends a machine's process; its disk has been stopped.
+    /// Crashes a node and schedules its restart for `until`. The caller must stop its disk first.
     fn take_down(&mut self, node: u64, until: Duration) {
         if self.off.iter().any(|(off, _)| *off == node) {
             return;
         }
         {
-            let mut cast = self.stage.cast();
-            cast.groups.remove(&node);
-            cast.stopped.remove(&node);
-            cast.excused.remove(&node);
+            let mut nodes = self.shared.nodes();
+            nodes.groups.remove(&node);
+            nodes.stopped.remove(&node);
+            nodes.faulty_disks.remove(&node);
         }
         self.sim.crash(host(node));
-        self.stage.work.died(node);
+        self.shared.workload.died(node);
         self.off.push((node, until));
-        self.stage.record.note(format_args!("node {node} is down"));
+        self.shared
+            .checker
+            .note(format_args!("node {node} is down"));
     }
 
-    /// Starts machines that are due, and ends those whose power went or whose group stopped.
+    /// Takes down nodes that lost power, stopped or were removed, and restarts nodes that are due.
     fn machines(&mut self, now: Duration) {
         for node in self.machines_on() {
-            if self.stage.cast().removed.contains(&node) {
-                self.stage.disks[&node].halt();
+            if self.shared.nodes().removed.contains(&node) {
+                self.shared.disks[&node].halt();
                 self.take_down(node, Duration::MAX);
                 continue;
             }
-            let stopped = self.stage.cast().stopped.contains(&node);
-            let dark = !self.stage.disks[&node].is_on();
-            if stopped || dark {
-                self.stage.disks[&node].halt();
-                let millis = self.stage.disks[&node].stats().operations;
-                let spread = RESTART.end - RESTART.start;
-                let pause = Duration::from_millis(RESTART.start + millis % spread);
+            let stopped = self.shared.nodes().stopped.contains(&node);
+            let powered_off = !self.shared.disks[&node].is_on();
+            if stopped || powered_off {
+                self.shared.disks[&node].halt();
+                let millis = self.shared.disks[&node].stats().operations;
+                let spread = RESTART_DELAY_MS.end - RESTART_DELAY_MS.start;
+                let pause = Duration::from_millis(RESTART_DELAY_MS.start + millis % spread);
                 self.take_down(node, now + pause);
             }
         }
@@ -426,49 +431,49 @@ impl World<'_> {
         let (due, later) = self.off.drain(..).partition::<Vec<_>, _>(due);
         self.off = later;
         for (node, _) in due {
-            self.stage.disks[&node].power_on();
+            self.shared.disks[&node].power_on();
             self.sim.bounce(host(node));
         }
     }
 
-    /// Whether every member has the same, and every write is answered.
+    /// Returns whether all members have the same revision and no operation is pending.
     fn has_converged(&self) -> bool {
-        let cast = self.stage.cast();
-        let revisions: BTreeSet<_> = cast
+        let nodes = self.shared.nodes();
+        let revisions: BTreeSet<_> = nodes
             .members
             .iter()
-            .map(|node| Some(cast.groups.get(node)?.state().revision))
+            .map(|node| Some(nodes.groups.get(node)?.state().revision))
             .collect();
-        revisions.len() == 1 && !revisions.contains(&None) && self.stage.work.left() == 0
+        revisions.len() == 1 && !revisions.contains(&None) && self.shared.workload.left() == 0
     }
 
-    /// After everything has healed: all members have the same, and nothing is missing.
-    fn last_look(&mut self) {
-        let record = &self.stage.record;
-        let left = self.stage.work.left();
+    /// Checks after healing that all members have converged and no write is missing.
+    fn check_convergence(&mut self) {
+        let checker = &self.shared.checker;
+        let left = self.shared.workload.left();
         if left > 0 {
-            let length = self.stage.plan.length;
-            record.violation(format!(
+            let length = self.shared.plan.length;
+            checker.violation(format!(
                 "{left} writes are not answered at {length:?}, {:?} after everything healed",
-                length.saturating_sub(self.stage.plan.heal)
+                length.saturating_sub(self.shared.plan.heal)
             ));
         }
-        let cast = self.stage.cast();
-        let applied = self.stage.work.applied();
+        let nodes = self.shared.nodes();
+        let applied = self.shared.workload.applied();
         let mut same: Option<(u64, Arc<State>)> = None;
-        for node in &cast.members {
-            let Some(group) = cast.groups.get(node) else {
-                record.violation(format!("node {node} is not back"));
+        for node in &nodes.members {
+            let Some(group) = nodes.groups.get(node) else {
+                checker.violation(format!("node {node} did not restart"));
                 continue;
             };
             let state = group.state();
             for (register, count) in &applied {
-                record.finish(*node, register, *count, &state);
+                checker.finish(*node, register, *count, &state);
             }
             match &same {
                 None => same = Some((*node, state)),
                 Some((other, first)) if first.revision != state.revision => {
-                    record.violation(format!(
+                    checker.violation(format!(
                         "node {node} is at revision {}, node {other} at {}",
                         state.revision, first.revision
                     ));
@@ -481,27 +486,27 @@ impl World<'_> {
     fn outcome(self, trace: &Trace) -> Outcome {
         let simulated = self.sim.elapsed();
         let mut disk = DiskStats::default();
-        for other in self.stage.disks.values() {
-            let figures = other.stats();
-            disk.operations += figures.operations;
-            disk.cuts += figures.cuts;
-            disk.cuts_inside += figures.cuts_inside;
-            disk.sectors_lost += figures.sectors_lost;
-            disk.sectors_kept += figures.sectors_kept;
-            disk.names_lost += figures.names_lost;
-            disk.records_lost += figures.records_lost;
+        for other in self.shared.disks.values() {
+            let stats = other.stats();
+            disk.operations += stats.operations;
+            disk.cuts += stats.cuts;
+            disk.cuts_inside += stats.cuts_inside;
+            disk.sectors_lost += stats.sectors_lost;
+            disk.sectors_kept += stats.sectors_kept;
+            disk.names_lost += stats.names_lost;
+            disk.records_lost += stats.records_lost;
         }
-        for other in self.stage.disks.values() {
+        for other in self.shared.disks.values() {
             other.halt();
         }
-        self.stage.cast().groups.clear();
+        self.shared.nodes().groups.clear();
         let (digest, lines) = trace.digest();
-        let violations = self.stage.record.violations();
-        let figures = self.stage.record.seen().figures.clone();
+        let violations = self.shared.checker.violations();
+        let stats = self.shared.checker.history().stats.clone();
         drop(self.sim);
         Outcome {
             violations,
-            figures,
+            stats,
             disk,
             digest,
             lines,

@@ -98,7 +98,7 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
         ClusterCommand::Init(args) => {
             let config = args.load(&[])?;
             telemetry::start_logging("warn", false)?;
-            let id = runtime()?.block_on(flotilla_node::run::found(&config))?;
+            let id = runtime()?.block_on(flotilla_node::run::bootstrap_cluster(&config))?;
             print(&format!(
                 "Cluster `{}` ({id}) is bootstrapped in {}.\nStart this node with `flotilla start`, then let the others join it.\n",
                 config.cluster.name,
@@ -118,7 +118,7 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
                 bail!("no peer to join: pass --peer HOST:PORT or set cluster.seeds");
             }
             let (id, bootstrapped) =
-                runtime()?.block_on(flotilla_node::run::enlist(&config, seeds))?;
+                runtime()?.block_on(flotilla_node::run::join_cluster(&config, seeds))?;
             if bootstrapped {
                 print(&format!(
                     "Region `{}` is new: this node has bootstrapped it.\n",

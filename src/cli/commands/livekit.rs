@@ -59,7 +59,8 @@ pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> 
             .iter()
             .find(|(alias, _)| *alias == name)
             .map_or(name, |(_, key)| key);
-        // No flag of `flotilla` has a dot or an underscore.
+        // A flag with a dot or an underscore names a LiveKit configuration key and becomes `--set`.
+        // Flotilla's own flags contain neither, and pass through unchanged.
         if !key.contains(['.', '_']) && key != "development" {
             translated.push(word);
             continue;
@@ -82,7 +83,8 @@ pub(super) fn single(args: &ConfigArgs) -> anyhow::Result<()> {
         config.seeds.is_empty(),
         "cluster.seeds is set: a node of a cluster is started with `flotilla start`"
     );
-    // A Redis setting implies several nodes. As independent clusters, they would split each room.
+    // A LiveKit configuration with Redis implies several nodes. If each ran as a single-node
+    // cluster, participants of one room on different nodes would not see each other.
     ensure!(
         !names_redis(&config),
         "Redis is configured, so there may be several nodes. Form a cluster with `flotilla cluster init` and `join`, \

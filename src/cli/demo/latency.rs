@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// Delay in each direction.
 pub(super) const ONE_WAY: Duration = Duration::from_millis(40);
-/// Maximum number of datagrams or TCP chunks in a delay queue.
+/// Maximum number of datagrams or TCP reads that a proxy buffers while it delays them.
 const IN_FLIGHT_MAX: usize = 4096;
 const READ_BYTES: usize = 16 * 1024;
 

@@ -1,47 +1,47 @@
 //! Tracks this process's scheduling delays, so that they do not count as other nodes' silence.
 //!
 //! A CPU-starved or paused process runs its timers late and also reads pings late. The failure
-//! detector reports its ticks to [`super::table::SignBook`], which subtracts the delays from each
+//! detector reports its ticks to [`super::table::LivenessTable`], which subtracts the delays from each
 //! node's silence.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Normal timer jitter. A tick that is later than this counts as a delay.
-const SLACK: Duration = Duration::from_millis(10);
+const JITTER_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of recorded delays, enough for several seconds of late ticks. The oldest is
 /// dropped first.
-const KEPT_MAX: usize = 256;
-/// How long a local delay extends the failure timeout.
-const DOUBT: Duration = Duration::from_secs(3);
-/// Shortest local delay that extends the failure timeout.
-const DOUBT_MIN: Duration = Duration::from_millis(100);
+const HISTORY_MAX: usize = 256;
+/// How long the failure timeout stays extended after a scheduling delay of this process.
+const RECENT_WINDOW: Duration = Duration::from_secs(3);
+/// Shortest scheduling delay of this process that extends the failure timeout.
+const EXTENSION_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// The record of this process's delays.
+/// History of this process's scheduling delays, measured as late timer ticks.
 #[derive(Clone, Default)]
 pub(super) struct Delays {
-    looked: Option<Instant>,
+    last_tick: Option<Instant>,
     late: VecDeque<(Instant, Duration)>,
 }
 
 impl Delays {
     /// Records a tick at `now` of a timer with period `expected`.
-    pub(super) fn look(&mut self, now: Instant, expected: Duration) {
-        let before = self.looked.replace(now);
+    pub(super) fn tick(&mut self, now: Instant, expected: Duration) {
+        let before = self.last_tick.replace(now);
         let Some(before) = before else {
             return;
         };
         let late = now.saturating_duration_since(before + expected);
-        if late <= SLACK {
+        if late <= JITTER_MAX {
             return;
         }
-        if self.late.len() >= KEPT_MAX {
+        if self.late.len() >= HISTORY_MAX {
             self.late.pop_front();
         }
         self.late.push_back((now, late));
     }
 
-    /// Returns the total delay since `at`.
+    /// Returns the sum of this process's scheduling delays since `at`.
     pub(super) fn since(&self, at: Instant) -> Duration {
         self.late
             .iter()
@@ -51,20 +51,21 @@ impl Delays {
             .sum()
     }
 
-    /// The delays of the last few seconds, newest first.
+    /// Returns this process's scheduling delays within [`RECENT_WINDOW`], newest first.
     pub(super) fn recent(&self, now: Instant) -> impl Iterator<Item = Duration> {
         self.late
             .iter()
             .rev()
-            .take_while(move |(noticed, _)| now.saturating_duration_since(*noticed) < DOUBT)
+            .take_while(move |(noticed, _)| now.saturating_duration_since(*noticed) < RECENT_WINDOW)
             .map(|(_, late)| *late)
     }
 
-    /// Returns the extension of the failure timeout after a recent local delay. Nodes on one host
-    /// are starved together, and the first to recover must not declare the others lost.
+    /// Returns how much to extend the failure timeout after a recent scheduling delay of this
+    /// process. CPU starvation affects all nodes on a host, and the first to recover must not
+    /// declare the others lost.
     pub(super) fn allowance(&self, now: Instant) -> Duration {
         let longest = self.recent(now).max().unwrap_or_default();
-        if longest < DOUBT_MIN {
+        if longest < EXTENSION_THRESHOLD {
             Duration::ZERO
         } else {
             longest * 2
@@ -76,7 +77,7 @@ impl Delays {
 mod tests {
     use super::*;
 
-    const LOOK: Duration = Duration::from_millis(25);
+    const TICK: Duration = Duration::from_millis(25);
 
     const fn ms(count: u64) -> Duration {
         Duration::from_millis(count)
@@ -86,20 +87,20 @@ mod tests {
     fn local_pause_does_not_count_as_peer_silence() {
         let start = Instant::now();
         let mut delays = Delays::default();
-        delays.look(start, LOOK);
-        delays.look(start + ms(25), LOOK);
+        delays.tick(start, TICK);
+        delays.tick(start + ms(25), TICK);
         // The last ping arrives just before a ten-second pause.
-        let heard = start + ms(30);
+        let last_ping = start + ms(30);
         let awake = start + ms(10_000);
-        delays.look(awake, LOOK);
-        let silence = (awake - heard) - delays.since(heard);
+        delays.tick(awake, TICK);
+        let silence = (awake - last_ping) - delays.since(last_ping);
         assert!(silence <= ms(25), "{silence:?}");
-        // Silence counts again after the pause.
+        // After this process resumes, time without a ping counts toward the failure timeout again.
         let later = awake + ms(400);
         for step in 1..=16 {
-            delays.look(awake + LOOK * step, LOOK);
+            delays.tick(awake + TICK * step, TICK);
         }
-        assert!((later - heard) - delays.since(heard) >= ms(400));
+        assert!((later - last_ping) - delays.since(last_ping) >= ms(400));
         assert_eq!(delays.since(awake), Duration::ZERO);
     }
 
@@ -109,7 +110,7 @@ mod tests {
         let mut delays = Delays::default();
         // Every tick is 75 ms late, so three quarters of the time count as local delay.
         for step in 0..=10 {
-            delays.look(start + ms(100) * step, LOOK);
+            delays.tick(start + ms(100) * step, TICK);
         }
         assert_eq!(delays.since(start), ms(750));
         assert_eq!(delays.since(start + ms(500)), ms(375));
@@ -120,7 +121,7 @@ mod tests {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..=100 {
-            delays.look(start + ms(33) * step, LOOK);
+            delays.tick(start + ms(33) * step, TICK);
         }
         assert_eq!(delays.since(start), Duration::ZERO);
     }
@@ -129,13 +130,13 @@ mod tests {
     fn recent_local_delay_extends_the_failure_timeout() {
         let start = Instant::now();
         let mut delays = Delays::default();
-        delays.look(start, LOOK);
-        delays.look(start + ms(75), LOOK);
+        delays.tick(start, TICK);
+        delays.tick(start + ms(75), TICK);
         assert_eq!(delays.allowance(start + ms(75)), Duration::ZERO);
         let awake = start + ms(800);
-        delays.look(awake, LOOK);
+        delays.tick(awake, TICK);
         assert_eq!(delays.allowance(awake), ms(1_400));
-        delays.look(awake + ms(225), LOOK);
+        delays.tick(awake + ms(225), TICK);
         assert_eq!(delays.allowance(awake + ms(2_999)), ms(1_400));
         assert_eq!(delays.allowance(awake + ms(3_100)), ms(400));
         assert_eq!(delays.allowance(awake + ms(3_300)), Duration::ZERO);
@@ -146,8 +147,8 @@ mod tests {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..10_000 {
-            delays.look(start + ms(100) * step, LOOK);
+            delays.tick(start + ms(100) * step, TICK);
         }
-        assert_eq!(delays.late.len(), KEPT_MAX);
+        assert_eq!(delays.late.len(), HISTORY_MAX);
     }
 }

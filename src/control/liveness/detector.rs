@@ -16,25 +16,26 @@ use flotilla_model::State;
 use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::id::NodeId;
 
-use super::quorum::{Case, Impression, place_in_line};
-use super::table::{Sign, SignBook};
+use super::quorum::{PeerStatus, Suspicion, campaign_rank};
+use super::table::{Liveness, LivenessTable};
 use crate::drain::has_successor;
 
 /// Delay before the next indirect ping for the same suspect.
-pub const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// Timeout for witnesses to confirm that a process has exited.
-const GONE_WITHIN: Duration = Duration::from_millis(150);
-/// Delay between the campaigns of successive voters. An election takes two disk writes and one RTT.
+pub const RECHECK_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for other voters to confirm that the suspected node's process has exited.
+const CRASH_CONFIRM_TIMEOUT: Duration = Duration::from_millis(150);
+/// Delay between the election campaigns of successive voters. It leaves time for one election: two
+/// disk writes and one RTT.
 const STAGGER: Duration = Duration::from_millis(80);
 
 /// Timeouts of the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub struct FailureConfig {
     /// Failure timeout: a node that is silent this long is unreachable.
-    pub bound: Duration,
+    pub failure_timeout: Duration,
     /// How long a node may be unhealthy, or unreachable from only the leader, before it is declared
     /// lost.
-    pub patience: Duration,
+    pub lost_after: Duration,
 }
 
 /// One node's current view of its cluster.
@@ -44,26 +45,28 @@ pub struct View<'a> {
     pub now: Instant,
     /// The Raft leader, if known.
     pub leader: Option<NodeId>,
-    /// The group's voters.
+    /// The voters of the region's Raft group.
     pub voters: &'a BTreeSet<NodeId>,
-    /// The newest state applied here.
+    /// The newest replicated state that this node has applied.
     pub state: &'a State,
     /// The liveness of the other nodes.
-    pub signs: &'a SignBook,
+    pub liveness: &'a LivenessTable,
 }
 
-/// An action for the failure detector's driver.
+/// An action that the [`FailureDetector`] asks its caller to perform.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Ping the suspect through the witnesses, and pass their results to [`Judge::judge`].
-    Ask {
+    /// Ask the other voters (the witnesses) to ping the suspected node, and pass their results to
+    /// [`FailureDetector::decide`].
+    IndirectPing {
         /// The suspicion to confirm.
-        case: Case,
+        suspicion: Suspicion,
         /// Timeout for the witnesses' responses.
         within: Duration,
     },
-    /// Propose that a node is lost. Call [`Judge::settled`] when the proposal completes.
-    Condemn {
+    /// Propose that a node is lost. Call [`FailureDetector::allow_recheck`] when the proposal
+    /// completes.
+    DeclareLost {
         /// The node to declare lost.
         suspect: NodeId,
         /// The liveness epoch in which the node was suspected.
@@ -71,29 +74,32 @@ pub enum Step {
         /// The cause of the loss.
         cause: LossCause,
         /// When the node's last message arrived.
-        heard: Instant,
+        last_seen: Instant,
     },
-    /// Wait for [`ASK_AGAIN`], then call [`Judge::settled`] for this suspect.
+    /// Wait for [`RECHECK_DELAY`], then call [`FailureDetector::allow_recheck`] for this suspected
+    /// node.
     Pause(NodeId),
     /// Start an election to replace this crashed leader.
     Campaign(NodeId),
 }
 
 /// Decides when other nodes are lost.
-pub struct Judge {
+pub struct FailureDetector {
     node: NodeId,
     config: FailureConfig,
-    /// Suspects with an indirect ping, a proposal or a pause in progress.
+    /// Suspected nodes for which an indirect ping, a `NodeLost` proposal or the [`RECHECK_DELAY`]
+    /// is pending.
     busy: BTreeSet<NodeId>,
     /// The crashed leader, and the time at which this node will campaign to replace it.
-    standing: Option<(NodeId, Instant)>,
+    campaign: Option<(NodeId, Instant)>,
     /// Liveness epochs of the nodes that were not lost at the last tick.
     serving: BTreeMap<NodeId, LivenessEpoch>,
-    /// When each node's current liveness epoch was first seen. Earlier silence is ignored.
-    back: BTreeMap<NodeId, Instant>,
+    /// When this detector first saw each node's current liveness epoch. The node's failure timeout
+    /// starts no earlier than this.
+    returned_at: BTreeMap<NodeId, Instant>,
 }
 
-impl Judge {
+impl FailureDetector {
     /// Creates a detector with no suspects.
     #[must_use]
     pub const fn new(node: NodeId, config: FailureConfig) -> Self {
@@ -101,25 +107,25 @@ impl Judge {
             node,
             config,
             busy: BTreeSet::new(),
-            standing: None,
+            campaign: None,
             serving: BTreeMap::new(),
-            back: BTreeMap::new(),
+            returned_at: BTreeMap::new(),
         }
     }
 
     /// Checks all nodes and returns the steps to perform. Call it every few tens of milliseconds.
-    pub fn look(&mut self, view: &View<'_>) -> Vec<Step> {
+    pub fn tick(&mut self, view: &View<'_>) -> Vec<Step> {
         let mut steps = Vec::new();
-        self.notice_returns(view);
+        self.track_epochs(view);
         self.suspect(view, &mut steps);
-        self.relieve(view, &mut steps);
-        self.stand(view, &mut steps);
+        self.evict_unhealthy(view, &mut steps);
+        self.campaign_if_due(view, &mut steps);
         steps
     }
 
-    /// Records new liveness epochs. A new epoch proves that a node is alive before its pings
-    /// arrive.
-    fn notice_returns(&mut self, view: &View<'_>) {
+    /// Records when each node begins a new liveness epoch. That log entry proves that the node is
+    /// alive, even if none of its pings has arrived yet.
+    fn track_epochs(&mut self, view: &View<'_>) {
         let nodes = view.state.nodes.iter();
         let serving: BTreeMap<NodeId, LivenessEpoch> = nodes
             .filter(|(_, record)| !record.state.is_lost())
@@ -127,152 +133,156 @@ impl Judge {
             .collect();
         for (node, epoch) in &serving {
             if self.serving.get(node) != Some(epoch) {
-                self.back.insert(*node, view.now);
+                self.returned_at.insert(*node, view.now);
             }
         }
-        self.back.retain(|node, _| serving.contains_key(node));
+        self.returned_at
+            .retain(|node, _| serving.contains_key(node));
         self.serving = serving;
     }
 
-    /// Allows `suspect` to be checked again after its proposal or pause has completed.
-    pub fn settled(&mut self, suspect: NodeId) {
+    /// Allows `suspect` to be checked again. Call it when its [`Step::DeclareLost`] or
+    /// [`Step::Pause`] has completed.
+    pub fn allow_recheck(&mut self, suspect: NodeId) {
         self.busy.remove(&suspect);
     }
 
-    /// Returns the failure timeout, extended after recent local delays.
-    fn bound(&self, view: &View<'_>) -> Duration {
-        let patient = self.config.bound + view.signs.allowance(view.now);
-        patient.min(self.config.patience.max(self.config.bound))
+    /// Returns the failure timeout, extended after recent scheduling delays of this process.
+    fn failure_timeout(&self, view: &View<'_>) -> Duration {
+        let extended = self.config.failure_timeout + view.liveness.allowance(view.now);
+        extended.min(self.config.lost_after.max(self.config.failure_timeout))
     }
 
-    fn impression(&self, view: &View<'_>, node: NodeId, sign: &Sign) -> Impression {
-        if sign.is_gone(view.now) {
-            return Impression::Gone;
+    fn status(&self, view: &View<'_>, node: NodeId, peer: &Liveness) -> PeerStatus {
+        if peer.is_gone(view.now) {
+            return PeerStatus::Gone;
         }
-        let mut silence = view.signs.silence(sign, view.now);
-        if let Some(back) = self.back.get(&node) {
-            silence = silence.min(view.now.saturating_duration_since(*back));
+        let mut silence = view.liveness.silence(peer, view.now);
+        if let Some(returned_at) = self.returned_at.get(&node) {
+            silence = silence.min(view.now.saturating_duration_since(*returned_at));
         }
-        // A single failed link must not cause a loss while a detour works. Detoured traffic proves
-        // liveness and overrides earlier witness results.
-        let patience = self.config.patience;
-        if let Some(at) = sign.reached {
+        // A node must not be declared lost for one failed link while a detour works. Detoured
+        // traffic proves that the node is alive, and overrides earlier indirect ping results.
+        let lost_after = self.config.lost_after;
+        if let Some(at) = peer.reached {
             let since = view.now.saturating_duration_since(at);
-            if since < self.bound(view) {
+            if since < self.failure_timeout(view) {
                 silence = silence.min(since);
-            } else if silence >= patience && since < patience {
-                silence = patience.saturating_sub(Duration::from_millis(1));
+            } else if silence >= lost_after && since < lost_after {
+                silence = lost_after.saturating_sub(Duration::from_millis(1));
             }
         }
-        if silence < self.bound(view) / 2 {
-            Impression::Lives
+        if silence < self.failure_timeout(view) / 2 {
+            PeerStatus::Alive
         } else {
-            Impression::Silent(silence)
+            PeerStatus::Silent(silence)
         }
     }
 
     /// Starts an indirect ping for each new suspect.
     fn suspect(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         let leads = view.leader == Some(self.node);
-        for (suspect, sign) in view.signs.all() {
+        for (suspect, peer) in view.liveness.all() {
             let Some(record) = view.state.nodes.get(suspect) else {
                 continue;
             };
-            let impression = self.impression(view, *suspect, sign);
-            let concerns = match impression {
-                Impression::Lives => false,
+            let status = self.status(view, *suspect, peer);
+            let concerns = match status {
+                PeerStatus::Alive => false,
                 // A node with a new boot id has restarted and will update its own record.
                 _ if leads => {
-                    sign.boot.is_none_or(|boot| boot == record.boot)
+                    peer.boot.is_none_or(|boot| boot == record.boot)
                         && is_loss(view.state, *suspect)
                 }
-                Impression::Gone => view.leader == Some(*suspect),
-                Impression::Silent(_) => false,
+                PeerStatus::Gone => view.leader == Some(*suspect),
+                PeerStatus::Silent(_) => false,
             };
             if concerns && self.busy.insert(*suspect) {
-                let case = Case {
-                    judge: self.node,
+                let suspicion = Suspicion {
+                    observer: self.node,
                     suspect: *suspect,
                     epoch: record.liveness_epoch(),
-                    impression,
+                    status,
                     voters: view.voters.clone(),
                     gone: gone(view.voters, view),
                     findings: BTreeMap::new(),
-                    bound: self.bound(view),
-                    patience: self.config.patience,
+                    failure_timeout: self.failure_timeout(view),
+                    lost_after: self.config.lost_after,
                 };
-                let within = match impression {
-                    Impression::Gone => GONE_WITHIN,
-                    _ => case.bound,
+                let within = match status {
+                    PeerStatus::Gone => CRASH_CONFIRM_TIMEOUT,
+                    _ => suspicion.failure_timeout,
                 };
-                steps.push(Step::Ask { case, within });
+                steps.push(Step::IndirectPing { suspicion, within });
             }
         }
     }
 
-    /// Declares nodes lost that keep reporting a health fault. Does nothing if at least half are
-    /// unhealthy, because the cause is then shared and a takeover would not help.
-    fn relieve(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
+    /// Declares a node lost if it keeps reporting a health fault. Does nothing if at least half of
+    /// the nodes are unhealthy: the cause is then shared, and a takeover would not help.
+    fn evict_unhealthy(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         if view.leader != Some(self.node) {
             return;
         }
-        let signs = view.signs.all();
-        let unwell: BTreeMap<NodeId, Instant> = signs
+        let liveness = view.liveness.all();
+        let unhealthy: BTreeMap<NodeId, Instant> = liveness
             .iter()
-            .filter_map(|(node, sign)| Some((*node, sign.ailment?.1)))
+            .filter_map(|(node, peer)| Some((*node, peer.health_fault?.1)))
             .collect();
-        let well = 1 + signs
+        let healthy = 1 + liveness
             .iter()
-            .filter(|(node, sign)| !unwell.contains_key(node) && !sign.is_gone(view.now))
+            .filter(|(node, peer)| !unhealthy.contains_key(node) && !peer.is_gone(view.now))
             .count();
-        if unwell.len() >= well {
+        if unhealthy.len() >= healthy {
             return;
         }
-        for (node, since) in unwell {
+        for (node, since) in unhealthy {
             let Some(record) = view.state.nodes.get(&node) else {
                 continue;
             };
-            let says_so = view.signs.silence(&signs[&node], view.now) < self.bound(view);
-            if says_so
+            let is_reporting =
+                view.liveness.silence(&liveness[&node], view.now) < self.failure_timeout(view);
+            if is_reporting
                 && !record.state.is_lost()
-                && view.now.saturating_duration_since(since) >= self.config.patience
+                && view.now.saturating_duration_since(since) >= self.config.lost_after
                 && self.busy.insert(node)
             {
-                steps.push(Step::Condemn {
+                steps.push(Step::DeclareLost {
                     suspect: node,
                     epoch: record.liveness_epoch(),
                     cause: LossCause::Stalled,
-                    heard: signs[&node].last(),
+                    last_seen: liveness[&node].last(),
                 });
             }
         }
     }
 
-    /// Decides on a suspect from the witnesses' results and the current view.
-    pub fn judge(&mut self, view: &View<'_>, mut case: Case) -> Vec<Step> {
-        let suspect = case.suspect;
-        self.notice_returns(view);
-        let Some(sign) = view.signs.of(suspect) else {
+    /// Decides whether a suspected node is lost, from the other voters' indirect ping results and
+    /// the current view.
+    pub fn decide(&mut self, view: &View<'_>, mut suspicion: Suspicion) -> Vec<Step> {
+        let suspect = suspicion.suspect;
+        self.track_epochs(view);
+        let Some(peer) = view.liveness.of(suspect) else {
             self.busy.remove(&suspect);
             return Vec::new();
         };
-        case.impression = self.impression(view, suspect, sign);
-        case.bound = self.bound(view);
-        case.gone = gone(&case.voters, view);
+        suspicion.status = self.status(view, suspect, peer);
+        suspicion.failure_timeout = self.failure_timeout(view);
+        suspicion.gone = gone(&suspicion.voters, view);
         let mut steps = Vec::new();
-        match case.verdict() {
+        match suspicion.decision() {
             Some(cause) if view.leader == Some(self.node) => {
-                let heard = sign.last();
-                return vec![Step::Condemn {
+                let last_seen = peer.last();
+                return vec![Step::DeclareLost {
                     suspect,
-                    epoch: case.epoch,
+                    epoch: suspicion.epoch,
                     cause,
-                    heard,
+                    last_seen,
                 }];
             }
             Some(LossCause::Crashed) if view.leader == Some(suspect) => {
-                self.queue_up(suspect, &case, view.now);
-                self.stand(view, &mut steps);
+                self.schedule_campaign(suspect, &suspicion, view.now);
+                self.campaign_if_due(view, &mut steps);
             }
             _ => {}
         }
@@ -280,25 +290,25 @@ impl Judge {
         steps
     }
 
-    fn queue_up(&mut self, leader: NodeId, case: &Case, now: Instant) {
-        if self.standing.is_some_and(|(gone, _)| gone == leader) {
+    fn schedule_campaign(&mut self, leader: NodeId, suspicion: &Suspicion, now: Instant) {
+        if self.campaign.is_some_and(|(gone, _)| gone == leader) {
             return;
         }
-        if let Some(place) = place_in_line(self.node, leader, &case.voters, &case.gone) {
-            self.standing = Some((leader, now + STAGGER * place));
+        if let Some(rank) = campaign_rank(self.node, leader, &suspicion.voters, &suspicion.gone) {
+            self.campaign = Some((leader, now + STAGGER * rank));
         }
     }
 
     /// Starts the scheduled election if it is due and the leader is still down.
-    fn stand(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
-        let Some((leader, at)) = self.standing else {
+    fn campaign_if_due(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
+        let Some((leader, at)) = self.campaign else {
             return;
         };
-        let sign = view.signs.of(leader);
-        if view.leader != Some(leader) || !sign.is_some_and(|sign| sign.is_gone(view.now)) {
-            self.standing = None;
+        let peer = view.liveness.of(leader);
+        if view.leader != Some(leader) || !peer.is_some_and(|peer| peer.is_gone(view.now)) {
+            self.campaign = None;
         } else if view.now >= at {
-            self.standing = None;
+            self.campaign = None;
             steps.push(Step::Campaign(leader));
         }
     }
@@ -319,8 +329,8 @@ fn is_loss(state: &State, node: NodeId) -> bool {
 
 fn gone(voters: &BTreeSet<NodeId>, view: &View<'_>) -> BTreeSet<NodeId> {
     let is_gone = |node: &&NodeId| {
-        let sign = view.signs.of(**node);
-        sign.is_some_and(|sign| sign.is_gone(view.now))
+        let peer = view.liveness.of(**node);
+        peer.is_some_and(|peer| peer.is_gone(view.now))
     };
     voters.iter().filter(is_gone).copied().collect()
 }

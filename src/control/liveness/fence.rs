@@ -1,6 +1,6 @@
 //! Decides when this node renews its lease, fences itself and recovers.
 //!
-//! `node/control/fence.rs` calls [`Guard::look`] every few tens of milliseconds and performs the
+//! `node/control/fence.rs` calls [`Guard::tick`] every few tens of milliseconds and performs the
 //! returned action.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,18 +11,18 @@ use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::id::{BootId, NodeId};
 
 use super::detector::View;
-use super::lease::{Contact, Keeper, Lease, Step, contact};
-use super::table::Ailment;
+use super::lease::{Contact, Lease, LeaseRenewer, Step, contact};
+use super::table::HealthFault;
 
 /// How long a node that was declared lost for a health fault must be healthy before it serves
 /// again.
-const WELL_FOR: Duration = Duration::from_secs(10);
+const HEALTHY_FOR: Duration = Duration::from_secs(10);
 
 /// Time after lease expiry at which clients are asked to resume elsewhere. Any possible takeover
 /// has happened by then.
-pub const AWAY_AFTER: Duration = Duration::from_secs(3);
+pub const REDIRECT_AFTER: Duration = Duration::from_secs(3);
 /// Delay before the remaining clients are asked a second time to resume elsewhere.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The node's identity and fencing timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -31,31 +31,32 @@ pub struct GuardConfig {
     pub node: NodeId,
     /// This process's boot id.
     pub boot: BootId,
-    /// Failure timeout: the silence after which other nodes may declare this node lost.
-    pub bound: Duration,
+    /// Time without contact after which other nodes may declare this node lost.
+    pub failure_timeout: Duration,
     /// How long this node may be unhealthy, or cut off from the leader, before it may be declared
     /// lost.
     pub lost_after: Duration,
 }
 
-/// An action for the fence's driver.
+/// An action that the [`Guard`] asks its caller to perform.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Deed {
+pub enum Action {
     /// No action is needed.
     None,
     /// The lease has just expired for this reason.
-    Lapsed(&'static str),
-    /// Perform a linearizable read, follow [`way_back`], then call [`Guard::returned`].
+    Expired(&'static str),
+    /// Perform a linearizable read, take the step that [`recovery`] returns, then call
+    /// [`Guard::finish_recovery`].
     Read,
     /// The lease has just expired for this reason, and recovery can start as for [`Self::Read`].
-    LapsedAndRead(&'static str),
+    ExpiredAndRead(&'static str),
     /// Ask clients to resume elsewhere, because this node is still fenced.
-    SendAway,
+    RedirectClients,
 }
 
 /// The next step of a node with an expired lease, after a linearizable read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WayBack {
+pub enum Recovery {
     /// Serve again after ending the sessions that moved to other nodes.
     Serve,
     /// Register again first, because the node was declared lost.
@@ -64,105 +65,110 @@ pub enum WayBack {
     Wait,
 }
 
-/// Returns how a node recovers from an expired lease. `is_open` is whether it accepts participants.
+/// Returns how a node recovers from an expired lease. `is_open` is whether the node accepts
+/// participants.
 #[must_use]
-pub fn way_back(state: &State, node: NodeId, boot: BootId, is_open: bool) -> WayBack {
+pub fn recovery(state: &State, node: NodeId, boot: BootId, is_open: bool) -> Recovery {
     match state.nodes.get(&node) {
-        Some(own) if own.boot == boot && !own.state.is_lost() => WayBack::Serve,
-        Some(own) if own.boot == boot && is_open => WayBack::Register,
+        Some(own) if own.boot == boot && !own.state.is_lost() => Recovery::Serve,
+        Some(own) if own.boot == boot && is_open => Recovery::Register,
         // A node must not serve before its current boot id is registered.
-        _ => WayBack::Wait,
+        _ => Recovery::Wait,
     }
 }
 
 /// Renews this node's lease while the node is healthy and in contact with a majority.
 pub struct Guard {
     config: GuardConfig,
-    keeper: Keeper,
-    unwell_since: Option<Instant>,
-    well_since: Instant,
+    renewer: LeaseRenewer,
+    unhealthy_since: Option<Instant>,
+    healthy_since: Instant,
     /// Time of the last confirmed contact with the leader.
-    led_at: Instant,
+    leader_contact_at: Instant,
     /// When to ask clients to resume elsewhere, set while the lease is expired.
-    away_at: Option<Instant>,
-    /// Whether a second request to resume elsewhere will follow.
-    asks_again: bool,
+    redirect_at: Option<Instant>,
+    /// Whether clients will be asked a second time to resume on another node.
+    redirects_again: bool,
 }
 
 impl Guard {
-    /// Creates a fence for `lease`, which must not be valid yet.
+    /// Creates a guard for `lease`, which must not be valid yet.
     #[must_use]
     pub fn new(config: GuardConfig, lease: Lease, now: Instant) -> Self {
         Self {
-            keeper: Keeper::new(lease, config.bound),
+            renewer: LeaseRenewer::new(lease, config.failure_timeout),
             config,
-            unwell_since: None,
-            well_since: now,
-            led_at: now,
-            away_at: None,
-            asks_again: false,
+            unhealthy_since: None,
+            healthy_since: now,
+            leader_contact_at: now,
+            redirect_at: None,
+            redirects_again: false,
         }
     }
 
-    /// Renews or expires the lease. `ailment` is the result of this node's health check.
-    pub fn look(&mut self, view: &View<'_>, ailment: Ailment) -> Deed {
-        let deed = self.look_at_lease(view, ailment);
-        match deed {
-            Deed::Lapsed(_) | Deed::LapsedAndRead(_) => {
-                self.away_at = Some(view.now + AWAY_AFTER);
-                self.asks_again = true;
+    /// Renews or expires the lease. `health_fault` is the result of this node's health check.
+    pub fn tick(&mut self, view: &View<'_>, health_fault: HealthFault) -> Action {
+        let action = self.check_lease(view, health_fault);
+        match action {
+            Action::Expired(_) | Action::ExpiredAndRead(_) => {
+                self.redirect_at = Some(view.now + REDIRECT_AFTER);
+                self.redirects_again = true;
             }
-            // A node that can read the log is recovering, or its sessions learn their new homes.
-            Deed::Read | Deed::SendAway => {}
-            Deed::None => {
-                if self.away_at.take_if(|at| *at <= view.now).is_some() {
-                    let asks_again = std::mem::take(&mut self.asks_again);
-                    self.away_at = asks_again.then(|| view.now + AGAIN);
-                    return Deed::SendAway;
+            // No redirect is needed while this node can read the log: either it recovers, or its
+            // sessions find their new homes in the log.
+            Action::Read | Action::RedirectClients => {}
+            Action::None => {
+                if self.redirect_at.take_if(|at| *at <= view.now).is_some() {
+                    let redirects_again = std::mem::take(&mut self.redirects_again);
+                    self.redirect_at = redirects_again.then(|| view.now + RETRY_INTERVAL);
+                    return Action::RedirectClients;
                 }
             }
         }
-        deed
+        action
     }
 
-    fn look_at_lease(&mut self, view: &View<'_>, ailment: Ailment) -> Deed {
+    fn check_lease(&mut self, view: &View<'_>, health_fault: HealthFault) -> Action {
         let now = view.now;
         let contact = self.contact(view);
         let own = view.state.nodes.get(&self.config.node);
         let is_lost = own.is_none_or(|own| own.state.is_lost() || own.boot != self.config.boot);
         let cause = LossCause::Stalled;
-        let was_unwell = own.is_some_and(|own| own.state == NodeState::Lost { cause });
-        let mut lapsed = None;
+        let was_unhealthy = own.is_some_and(|own| own.state == NodeState::Lost { cause });
+        let mut expired = None;
         // Track health even while declared lost, so that the node returns once it is healthy.
-        let is_unwell = self.is_unwell(now, ailment);
-        if is_lost || is_unwell {
-            if self.keeper.give_up() {
-                lapsed = Some(if is_lost {
+        let is_unhealthy = self.is_unhealthy(now, health_fault);
+        if is_lost || is_unhealthy {
+            if self.renewer.revoke() {
+                expired = Some(if is_lost {
                     "declared lost"
                 } else {
                     "unhealthy"
                 });
             }
-            if self.unwell_since.is_some()
-                || (was_unwell && now.saturating_duration_since(self.well_since) < WELL_FOR)
+            if self.unhealthy_since.is_some()
+                || (was_unhealthy
+                    && now.saturating_duration_since(self.healthy_since) < HEALTHY_FOR)
             {
-                return lapsed.map_or(Deed::None, Deed::Lapsed);
+                return expired.map_or(Action::None, Action::Expired);
             }
         }
-        match (self.keeper.look(now, contact), lapsed) {
-            (Step::Lapsed, _) => Deed::Lapsed("no contact with a majority"),
-            (Step::Read, Some(reason)) => Deed::LapsedAndRead(reason),
-            (Step::Read, None) => Deed::Read,
-            (Step::Held | Step::Waiting, lapsed) => lapsed.map_or(Deed::None, Deed::Lapsed),
+        match (self.renewer.tick(now, contact), expired) {
+            (Step::Expired, _) => Action::Expired("no contact with a majority"),
+            (Step::Read, Some(reason)) => Action::ExpiredAndRead(reason),
+            (Step::Read, None) => Action::Read,
+            (Step::Valid | Step::NoContact, expired) => {
+                expired.map_or(Action::None, Action::Expired)
+            }
         }
     }
 
-    /// Completes a recovery. Returns whether the lease is valid again.
-    pub fn returned(&mut self, view: &View<'_>) -> bool {
+    /// Completes the recovery from an expired lease. Returns whether the lease is valid again.
+    pub fn finish_recovery(&mut self, view: &View<'_>) -> bool {
         let contact = self.contact(view);
-        let holds = self.keeper.regain(view.now, contact);
+        let holds = self.renewer.reacquire(view.now, contact);
         if holds {
-            self.away_at = None;
+            self.redirect_at = None;
         }
         holds
     }
@@ -171,13 +177,13 @@ impl Guard {
     /// unreachable too long.
     fn contact(&mut self, view: &View<'_>) -> Contact {
         let (node, now) = (self.config.node, view.now);
-        let signs = view.signs.all();
-        let is_dead = |id: NodeId| signs.get(&id).is_some_and(|sign| sign.is_gone(now));
+        let liveness = view.liveness.all();
+        let is_dead = |id: NodeId| liveness.get(&id).is_some_and(|peer| peer.is_gone(now));
         let voters = view.voters.iter();
         let gone: BTreeSet<NodeId> = voters.filter(|id| is_dead(**id)).copied().collect();
-        let contacts: BTreeMap<NodeId, Instant> = signs
+        let contacts: BTreeMap<NodeId, Instant> = liveness
             .iter()
-            .filter_map(|(id, sign)| Some((*id, sign.contact()?)))
+            .filter_map(|(id, peer)| Some((*id, peer.contact()?)))
             .collect();
         let found = contact(node, view.voters, &gone, &contacts, now);
         let led = match view.leader {
@@ -188,37 +194,40 @@ impl Guard {
                 Contact::None => None,
             },
             Some(leader) if !is_dead(leader) => {
-                // Contact through a detour is enough, because the leader counts it too.
-                let echoed = signs.get(&leader).and_then(|sign| sign.echoed);
+                // Contact through a detour is enough, because the leader's failure detector also
+                // accepts detoured traffic.
+                let echoed = liveness.get(&leader).and_then(|peer| peer.echoed);
                 contacts.get(&leader).copied().max(echoed)
             }
             // Without a leader, no node can be declared lost.
             _ => Some(now),
         };
-        self.led_at = self.led_at.max(led.unwrap_or(self.led_at));
+        self.leader_contact_at = self
+            .leader_contact_at
+            .max(led.unwrap_or(self.leader_contact_at));
         let is_led = found == Contact::Alone
-            || now.saturating_duration_since(self.led_at) < self.own_patience();
+            || now.saturating_duration_since(self.leader_contact_at) < self.self_fence_timeout();
         if is_led { found } else { Contact::None }
     }
 
     /// Returns `lost_after` minus a 10% margin, so that this node fences itself before it is
     /// declared lost.
-    fn own_patience(&self) -> Duration {
+    fn self_fence_timeout(&self) -> Duration {
         self.config.lost_after - self.config.lost_after / 10
     }
 
-    /// Returns whether a disk or log fault has lasted so long that this node may have been declared
-    /// lost without seeing it.
-    fn is_unwell(&mut self, now: Instant, ailment: Ailment) -> bool {
-        if ailment == Ailment::None {
-            if self.unwell_since.take().is_some() {
-                self.well_since = now;
+    /// Returns whether a disk or log fault has lasted long enough for the leader to declare this
+    /// node lost. The fault may keep this node from applying that log entry.
+    fn is_unhealthy(&mut self, now: Instant, health_fault: HealthFault) -> bool {
+        if health_fault == HealthFault::None {
+            if self.unhealthy_since.take().is_some() {
+                self.healthy_since = now;
             }
             return false;
         }
-        let since = *self.unwell_since.get_or_insert(now);
-        matches!(ailment, Ailment::Disk | Ailment::Log)
-            && now.saturating_duration_since(since) >= self.own_patience()
+        let since = *self.unhealthy_since.get_or_insert(now);
+        matches!(health_fault, HealthFault::Disk | HealthFault::Log)
+            && now.saturating_duration_since(since) >= self.self_fence_timeout()
     }
 }
 

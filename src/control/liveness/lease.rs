@@ -15,7 +15,7 @@
 //!
 //! Crashed voters are excluded from the majority, so media keeps flowing when most voters crash.
 //! Silent voters are included, because they may still form a quorum. `node/control/fence.rs` drives
-//! the [`Keeper`].
+//! the [`LeaseRenewer`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,10 +33,10 @@ const FOREVER: u64 = u64::MAX;
 #[derive(Clone, Debug)]
 pub struct Lease {
     base: Instant,
-    /// Expiry in nanoseconds after `base`. Only the [`Keeper`] writes it.
+    /// Expiry in nanoseconds after `base`. Only the [`LeaseRenewer`] writes it.
     until: Arc<AtomicU64>,
-    /// Time of the last contact with a majority. Only the [`Keeper`] writes it.
-    reach: Reachability,
+    /// Time of the last contact with a majority. Only the [`LeaseRenewer`] writes it.
+    reachability: Reachability,
     /// Injected bug for testing the checkers: the lease stays valid after expiry.
     #[cfg(feature = "planted-bugs")]
     pub is_unfenced: bool,
@@ -49,25 +49,25 @@ impl Lease {
         Self {
             base: now,
             until: Arc::new(AtomicU64::new(0)),
-            reach: Reachability::new(now),
+            reachability: Reachability::new(now),
             #[cfg(feature = "planted-bugs")]
             is_unfenced: false,
         }
     }
 
-    /// Creates a lease that never expires, for engines that no other node can take over.
+    /// Creates a lease that never expires, for a media engine that runs without a cluster.
     #[must_use]
     pub fn forever(now: Instant) -> Self {
         let lease = Self::new(now);
         lease.set(Until::Forever);
-        lease.reach.set_standalone();
+        lease.reachability.set_standalone();
         lease
     }
 
-    /// Returns the time of the last contact with a majority.
+    /// Returns the shared record of this node's last contact with a majority of voters.
     #[must_use]
-    pub fn reach(&self) -> &Reachability {
-        &self.reach
+    pub fn reachability(&self) -> &Reachability {
+        &self.reachability
     }
 
     /// Returns whether the lease is valid at `now`, which must be a fresh clock reading.
@@ -109,7 +109,7 @@ pub enum Contact {
     Alone,
     /// A majority saw this node alive at this time or later.
     Since(Instant),
-    /// A majority has never been in contact.
+    /// This node has never had contact with a majority of voters.
     None,
 }
 
@@ -141,7 +141,8 @@ pub fn contact(
         return Contact::Since(now);
     }
     times.sort_unstable_by(|one, other| other.cmp(one));
-    // The majority's oldest contact counts.
+    // The times are sorted newest first, so a majority of voters has been in contact since the
+    // middle entry.
     match times.get(times.len() / 2).copied().flatten() {
         Some(since) => Contact::Since(since),
         None => Contact::None,
@@ -152,32 +153,32 @@ pub fn contact(
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
     /// The lease is valid.
-    Held,
+    Valid,
     /// The lease has just expired, and this node stops serving.
-    Lapsed,
+    Expired,
     /// The lease is expired, and there is no contact with a majority.
-    Waiting,
+    NoContact,
     /// The lease is expired, but contact is restored. Perform a linearizable read, then call
-    /// [`Keeper::regain`].
+    /// [`LeaseRenewer::reacquire`].
     Read,
 }
 
-/// Renews a [`Lease`] while a majority is in contact.
+/// Renews a [`Lease`] while this node is in contact with a majority of voters.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct LeaseRenewer {
     lease: Lease,
     term: Duration,
     held: bool,
 }
 
-impl Keeper {
-    /// Takes a lease that is not valid yet. Its duration is the failure timeout `bound` minus a 10%
-    /// margin for clock drift.
+impl LeaseRenewer {
+    /// Creates a renewer for a lease that is not valid yet. The lease lasts `failure_timeout`,
+    /// minus a 10% margin for clock drift.
     #[must_use]
-    pub fn new(lease: Lease, bound: Duration) -> Self {
+    pub fn new(lease: Lease, failure_timeout: Duration) -> Self {
         Self {
             lease,
-            term: bound - bound / 10,
+            term: failure_timeout - failure_timeout / 10,
             held: false,
         }
     }
@@ -189,30 +190,31 @@ impl Keeper {
     }
 
     /// Renews the lease or detects its expiry. Call it every few tens of milliseconds.
-    pub fn look(&mut self, now: Instant, contact: Contact) -> Step {
+    pub fn tick(&mut self, now: Instant, contact: Contact) -> Step {
         let until = self.until(now, contact);
         if !self.held {
             return if until.is_some() {
                 Step::Read
             } else {
-                Step::Waiting
+                Step::NoContact
             };
         }
-        // Check expiry first: a process that paused past it must not renew without a read.
+        // Check for expiry before renewing. A process that was paused beyond the expiry needs a
+        // linearizable read first.
         if !self.lease.holds(now) {
             self.held = false;
             self.lease.set(Until::Never);
-            return Step::Lapsed;
+            return Step::Expired;
         }
         if let Some(until) = until {
             self.lease.set(until);
         }
-        Step::Held
+        Step::Valid
     }
 
-    /// Reacquires the lease after a linearizable read that started during contact. Returns whether
-    /// the lease is valid.
-    pub fn regain(&mut self, now: Instant, contact: Contact) -> bool {
+    /// Reacquires the lease after a linearizable read, which must have started while a majority was
+    /// reachable. Returns whether the lease is valid.
+    pub fn reacquire(&mut self, now: Instant, contact: Contact) -> bool {
         if let Some(until) = self.until(now, contact) {
             self.lease.set(until);
             self.held = true;
@@ -220,21 +222,23 @@ impl Keeper {
         self.held
     }
 
-    /// Revokes the lease immediately, regardless of contact. Returns whether it was held.
-    pub fn give_up(&mut self) -> bool {
+    /// Revokes the lease immediately, even if a majority is reachable. Returns whether this node
+    /// held the lease.
+    pub fn revoke(&mut self) -> bool {
         self.lease.set(Until::Never);
         std::mem::take(&mut self.held)
     }
 
-    /// Returns the expiry that `contact` grants, or `None` if that time has passed.
+    /// Returns the lease expiry that follows from this `contact` with a majority, or `None` if that
+    /// time has passed.
     fn until(&self, now: Instant, contact: Contact) -> Option<Until> {
         match contact {
             Contact::Alone => {
-                self.lease.reach.set_standalone();
+                self.lease.reachability.set_standalone();
                 Some(Until::Forever)
             }
             Contact::Since(since) => {
-                self.lease.reach.confirm(since);
+                self.lease.reachability.confirm(since);
                 Some(since + self.term)
                     .filter(|until| *until > now)
                     .map(Until::At)
@@ -248,7 +252,7 @@ impl Keeper {
 mod tests {
     use super::*;
 
-    const BOUND: Duration = Duration::from_millis(500);
+    const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 
     const fn ms(count: u64) -> Duration {
         Duration::from_millis(count)
@@ -258,16 +262,16 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    fn held(start: Instant) -> Keeper {
-        let mut keeper = Keeper::new(Lease::new(start), BOUND);
-        assert_eq!(keeper.look(start, Contact::Since(start)), Step::Read);
-        assert!(!keeper.lease().holds(start), "not before the log is read");
-        assert!(keeper.regain(start, Contact::Since(start)));
-        keeper
+    fn held(start: Instant) -> LeaseRenewer {
+        let mut renewer = LeaseRenewer::new(Lease::new(start), FAILURE_TIMEOUT);
+        assert_eq!(renewer.tick(start, Contact::Since(start)), Step::Read);
+        assert!(!renewer.lease().holds(start), "not before the log is read");
+        assert!(renewer.reacquire(start, Contact::Since(start)));
+        renewer
     }
 
     #[test]
-    fn contact_requires_a_majority_of_live_voters() {
+    fn lease_renewal_needs_contact_with_a_majority_of_live_voters() {
         let start = Instant::now();
         let now = start + ms(1000);
         let at = |id: u64| (NodeId(id), start + ms(id));
@@ -277,10 +281,12 @@ mod tests {
         };
         let since = |id: u64| Contact::Since(start + ms(id));
         assert_eq!(of(1, &[1], &[], &[]), Contact::Alone);
-        // One of three voters needs one other voter, so the more recent contact counts.
+        // In a group of three, a voter needs only one other voter for a majority, so its most
+        // recent contact counts.
         assert_eq!(of(1, &[1, 2, 3], &[], &[2, 3]), since(3));
         assert_eq!(of(1, &[1, 2, 3], &[], &[]), Contact::None);
-        // A learner needs two of three, and the older of the two counts.
+        // A learner needs contact with two of the three voters, so the older of those two contacts
+        // counts.
         assert_eq!(of(9, &[1, 2, 3], &[], &[2, 3]), since(2));
         assert_eq!(of(9, &[1, 2, 3], &[], &[3]), Contact::None);
         // Crashed voters are excluded, so the last live voter keeps its lease.
@@ -291,66 +297,69 @@ mod tests {
     }
 
     #[test]
-    fn lease_is_renewed_while_contact_lasts() {
+    fn lease_is_renewed_while_a_majority_is_reachable() {
         let start = Instant::now();
-        let mut keeper = held(start);
+        let mut renewer = held(start);
         for step in 1..100 {
             let now = start + ms(25) * step;
-            assert_eq!(keeper.look(now, Contact::Since(now - ms(90))), Step::Held);
-            assert!(keeper.lease().holds(now));
+            assert_eq!(renewer.tick(now, Contact::Since(now - ms(90))), Step::Valid);
+            assert!(renewer.lease().holds(now));
         }
         let last = start + ms(25) * 99;
         let contact = Contact::Since(last - ms(90));
         // Without further contact, the lease expires even if no tick runs.
-        assert!(keeper.lease().holds(last + ms(359)));
-        assert!(!keeper.lease().holds(last + ms(360)));
-        assert_eq!(keeper.look(last + ms(360), contact), Step::Lapsed);
-        assert_eq!(keeper.look(last + ms(385), contact), Step::Waiting);
-        assert!(!keeper.lease().holds(last));
+        assert!(renewer.lease().holds(last + ms(359)));
+        assert!(!renewer.lease().holds(last + ms(360)));
+        assert_eq!(renewer.tick(last + ms(360), contact), Step::Expired);
+        assert_eq!(renewer.tick(last + ms(385), contact), Step::NoContact);
+        assert!(!renewer.lease().holds(last));
     }
 
     #[test]
     fn paused_node_must_read_the_log_to_reacquire_its_lease() {
         let start = Instant::now();
-        let mut keeper = held(start);
+        let mut renewer = held(start);
         let awake = start + Duration::from_secs(10);
         // After the pause the lease is invalid, and fresh contact alone does not renew it.
-        assert!(!keeper.lease().holds(awake));
+        assert!(!renewer.lease().holds(awake));
         let contact = Contact::Since(awake);
-        assert_eq!(keeper.look(awake, contact), Step::Lapsed);
-        assert_eq!(keeper.look(awake + ms(1), contact), Step::Read);
-        assert!(!keeper.lease().holds(awake + ms(1)));
-        assert!(keeper.regain(awake + ms(20), contact));
-        assert!(keeper.lease().holds(awake + ms(20)));
-        // The lease is not reacquired if the contact became stale during the read.
-        assert!(keeper.give_up());
-        assert!(!keeper.regain(awake + ms(600), contact));
-        assert!(!keeper.lease().holds(awake + ms(600)));
+        assert_eq!(renewer.tick(awake, contact), Step::Expired);
+        assert_eq!(renewer.tick(awake + ms(1), contact), Step::Read);
+        assert!(!renewer.lease().holds(awake + ms(1)));
+        assert!(renewer.reacquire(awake + ms(20), contact));
+        assert!(renewer.lease().holds(awake + ms(20)));
+        // The lease is not reacquired if the last contact with a majority became too old during the
+        // linearizable read.
+        assert!(renewer.revoke());
+        assert!(!renewer.reacquire(awake + ms(600), contact));
+        assert!(!renewer.lease().holds(awake + ms(600)));
     }
 
-    /// This rule prevents two nodes from serving one participant at the same time.
+    /// The lease must expire before a takeover, so that two nodes never serve one participant at
+    /// the same time.
     #[test]
     fn lease_expires_before_the_node_can_be_declared_lost() {
         let start = Instant::now();
-        let keeper = held(start);
-        // A witness's failure timeout starts no earlier than the ping's send time.
-        let verdict = start + BOUND;
-        assert!(!keeper.lease().holds(verdict));
-        assert!(!keeper.lease().holds(verdict - BOUND / 10));
+        let renewer = held(start);
+        // Another voter's failure timeout starts when it receives this node's ping, so never before
+        // the ping was sent.
+        let decision = start + FAILURE_TIMEOUT;
+        assert!(!renewer.lease().holds(decision));
+        assert!(!renewer.lease().holds(decision - FAILURE_TIMEOUT / 10));
     }
 
     #[test]
     fn lease_of_a_single_voter_never_expires() {
         let start = Instant::now();
-        let mut keeper = Keeper::new(Lease::new(start), BOUND);
-        assert_eq!(keeper.look(start, Contact::Alone), Step::Read);
-        assert!(keeper.regain(start, Contact::Alone));
+        let mut renewer = LeaseRenewer::new(Lease::new(start), FAILURE_TIMEOUT);
+        assert_eq!(renewer.tick(start, Contact::Alone), Step::Read);
+        assert!(renewer.reacquire(start, Contact::Alone));
         let later = start + Duration::from_secs(1_000_000);
-        assert!(keeper.lease().holds(later));
-        assert_eq!(keeper.look(later, Contact::Alone), Step::Held);
+        assert!(renewer.lease().holds(later));
+        assert_eq!(renewer.tick(later, Contact::Alone), Step::Valid);
         assert!(Lease::forever(start).holds(later));
         // Once there are other voters, the lease expires as usual.
-        assert_eq!(keeper.look(later, Contact::Since(later)), Step::Held);
-        assert!(!keeper.lease().holds(later + BOUND));
+        assert_eq!(renewer.tick(later, Contact::Since(later)), Step::Valid);
+        assert!(!renewer.lease().holds(later + FAILURE_TIMEOUT));
     }
 }

@@ -1,6 +1,7 @@
-//! Decides whether enough voters agree to declare a suspect lost.
+//! Decides whether enough voters agree to declare a suspected node lost.
 //!
-//! `node/control/detector.rs` collects the witnesses' results and acts on the decision.
+//! The other live voters, called witnesses, ping the suspect. `node/control/detector.rs` collects
+//! their results and acts on the decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,9 +13,9 @@ use super::table::Finding;
 
 /// A node's status as seen by one other node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Impression {
+pub enum PeerStatus {
     /// The node responded recently.
-    Lives,
+    Alive,
     /// The node has been silent for this long.
     Silent(Duration),
     /// The node's process has exited.
@@ -23,34 +24,34 @@ pub enum Impression {
 
 /// The evidence collected about one suspected node.
 #[derive(Clone, Debug)]
-pub struct Case {
+pub struct Suspicion {
     /// The node that runs the failure detector.
-    pub judge: NodeId,
+    pub observer: NodeId,
     /// The suspected node.
     pub suspect: NodeId,
     /// The suspect's liveness epoch when it was first suspected. The evidence applies only to this
     /// epoch.
     pub epoch: LivenessEpoch,
     /// The suspect's status as seen by the observer.
-    pub impression: Impression,
-    /// The group's voters.
+    pub status: PeerStatus,
+    /// The voters of the region's Raft group.
     pub voters: BTreeSet<NodeId>,
     /// Voters that the observer knows to have crashed.
     pub gone: BTreeSet<NodeId>,
     /// The indirect ping results of the witnesses that responded.
     pub findings: BTreeMap<NodeId, Finding>,
     /// Failure timeout: a node that is silent this long is unreachable.
-    pub bound: Duration,
-    /// Timeout for a node that only the observer cannot reach. A node cannot work without the
-    /// leader.
-    pub patience: Duration,
+    pub failure_timeout: Duration,
+    /// Time after which a node is declared lost even if only the observer cannot reach it. The
+    /// observer is then the leader, which every node must reach.
+    pub lost_after: Duration,
 }
 
-impl Case {
+impl Suspicion {
     /// Returns the witnesses: all live voters except the observer and the suspect.
     #[must_use]
     pub fn witnesses(&self) -> BTreeSet<NodeId> {
-        let known = [self.judge, self.suspect];
+        let known = [self.observer, self.suspect];
         self.voters
             .difference(&self.gone)
             .copied()
@@ -60,22 +61,22 @@ impl Case {
 
     /// Returns the cause if the suspect is confirmed lost.
     ///
-    /// A crash needs one confirming witness, if any is alive, and no witness that reaches the
-    /// suspect. Silence needs confirmation from a majority of live voters, which rules out a valid
-    /// lease. Prolonged silence towards only the observer needs a majority that responds to the
-    /// observer.
+    /// For a crash, one witness must confirm it (if any is alive), and no witness may reach the
+    /// suspect. For a timeout, a majority of live voters must confirm it, which proves that the
+    /// suspect's lease has expired. After `lost_after`, it is enough that a majority responds to
+    /// the observer.
     #[must_use]
-    pub fn verdict(&self) -> Option<LossCause> {
-        match self.impression {
-            Impression::Lives => None,
-            Impression::Gone => self.is_confirmed_gone().then_some(LossCause::Crashed),
-            Impression::Silent(silence) if silence < self.bound => None,
-            Impression::Silent(silence) if silence >= self.patience && self.is_heard() => {
+    pub fn decision(&self) -> Option<LossCause> {
+        match self.status {
+            PeerStatus::Alive => None,
+            PeerStatus::Gone => self.is_confirmed_gone().then_some(LossCause::Crashed),
+            PeerStatus::Silent(silence) if silence < self.failure_timeout => None,
+            PeerStatus::Silent(silence) if silence >= self.lost_after && self.has_quorum() => {
                 Some(LossCause::Unreachable)
             }
-            Impression::Silent(_) => {
+            PeerStatus::Silent(_) => {
                 let electorate = self.voters.difference(&self.gone).count();
-                let mut confirmed = usize::from(self.voters.contains(&self.judge));
+                let mut confirmed = usize::from(self.voters.contains(&self.observer));
                 for finding in self.findings.values() {
                     confirmed += usize::from(is_missing(*finding));
                 }
@@ -86,16 +87,16 @@ impl Case {
 
     /// Returns whether the observer reaches a majority of live voters. If not, the observer itself
     /// is partitioned.
-    fn is_heard(&self) -> bool {
+    fn has_quorum(&self) -> bool {
         let electorate = self.voters.difference(&self.gone).count();
-        let own = usize::from(self.voters.contains(&self.judge));
+        let own = usize::from(self.voters.contains(&self.observer));
         own + self.findings.len() > electorate / 2
     }
 
     /// Returns whether a crash is confirmed, so that the remaining witnesses need not be awaited.
     #[must_use]
-    pub fn is_clear(&self) -> bool {
-        self.impression == Impression::Gone && self.verdict().is_some()
+    pub fn is_conclusive(&self) -> bool {
+        self.status == PeerStatus::Gone && self.decision().is_some()
     }
 
     fn is_confirmed_gone(&self) -> bool {
@@ -112,7 +113,7 @@ const fn is_missing(finding: Finding) -> bool {
 /// Returns how many live voters campaign before this node after the leader crashed. Lower ids
 /// campaign first. Returns `None` for a learner.
 #[must_use]
-pub fn place_in_line(
+pub fn campaign_rank(
     node: NodeId,
     leader: NodeId,
     voters: &BTreeSet<NodeId>,
@@ -131,45 +132,45 @@ mod tests {
 
     use super::*;
 
-    const BOUND: Duration = Duration::from_millis(500);
+    const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 
     fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId).collect()
     }
 
     /// Builds node 1's suspicion of node 2.
-    fn case(impression: Impression, voters: &[u64], findings: &[(u64, Finding)]) -> Case {
-        Case {
-            judge: NodeId(1),
+    fn suspicion(status: PeerStatus, voters: &[u64], findings: &[(u64, Finding)]) -> Suspicion {
+        Suspicion {
+            observer: NodeId(1),
             suspect: NodeId(2),
             epoch: LivenessEpoch {
                 boot: BootId(1),
                 returns: 0,
             },
-            impression,
+            status,
             voters: nodes(voters),
             gone: BTreeSet::new(),
             findings: findings.iter().map(|(id, f)| (NodeId(*id), *f)).collect(),
-            bound: BOUND,
-            patience: BOUND * 20,
+            failure_timeout: FAILURE_TIMEOUT,
+            lost_after: FAILURE_TIMEOUT * 20,
         }
     }
 
     #[test]
-    fn silence_needs_confirmation_by_a_witness() {
-        let silent = Impression::Silent(BOUND);
+    fn silent_node_is_lost_only_if_another_voter_confirms() {
+        let silent = PeerStatus::Silent(FAILURE_TIMEOUT);
         let heard = [(3, Finding::Heard)];
-        assert_eq!(case(silent, &[1, 2, 3], &heard).verdict(), None);
-        assert_eq!(case(silent, &[1, 2, 3], &[]).verdict(), None);
+        assert_eq!(suspicion(silent, &[1, 2, 3], &heard).decision(), None);
+        assert_eq!(suspicion(silent, &[1, 2, 3], &[]).decision(), None);
         let unknown = [(3, Finding::Unknown)];
-        assert_eq!(case(silent, &[1, 2, 3], &unknown).verdict(), None);
+        assert_eq!(suspicion(silent, &[1, 2, 3], &unknown).decision(), None);
         let missing = [(3, Finding::Silent)];
-        let verdict = case(silent, &[1, 2, 3], &missing).verdict();
-        assert_eq!(verdict, Some(LossCause::Unreachable));
-        let soon = Impression::Silent(BOUND - Duration::from_millis(1));
-        assert_eq!(case(soon, &[1, 2, 3], &missing).verdict(), None);
+        let decision = suspicion(silent, &[1, 2, 3], &missing).decision();
+        assert_eq!(decision, Some(LossCause::Unreachable));
+        let soon = PeerStatus::Silent(FAILURE_TIMEOUT - Duration::from_millis(1));
+        assert_eq!(suspicion(soon, &[1, 2, 3], &missing).decision(), None);
         assert_eq!(
-            case(Impression::Lives, &[1, 2, 3], &missing).verdict(),
+            suspicion(PeerStatus::Alive, &[1, 2, 3], &missing).decision(),
             None
         );
     }
@@ -177,80 +178,80 @@ mod tests {
     #[test]
     fn node_cut_off_from_only_the_leader_is_eventually_lost() {
         let silent = |silence| {
-            case(
-                Impression::Silent(silence),
+            suspicion(
+                PeerStatus::Silent(silence),
                 &[1, 2, 3],
                 &[(3, Finding::Heard)],
             )
         };
-        assert_eq!(silent(BOUND * 19).verdict(), None);
+        assert_eq!(silent(FAILURE_TIMEOUT * 19).decision(), None);
         let lost = Some(LossCause::Unreachable);
-        assert_eq!(silent(BOUND * 20).verdict(), lost);
+        assert_eq!(silent(FAILURE_TIMEOUT * 20).decision(), lost);
     }
 
     #[test]
     fn leader_without_a_majority_declares_no_node_lost() {
-        let long = Impression::Silent(BOUND * 30);
-        assert_eq!(case(long, &[1, 2, 3], &[]).verdict(), None);
+        let long = PeerStatus::Silent(FAILURE_TIMEOUT * 30);
+        assert_eq!(suspicion(long, &[1, 2, 3], &[]).decision(), None);
         let one = [(3, Finding::Unknown)];
-        assert_eq!(case(long, &[1, 2, 3, 4, 5], &one).verdict(), None);
+        assert_eq!(suspicion(long, &[1, 2, 3, 4, 5], &one).decision(), None);
         let two = [(3, Finding::Heard), (4, Finding::Heard)];
         let lost = Some(LossCause::Unreachable);
-        assert_eq!(case(long, &[1, 2, 3, 4, 5], &two).verdict(), lost);
+        assert_eq!(suspicion(long, &[1, 2, 3, 4, 5], &two).decision(), lost);
     }
 
     #[test]
-    fn silence_must_be_confirmed_by_a_majority_of_live_voters() {
-        let silent = Impression::Silent(BOUND * 2);
+    fn silent_node_is_lost_only_if_a_majority_of_live_voters_confirms() {
+        let silent = PeerStatus::Silent(FAILURE_TIMEOUT * 2);
         let one = [(3, Finding::Silent), (4, Finding::Heard)];
-        assert_eq!(case(silent, &[1, 2, 3, 4, 5], &one).verdict(), None);
+        assert_eq!(suspicion(silent, &[1, 2, 3, 4, 5], &one).decision(), None);
         let two = [
             (3, Finding::Silent),
             (4, Finding::Gone),
             (5, Finding::Heard),
         ];
         let lost = Some(LossCause::Unreachable);
-        assert_eq!(case(silent, &[1, 2, 3, 4, 5], &two).verdict(), lost);
+        assert_eq!(suspicion(silent, &[1, 2, 3, 4, 5], &two).decision(), lost);
         // Crashed voters are excluded from the majority.
-        let mut case = case(silent, &[1, 2, 3, 4, 5], &[(3, Finding::Silent)]);
-        assert_eq!(case.verdict(), None);
-        case.gone = nodes(&[4, 5]);
-        assert_eq!(case.verdict(), lost);
-        assert_eq!(case.witnesses(), nodes(&[3]));
+        let mut suspicion = suspicion(silent, &[1, 2, 3, 4, 5], &[(3, Finding::Silent)]);
+        assert_eq!(suspicion.decision(), None);
+        suspicion.gone = nodes(&[4, 5]);
+        assert_eq!(suspicion.decision(), lost);
+        assert_eq!(suspicion.witnesses(), nodes(&[3]));
     }
 
     #[test]
-    fn loss_of_a_learner_needs_a_majority_of_voters() {
-        let silent = Impression::Silent(BOUND);
+    fn declaring_a_learner_lost_needs_a_majority_of_voters() {
+        let silent = PeerStatus::Silent(FAILURE_TIMEOUT);
         let lost = Some(LossCause::Unreachable);
-        assert_eq!(case(silent, &[1], &[]).verdict(), lost);
-        assert_eq!(case(silent, &[1, 3, 4], &[]).verdict(), None);
+        assert_eq!(suspicion(silent, &[1], &[]).decision(), lost);
+        assert_eq!(suspicion(silent, &[1, 3, 4], &[]).decision(), None);
         let one = [(3, Finding::Silent), (4, Finding::Heard)];
-        assert_eq!(case(silent, &[1, 3, 4], &one).verdict(), lost);
+        assert_eq!(suspicion(silent, &[1, 3, 4], &one).decision(), lost);
     }
 
     #[test]
-    fn crash_needs_one_witness_unless_none_is_alive() {
-        let gone = Impression::Gone;
+    fn crash_must_be_confirmed_by_another_voter_if_any_is_alive() {
+        let gone = PeerStatus::Gone;
         let crashed = Some(LossCause::Crashed);
-        assert_eq!(case(gone, &[1, 2], &[]).verdict(), crashed);
-        assert_eq!(case(gone, &[1, 2, 3], &[]).verdict(), None);
+        assert_eq!(suspicion(gone, &[1, 2], &[]).decision(), crashed);
+        assert_eq!(suspicion(gone, &[1, 2, 3], &[]).decision(), None);
         for finding in [Finding::Gone, Finding::Silent] {
             let found = [(3, finding)];
-            assert_eq!(case(gone, &[1, 2, 3], &found).verdict(), crashed);
+            assert_eq!(suspicion(gone, &[1, 2, 3], &found).decision(), crashed);
         }
         let heard = [(3, Finding::Gone), (4, Finding::Heard)];
-        assert_eq!(case(gone, &[1, 2, 3, 4], &heard).verdict(), None);
-        let mut last = case(gone, &[1, 2, 3], &[]);
+        assert_eq!(suspicion(gone, &[1, 2, 3, 4], &heard).decision(), None);
+        let mut last = suspicion(gone, &[1, 2, 3], &[]);
         last.gone = nodes(&[2, 3]);
-        assert_eq!(last.verdict(), crashed);
+        assert_eq!(last.decision(), crashed);
     }
 
     #[test]
     fn live_voters_campaign_in_id_order() {
         let voters = nodes(&[1, 2, 3]);
         let place =
-            |node, gone: &[u64]| place_in_line(NodeId(node), NodeId(1), &voters, &nodes(gone));
+            |node, gone: &[u64]| campaign_rank(NodeId(node), NodeId(1), &voters, &nodes(gone));
         assert_eq!(place(2, &[1]), Some(0));
         assert_eq!(place(3, &[1]), Some(1));
         assert_eq!(place(3, &[1, 2]), Some(0));

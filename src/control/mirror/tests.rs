@@ -23,7 +23,7 @@ fn export(site: &Site) -> Batch {
 }
 
 /// Imports region `from` into region `to`. Returns the number of log entries written.
-fn tell(sites: &mut [Site], from: usize, to: usize) -> usize {
+fn replicate(sites: &mut [Site], from: usize, to: usize) -> usize {
     let (name, batch) = (sites[from].name.clone(), export(&sites[from]));
     sites[to]
         .import(Instant::now(), &name, batch)
@@ -31,31 +31,31 @@ fn tell(sites: &mut [Site], from: usize, to: usize) -> usize {
 }
 
 /// Imports between all regions until they converge. Panics after eight rounds.
-fn settle(sites: &mut [Site]) {
+fn converge(sites: &mut [Site]) {
     let count = sites.len();
     let pairs = (0..count * count).map(|pair| (pair / count, pair % count));
     let pairs: Vec<_> = pairs.filter(|(from, to)| from != to).collect();
-    let is_calm = (0..8).any(|_| {
+    let has_converged = (0..8).any(|_| {
         pairs
             .iter()
-            .map(|(from, to)| tell(sites, *from, *to))
+            .map(|(from, to)| replicate(sites, *from, *to))
             .sum::<usize>()
             == 0
     });
-    assert!(is_calm, "the regions do not converge");
+    assert!(has_converged, "the regions do not converge");
 }
 
-fn three() -> Vec<Site> {
+fn three_regions() -> Vec<Site> {
     let mut sites = Site::cluster(3);
-    settle(&mut sites);
+    converge(&mut sites);
     sites
 }
 
 /// Returns three converged regions, with participant `a` of room `r` on node 1.
-fn call() -> Vec<Site> {
-    let mut sites = three();
+fn regions_with_participant() -> Vec<Site> {
+    let mut sites = three_regions();
     sites[0].done(join("r", "a", 1));
-    settle(&mut sites);
+    converge(&mut sites);
     sites
 }
 
@@ -111,12 +111,12 @@ fn refusal(site: &mut Site, command: impl Into<Command>) -> String {
 #[test]
 fn cross_region_move_emits_no_leave_in_any_import_order() {
     for order in [[0, 1], [1, 0]] {
-        let mut sites = call();
+        let mut sites = regions_with_participant();
         assert!(sites[1].resume("r", "a", NodeId(12)));
-        tell(&mut sites, 1, 0);
+        replicate(&mut sites, 1, 0);
         order
             .into_iter()
-            .for_each(|from| _ = tell(&mut sites, from, 2));
+            .for_each(|from| _ = replicate(&mut sites, from, 2));
         for site in &sites {
             assert_eq!(site.participant("r", "a").map(|a| a.home), Some(NodeId(12)));
             assert_eq!(departures(site), 0);
@@ -126,7 +126,7 @@ fn cross_region_move_emits_no_leave_in_any_import_order() {
 
 #[test]
 fn only_the_serving_region_changes_a_participant() {
-    let mut sites = call();
+    let mut sites = regions_with_participant();
     assert_eq!(
         sites[1].state.serving_region(&rename("a", "x")),
         Some(&"r0".into())
@@ -140,14 +140,14 @@ fn only_the_serving_region_changes_a_participant() {
 }
 
 #[test]
-fn a_later_join_wins_even_with_a_clock_that_is_behind() {
-    let mut sites = call();
+fn later_join_replaces_the_session_even_if_its_region_clock_is_behind() {
+    let mut sites = regions_with_participant();
     sites[1].clock.0 -= 30_000;
     sites[1].done(Command::Join(Box::new(Join {
         sid: "PA_0".into(),
         ..join_of("r", "a", 11)
     })));
-    settle(&mut sites);
+    converge(&mut sites);
     assert!(sites.iter().all(|site| {
         site.participant("r", "a")
             .is_some_and(|a| a.sid == "PA_0".into())
@@ -155,14 +155,14 @@ fn a_later_join_wins_even_with_a_clock_that_is_behind() {
 }
 
 #[test]
-fn concurrent_writes_keep_the_later_and_record_a_conflict() {
-    let mut sites = call();
+fn concurrent_metadata_writes_keep_the_later_value_and_record_a_conflict() {
+    let mut sites = regions_with_participant();
     sites[0].done(metadata("seen by all"));
-    settle(&mut sites);
+    converge(&mut sites);
     sites[0].done(metadata("earlier"));
     sites[1].clock.0 += 50;
     sites[1].done(metadata("later"));
-    settle(&mut sites);
+    converge(&mut sites);
     assert!(
         sites
             .iter()
@@ -181,17 +181,17 @@ fn concurrent_writes_keep_the_later_and_record_a_conflict() {
 }
 
 #[test]
-fn a_deleted_room_stays_deleted_and_its_name_is_free() {
-    let mut sites = call();
+fn import_does_not_restore_a_deleted_room_whose_name_is_reused() {
+    let mut sites = regions_with_participant();
     sites[0].done(join("r", "unseen", 1));
     sites[1].done(Command::DeleteRoom { room: "r".into() });
     sites[1].done(Command::CreateRoom(CreateRoom {
         sid: "RM_second".into(),
         ..create("r")
     }));
-    tell(&mut sites, 0, 1);
+    replicate(&mut sites, 0, 1);
     assert!(sites[1].participant("r", "unseen").is_none());
-    settle(&mut sites);
+    converge(&mut sites);
     for room in sites
         .iter()
         .map(|site| &site.state.rooms[&RoomName::from("r")])
@@ -209,7 +209,7 @@ fn client_leave_in_an_isolated_region_does_not_end_the_rejoined_session() {
         (LeaveReason::ClientInitiated, true),
         (LeaveReason::ParticipantRemoved, false),
     ] {
-        let mut sites = call();
+        let mut sites = regions_with_participant();
         sites[1].done(Command::Rejoin(Box::new(join_of("r", "a", 11))));
         sites[0].done(Command::Leave {
             room: "r".into(),
@@ -219,7 +219,7 @@ fn client_leave_in_an_isolated_region_does_not_end_the_rejoined_session() {
             revoke_before: None,
             epoch: None,
         });
-        settle(&mut sites);
+        converge(&mut sites);
         assert!(
             sites
                 .iter()
@@ -229,11 +229,11 @@ fn client_leave_in_an_isolated_region_does_not_end_the_rejoined_session() {
 }
 
 #[test]
-fn returning_region_restores_a_closed_room_only_if_it_has_participants() {
+fn recovered_region_restores_a_closed_room_only_if_the_room_has_participants() {
     for was_down in [true, false] {
-        let mut sites = call();
+        let mut sites = regions_with_participant();
         sites[0].done(metadata("old"));
-        settle(&mut sites);
+        converge(&mut sites);
         let old = sites[0].state.rooms[&RoomName::from("r")].sid.clone();
         for site in &mut sites[1..] {
             site.done(RegionCommand::Report(Report {
@@ -252,7 +252,7 @@ fn returning_region_restores_a_closed_room_only_if_it_has_participants() {
         if was_down {
             sites[0].restart();
         }
-        settle(&mut sites);
+        converge(&mut sites);
         let expected = if was_down {
             ("RM_new", "")
         } else {
@@ -268,8 +268,8 @@ fn returning_region_restores_a_closed_room_only_if_it_has_participants() {
 }
 
 #[test]
-fn a_feed_with_a_gap_an_old_revision_or_another_group_is_refused() {
-    let mut sites = call();
+fn import_refuses_a_missing_batch_an_old_revision_or_another_raft_group() {
+    let mut sites = regions_with_participant();
     let (now, name, old) = (Instant::now(), sites[0].name.clone(), export(&sites[0]));
     sites[0].done(join("r", "b", 1));
     let between = sites[0].state.clone();
@@ -280,7 +280,7 @@ fn a_feed_with_a_gap_an_old_revision_or_another_group_is_refused() {
         Err(BatchError::Gap { .. })
     ));
     assert!(sites[1].participant("r", "c").is_none());
-    tell(&mut sites, 0, 1);
+    replicate(&mut sites, 0, 1);
     assert!(matches!(
         sites[1].import(now, &name, old),
         Err(BatchError::Behind { .. })
@@ -295,8 +295,8 @@ fn a_feed_with_a_gap_an_old_revision_or_another_group_is_refused() {
 }
 
 #[test]
-fn a_large_export_takes_several_entries_and_a_new_leader_writes_none() {
-    let mut sites = three();
+fn large_export_is_imported_once_in_several_log_entries() {
+    let mut sites = three_regions();
     for number in 0..10 {
         let metadata = "x".repeat(IMPORT_BYTES / 2);
         sites[0].done(Command::Join(Box::new(Join {
@@ -304,17 +304,17 @@ fn a_large_export_takes_several_entries_and_a_new_leader_writes_none() {
             ..join_of("r", &number.to_string(), 1)
         })));
     }
-    assert_eq!(tell(&mut sites, 0, 1), 5);
+    assert_eq!(replicate(&mut sites, 0, 1), 5);
     sites[1].mirrors.clear();
-    assert_eq!(tell(&mut sites, 0, 1), 0);
+    assert_eq!(replicate(&mut sites, 0, 1), 0);
 }
 
 #[test]
-fn regions_that_mark_each_other_failed_both_stay_open() {
+fn regions_that_mark_each_other_failed_both_keep_accepting_clients() {
     let mut sites = Site::cluster(2);
     sites[0].done(status("r1", 1, RegionStatus::Failed));
     sites[1].done(status("r0", 1, RegionStatus::Failed));
-    settle(&mut sites);
+    converge(&mut sites);
     assert!(
         sites.iter().all(
             |site| site.state.regions.serving().count() == 0 && !site.state.regions.is_closed()
@@ -325,13 +325,13 @@ fn regions_that_mark_each_other_failed_both_stay_open() {
         "region r0 is in term 2, not 1"
     );
     sites[0].done(status("r0", 2, RegionStatus::Serving));
-    settle(&mut sites);
+    converge(&mut sites);
     assert!(sites[1].state.regions.is_closed());
 }
 
 #[test]
 fn node_ids_are_unique_across_regions() {
-    let mut sites = three();
+    let mut sites = three_regions();
     let taken = Command::PutNode(sites[1].node(NodeId(1)));
     assert!(refusal(&mut sites[1], taken).starts_with("node id 1 is in use in region r0"));
     // Two partitioned regions register the same node id.
@@ -339,7 +339,7 @@ fn node_ids_are_unique_across_regions() {
         site.done(Command::PutNode(site.node(NodeId(99))));
     }
     sites[0].done(join("r", "a", 99));
-    settle(&mut sites);
+    converge(&mut sites);
     let Site { state, mirrors, .. } = &sites[1];
     assert_eq!(
         mirrors[&"r0".into()]
@@ -349,13 +349,13 @@ fn node_ids_are_unique_across_regions() {
     );
     assert!(sites[1].participant("r", "a").is_none());
     sites[1].done(Command::RemoveNode { node: NodeId(99) });
-    settle(&mut sites);
+    converge(&mut sites);
     assert!(sites[1].participant("r", "a").is_some());
 }
 
 #[test]
-fn seat_reservation_lasts_until_the_join_or_its_expiry() {
-    let mut sites = call();
+fn room_capacity_reservation_lasts_until_the_join_or_a_timeout() {
+    let mut sites = regions_with_participant();
     let seat = |identity: &str| RegionCommand::ReserveSeat {
         room: "r".into(),
         identity: identity.into(),
@@ -366,7 +366,7 @@ fn seat_reservation_lasts_until_the_join_or_its_expiry() {
     assert_eq!(refusal(&mut sites[1], seat("c")), "room is full");
     sites[2].done(join("r", "b", 21));
     sites[2].done(leave("r", "b"));
-    tell(&mut sites, 2, 1);
+    replicate(&mut sites, 2, 1);
     sites[1].done(seat("c"));
     assert_eq!(refusal(&mut sites[1], seat("d")), "room is full");
     sites[1].clock.0 += SEAT_MS;
@@ -374,8 +374,8 @@ fn seat_reservation_lasts_until_the_join_or_its_expiry() {
 }
 
 #[test]
-fn clients_of_a_lost_region_are_sent_to_the_next_closest() {
-    let mut sites = three();
+fn clients_of_a_lost_region_are_sent_to_the_next_closest_region() {
+    let mut sites = three_regions();
     for (site, network) in sites
         .iter_mut()
         .zip(["10.0.0.0/8", "10.1.0.0/16", "2001:db8::/32"])
@@ -387,7 +387,7 @@ fn clients_of_a_lost_region_are_sent_to_the_next_closest() {
             ..Report::default()
         }));
     }
-    settle(&mut sites);
+    converge(&mut sites);
     let order = |site: &Site, address: &str| {
         let choices = nearest(&site.state.regions, address.parse().ok());
         choices
@@ -403,7 +403,7 @@ fn clients_of_a_lost_region_are_sent_to_the_next_closest() {
 }
 
 /// Applies one generated command or import to a region. Rejections are ignored.
-fn play(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, usize)) {
+fn apply_step(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, usize)) {
     let identity = ["a", "b", "c"][choice % 3];
     let site = &mut sites[at];
     site.clock.0 += (choice * at) as u64;
@@ -460,7 +460,7 @@ fn play(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, usize))
             }
         }
         _ => {
-            tell(sites, (at + 1 + choice % 2) % 3, at);
+            replicate(sites, (at + 1 + choice % 2) % 3, at);
             return;
         }
     };
@@ -474,31 +474,31 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u8, usize)>> {
 proptest! {
     #[test]
     fn regions_agree_after_any_commands_and_imports(steps in steps()) {
-        let mut sites = three();
+        let mut sites = three_regions();
         for (number, step) in steps.into_iter().enumerate() {
-            play(&mut sites, number, step);
+            apply_step(&mut sites, number, step);
             let site = &sites[step.0];
             let relays = |room: &_, track: &_| site.state.relays(room, track).into_owned();
             prop_assert_eq!(site.check_routes(relays), Ok(()));
         }
-        settle(&mut sites);
+        converge(&mut sites);
         for site in &mut sites {
             prop_assert_eq!(decode_snapshot(&encode_snapshot(&site.state)), Ok(site.state.clone()));
             site.clock.0 += flotilla_model::limit::WITHDRAWN_MS;
             site.done(Command::Expire);
         }
-        settle(&mut sites);
+        converge(&mut sites);
         prop_assert_eq!(sites[0].shared_view(), sites[1].shared_view());
         prop_assert_eq!(sites[0].shared_view(), sites[2].shared_view());
     }
 
     #[test]
     fn incremental_batches_add_up_to_the_full_export(steps in steps()) {
-        let mut sites = three();
+        let mut sites = three_regions();
         let mut sent = State::default();
         let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).bootstrap);
         for (number, step) in steps.into_iter().enumerate() {
-            play(&mut sites, number, step);
+            apply_step(&mut sites, number, step);
             let batch = sites[0].state.export_since(&sent).expect("has regions");
             sent = sites[0].state.clone();
             prop_assert_eq!(mirror.take(Instant::now(), batch, &State::default()), Ok(()));
@@ -508,7 +508,7 @@ proptest! {
     }
 
     #[test]
-    fn a_lost_region_moves_only_its_own_rooms(room in "[a-z]{1,8}", lost in 1..5_u8) {
+    fn home_region_of_a_room_changes_only_if_that_region_is_lost(room in "[a-z]{1,8}", lost in 1..5_u8) {
         let mut site = Site::cluster(5).swap_remove(0);
         let (room, lost) = (room.into(), format!("r{lost}"));
         let before = site.state.home_region(&room).cloned().expect("one serves");

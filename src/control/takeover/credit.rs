@@ -1,8 +1,8 @@
-//! Decides when a home may send beyond a checkpoint of a connection on a floating IP.
+//! Grants send credit: the range of SRTP indices that a home may use on a floating IP connection.
 //!
-//! The successor restores the checkpoint's SSRCs at a fixed distance beyond its SRTP indices. The
-//! home must stay below that point for every checkpoint that a node can still restore. See
-//! `docs/adr/2026-12-28-srtp-send-credit.md`.
+//! After a takeover, the new home continues each SSRC at a fixed distance beyond the checkpoint's
+//! SRTP index. To avoid nonce reuse, the current home must stay below that index for every
+//! checkpoint that can still be restored. See `docs/adr/2026-12-28-srtp-send-credit.md`.
 
 use std::collections::VecDeque;
 
@@ -10,32 +10,37 @@ use flotilla_model::State;
 use flotilla_model::cluster::LivenessEpoch;
 use flotilla_model::id::{Epoch, NodeId};
 
-/// Maximum number of unacknowledged credits. A newer credit covers a dropped one.
+/// Maximum number of SRTP send credits that wait for a checkpoint acknowledgement. Dropping one is
+/// safe, because a newer credit includes its range.
 const PENDING_MAX: usize = 16;
 
-/// Orders a session's checkpoints: the home's epoch, and the number within that epoch.
+/// Identifies and orders a session's checkpoints: the home's epoch, and the checkpoint's sequence
+/// number within that epoch.
 pub type CheckpointId = (Epoch, u64);
 
-/// Withholds the send credit `C` of each checkpoint until no node can restore an older checkpoint.
+/// Withholds each checkpoint's send credit `C`, the permission to use further SRTP indices, until
+/// no node can restore an older checkpoint.
 #[derive(Default, Debug)]
 pub struct CreditTracker<C> {
     successors: Vec<Successor>,
     pending: VecDeque<(CheckpointId, C)>,
 }
 
-/// A node that may store a checkpoint that names it as the successor.
+/// A node that some checkpoint designates to take over the connection, and that may still store
+/// that checkpoint.
 #[derive(Debug)]
 struct Successor {
     node: NodeId,
     liveness: LivenessEpoch,
     /// The oldest checkpoint that the node may restore.
     oldest: CheckpointId,
-    /// The last checkpoint that names the node.
+    /// The newest checkpoint that designates the node to take over the connection.
     newest: CheckpointId,
 }
 
 impl<C> CreditTracker<C> {
-    /// Records a checkpoint, and the one node that may restore its path.
+    /// Records a checkpoint with its send credit, and the only node that may restore the connection
+    /// from it.
     pub fn push(
         &mut self,
         id: CheckpointId,
@@ -61,7 +66,8 @@ impl<C> CreditTracker<C> {
         }
     }
 
-    /// Returns the nodes that must acknowledge the next checkpoint, including former successors.
+    /// Returns the nodes that must acknowledge the next checkpoint: every node that may still
+    /// restore the connection from an earlier one.
     pub fn successors(&self) -> impl Iterator<Item = NodeId> {
         self.successors.iter().map(|successor| successor.node)
     }
@@ -76,9 +82,11 @@ impl<C> CreditTracker<C> {
         });
     }
 
-    /// Stops waiting for nodes that were lost, restarted or removed.
+    /// Stops waiting for checkpoint acknowledgements from nodes that were lost, restarted or
+    /// removed.
     ///
-    /// `state` must show the participant at this home. Otherwise such a node may have restored it already.
+    /// `state` must show this node as the participant's home. Otherwise one of those nodes may
+    /// already have restored the connection.
     pub fn retain_live(&mut self, state: &State) {
         self.successors.retain(|successor| {
             state.nodes.get(&successor.node).is_some_and(|node| {
@@ -87,7 +95,7 @@ impl<C> CreditTracker<C> {
         });
     }
 
-    /// Removes and returns the newest credit that is safe to grant.
+    /// Removes and returns the newest SRTP send credit that is safe to grant.
     pub fn poll(&mut self) -> Option<C> {
         let is_safe = |id| {
             self.successors
@@ -125,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_checkpoints_grant_no_credit() {
+    fn unacknowledged_checkpoints_grant_no_srtp_send_credit() {
         let tracker = &mut CreditTracker::default();
         assert_eq!(
             push(tracker, 1, Some(2)),
@@ -140,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn former_successor_blocks_credit_until_it_replaces_its_checkpoint() {
+    fn send_credit_is_withheld_until_a_former_standby_acks_a_newer_checkpoint() {
         for next in [Some(3), None] {
             let tracker = &mut CreditTracker::default();
             push(tracker, 1, Some(2));
@@ -152,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_successor_does_not_block_credit() {
+    fn send_credit_does_not_wait_for_a_removed_standby() {
         let tracker = &mut CreditTracker::default();
         push(tracker, 1, Some(2));
         assert_eq!(push(tracker, 2, None), None);

@@ -19,7 +19,7 @@ use flotilla_media::forward::parameters::{
 use flotilla_media::forward::subscription::HOT_LEN;
 use flotilla_media::forward::{Router, RouterConfig, Wire};
 use flotilla_media::index::IdMap;
-use flotilla_media::peer::srtp::{Profile, RTP_OVERHEAD_MAX, SrtpSender, server_ends};
+use flotilla_media::peer::srtp::{Profile, RTP_OVERHEAD_MAX, SrtpSender, server_contexts};
 use flotilla_media::rtp::packet::{Fields, HEADER_LEN};
 use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::fixture;
@@ -154,7 +154,7 @@ impl Bench {
         while self.router.poll_event().is_some() {}
     }
 
-    /// Nanoseconds per forwarded packet.
+    /// Runs the benchmark once. Returns the time per forwarded packet, in nanoseconds.
     fn run(&mut self, clock: impl Fn() -> Instant) -> f64 {
         let subscribers = self.wire.senders.len();
         let frames = (FORWARDED_PER_RUN / subscribers / PACKETS_PER_FRAME).max(4);
@@ -225,7 +225,7 @@ fn sender(profile: Profile, index: u64) -> SrtpSender {
     for (offset, byte) in material.iter_mut().enumerate() {
         *byte = (index as usize * 31 + offset * 7) as u8;
     }
-    let (sender, _) = server_ends(profile, &material).expect("the profile's own length");
+    let (sender, _) = server_contexts(profile, &material).expect("the profile's own length");
     sender
 }
 

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_follows_mode_and_frame_count() {
+    fn opus_duration_depends_on_mode_and_frame_count() {
         let ms = |payload: &[u8]| duration(payload).as_micros() as f64 / 1_000.0;
         assert_eq!(ms(&[31 << 3, 0]), 20.0); // CELT, one frame
         assert_eq!(ms(&[28 << 3 | 1, 0]), 5.0); // CELT 2.5 ms, two frames

@@ -61,7 +61,7 @@ pub fn parse(payload: &[u8]) -> Result<Blocks<'_>, Discard> {
 /// Returns whether the previous packet fits as a redundant block. The timestamp offset has 14 bits
 /// and the length has 10. Neither payload may be empty.
 #[must_use]
-pub fn can_carry(ticks: u32, redundant_len: usize, primary_len: usize) -> bool {
+pub fn redundant_block_fits(ticks: u32, redundant_len: usize, primary_len: usize) -> bool {
     (1..1 << 14).contains(&ticks)
         && (1..1 << 10).contains(&redundant_len)
         && primary_len > 0
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn older_blocks_come_first_in_the_payload() {
+    fn red_blocks_are_parsed_from_oldest_to_newest() {
         let two = [
             0xef, 0x1e, 0x00, 2, // 1,920 ticks, two bytes
             0xef, 0x0f, 0x00, 1, // 960 ticks, one byte
@@ -149,17 +149,20 @@ mod tests {
     }
 
     #[test]
-    fn can_carry_rejects_out_of_range_offsets_and_lengths() {
-        assert!(can_carry(960, 200, 200));
-        assert!(!can_carry(1 << 14, 200, 200), "longer ago than 341 ms");
-        assert!(!can_carry(0, 200, 200));
-        assert!(!can_carry(960, 1 << 10, 10));
-        assert!(!can_carry(960, 700, 700));
-        assert!(!can_carry(960, 0, 10) && !can_carry(960, 10, 0));
+    fn redundant_block_does_not_fit_if_offset_or_length_is_out_of_range() {
+        assert!(redundant_block_fits(960, 200, 200));
+        assert!(
+            !redundant_block_fits(1 << 14, 200, 200),
+            "longer ago than 341 ms"
+        );
+        assert!(!redundant_block_fits(0, 200, 200));
+        assert!(!redundant_block_fits(960, 1 << 10, 10));
+        assert!(!redundant_block_fits(960, 700, 700));
+        assert!(!redundant_block_fits(960, 0, 10) && !redundant_block_fits(960, 10, 0));
     }
 
     #[test]
-    fn block_type_requires_a_single_payload_type() {
+    fn red_fmtp_with_mixed_payload_types_is_rejected() {
         assert_eq!(block_type("111/111"), Some(111));
         assert_eq!(block_type("111/111/111"), Some(111));
         assert_eq!(block_type("111/0"), None);

@@ -22,7 +22,7 @@ pub struct Descriptor {
     pub tl0: u8,
     /// Temporal layer, 0 if absent.
     pub temporal: u8,
-    /// First packet of the frame's first partition.
+    /// Whether this is the first packet of the frame's first partition.
     pub is_frame_start: bool,
 }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn later_packets_and_delta_frames_are_not_key_frames() {
+    fn only_first_packet_of_a_vp8_key_frame_is_flagged_as_key_frame() {
         let mut later = KEY;
         later[0] = 0x80;
         assert!(!inspect(&later).is_key_frame);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn both_widths_of_the_picture_id_are_rewritten() {
+    fn vp8_picture_ids_of_7_and_15_bits_are_rewritten() {
         let mut payload = KEY;
         let descriptor = Descriptor::parse(&payload).expect("well formed");
         descriptor.rewrite(&mut payload, 0x7fff, 200);

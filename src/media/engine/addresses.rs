@@ -1,7 +1,7 @@
-//! Which peer a datagram's source address belongs to. Asked for every media packet.
+//! Maps source addresses to peers, with one lookup per media packet.
 //!
-//! Clients choose the keys within limits, so the hash depends on a secret: nobody can fill one
-//! bucket on purpose. Entries come from valid connectivity checks only, a few per peer.
+//! Clients influence the keys, so the hash is keyed against hash flooding. Only valid connectivity
+//! checks create entries, a few per peer.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, Hasher};
 use crate::command::PeerId;
 use crate::path::Path;
 
-/// The table.
+/// Peers by source address.
 pub(crate) struct Addresses {
     map: HashMap<Path, PeerId, Secret>,
 }
@@ -25,12 +25,12 @@ impl Addresses {
         self.map.get(&address).copied()
     }
 
-    /// Gives an address to a peer, whoever had it.
+    /// Assigns an address to a peer, replacing any previous owner.
     pub(super) fn insert(&mut self, address: Path, peer: PeerId) {
         self.map.insert(address, peer);
     }
 
-    /// Takes an address from a peer, if it is still its own.
+    /// Removes an address if `peer` still owns it.
     pub(super) fn remove(&mut self, address: Path, peer: PeerId) {
         if self.get(address) == Some(peer) {
             self.map.remove(&address);
@@ -58,7 +58,7 @@ impl BuildHasher for Secret {
     }
 }
 
-/// Multiplies each word, spread by the secret, into 128 bits and folds the halves.
+/// A keyed folded-multiply hasher: it XORs the halves of a 128-bit product.
 struct Folded {
     state: u64,
     secret: u64,
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_of_one_host_spread() {
+    fn hash_spreads_ports_of_one_host_across_buckets() {
         let secret = Secret(0x1234_5678_9abc_def1);
         let hash = |port: u16| {
             secret.hash_one(Path::from(std::net::SocketAddr::from((
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_gives_an_address_up() {
+    fn only_the_current_owner_can_remove_an_address() {
         let mut table = Addresses::new(7);
         let address = Path::from(std::net::SocketAddr::from(([192, 0, 2, 7], 5)));
         table.insert(address, PeerId(1));

@@ -1,4 +1,4 @@
-//! What the engine does with each order of the shell.
+//! Executes each `Command` that the shard thread passes to the engine.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_model::track::Track;
 
 use super::Engine;
-use super::peer::{Peer, Plan};
+use super::peer::{Peer, PeerParams};
 use crate::backlog::Share;
 use crate::command::{Channel, Command, PeerId, PeerRole, Settings};
 use crate::discard::Discard;
@@ -25,13 +25,13 @@ impl Engine {
                 quirks,
                 restore,
             } => {
-                let plan = Plan {
+                let params = PeerParams {
                     role,
                     negotiated_channels,
                     quirks,
                     restore,
                 };
-                self.create_peer(now, peer, plan);
+                self.create_peer(now, peer, params);
             }
             Command::RestorePeer {
                 peer,
@@ -43,8 +43,8 @@ impl Engine {
             } => self.restore_peer(now, peer, (role, negotiated_channels, quirks), proxy, *from),
             Command::Export { peer } => self.checkpoint(now, peer),
             Command::ClosePeer { peer } => self.close_peer(now, peer),
-            Command::Offer { peer, id, sdp } => self.take_offer(now, peer, id, *sdp),
-            Command::Answer { peer, id, sdp } => self.take_answer(now, peer, id, *sdp),
+            Command::Offer { peer, id, sdp } => self.handle_offer(now, peer, id, *sdp),
+            Command::Answer { peer, id, sdp } => self.handle_answer(now, peer, id, *sdp),
             Command::RestartIce { peer } => self.restart_ice(now, peer),
             Command::RestoreChannels {
                 peer: id,
@@ -63,7 +63,7 @@ impl Engine {
                     self.advance(now, id);
                 }
             }
-            Command::Candidate { candidate, .. } => self.take_candidate(&candidate),
+            Command::Candidate { candidate, .. } => self.handle_candidate(&candidate),
             Command::Publish { peer, track, epoch } => self.publish(now, peer, track, epoch),
             Command::Unpublish { track } => self.unpublish(now, &track),
             Command::SetMuted { track, muted } => self.router.set_muted(now, &track, muted),
@@ -90,9 +90,9 @@ impl Engine {
                 share,
             } => self.send_data(now, peer, channel, payload, share),
             Command::GrantCredit { peer, credit } => self.grant_credit(peer, credit),
-            Command::DataSafe { peer: id, number } => {
+            Command::DataReplicated { peer: id, number } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
-                    peer.transport.data_safe(now, number);
+                    peer.transport.data_replicated(now, number);
                     self.advance(now, id);
                 }
             }
@@ -115,20 +115,20 @@ impl Engine {
         }
     }
 
-    pub(super) fn create_peer(&mut self, now: Instant, id: PeerId, plan: Plan) {
-        let Some(plan) = self.resume_restored(now, id, plan) else {
+    pub(super) fn create_peer(&mut self, now: Instant, id: PeerId, params: PeerParams) {
+        let Some(params) = self.resume_restored(now, id, params) else {
             return;
         };
         if self.peers.contains_key(&id) {
-            tracing::warn!(peer = id.0, "a peer was created twice");
+            tracing::warn!(peer = id.0, "cannot create peer: duplicate id");
             return;
         }
         if self.peers.len() >= self.config.peers_max {
-            let reason = "this shard has no room for another peer connection";
+            let reason = "shard peer connection limit reached";
             self.push_event(Event::Failed { peer: id, reason });
             return;
         }
-        let peer = match Peer::new(now, &self.config, plan, &mut self.rng) {
+        let peer = match Peer::new(now, &self.config, params, &mut self.rng) {
             Ok(peer) => peer,
             Err(reason) => {
                 self.push_event(Event::Failed { peer: id, reason });
@@ -141,8 +141,8 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// Silently: a client that leaves closes its side itself, and one that moves to another node
-    /// must not see its data channels die.
+    /// Closes a peer without notifying its client. A leaving client closes its own side, and a
+    /// client that moves to another node must keep its data channels.
     pub(crate) fn close_peer(&mut self, now: Instant, id: PeerId) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
@@ -155,7 +155,7 @@ impl Engine {
         self.release_proxy(id);
     }
 
-    fn take_offer(&mut self, now: Instant, id: PeerId, number: u32, mut sdp: Parsed) {
+    fn handle_offer(&mut self, now: Instant, id: PeerId, number: u32, mut sdp: Parsed) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -190,7 +190,7 @@ impl Engine {
         self.advance(now, id);
     }
 
-    fn take_answer(&mut self, now: Instant, id: PeerId, number: u32, mut sdp: Parsed) {
+    fn handle_answer(&mut self, now: Instant, id: PeerId, number: u32, mut sdp: Parsed) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -198,7 +198,10 @@ impl Engine {
         let outcome = peer.negotiation.handle_answer(now, number, sdp);
         let outcome = outcome
             .map_err(|refusal| refusal.to_string())
-            .and_then(|()| peer.take_remote(now).map_err(|refusal| refusal.to_string()));
+            .and_then(|()| {
+                peer.apply_remote(now)
+                    .map_err(|refusal| refusal.to_string())
+            });
         if outcome.is_ok() {
             peer.described.answered(text);
         }
@@ -218,7 +221,8 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Subscriber {
-            // Credentials that no client has seen are as good as new.
+            // Generate new ICE credentials, unless this is a restored peer whose credentials the
+            // client has not seen yet.
             if !peer.is_restored || peer.negotiation.has_offered() {
                 peer.transport.restart_ice(now, &mut self.rng);
                 self.ufrags
@@ -229,8 +233,8 @@ impl Engine {
         }
     }
 
-    /// A lite agent learns addresses from checks; an empty candidate is the end of them.
-    fn take_candidate(&mut self, candidate: &str) {
+    /// Validates and counts a trickled candidate. An empty string means end-of-candidates.
+    fn handle_candidate(&mut self, candidate: &str) {
         let value = candidate.strip_prefix("a=").unwrap_or(candidate);
         if value.is_empty() || value.starts_with("candidate:") {
             self.candidates += 1;
@@ -244,7 +248,7 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Subscriber || !peer.negotiation.publish(now, track.clone()) {
-            tracing::warn!(peer = id.0, track = %track.sid, "a track cannot be published");
+            tracing::warn!(peer = id.0, track = %track.sid, "cannot publish track");
             return;
         }
         self.router.publish(now, id, &track, epoch);
@@ -255,13 +259,14 @@ impl Engine {
             .get(&id)
             .is_some_and(|peer| peer.is_awaiting_resume)
         {
-            // It is connected already: its picture is missing now.
+            // The restored peer is already connected, so request key frames now.
             self.router.peer_resumed(now, id);
         }
         self.advance(now, id);
     }
 
-    /// A track became known here: those who waited for it can have it negotiated.
+    /// Registers a track, and starts SDP negotiation for peers that subscribed before it was
+    /// published.
     fn announce(&mut self, now: Instant, track: &Track, publisher: Option<PeerId>) {
         self.tracks.announce(track, publisher);
         let Some(entry) = self.tracks.get(&track.sid) else {
@@ -310,7 +315,7 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Publisher {
-            tracing::warn!(peer = id.0, %track, "a v0 publisher connection receives no tracks");
+            tracing::warn!(peer = id.0, %track, "cannot subscribe on a v0 publisher connection");
             return;
         }
         let known = self.tracks.get(&track);
@@ -322,7 +327,7 @@ impl Engine {
                 .negotiation
                 .subscribe(now, &track, &stream, kind, format)
         {
-            tracing::warn!(peer = id.0, %track, "a peer subscribes to too many tracks");
+            tracing::warn!(peer = id.0, %track, "cannot subscribe: track limit reached");
             return;
         }
         peer.negotiation.set_stereo(&track, is_stereo);
@@ -358,20 +363,21 @@ impl Engine {
             return;
         };
         match peer.transport.send_data(now, channel, payload, share) {
-            // The transport counts what the client misses.
+            // `Full` needs no counting here, because the transport already counts those dropped
+            // messages.
             Ok(()) | Err(SendError::Full) => {}
             Err(SendError::NotOpen | SendError::TooLong) => self.data_refused += 1,
         }
         self.advance(now, id);
     }
 
-    /// Reports a peer's tracks whose encodings became known better. Gives those whose codec did.
+    /// Emits `TrackDescribed` for a peer's updated tracks. Returns the tracks whose codec changed.
     pub(super) fn report_tracks(&mut self, id: PeerId) -> Vec<TrackSid> {
         let Some(peer) = self.peers.get_mut(&id) else {
             return Vec::new();
         };
         let mut formats = Vec::new();
-        for (track, codecs) in peer.negotiation.take_described() {
+        for (track, codecs) in peer.negotiation.take_changed_encodings() {
             if self.tracks.describe(&track, &codecs) {
                 formats.push(track.clone());
             }
@@ -384,7 +390,7 @@ impl Engine {
         formats
     }
 
-    /// A track's codec became known or changed: its subscribers' payload types follow.
+    /// Updates the subscribers' payload types after a track's codec is learned or changes.
     pub(super) fn apply_format(&mut self, now: Instant, track: &TrackSid) {
         let Some(entry) = self.tracks.get(track) else {
             return;
@@ -399,7 +405,8 @@ impl Engine {
             {
                 self.router
                     .set_send(now, id, peer.negotiation.send_sections());
-                // It may have to be taken out of its section.
+                // Reschedule the peer, because the new codec may require a renegotiation that
+                // removes the track.
                 let due = peer.negotiation.deadline();
                 peer.deadline = peer.deadline.into_iter().chain(due).min();
                 self.reschedule(id);

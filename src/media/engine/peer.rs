@@ -1,5 +1,4 @@
-//! One peer connection as the engine holds it: its transport, its negotiation, and where it stands
-//! in the engine's tables.
+//! The engine's state for one peer connection: transport, negotiation, addresses and timers.
 
 use std::time::Instant;
 
@@ -18,45 +17,45 @@ use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
 };
 use crate::takeover::snapshot::{
-    Descriptions, PathSnapshot, RTCP_JUMP, SentStream, TransportSnapshot,
+    Descriptions, PathSnapshot, SRTCP_INDEX_SKIP, SentStream, TransportSnapshot,
 };
 
-/// Source addresses remembered per peer: interfaces times address families, and those before a
-/// network change.
+/// Maximum number of source addresses per peer. It covers several interfaces, both address families
+/// and a network change.
 const ADDRESSES_MAX: usize = 16;
 /// SCTP's port inside DTLS, by convention.
 const SCTP_PORT: u16 = 5000;
-/// How far a session that comes from another node continues beyond its checkpoint: more than the old
-/// home can send while it has not noticed. Clients refuse record numbers that they have seen. SRTCP
-/// has new SSRCs besides.
+/// How many DTLS record numbers and SRTCP indices a restored session skips, because clients reject
+/// reused numbers as replays. The previous home cannot send that many before it detects the
+/// takeover.
 const SKIP: Skip = Skip {
     records: 1 << 24,
-    rtcp: RTCP_JUMP,
+    rtcp: SRTCP_INDEX_SKIP,
 };
 
-/// What a peer is made from.
-pub(crate) struct Plan {
+/// Parameters for creating a peer.
+pub(crate) struct PeerParams {
     pub(crate) role: PeerRole,
     pub(crate) negotiated_channels: bool,
     pub(crate) quirks: Quirks,
     pub(crate) restore: Option<Box<Restore>>,
 }
 
-/// The last offer and answer, for another node that may go on.
+/// The last SDP offer and answer, stored for connection snapshots.
 #[derive(Default)]
-pub(crate) struct Described {
+pub(crate) struct SdpState {
     /// The engine's offer that waits for its answer.
     offered: Option<String>,
     agreed: Option<Descriptions>,
     is_new: bool,
 }
 
-impl Described {
+impl SdpState {
     pub(crate) fn offered(&mut self, offer: &str) {
         self.offered = Some(offer.to_owned());
     }
 
-    /// The client answered what was offered.
+    /// Completes the pending exchange with the client's answer.
     pub(crate) fn answered(&mut self, answer: String) {
         if let Some(offer) = self.offered.take() {
             self.agree(offer, answer);
@@ -72,76 +71,77 @@ impl Described {
         self.agreed.as_ref()
     }
 
-    /// What was agreed on since this was asked last.
+    /// Returns the descriptions if they changed since the last call.
     pub(crate) fn take_new(&mut self) -> Option<Descriptions> {
         let is_new = std::mem::take(&mut self.is_new);
         self.agreed.clone().filter(|_| is_new)
     }
 }
 
-/// When a peer's state is reported.
+/// A peer's checkpoint schedule.
 #[derive(Default)]
 pub(crate) struct Checkpoint {
-    /// The last one, and how far the traffic was.
+    /// Time and traffic counters of the last checkpoint.
     pub(crate) made: Option<(Instant, Progress)>,
     pub(crate) due: Option<Instant>,
-    /// Due because of something that the progress may not show.
+    /// Forces the next checkpoint even if the traffic counters are unchanged.
     pub(crate) is_urgent: bool,
 }
 
 pub(crate) struct Peer {
     pub(crate) role: PeerRole,
     pub(crate) transport: Transport,
-    /// Boxed, as the large parts of the transport are.
+    /// SDP negotiation state, boxed to keep `Peer` small.
     pub(crate) negotiation: Box<Negotiation>,
-    /// Entries in the address table, oldest first.
+    /// The client's source addresses that are registered in the engine's address table, oldest
+    /// first.
     addresses: Vec<Path>,
-    /// Continues a connection from another node.
+    /// Whether the connection was taken over from another node.
     pub(crate) is_restored: bool,
-    /// Continues one whose client does not know.
+    /// Whether the connection was restored and its client has not resumed yet.
     pub(crate) is_awaiting_resume: bool,
-    /// Another node may serve its client.
+    /// Whether sending is suspended because another node may have taken over the client.
     pub(crate) quiet: bool,
-    /// A bit for each payload type that carries video to it.
+    /// Bitmask of the payload types that carry video to this peer.
     pub(crate) video_types: u128,
     opens_channels: bool,
-    pub(crate) described: Described,
+    pub(crate) described: SdpState,
     pub(crate) checkpoint: Checkpoint,
-    /// Media packets of the client.
+    /// Rate limiter for the client's RTP packets.
     pub(crate) media: RateLimiter,
-    /// What its feedback asks for.
+    /// Rate limiter for the client's RTCP feedback, charged per NACKed packet, report and request.
     pub(crate) feedback: RateLimiter,
-    /// When its transport or its negotiation is due.
+    /// The earliest deadline of the transport and the negotiation.
     pub(crate) deadline: Option<Instant>,
-    /// The schedule's entry that counts.
+    /// Deadline of this peer's valid entry in the timer heap. Entries with other deadlines are
+    /// stale.
     scheduled: Option<Instant>,
 }
 
 impl Peer {
-    /// # Errors
-    /// Why a connection cannot be continued.
+    /// Creates a peer. Fails if a v0 subscriber's previous descriptions cannot be restored.
     pub(crate) fn new(
         now: Instant,
         config: &EngineConfig,
-        plan: Plan,
+        params: PeerParams,
         rng: &mut impl Rng,
     ) -> Result<Self, &'static str> {
-        let role = plan.role;
-        let transport = transport_config(config, role, plan.negotiated_channels);
-        let is_restored = plan.restore.is_some();
+        let role = params.role;
+        let transport = transport_config(config, role, params.negotiated_channels);
+        let is_restored = params.restore.is_some();
         let opens_channels = transport.channels != ChannelPlan::Client;
-        let (transport, mut negotiation) = match plan.restore {
+        let (transport, mut negotiation) = match params.restore {
             None => {
                 let negotiation = Negotiation::new(now, role, config.limits, rng);
                 (Transport::new(&transport, rng), negotiation)
             }
             Some(restore) => {
-                let transport = continue_transport(now, config, transport, role, &restore, rng);
-                let negotiation = continue_negotiation(now, config, role, *restore, rng)?;
+                let transport = restore_transport(now, config, transport, role, &restore, rng);
+                let negotiation = restore_negotiation(now, config, role, *restore, rng)?;
                 (transport, negotiation)
             }
         };
-        negotiation.set_quirks(plan.quirks);
+        negotiation.set_quirks(params.quirks);
         Ok(Self {
             role,
             transport,
@@ -152,7 +152,7 @@ impl Peer {
             quiet: false,
             video_types: 0,
             opens_channels,
-            described: Described::default(),
+            described: SdpState::default(),
             checkpoint: Checkpoint::default(),
             media: RateLimiter::default(),
             feedback: RateLimiter::default(),
@@ -161,10 +161,10 @@ impl Peer {
         })
     }
 
-    /// A peer that goes on where another node was, without a word to its client.
+    /// Restores a peer on its existing path and SSRCs, without signalling.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// The reason why the descriptions or the transport cannot be restored.
     pub(crate) fn restore(
         now: Instant,
         config: &EngineConfig,
@@ -187,7 +187,7 @@ impl Peer {
         let opens_channels = transport.channels != ChannelPlan::Client;
         let transport = Transport::restore(now, &transport, (snapshot, path), SKIP, rng)
             .map_err(|reason| reason.name().to_owned())?;
-        let mut described = Described::default();
+        let mut described = SdpState::default();
         described.agree(offer, answer);
         Ok(Self {
             role,
@@ -208,7 +208,8 @@ impl Peer {
         })
     }
 
-    /// Takes an offer over: transport first, as the answer carries its credentials.
+    /// Answers an SDP offer. Updates the transport first, because the answer contains the
+    /// transport's ICE credentials.
     pub(crate) fn answer(
         &mut self,
         now: Instant,
@@ -245,8 +246,8 @@ impl Peer {
         negotiation.write_offer(now, &local(transport, config), rng)
     }
 
-    /// Tells the transport what the client's answer said.
-    pub(crate) fn take_remote(&mut self, now: Instant) -> Result<(), RemoteError> {
+    /// Applies the ICE and DTLS parameters of the client's answer to the transport.
+    pub(crate) fn apply_remote(&mut self, now: Instant) -> Result<(), RemoteError> {
         let Some(remote) = self.negotiation.remote() else {
             return Ok(());
         };
@@ -259,17 +260,17 @@ impl Peer {
         self.transport.set_remote(now, &remote)
     }
 
-    /// Its data channels are opened from this side.
+    /// Returns true if the server opens this peer's data channels.
     pub(crate) fn opens_channels(&self) -> bool {
         self.opens_channels
     }
 
-    /// The client is connected and this is where its media goes.
-    pub(crate) fn lives_at(&self, address: Path) -> bool {
+    /// Returns true if the peer is connected and `address` is its selected path.
+    pub(crate) fn is_connected_at(&self, address: Path) -> bool {
         self.transport.is_connected() && self.transport.destination() == Some(address)
     }
 
-    /// Path and streams, as far as they were sent; `None` without a path.
+    /// Returns a snapshot of the selected path and the outbound streams, or `None` without a path.
     pub(crate) fn path_snapshot(
         &self,
         now: Instant,
@@ -281,7 +282,8 @@ impl Peer {
         Some(path)
     }
 
-    /// Returns the position of each stream that the client receives.
+    /// Returns the outbound RTP state (SSRC, packet index, timestamp) of each stream sent to the
+    /// client.
     pub(crate) fn sent_streams(
         &self,
         now: Instant,
@@ -295,12 +297,12 @@ impl Peer {
         streams
     }
 
-    /// Where valid checks came from, oldest first.
+    /// Returns the source addresses of valid connectivity checks, oldest first.
     pub(crate) fn addresses(&self) -> &[Path] {
         &self.addresses
     }
 
-    /// Remembers an address that a valid check came from.
+    /// Records the source address of a valid connectivity check.
     pub(crate) fn add_address(&mut self, id: PeerId, address: Path, addresses: &mut Addresses) {
         if addresses.get(address) == Some(id) {
             return;
@@ -327,7 +329,7 @@ impl Peer {
         }
     }
 
-    /// Wants to be woken at this time. Says whether that takes a new entry in the schedule.
+    /// Requests a wakeup at `at`. Returns true if the schedule needs a new entry.
     pub(crate) fn set_scheduled(&mut self, at: Instant) -> bool {
         let is_earlier = self.scheduled.is_none_or(|scheduled| at < scheduled);
         if is_earlier {
@@ -336,12 +338,12 @@ impl Peer {
         is_earlier
     }
 
-    /// Whether its entry for this time is the one that counts.
+    /// Returns true if the peer's current schedule entry is for `at`.
     pub(crate) fn is_scheduled(&self, at: Instant) -> bool {
         self.scheduled == Some(at)
     }
 
-    /// An entry came up; says whether it is the one that counts.
+    /// Clears the peer's wakeup if it is due. Returns false if the popped schedule entry was stale.
     pub(crate) fn take_scheduled(&mut self, now: Instant) -> bool {
         self.scheduled.take_if(|at| *at <= now).is_some()
     }
@@ -364,8 +366,8 @@ fn transport_config(
     }
 }
 
-/// A connection's sections as its client has them.
-fn continue_negotiation(
+/// Restores a connection's media sections from its previous offer and answer.
+fn restore_negotiation(
     now: Instant,
     config: &EngineConfig,
     role: PeerRole,
@@ -377,19 +379,19 @@ fn continue_negotiation(
         Negotiation::restore(now, role, config.limits, descriptions, used, &mut *rng)
     };
     continued(restore.descriptions).or_else(|refusal| {
-        tracing::warn!(%refusal, "a client's former descriptions cannot be used");
+        tracing::warn!(%refusal, "cannot use the client's previous SDP");
         match role {
-            // Its next offer says everything but which track was on which section.
+            // The client's next offer restores everything except the mapping of tracks to sections.
             PeerRole::Single | PeerRole::Publisher => continued(None).ok(),
-            // It would refuse an offer that does not begin with the sections it has.
+            // The client would reject an offer that does not start with its existing sections.
             PeerRole::Subscriber => None,
         }
-        .ok_or("the client's former descriptions cannot be continued")
+        .ok_or("cannot restore the client's previous SDP")
     })
 }
 
-/// A connection's transport: continued with its keys, or with a handshake.
-fn continue_transport(
+/// Restores a transport from its keys, or prepares a new handshake if they are unavailable.
+fn restore_transport(
     now: Instant,
     config: &EngineConfig,
     mut transport: TransportConfig,
@@ -399,7 +401,7 @@ fn continue_transport(
 ) -> Transport {
     let imported = restore.transport.as_ref().and_then(|snapshot| {
         Transport::import(now, &transport, snapshot, SKIP, rng)
-            .inspect_err(|reason| tracing::warn!(?reason, "a session's keys cannot be used"))
+            .inspect_err(|reason| tracing::warn!(?reason, "cannot import session keys"))
             .ok()
     });
     let mut continued = imported.unwrap_or_else(|| {
@@ -407,13 +409,14 @@ fn continue_transport(
             .descriptions
             .as_ref()
             .and_then(|(offer, answer)| negotiation::server_fingerprint(role, offer, answer));
-        // The client begins a handshake only if it is shown another certificate than before.
+        // The client starts a new handshake only if the server's certificate changes.
         if seen != Some(config.fresh_certificate.fingerprint()) {
             transport.certificate = config.fresh_certificate.clone();
         }
         Transport::new(&transport, rng)
     });
-    // Without channels a client that opens them itself has no association yet, or begins one.
+    // Restore SCTP, unless the client opens the data channels itself and reported none. Such a
+    // client has no SCTP association.
     if !restore.channels.is_empty() || transport.channels != ChannelPlan::Client {
         continued.restore_channels(&restore.channels, restore.sequence);
     }
@@ -425,7 +428,7 @@ fn local<'a>(transport: &'a Transport, config: &'a EngineConfig) -> Local<'a> {
     Local {
         ufrag: &credentials.ufrag,
         pwd: &credentials.pwd,
-        fingerprint: transport.shown(),
+        fingerprint: transport.local_fingerprint(),
         setup: transport.setup(),
         candidates: &config.candidates,
         sctp_port: SCTP_PORT,

@@ -1,8 +1,8 @@
-//! When which peer is due: a heap of deadlines, so that nobody is asked who has nothing to do.
+//! A min-heap of peer deadlines, so that the engine never polls idle peers.
 //!
-//! An entry is never moved. A peer that must be woken earlier gets another entry, one that may sleep
-//! longer keeps its own and is asked once in vain; the peer itself remembers which entry counts
-//! (`Peer::scheduled`), the others are dropped when they are the earliest.
+//! Entries are never updated. An earlier deadline adds an entry, and a later deadline causes one
+//! spurious wakeup. `Peer::scheduled` identifies the current entry. Stale entries are dropped when
+//! they reach the top.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -24,12 +24,12 @@ impl Schedule {
         self.heap.len()
     }
 
-    /// The earliest entry, which may turn out not to count.
+    /// Returns the time of the earliest entry, which may be stale.
     pub(super) fn next(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Drops the earliest entries, up to the first one that counts.
+    /// Drops stale entries from the top of the heap.
     pub(super) fn drop_first_while(&mut self, is_stale: impl Fn(Instant, PeerId) -> bool) {
         while let Some(Reverse((at, peer))) = self.heap.peek()
             && is_stale(*at, *peer)
@@ -38,12 +38,12 @@ impl Schedule {
         }
     }
 
-    /// Takes out the earliest entry if it is for exactly this time.
+    /// Pops the earliest entry if its deadline is exactly `at`.
     pub(super) fn pop_at(&mut self, at: Instant) -> Option<PeerId> {
         (self.next()? == at).then(|| self.pop_due(at))?
     }
 
-    /// Takes out a peer whose time has come.
+    /// Pops a peer whose deadline has passed.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<PeerId> {
         if self.next()? > now {
             return None;

@@ -1,4 +1,4 @@
-//! The engine as a whole, with clients that are real below their SDP.
+//! Engine tests with clients that use captured SDP and real ICE, DTLS, SRTP and SCTP.
 
 mod allocations;
 mod proxy;
@@ -17,24 +17,24 @@ use crate::codec::red;
 use crate::command::{Channel, Quirks, Settings};
 use crate::peer::sdp::tests::captures;
 use crate::peer::sdp::{self, Description, Direction};
-use world::{Seen, World, engine_address, nack, rtp, seen, track};
+use world::{ParsedRtp, World, engine_address, nack, rtp, seen, track};
 
 const JS_VIDEO_CID: &str = "1c40ce2e-9acf-467d-b58f-8595be7a2456";
 const JS_AUDIO_CID: &str = "bb08be43-dfa6-4423-9113-aa30e25b48f5";
 const JS_AUDIO_SSRC: u32 = 2_480_357_381;
-/// Header-extension numbers of the captured browser.
+/// RTP header extension ids in the captured browser SDP.
 const MID: u8 = 4;
 const RID: u8 = 10;
 const AUDIO_LEVEL: u8 = 1;
 
-/// A moment in which everything connects.
-const MOMENT: Duration = Duration::from_millis(400);
+/// Enough simulated time for a client to connect.
+const CONNECT_TIME: Duration = Duration::from_millis(400);
 
 fn peer(client: usize) -> PeerId {
     PeerId(client as u64)
 }
 
-/// A browser that publishes audio and simulcast video, connected.
+/// Connects a browser client that publishes audio and simulcast video.
 fn publisher(world: &mut World, engine: usize) -> usize {
     let client = world.client(engine, PeerRole::Single);
     for (sid, kind, cid) in [
@@ -49,7 +49,7 @@ fn publisher(world: &mut World, engine: usize) -> usize {
         world.command(engine, command);
     }
     world.offer(client, captures::JS_V1_BOTH);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     assert!(world.clients[client].is_connected());
     client
 }
@@ -76,7 +76,7 @@ fn audio(number: u16) -> Vec<u8> {
     )
 }
 
-/// One VP8 frame of one packet per layer: `[q, h, f]` are told apart by their last byte.
+/// Builds a single-packet VP8 frame. The last byte identifies the simulcast layer.
 fn video(layer: usize, number: u16) -> Vec<u8> {
     let rid: &[u8] = [b"q", b"h", b"f"][layer];
     let extensions: [(u8, &[u8]); 2] = [(MID, b"7"), (RID, rid)];
@@ -103,7 +103,7 @@ fn video(layer: usize, number: u16) -> Vec<u8> {
     )
 }
 
-/// Sends media for a while, in real time of the world.
+/// Sends audio and video frames, 20 ms of simulated time apart.
 fn play(world: &mut World, client: usize, frames: std::ops::Range<u16>) {
     for number in frames {
         world.send_rtp(client, &audio(number));
@@ -114,8 +114,8 @@ fn play(world: &mut World, client: usize, frames: std::ops::Range<u16>) {
     }
 }
 
-/// Packets that a client got on the section that carries a track.
-fn received(world: &World, client: usize, description: &Description, mid: &str) -> Vec<Seen> {
+/// Returns the packets that a client received on the media section `mid`.
+fn received(world: &World, client: usize, description: &Description, mid: &str) -> Vec<ParsedRtp> {
     let section = description
         .sections
         .iter()
@@ -129,14 +129,14 @@ fn received(world: &World, client: usize, description: &Description, mid: &str) 
         .collect()
 }
 
-fn assert_contiguous(packets: &[Seen], at_least: usize) {
+fn assert_contiguous(packets: &[ParsedRtp], at_least: usize) {
     assert!(packets.len() >= at_least, "{} of {at_least}", packets.len());
     for pair in packets.windows(2) {
         assert_eq!(pair[1].sequence, pair[0].sequence.wrapping_add(1));
     }
 }
 
-/// Asserts that what arrived is what was played, without gaps, and says which layers it came from.
+/// Asserts that the sent media arrived without gaps. Returns the sequence of video layers received.
 fn assert_media(
     world: &World,
     client: usize,
@@ -148,10 +148,10 @@ fn assert_media(
         let found = mids.iter().find(|(_, carried)| **carried == sid);
         found.expect("carried").0.clone()
     };
-    let sound = received(world, client, description, &mid("TR_AM"));
-    assert_contiguous(&sound, 40);
-    // In RED, where each packet carries the one before it as well.
-    for pair in sound.windows(2) {
+    let audio_packets = received(world, client, description, &mid("TR_AM"));
+    assert_contiguous(&audio_packets, 40);
+    // Audio arrives as RED, so each packet also carries the previous payload.
+    for pair in audio_packets.windows(2) {
         let [before, packet] =
             [0, 1].map(|index| red::parse(&pair[index].payload).expect("well formed"));
         let number = |payload: &[u8]| u16::from_be_bytes([payload[1], payload[2]]);
@@ -162,10 +162,10 @@ fn assert_media(
             assert_eq!(earlier, (960, before.primary));
         }
     }
-    let pictures = received(world, client, description, &mid("TR_VC"));
-    assert_contiguous(&pictures, 20);
+    let video_packets = received(world, client, description, &mid("TR_VC"));
+    assert_contiguous(&video_packets, 20);
     let mut layers = Vec::new();
-    for (index, picture) in pictures.iter().enumerate() {
+    for (index, picture) in video_packets.iter().enumerate() {
         assert_eq!(picture.pt, 96);
         let layer = *picture.payload.last().expect("a payload");
         if index == 0 || layers.last() != Some(&layer) {
@@ -182,15 +182,15 @@ fn media_flows_between_v1_clients() {
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
     world.offer(bob, captures::PY_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     assert_eq!(
-        world.happened(|event| matches!(event, Event::Connected { .. })),
+        world.count_events(|event| matches!(event, Event::Connected { .. })),
         2
     );
     world.subscribe(bob, "TR_AM");
     world.subscribe(bob, "TR_VC");
     world.run(Duration::from_millis(20));
-    let asked = world.happened(|event| {
+    let requests = world.count_events(|event| {
         matches!(
             event,
             Event::SectionsNeeded {
@@ -200,7 +200,7 @@ fn media_flows_between_v1_clients() {
             }
         )
     });
-    assert_eq!(asked, 1);
+    assert_eq!(requests, 1);
     let (description, mids) = world.offer(bob, captures::PY_V1_JOIN);
     assert_eq!(mids.len(), 2);
     play(&mut world, alice, 0..100);
@@ -214,17 +214,17 @@ fn media_flows_between_v1_clients() {
         let sid = TrackSid::from(track);
         let is = |found: &TrackSid| *found == sid;
         assert_eq!(
-            world.happened(|e| matches!(e, Event::TrackStarted { track, .. } if is(track))),
+            world.count_events(|e| matches!(e, Event::TrackStarted { track, .. } if is(track))),
             1
         );
         assert_eq!(
-            world.happened(
+            world.count_events(
                 |e| matches!(e, Event::SubscriptionStarted { peer: PeerId(1), track } if is(track))
             ),
             1
         );
     }
-    // The layers' sources became known by their packets.
+    // The engine learned each layer's SSRC from its packets.
     let described = world
         .events
         .iter()
@@ -248,7 +248,7 @@ fn media_flows_between_v1_clients() {
     );
     assert!(
         !world.clients[alice].rtcp.is_empty(),
-        "the publisher hears of its packets"
+        "the publisher receives RTCP feedback"
     );
 }
 
@@ -259,7 +259,7 @@ fn media_flows_to_v0_clients() {
     let bob = world.client(0, PeerRole::Subscriber);
     let (offer, mids) = world.answer(bob);
     assert_eq!((offer.sections.len(), mids.len()), (1, 0));
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     assert!(world.clients[bob].is_connected());
     world.subscribe(bob, "TR_AM");
     world.subscribe(bob, "TR_VC");
@@ -267,7 +267,7 @@ fn media_flows_to_v0_clients() {
     assert_eq!((offer.sections.len(), mids.len()), (3, 2));
     play(&mut world, alice, 0..100);
     assert_media(&world, bob, &offer, &mids);
-    // Unsubscribed, it falls silent and is offered as inactive.
+    // After unsubscribing, the video stops and its section is offered as inactive.
     let unsubscribe = Command::Unsubscribe {
         peer: peer(bob),
         track: "TR_VC".into(),
@@ -281,7 +281,7 @@ fn media_flows_to_v0_clients() {
         .find(|s| s.media == sdp::Media::Video)
         .expect("video");
     assert_eq!(video.direction, Direction::Inactive);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let before = world.clients[bob].rtp.len();
     play(&mut world, alice, 100..110);
     let after = world.clients[bob].rtp[before..].iter().map(|p| seen(p).pt);
@@ -289,15 +289,15 @@ fn media_flows_to_v0_clients() {
 }
 
 #[test]
-fn a_track_subscribed_before_it_is_published_arrives() {
+fn subscriber_receives_a_track_published_after_it_subscribed() {
     let mut world = World::new(1);
     let bob = world.client(0, PeerRole::Single);
     world.subscribe(bob, "TR_AM");
     world.offer(bob, captures::JS_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let alice = publisher(&mut world, 0);
     world.run(Duration::from_millis(20));
-    let asked = world.happened(|event| {
+    let requests = world.count_events(|event| {
         matches!(
             event,
             Event::SectionsNeeded {
@@ -306,14 +306,14 @@ fn a_track_subscribed_before_it_is_published_arrives() {
             }
         )
     });
-    assert_eq!(asked, 1);
+    assert_eq!(requests, 1);
     let (description, mids) = world.offer(bob, captures::JS_V1_JOIN);
     play(&mut world, alice, 0..20);
     let mid = mids.keys().next().expect("a section");
     assert_contiguous(&received(&world, bob, &description, mid), 15);
 }
 
-/// What the log makes of a described track.
+/// Returns a track with its negotiated codecs, as the Raft log would replicate it.
 fn replicated(world: &World, sid: &str) -> Box<Track> {
     let kind = if sid == "TR_AM" {
         Kind::Audio
@@ -363,7 +363,7 @@ fn relay(world: &mut World) {
 }
 
 #[test]
-fn a_relay_carries_tracks_to_another_engine() {
+fn track_is_relayed_to_a_subscriber_on_another_engine() {
     let mut world = World::new(2);
     link(&mut world);
     let alice = publisher(&mut world, 0);
@@ -372,12 +372,12 @@ fn a_relay_carries_tracks_to_another_engine() {
     world.subscribe(bob, "TR_AM");
     world.subscribe(bob, "TR_VC");
     relay(&mut world);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let (description, mids) = world.offer(bob, captures::NODE_V1_JOIN);
     assert_eq!(mids.len(), 2);
     play(&mut world, alice, 0..150);
     assert_media(&world, bob, &description, &mids);
-    let started = world.happened(|e| {
+    let started = world.count_events(|e| {
         matches!(
             e,
             Event::RelayStarted {
@@ -389,7 +389,7 @@ fn a_relay_carries_tracks_to_another_engine() {
     assert_eq!(started, 2);
     let relays = world.engines[0].stats(world.now).router.relays;
     assert_eq!(relays.len(), 2, "each track crosses once");
-    // Ended at the origin, it ends there.
+    // Unpublishing the track ends its relay.
     for engine in 0..2 {
         world.command(
             engine,
@@ -403,7 +403,7 @@ fn a_relay_carries_tracks_to_another_engine() {
 }
 
 #[test]
-fn a_relay_repairs_its_losses() {
+fn relay_retransmits_lost_packets() {
     let mut world = World::new(2);
     link(&mut world);
     let alice = publisher(&mut world, 0);
@@ -411,17 +411,17 @@ fn a_relay_repairs_its_losses() {
     world.offer(bob, captures::NODE_V1_JOIN);
     world.subscribe(bob, "TR_AM");
     relay(&mut world);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let (description, mids) = world.offer(bob, captures::NODE_V1_JOIN);
     play(&mut world, alice, 0..30);
     world.relay_losses = 3;
     play(&mut world, alice, 30..120);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     assert_eq!(world.relay_losses, 0);
     let mid = mids.keys().next().expect("a section");
-    let mut sound = received(&world, bob, &description, mid);
-    sound.sort_by_key(|packet| packet.timestamp);
-    assert_contiguous(&sound, 110);
+    let mut audio_packets = received(&world, bob, &description, mid);
+    audio_packets.sort_by_key(|packet| packet.timestamp);
+    assert_contiguous(&audio_packets, 110);
 }
 
 #[test]
@@ -430,10 +430,10 @@ fn data_channels_carry_messages_both_ways() {
     let now = |world: &World| world.now;
     let alice = world.client(0, PeerRole::Single);
     world.offer(alice, captures::JS_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let at = now(&world);
     world.clients[alice].data(at, |_| ());
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let at = now(&world);
     let stats = world.engines[0].stats(at).discards;
     world.clients[alice].data(at, |sctp| {
@@ -441,10 +441,10 @@ fn data_channels_carry_messages_both_ways() {
         sctp.open(at, 1, Channel::Lossy);
         sctp.open(at, 3, Channel::Reliable);
     });
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     for wanted in [Channel::Lossy, Channel::Reliable] {
         let open = |event: &Event| matches!(event, Event::ChannelOpen { channel, .. } if *channel == wanted);
-        assert_eq!(world.happened(open), 1);
+        assert_eq!(world.count_events(open), 1);
     }
     let at = now(&world);
     world.clients[alice].data(at, |sctp| sctp.send(at, 3, b"up"));
@@ -455,30 +455,30 @@ fn data_channels_carry_messages_both_ways() {
         share: None,
     };
     world.command(0, down);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let up = |event: &Event| matches!(event, Event::Data { channel: Channel::Reliable, payload, .. } if &payload[..] == b"up");
-    assert_eq!(world.happened(up), 1);
+    assert_eq!(world.count_events(up), 1);
     let at = now(&world);
     let received = world.clients[alice].data(at, |sctp| sctp.received.clone());
     assert_eq!(received, [(3, bytes::Bytes::from_static(b"down"))]);
 }
 
 #[test]
-fn an_ice_restart_of_the_client_keeps_media_flowing_on_the_new_path() {
+fn media_moves_to_the_new_path_after_client_ice_restart() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
     world.subscribe(bob, "TR_AM");
     let (_, mids) = world.offer(bob, captures::PY_V1_JOIN);
     assert_eq!(mids.len(), 1);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     play(&mut world, alice, 0..10);
     let now = world.now;
     world.clients[bob].move_to(now, ([10, 0, 9, 9], 6000).into(), "movedUFRAG");
     let (description, mids) = world.offer(bob, captures::PY_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let connected = |e: &Event| matches!(e, Event::Connected { peer: PeerId(1) });
-    assert_eq!(world.happened(connected), 2);
+    assert_eq!(world.count_events(connected), 2);
     let before = world.clients[bob].rtp.len();
     play(&mut world, alice, 10..40);
     assert!(world.clients[bob].rtp.len() >= before + 25);
@@ -487,30 +487,30 @@ fn an_ice_restart_of_the_client_keeps_media_flowing_on_the_new_path() {
 }
 
 #[test]
-fn a_resumed_v0_subscriber_is_offered_new_credentials() {
+fn resumed_v0_subscriber_is_offered_new_ice_credentials() {
     let mut world = World::new(1);
     let bob = world.client(0, PeerRole::Subscriber);
     let (first, _) = world.answer(bob);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     world.command(0, Command::RestartIce { peer: peer(bob) });
     let now = world.now;
     world.clients[bob].move_to(now, ([10, 0, 9, 9], 6000).into(), "movedUFRAG");
     let (second, _) = world.answer(bob);
     let ufrag = |description: &Description| description.bundle_transport().ufrag;
     assert_ne!(ufrag(&first), ufrag(&second));
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let connected = |e: &Event| matches!(e, Event::Connected { .. });
-    assert_eq!(world.happened(connected), 2);
+    assert_eq!(world.count_events(connected), 2);
 }
 
 #[test]
-fn a_quiet_peer_is_sent_nothing_until_it_is_served_again() {
+fn suspended_peer_receives_nothing_until_resumed() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
     world.subscribe(bob, "TR_AM");
     world.offer(bob, captures::PY_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     play(&mut world, alice, 0..10);
     let before = world.clients[bob].rtp.len();
     assert!(before > 0);
@@ -528,14 +528,14 @@ fn a_quiet_peer_is_sent_nothing_until_it_is_served_again() {
 }
 
 #[test]
-fn a_closed_peer_leaves_nothing_behind() {
+fn closing_peers_clears_all_engine_tables() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
     world.subscribe(bob, "TR_AM");
     world.subscribe(bob, "TR_unknown");
     world.offer(bob, captures::PY_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     play(&mut world, alice, 0..5);
     for client in [alice, bob] {
         world.command(0, Command::ClosePeer { peer: peer(client) });
@@ -543,23 +543,23 @@ fn a_closed_peer_leaves_nothing_behind() {
     let engine = &world.engines[0];
     assert!(engine.peers.is_empty() && engine.ufrags.is_empty());
     assert_eq!((engine.addresses.len(), engine.tracks.len()), (0, 0));
-    // What the clients still send is counted, no more.
+    // Packets from closed peers are discarded and counted.
     world.run(Duration::from_secs(1));
     let discards = world.engines[0].stats(world.now).discards;
     assert!(discards.get(Discard::UnknownPeer) > 0);
 }
 
 #[test]
-fn a_forged_source_address_does_not_take_a_live_peers_place() {
+fn spoofed_source_address_does_not_displace_a_connected_peer() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let mallory = world.client(0, PeerRole::Single);
     world.offer(mallory, captures::PY_V1_JOIN);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     let target = world.clients[alice].address;
     let now = world.now;
     world.clients[mallory].move_to(now, target, "themUFRAG");
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     assert_eq!(
         world.engines[0].addresses.get(target.into()),
         Some(peer(alice))
@@ -567,24 +567,24 @@ fn a_forged_source_address_does_not_take_a_live_peers_place() {
 }
 
 #[test]
-fn too_many_peers_fail_alone_and_silence_is_noticed() {
+fn peer_fails_above_the_peer_limit_or_on_answer_timeout() {
     let mut world = World::new(1);
     for _ in 0..8 {
         world.client(0, PeerRole::Publisher);
     }
     let failed = |e: &Event| matches!(e, Event::Failed { .. });
-    assert_eq!(world.happened(failed), 0);
+    assert_eq!(world.count_events(failed), 0);
     world.client(0, PeerRole::Publisher);
-    assert_eq!(world.happened(failed), 1);
-    // A v0 subscriber that never answers is given up.
+    assert_eq!(world.count_events(failed), 1);
+    // A v0 subscriber that never answers times out.
     let mut world = World::new(1);
     world.client(0, PeerRole::Subscriber);
     world.run(Duration::from_secs(16));
-    assert_eq!(world.happened(failed), 1);
+    assert_eq!(world.count_events(failed), 1);
 }
 
 #[test]
-fn refused_descriptions_say_why() {
+fn invalid_sdp_offer_is_refused_with_a_reason() {
     let mut world = World::new(1);
     let alice = world.client(0, PeerRole::Single);
     let offer = Command::Offer {
@@ -601,20 +601,20 @@ fn refused_descriptions_say_why() {
     world.command(0, answer);
     for (number, text) in [
         (3, "the description does not begin with v=0"),
-        (4, "does not take answers"),
+        (4, "does not accept answers"),
     ] {
         let refused = |event: &Event| {
             matches!(event, Event::DescriptionRefused { id, reason, .. }
                 if *id == number && reason.contains(text))
         };
-        assert_eq!(world.happened(refused), 1, "{text}");
+        assert_eq!(world.count_events(refused), 1, "{text}");
     }
-    // The peer is none the worse for it.
+    // The peer still accepts a valid offer.
     world.offer(alice, captures::JS_V1_JOIN);
 }
 
 #[test]
-fn unlikely_datagrams_and_commands_do_no_harm() {
+fn invalid_datagrams_and_commands_leave_the_peer_connected() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let from = world.clients[alice].address;
@@ -626,17 +626,17 @@ fn unlikely_datagrams_and_commands_do_no_harm() {
         }
     }
     assert!(world.engines[0].stats(now).discards.total() > 1000);
-    let nobody = PeerId(99);
+    let unknown = PeerId(99);
     let settings = Settings::default();
     for command in [
-        Command::ClosePeer { peer: nobody },
-        Command::RestartIce { peer: nobody },
+        Command::ClosePeer { peer: unknown },
+        Command::RestartIce { peer: unknown },
         Command::Unsubscribe {
-            peer: nobody,
+            peer: unknown,
             track: "TR_x".into(),
         },
         Command::Subscribe {
-            peer: nobody,
+            peer: unknown,
             track: "TR_x".into(),
             stream: String::new(),
             settings,
@@ -663,7 +663,7 @@ fn unlikely_datagrams_and_commands_do_no_harm() {
     ] {
         world.command(0, command);
     }
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     play(&mut world, alice, 0..3);
     assert_eq!(world.engines[0].stats(world.now).peers_connected, 1);
 }

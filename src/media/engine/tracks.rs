@@ -1,6 +1,6 @@
-//! What the engine must know of tracks to negotiate them: kind, codec, and who wants them.
+//! Per-track state for negotiation: kind, codec and subscribers.
 //!
-//! Commands of different sessions come in any order, so a track may be wanted before it is known.
+//! Commands of different sessions arrive in any order, so a subscription may precede its track.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +10,18 @@ use flotilla_model::track::{Kind, Track, TrackCodec};
 use crate::command::PeerId;
 use crate::peer::sdp::codec::Format;
 
-/// One track.
+/// The negotiation state of one track.
 #[derive(Default)]
 pub(super) struct Entry {
-    /// Known once the track is published or relayed here.
+    /// Audio or video. `None` until the track is published or relayed here.
     pub(super) kind: Option<Kind>,
-    /// Known once the publisher's section is negotiated.
+    /// The codec. `None` until the publisher's section is negotiated.
     pub(super) format: Option<Format>,
-    /// Its sound has two channels.
+    /// Whether the track is stereo audio.
     pub(super) is_stereo: bool,
     /// The local publisher.
     pub(super) publisher: Option<PeerId>,
-    /// Who wants it, with the stream id for its msid.
+    /// The subscribers, each with the stream id for its `a=msid`.
     pub(super) subscribers: Vec<(PeerId, String)>,
 }
 
@@ -35,7 +35,7 @@ impl Tracks {
         self.map.get(track)
     }
 
-    /// A track is published or relayed here.
+    /// Registers a published or relayed track.
     pub(super) fn announce(&mut self, track: &Track, publisher: Option<PeerId>) {
         let entry = self.map.entry(track.sid.clone()).or_default();
         entry.kind = Some(track.kind);
@@ -44,7 +44,7 @@ impl Tracks {
         entry.format = format(&track.codecs).or(entry.format);
     }
 
-    /// Takes a track's codec over from its description. Says whether it is news.
+    /// Updates a track's codec. Returns true if it changed.
     pub(super) fn describe(&mut self, track: &TrackSid, codecs: &[TrackCodec]) -> bool {
         match (self.map.get_mut(track), format(codecs)) {
             (Some(entry), Some(format)) => entry.format.replace(format) != Some(format),
@@ -52,7 +52,7 @@ impl Tracks {
         }
     }
 
-    /// A peer wants a track.
+    /// Adds a subscriber to a track, or updates its stream id.
     pub(super) fn subscribe(&mut self, track: &TrackSid, peer: PeerId, stream: String) {
         let entry = self.map.entry(track.clone()).or_default();
         match entry
@@ -65,7 +65,7 @@ impl Tracks {
         }
     }
 
-    /// A peer no longer wants a track.
+    /// Removes a subscriber from a track.
     pub(super) fn unsubscribe(&mut self, track: &TrackSid, peer: PeerId) {
         if let Some(entry) = self.map.get_mut(track) {
             entry
@@ -77,12 +77,11 @@ impl Tracks {
         }
     }
 
-    /// Ends a track.
     pub(super) fn remove(&mut self, track: &TrackSid) -> Option<Entry> {
         self.map.remove(track)
     }
 
-    /// A peer is gone: it wants nothing and what it published has no source.
+    /// Removes a peer's subscriptions and marks its tracks as unpublished.
     pub(super) fn remove_peer(&mut self, peer: PeerId) {
         self.map.retain(|_, entry| {
             entry

@@ -1,4 +1,4 @@
-//! Where the router's packets leave: sealed with the peer's keys right in the transmit queue.
+//! The router's output. Packets are written into the transmit queue and SRTP-protected in place.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
 use crate::prefetch::prefetch;
 use crate::transmit::TransmitQueue;
 
-/// The engine's peers as the router sees them.
+/// Implements the router's [`Wire`] over the engine's peers and transmit queue.
 pub(crate) struct PeerWire<'a> {
     peers: &'a mut IdMap<PeerId, Box<Peer>>,
     transmits: &'a mut TransmitQueue,
@@ -25,12 +25,12 @@ impl<'a> PeerWire<'a> {
         Self { peers, transmits }
     }
 
-    /// `None` if the peer is not connected.
+    /// Returns a peer's SRTP writer, or `None` if the peer is disconnected or suspended.
     #[inline]
-    fn sealer(&mut self, peer: PeerId) -> Option<Sealer<'_>> {
+    fn srtp_writer(&mut self, peer: PeerId) -> Option<SrtpWriter<'_>> {
         let peer = self.peers.get_mut(&peer)?;
         let to = peer.transport.destination().filter(|_| !peer.quiet)?;
-        Some(Sealer {
+        Some(SrtpWriter {
             to,
             video_types: if to.kind.is_connection() {
                 peer.video_types
@@ -43,18 +43,19 @@ impl<'a> PeerWire<'a> {
     }
 }
 
-/// What packets to one peer need.
-struct Sealer<'a> {
+/// Protects and queues packets for one peer.
+struct SrtpWriter<'a> {
     to: Path,
-    /// A bit for each payload type that is marked as video in the queue.
+    /// Bitmask of the payload types that carry video. Their packets are flagged as video in the
+    /// transmit queue.
     video_types: u128,
     sender: &'a mut SrtpSender,
     transmits: &'a mut TransmitQueue,
 }
 
-impl Sealer<'_> {
-    /// Writes a packet into the next place of the queue and seals it there with the peer's keys.
-    /// Nothing is sent if `write` gives nothing.
+impl SrtpWriter<'_> {
+    /// Writes a packet into the next queue slot and protects it in place. Sends nothing if `write`
+    /// returns 0.
     #[inline]
     fn seal(
         &mut self,
@@ -73,28 +74,30 @@ impl Sealer<'_> {
                 }
             }
         });
-        // RTCP looks like a payload type that is never negotiated (RFC 5761 §4).
+        // RTCP is never flagged as video, because its packet types map to payload types that are
+        // never negotiated (RFC 5761 §4).
         if is_queued && self.video_types >> payload_type & 1 == 1 {
             self.transmits.mark_video();
         }
     }
 }
 
-impl RtpSink for Option<Sealer<'_>> {
+impl RtpSink for Option<SrtpWriter<'_>> {
     #[inline]
     fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize) {
-        if let Some(sealer) = self {
-            sealer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::protect_rtp);
+        if let Some(srtp_writer) = self {
+            srtp_writer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::protect_rtp);
         }
     }
 }
 
-/// Datagrams of one fan-out: enough to make system calls few. Batches that fit into the core's own cache were a
-/// sixth slower at 120,000 packets per second.
-const BATCH: usize = 512;
+/// Number of datagrams that fan-out queues before they are sent, large enough to amortize system
+/// calls. Smaller batches that fit the per-core CPU cache were about 17% slower at 120,000 packets
+/// per second.
+const FAN_OUT_BATCH: usize = 512;
 
 impl Wire for PeerWire<'_> {
-    fn locate(&self, ids: impl Iterator<Item = PeerId>) {
+    fn prefetch_lookups(&self, ids: impl Iterator<Item = PeerId>) {
         let peers = ids.filter_map(|id| self.peers.get(&id));
         peers.for_each(|peer| prefetch(&peer.quiet));
     }
@@ -107,27 +110,27 @@ impl Wire for PeerWire<'_> {
     }
 
     fn is_full(&self) -> bool {
-        self.transmits.datagrams().len() >= BATCH || self.transmits.is_nearly_full()
+        self.transmits.datagrams().len() >= FAN_OUT_BATCH || self.transmits.is_nearly_full()
     }
 
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        self.sealer(peer).send(write);
+        self.srtp_writer(peer).send(write);
     }
 
     #[inline]
     fn sink(&mut self, peer: PeerId) -> impl RtpSink {
-        self.sealer(peer)
+        self.srtp_writer(peer)
     }
 
     fn repeat_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        if let Some(mut sealer) = self.sealer(peer) {
-            sealer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::repeat_rtp);
+        if let Some(mut srtp_writer) = self.srtp_writer(peer) {
+            srtp_writer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::repeat_rtp);
         }
     }
 
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        if let Some(mut sealer) = self.sealer(peer) {
-            sealer.seal(RTCP_OVERHEAD_MAX, write, SrtpSender::protect_rtcp);
+        if let Some(mut srtp_writer) = self.srtp_writer(peer) {
+            srtp_writer.seal(RTCP_OVERHEAD_MAX, write, SrtpSender::protect_rtcp);
         }
     }
 

@@ -16,8 +16,8 @@ pub struct ExtensionIds {
     pub repaired_rid: Option<u8>,
     /// `urn:ietf:params:rtp-hdrext:ssrc-audio-level` (RFC 6464).
     pub audio_level: Option<u8>,
-    /// `http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01`. Receive only:
-    /// subscribers are paced by REMB.
+    /// `http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01`. Used only on
+    /// inbound packets, because congestion control towards subscribers uses REMB.
     pub twcc: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/abs-send-time`.
     pub abs_send_time: Option<u8>,
@@ -74,7 +74,7 @@ pub struct Feedback {
     pub remb: bool,
 }
 
-/// A section on which the peer sends us a track.
+/// A negotiated SDP media section on which the server receives a track from the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReceiveSection {
     /// Media section id.
@@ -98,7 +98,7 @@ pub struct ReceiveSection {
     pub feedback: Feedback,
 }
 
-/// A section on which we send the peer a track.
+/// A negotiated SDP media section on which the server sends a track to the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SendSection {
     /// Media section id.
@@ -111,7 +111,7 @@ pub struct SendSection {
     pub pt: u8,
     /// Payload type for retransmissions, if negotiated.
     pub rtx_pt: Option<u8>,
-    /// SSRC to send. A section that is reused for another track needs a fresh one.
+    /// The outbound SSRC. A media section that is reused for another track needs a new SSRC.
     pub ssrc: u32,
     /// SSRC for retransmissions; ignored without `rtx_pt`.
     pub rtx_ssrc: u32,

@@ -16,8 +16,8 @@ const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
 /// Routing state of one peer connection.
 pub struct Peer {
-    /// Sender SSRC of our RTCP feedback. It is new on each node, because a previous home used the
-    /// same SRTCP keys.
+    /// Sender SSRC of the RTCP feedback to this peer. Each home picks a new SSRC, because reusing
+    /// one with the same SRTCP keys could repeat a nonce.
     pub ssrc: u32,
     /// Whether the transport is connected.
     pub is_connected: bool,
@@ -29,9 +29,10 @@ pub struct Peer {
     pub any_ssrc: u32,
     /// Sections on which the router sends to the peer.
     pub sections: Vec<SendSection>,
-    /// Track hashes by outbound media or RTX SSRC.
+    /// Maps each outbound media or RTX SSRC to the hash of its track's sid.
     pub sent: IdMap<u32, u64>,
-    /// Outbound streams of the previous home, restored when their subscriptions are bound.
+    /// Outbound RTP state from the previous home. Each entry is applied once its subscription has a
+    /// negotiated media section.
     pub restored_streams: Vec<SentStream>,
     /// When the connection was restored on this node.
     pub restored_at: Option<Instant>,

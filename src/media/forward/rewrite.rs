@@ -134,11 +134,12 @@ impl Template {
         &self,
         buffer: &mut [u8],
         fields: Fields,
-        carried: &ForwardedExtensions,
+        extensions: &ForwardedExtensions,
         abs_send_time: [u8; 3],
     ) {
         let len = self.header_len();
-        // A fixed-length copy avoids a `memcpy` call. The payload overwrites the excess.
+        // Copy the whole fixed-size template, which avoids a `memcpy` call. The payload later
+        // overwrites the bytes beyond the header.
         match buffer.first_chunk_mut() {
             Some(start) => *start = self.bytes,
             None => buffer[..len].copy_from_slice(&self.bytes[..len]),
@@ -150,14 +151,14 @@ impl Template {
         fill(
             buffer,
             self.audio_level_at,
-            carried.audio_level.map(|v| [v]),
+            extensions.audio_level.map(|v| [v]),
         );
         fill(
             buffer,
             self.video_orientation_at,
-            carried.video_orientation.map(|v| [v]),
+            extensions.video_orientation.map(|v| [v]),
         );
-        fill(buffer, self.playout_delay_at, carried.playout_delay);
+        fill(buffer, self.playout_delay_at, extensions.playout_delay);
     }
 
     /// Returns the outbound payload length, or `None` if the packet's redundant RED block is no
@@ -230,9 +231,9 @@ pub struct SharedPacket<'a> {
 }
 
 impl<'a> SharedPacket<'a> {
-    /// Returns a packet if the ring still holds it. `epoch` is the router's start time.
+    /// Returns a packet if the ring still holds it. `started_at` is the router's start time.
     #[must_use]
-    pub fn find(ring: &'a Ring, sequence: u64, epoch: Instant) -> Option<Self> {
+    pub fn find(ring: &'a Ring, sequence: u64, started_at: Instant) -> Option<Self> {
         let (stored, payload) = ring.get(sequence)?;
         let redundant = if stored.carries_redundant {
             let before = ring.get(sequence - 1);
@@ -245,7 +246,7 @@ impl<'a> SharedPacket<'a> {
             stored,
             payload,
             redundant,
-            abs_send_time: abs_send_time(epoch, stored.arrived),
+            abs_send_time: abs_send_time(started_at, stored.arrived),
         })
     }
 }
@@ -259,8 +260,8 @@ pub fn abs_send_time(start: Instant, at: Instant) -> [u8; 3] {
     bytes
 }
 
-/// Writes a packet with the offsets of `segment` applied. Returns its length, or 0 if it does not
-/// fit.
+/// Writes an RTP packet, with its sequence number and timestamp shifted by the offsets in
+/// `segment`. Returns its length, or 0 if it does not fit.
 pub fn write_media(
     buffer: &mut [u8],
     template: &Template,
@@ -279,7 +280,12 @@ pub fn write_media(
     let Some(end) = end.filter(|end| *end <= buffer.len()) else {
         return 0;
     };
-    template.write(buffer, fields, &packet.stored.carried, packet.abs_send_time);
+    template.write(
+        buffer,
+        fields,
+        &packet.stored.extensions,
+        packet.abs_send_time,
+    );
     template.write_payload(&mut buffer[start..end], segment, packet);
     end
 }
@@ -343,7 +349,7 @@ pub fn write_repair(
     let Some(end) = end.filter(|end| *end <= buffer.len()) else {
         return 0;
     };
-    template.write(buffer, fields, &packet.stored.carried, now);
+    template.write(buffer, fields, &packet.stored.extensions, now);
     let original = segment.sent(packet.stored.sequence) as u16;
     buffer[start - 2..start].copy_from_slice(&original.to_be_bytes());
     template.write_payload(&mut buffer[start..end], segment, packet);
@@ -392,7 +398,7 @@ mod tests {
             is_key_frame: true,
             is_frame_start: true,
             codec: Codec::Vp8,
-            carried: ForwardedExtensions {
+            extensions: ForwardedExtensions {
                 video_orientation: Some(3),
                 ..ForwardedExtensions::default()
             },
@@ -414,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn write_media_rewrites_header_extensions_and_vp8_descriptor() {
+    fn forwarded_packet_has_rewritten_header_extensions_and_vp8_descriptor() {
         let now = crate::test_epoch();
         let stored = stored(now);
         let shared = SharedPacket {
@@ -434,9 +440,9 @@ mod tests {
         assert_eq!(header.ssrc, 0x0102_0304);
         let (profile, elements) = header.extension.expect("negotiated");
         let elements = &buffer[elements];
-        let (identity, carried) = extension::read(&section().extensions, profile, elements);
+        let (identity, extensions) = extension::read(&section().extensions, profile, elements);
         assert_eq!(identity.mid, Some(&b"12"[..]));
-        assert_eq!(carried, stored.carried);
+        assert_eq!(extensions, stored.extensions);
         assert!(extension::elements(profile, elements).any(|e| e == (2, &[1, 2, 3][..])));
         let payload = &buffer[header.payload];
         let descriptor = vp8::Descriptor::parse(payload).expect("well formed");

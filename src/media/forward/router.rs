@@ -28,7 +28,7 @@ use crate::receive::demux::Section;
 use crate::relay::link::{Link, Local};
 use crate::relay::message::write_proxied;
 use crate::relay::proxy::ProxyHeader;
-use crate::relay::transit::{Course, Passage};
+use crate::relay::transit::{TransitHeader, TransitKey};
 use crate::rtp::twcc::Arrivals;
 use crate::stats::{Stats, TrackSource, Traffic};
 use crate::takeover::snapshot::path::{STREAMS_MAX, SentStream};
@@ -79,7 +79,7 @@ pub struct TrackView<'a> {
 pub struct Router {
     config: RouterConfig,
     /// The router's start time, the origin of abs-send-time and TWCC timestamps.
-    epoch: Instant,
+    started_at: Instant,
     rng: ChaCha8Rng,
     peers: IdMap<PeerId, Peer>,
     tracks: Slab<Track>,
@@ -88,20 +88,21 @@ pub struct Router {
     /// Peers with inbound sections. Only these get RTCP feedback on each tick.
     publishers: IdSet<PeerId>,
     links: IdMap<NodeId, Link>,
-    /// Remote nodes by the key tag in their relay packets.
+    /// Maps the key identifier (tag) in a relay packet's header to the sending node.
     tags: IdMap<u32, NodeId>,
-    /// Keys of detours through this node, at most one per pair of links.
-    transit_keys: BTreeMap<Course, Passage>,
-    packets_passed_on: u64,
+    /// Keys that authenticate packets taking a detour through this node, at most one per source and
+    /// destination.
+    transit_keys: BTreeMap<TransitHeader, TransitKey>,
+    transit_packets: u64,
     /// Source node, header and byte range of the proxied datagram in the last relay packet.
     proxied: Option<(NodeId, ProxyHeader, Range<usize>)>,
     timers: Timers,
-    /// Keys of tracks with packets pending fan-out, oldest first.
-    waiting: VecDeque<usize>,
+    /// Indices in `tracks` of the tracks whose packets await fan-out, oldest first.
+    pending: VecDeque<usize>,
     events: VecDeque<Event>,
     discards: DiscardCounts,
-    /// Traffic of removed tracks.
-    ended: Traffic,
+    /// Accumulated traffic counters of tracks that have been removed.
+    removed_traffic: Traffic,
 }
 
 impl Router {
@@ -111,7 +112,7 @@ impl Router {
         let rng = ChaCha8Rng::from_seed(config.seed);
         Self {
             config,
-            epoch: now,
+            started_at: now,
             rng,
             peers: IdMap::default(),
             tracks: Slab::new(),
@@ -121,18 +122,18 @@ impl Router {
             links: IdMap::default(),
             tags: IdMap::default(),
             transit_keys: BTreeMap::new(),
-            packets_passed_on: 0,
+            transit_packets: 0,
             proxied: None,
             timers: Timers::new(now),
-            waiting: VecDeque::with_capacity(64),
+            pending: VecDeque::with_capacity(64),
             events: VecDeque::with_capacity(64),
             discards: DiscardCounts::default(),
-            ended: Traffic::default(),
+            removed_traffic: Traffic::default(),
         }
     }
 
-    /// Replaces the sections on which a peer sends to us. Streams already identified stay known as
-    /// long as their section carries the same track.
+    /// Replaces the media sections received from a peer. Learned SSRCs are kept for each section
+    /// whose track is unchanged.
     pub fn set_receive(&mut self, now: Instant, peer: PeerId, sections: Vec<ReceiveSection>) {
         let mut known = Vec::with_capacity(sections.len());
         for negotiated in sections {
@@ -165,7 +166,7 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Replaces the sections on which we send to a peer.
+    /// Replaces the negotiated media sections on which the router sends to a peer.
     pub fn set_send(&mut self, now: Instant, peer: PeerId, sections: Vec<SendSection>) {
         let state = self
             .peers
@@ -217,7 +218,8 @@ impl Router {
         }
     }
 
-    /// Returns the send position of each stream to a peer. See [`Subscription::sent`].
+    /// Returns the outbound RTP state of each stream sent to a peer, for a checkpoint. See
+    /// [`Subscription::sent`].
     #[must_use]
     pub fn sent(&self, now: Instant, peer: PeerId) -> Vec<SentStream> {
         let Some(state) = self.peers.get(&peer) else {
@@ -232,8 +234,8 @@ impl Router {
         streams.take(STREAMS_MAX).collect()
     }
 
-    /// Pauses a peer's streams whose SSRC has no send credit, and resumes the others. Returns true
-    /// if any stream is paused.
+    /// Pauses the streams to a peer for which `is_blocked(ssrc)` reports that the SRTP index limit
+    /// is reached, and resumes the others. Returns true if any stream is paused.
     pub fn block_streams(&mut self, peer: PeerId, is_blocked: impl Fn(u32) -> bool) -> bool {
         let mut is_any_blocked = false;
         for section in self
@@ -253,7 +255,8 @@ impl Router {
         is_any_blocked
     }
 
-    /// Restores a peer's outbound streams after a takeover. Each resumes once its section is bound.
+    /// Restores a peer's outbound streams after a takeover. Each stream resumes once its
+    /// subscription has a negotiated media section.
     pub fn restore(&mut self, now: Instant, peer: PeerId, streams: Vec<SentStream>) {
         let state = self
             .peers
@@ -270,7 +273,7 @@ impl Router {
         }
     }
 
-    /// Returns the key of a track, and creates the track if necessary.
+    /// Returns a track's index in `tracks`, and creates the track if necessary.
     fn track_or_new(&mut self, sid: &TrackSid, kind: Kind) -> usize {
         if let Some(key) = self.by_sid.get(sid) {
             return *key;
@@ -286,7 +289,7 @@ impl Router {
     fn remove_if_unused(&mut self, key: usize) {
         if self.tracks.get(key).is_some_and(Track::is_unused) {
             let track = self.tracks.remove(key);
-            self.ended += track.traffic();
+            self.removed_traffic += track.traffic();
             self.by_sid.remove(&track.sid);
             self.by_hash.remove(&track.reference.hash);
         }
@@ -317,7 +320,7 @@ impl Router {
     pub fn unpublish(&mut self, _now: Instant, track: &TrackSid) {
         if let Some(key) = self.by_sid.remove(track) {
             let track = self.tracks.remove(key);
-            self.ended += track.traffic();
+            self.removed_traffic += track.traffic();
             self.by_hash.remove(&track.reference.hash);
             self.timers.run_soon();
         }
@@ -389,9 +392,9 @@ impl Router {
 
     /// Restarts video for a peer that has connected after a takeover.
     ///
-    /// Requests key frames of its published layers before their first packet arrives, and urgent
-    /// key frames for its subscriptions. Reports the desired quality again, because the previous
-    /// home's last report is unknown.
+    /// Immediately requests key frames for the tracks that the peer publishes or subscribes to.
+    /// Also reports the desired quality of its published tracks again, because the previous home's
+    /// last report is unknown.
     pub fn peer_resumed(&mut self, now: Instant, peer_id: PeerId) {
         let Some(peer) = self.peers.get_mut(&peer_id) else {
             return;
@@ -403,8 +406,8 @@ impl Router {
                 .filter(|t| t.kind == Kind::Video && t.source == TrackSource::Local(peer_id))
                 .and_then(|track| track.layers.get_mut(binding.layer));
             if let Some(layer) = layer.filter(|layer| layer.stream.ssrc == 0) {
-                // Assume that the layer is live. Layer selection corrects this if only other layers
-                // arrive.
+                // Assume that the publisher still sends this layer. The flag is cleared later if
+                // packets arrive only on other layers.
                 layer.stream.ssrc = ssrc;
                 layer.is_live = true;
                 peer.any_ssrc = ssrc;
@@ -543,11 +546,11 @@ impl Router {
         self.counted(result)
     }
 
-    /// Handles a sealed relay packet. The key identifies the sender; the source address is ignored.
-    /// [`Self::forward`] then sends its media to subscribers.
+    /// Handles an encrypted relay packet. Its encryption key identifies the sending node, and the
+    /// source address is ignored. [`Self::forward`] then sends the media to subscribers.
     ///
     /// # Errors
-    /// The discard reason, already counted.
+    /// The discard reason, already counted in [`Stats::discards`].
     pub fn handle_relay<W: Wire>(
         &mut self,
         now: Instant,
@@ -573,7 +576,7 @@ impl Router {
     }
 
     /// Sends a proxied client datagram to another node. Does nothing without a link.
-    pub fn carry<W: Wire>(
+    pub fn send_proxied<W: Wire>(
         &mut self,
         node: NodeId,
         proxy_header: &ProxyHeader,
@@ -602,7 +605,8 @@ impl Router {
     pub fn deadline(&self) -> Option<Instant> {
         let is_idle = self.tracks.is_empty() && self.peers.values().all(Peer::is_idle);
         if is_idle && !self.timers.is_urgent() {
-            // Pings are sent only on a tick.
+            // An idle router wakes only to ping its relay links. Pings are sent on a tick, so never
+            // wake before the next tick.
             let links = self.links.values().filter(|link| !link.is_removed);
             let ping = links.map(Link::next_ping).min()?;
             return Some(ping.max(self.timers.next()));

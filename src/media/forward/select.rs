@@ -66,7 +66,7 @@ mod tests {
     use Quality::{High, Low, Medium, Off};
 
     #[test]
-    fn choose_picks_the_best_live_layer_up_to_the_desired_quality() {
+    fn layer_selection_picks_the_best_live_layer_up_to_the_desired_quality() {
         let all = [(Low, true), (Medium, true), (High, true)];
         assert_eq!(choose(all.into_iter(), High), Some(2));
         assert_eq!(choose(all.into_iter(), Medium), Some(1));

@@ -25,14 +25,15 @@ use crate::rtp::sequence::{distance_32, extend_16};
 use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
-use crate::takeover::snapshot::{JUMP, SentStream};
+use crate::takeover::snapshot::{SRTP_INDEX_SKIP, SentStream};
 
 /// Sentinel layer index meaning that no layer is selected.
 pub const NO_LAYER: u8 = u8::MAX;
-/// Maximum deviation from arrival time at which sender reports are still used to align timestamps.
+/// Maximum difference between two estimates of the RTP timestamp after a layer switch: from sender
+/// reports and from arrival times. Beyond it, the sender reports are ignored.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3);
-/// Number of blank packets for a new subscription to a muted track. Their interval doubles,
-/// spanning six seconds. More would cause a burst at each join of a large room.
+/// Number of silence or padding packets sent to a new subscriber of a muted track, with exponential
+/// backoff over six seconds. More packets would cause a burst whenever a client joins a large room.
 const BLANKS_MAX: u8 = 8;
 const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of Opus silence frames sent after a mute. They end the decoder's comfort noise.
@@ -42,7 +43,7 @@ const SILENCE_DURATION: Duration = Duration::from_millis(20);
 /// Assumed RTT until the subscriber's first receiver report.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
-/// A subscription. The fields before `cold` are read for every packet or at every tick.
+/// The state for forwarding one track to one peer. Rarely used state is boxed in `cold`.
 pub struct Subscription {
     /// The subscribing peer.
     pub peer: PeerId,
@@ -50,12 +51,12 @@ pub struct Subscription {
     layer: u8,
     /// Layer to switch to at its next key frame.
     pub target: u8,
-    /// A section is negotiated and the peer is connected.
+    /// Whether packets can be sent, which requires a negotiated media section and a connected peer.
     is_ready: bool,
     is_started: bool,
     /// Whether the stream was restored from a previous home.
     is_restored: bool,
-    /// Whether `template` includes the mid extension. `Cold` holds the other variant.
+    /// Whether the RTP header in `template` includes the MID extension.
     has_mid: bool,
     segment: Segment,
     /// Next expected inbound sequence number.
@@ -71,7 +72,8 @@ pub struct Subscription {
     pub packets: u64,
     /// Bytes sent, excluding retransmissions.
     pub bytes: u64,
-    /// Number of blank packets sent before the first media packet.
+    /// Number of silence or padding packets sent before the first media packet, while the track was
+    /// muted.
     blanks: u8,
     /// Number of silence frames still to send after a mute.
     silence_frames: u8,
@@ -98,8 +100,8 @@ pub struct Cold {
     /// Retransmission rate limiter.
     pub retransmissions: Retransmissions,
     history: History,
-    /// The inactive header template: with the mid extension if the active one lacks it, and vice
-    /// versa.
+    /// The RTP header template that is not in use. It differs from the active template only in the
+    /// presence of the MID extension.
     other: Template,
     repair: Option<Template>,
     repair_sequence: u16,
@@ -107,9 +109,10 @@ pub struct Cold {
     codec: Codec,
     connected: bool,
     is_stalled: bool,
-    /// Whether the stream has run out of SRTP send credit.
+    /// Whether the stream is paused because it reached the SRTP index limit that its checkpoints
+    /// allow.
     is_blocked: bool,
-    /// When the next blank packet is due.
+    /// When the next silence or padding packet is due, while the track is muted.
     blank_at: Instant,
 }
 
@@ -120,8 +123,8 @@ const _: () = assert!(HOT_LEN <= 512, "the hot record outgrew its cache lines");
 /// Random initial sequence numbers of a subscription.
 #[derive(Clone, Copy, Debug)]
 pub struct InitialSequences {
-    /// The first sequence number minus one. It is masked to 15 bits, so the SRTP rollover counter
-    /// is unambiguous.
+    /// The first RTP sequence number minus one. Only 15 bits are used, because an early wraparound
+    /// could make the receiver infer a wrong SRTP rollover counter.
     pub sequence: u16,
     /// First sequence number of the RTX stream.
     pub repair_sequence: u16,
@@ -248,8 +251,9 @@ impl Subscription {
         self.update_ready();
     }
 
-    /// Returns the stream's send position, or `None` without a section. The indices lack the
-    /// rollover counter; after the first packet, the SRTP context is authoritative.
+    /// Returns the outbound RTP state for a checkpoint, or `None` if no media section is
+    /// negotiated. The packet indices are only 16-bit sequence numbers; the SRTP context has the
+    /// full indices once a packet was sent.
     #[must_use]
     pub fn sent(&self, now: Instant, track: &TrackSid) -> Option<SentStream> {
         let section = self.cold.section.as_ref()?;
@@ -269,15 +273,15 @@ impl Subscription {
         })
     }
 
-    /// Resumes a previous home's stream, skipping [`JUMP`] sequence numbers. Does nothing if the
+    /// Resumes a previous home's stream, skipping [`SRTP_INDEX_SKIP`] sequence numbers. Does nothing if the
     /// SSRC differs.
     pub fn restore(&mut self, now: Instant, from: &SentStream) {
         if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
             return;
         }
         // Keep only the 16-bit sequence number. The SRTP context tracks the rollover counter.
-        self.last_sent = (1 << 16) + (from.index + JUMP) % (1 << 16);
-        self.cold.repair_sequence = ((from.repair_index + JUMP) as u16).wrapping_add(1);
+        self.last_sent = (1 << 16) + (from.index + SRTP_INDEX_SKIP) % (1 << 16);
+        self.cold.repair_sequence = ((from.repair_index + SRTP_INDEX_SKIP) as u16).wrapping_add(1);
         let Some(age_ms) = from.age_ms else {
             return;
         };
@@ -310,7 +314,8 @@ impl Subscription {
         }
     }
 
-    /// Pauses or resumes the stream when its SRTP send credit runs out or returns.
+    /// Pauses the stream when it reaches its SRTP index limit, or resumes it when the limit is
+    /// raised.
     pub fn set_blocked(&mut self, is_blocked: bool) {
         if std::mem::replace(&mut self.cold.is_blocked, is_blocked) != is_blocked {
             self.update_ready();
@@ -348,7 +353,8 @@ impl Subscription {
         self.cold.codec == codec
     }
 
-    /// Returns whether this generation of this layer is being forwarded.
+    /// Returns whether the subscription forwards `layer` at this `generation`, the restart count of
+    /// the layer's stream.
     #[inline]
     #[must_use]
     pub fn is_on(&self, layer: u8, generation: u32) -> bool {
@@ -379,7 +385,8 @@ impl Subscription {
         }
     }
 
-    /// Forwards a late packet that fills a gap in an earlier segment of any layer.
+    /// Forwards a late packet from an earlier [`Segment`], for example from before a layer switch,
+    /// with that segment's offsets.
     #[cold]
     pub fn forward_late(
         &mut self,
@@ -471,12 +478,12 @@ impl Subscription {
         }
     }
 
-    /// Sends a blank packet for a muted track, if one is due.
+    /// Sends Opus silence or video padding for a muted track, if such a packet is due.
     ///
     /// Some clients, such as LiveKit's Go SDK, report a track only after its first packet. New
-    /// subscriptions therefore get several blank packets with exponential backoff. Running Opus
-    /// subscriptions get their scheduled silence frames.
-    pub fn send_blank<W: Wire>(&mut self, now: Instant, epoch: Instant, wire: &mut W) {
+    /// subscriptions therefore get several of these packets, with exponential backoff. Established
+    /// Opus subscriptions get a few silence frames right after the mute.
+    pub fn send_blank<W: Wire>(&mut self, now: Instant, started_at: Instant, wire: &mut W) {
         let is_waiting = !self.is_started && !self.is_restored && self.blanks < BLANKS_MAX;
         if !(is_waiting || self.silence_frames > 0) || now < self.cold.blank_at || !self.is_active()
         {
@@ -499,14 +506,15 @@ impl Subscription {
         self.last_arrived = now;
         let numbers = (self.last_sent as u16, self.last_timestamp);
         let (template, is_audio) = (&self.template, section.kind == Kind::Audio);
-        let time = abs_send_time(epoch, now);
+        let time = abs_send_time(started_at, now);
         wire.send_rtp(self.peer, |buffer| {
             write_blank(buffer, template, numbers, is_audio, time)
         });
         self.packets += 1;
     }
 
-    /// Drops a padding packet and adjusts the sequence offset, so that it leaves no gap.
+    /// Drops a padding packet and adjusts the sequence number offset, so that outbound sequence
+    /// numbers stay contiguous.
     fn skip(&mut self) {
         if self.segment.first == self.next {
             self.segment.first += 1;
@@ -537,7 +545,7 @@ impl Subscription {
         stream: &Stream,
         before: Option<&Stream>,
         start: u64,
-        epoch: Instant,
+        started_at: Instant,
         sink: &mut impl RtpSink,
     ) -> bool {
         let Some(first) = stream.ring.find(start).copied() else {
@@ -575,7 +583,7 @@ impl Subscription {
         self.next = start;
         let mut is_first = false;
         for sequence in start..=stream.highest().unwrap_or(start) {
-            if let Some(packet) = SharedPacket::find(&stream.ring, sequence, epoch) {
+            if let Some(packet) = SharedPacket::find(&stream.ring, sequence, started_at) {
                 is_first |= self.forward(&packet, sink);
             }
         }
@@ -635,14 +643,15 @@ impl Subscription {
         received.wrapping_add(self.segment.timestamp_offset)
     }
 
-    /// The generation of the layer being forwarded.
+    /// Returns the generation (restart count) of the inbound stream being forwarded.
     #[must_use]
     pub fn generation(&self) -> u32 {
         self.segment.generation
     }
 
-    /// Stops sending the mid extension, once a receiver report shows that the SSRC is known. Starts
-    /// a new segment, because each segment has one header layout.
+    /// Stops sending the MID extension, once a receiver report shows that the subscriber knows the
+    /// SSRC. Starts a new [`Segment`], so that earlier packets are retransmitted with their
+    /// original header.
     pub fn drop_mid(&mut self) {
         if !self.has_mid || self.cold.section.is_none() {
             return;
@@ -661,7 +670,7 @@ impl Subscription {
         &mut self,
         now: Instant,
         sequence: u16,
-        epoch: Instant,
+        started_at: Instant,
         bitrate: Bitrate,
         ring: impl FnOnce(u8, u32) -> Option<&'r Ring>,
         wire: &mut W,
@@ -671,8 +680,9 @@ impl Subscription {
         if sent > self.last_sent || !self.is_active() {
             return;
         }
-        // A paused segment is in the history. Later sequence numbers belong to blank packets, and
-        // sending another payload under them would reuse an SRTP index.
+        // While paused, search only the history. The current segment would also match the sequence
+        // numbers of later silence or padding packets. Sending media under those numbers would
+        // reuse an SRTP index.
         let is_current = self.layer != NO_LAYER && self.segment.received(sent).is_some();
         let current = is_current.then_some(&self.segment);
         let found = current.or_else(|| self.cold.history.find_sent(sent));
@@ -680,7 +690,11 @@ impl Subscription {
             return;
         };
         let packet = segment.received(sent).and_then(|received| {
-            SharedPacket::find(ring(segment.layer, segment.generation)?, received, epoch)
+            SharedPacket::find(
+                ring(segment.layer, segment.generation)?,
+                received,
+                started_at,
+            )
         });
         let Some(packet) = packet else {
             return;
@@ -698,7 +712,7 @@ impl Subscription {
             Some(repair) => {
                 let number = self.cold.repair_sequence;
                 self.cold.repair_sequence = number.wrapping_add(1);
-                let stamp = abs_send_time(epoch, now);
+                let stamp = abs_send_time(started_at, now);
                 wire.send_rtp(self.peer, |buffer| {
                     write_repair(buffer, repair, &segment, &packet, number, stamp)
                 });

@@ -30,16 +30,16 @@ mod traffic;
 
 /// Inactivity timeout of a simulcast layer. It exceeds the frame interval of a slow screen share.
 const LAYER_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// Delay before reporting a lower desired quality. Subscribers often switch back, and publishers
-/// need seconds to restart a layer.
-const LOWER_AFTER: Duration = Duration::from_secs(5);
+/// Delay before a publisher is notified that its subscribers need only a lower quality. Subscribers
+/// often switch back, and publishers need seconds to restart a layer.
+const QUALITY_DECREASE_DELAY: Duration = Duration::from_secs(5);
 /// A relay stops after this time without a request from the downstream node.
 pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time that a due sender report waits to be batched with a frame.
+/// Maximum delay of an RTCP sender report, so that it can be sent in one batch with a media frame.
 const REPORT_GRACE: Duration = Duration::from_millis(100);
-/// Maximum number of packets pending [`Track::fan_out`]. It exceeds a typical frame and is far
-/// below the ring capacity.
-pub const WAITING_MAX: usize = 32;
+/// Maximum number of packets queued for [`Track::fan_out`]. It exceeds the packet count of a
+/// typical frame, and is far below the ring buffer's capacity.
+pub const PENDING_MAX: usize = 32;
 /// Prefetch distance during fan-out, in subscriptions.
 const PREFETCH_DISTANCE: usize = 2;
 /// Number of peers looked up in one batch during fan-out.
@@ -59,13 +59,13 @@ pub const REORDER_RELAY: Reordering = Reordering {
 pub struct Layer {
     /// The layer's rid; empty without simulcast.
     pub rid: String,
-    /// Declared by the publisher (or seen on a relay).
+    /// Whether the layer exists: the publisher declared it, or it was seen on the inbound relay.
     pub is_declared: bool,
     /// Whether the publisher is sending this layer, even if it is not relayed here.
     pub is_live: bool,
     /// Receive state and packet buffer.
     pub stream: Stream,
-    /// The stream's generation at the upstream node, once known.
+    /// The generation (restart count) of this layer's stream at the upstream node, once known.
     pub remote_generation: Option<u8>,
 }
 
@@ -98,7 +98,8 @@ pub struct Inbound {
     pub request_at: Instant,
     /// Bitmask of the upstream node's live layers, once reported.
     pub live: Option<u8>,
-    /// Number of requests sent before the first packet, for backoff.
+    /// Number of layer requests sent before the first media packet arrived. It determines the retry
+    /// backoff.
     pub retries: u32,
     /// Whether key frame requests are urgent, because a subscriber's video was interrupted.
     pub is_urgent: bool,
@@ -109,7 +110,7 @@ pub struct Inbound {
 pub struct DesiredQuality {
     /// Last reported quality. Initially `High`, because publishers start with all layers.
     pub reported: Quality,
-    /// When a pending decrease will be reported.
+    /// When a pending decrease of the desired quality will be reported to the publisher.
     pub lower_at: Option<Instant>,
 }
 
@@ -136,7 +137,7 @@ pub struct Track {
     /// Subscriptions, sorted by peer.
     pub subscriptions: Vec<Subscription>,
     /// Packets pending fan-out.
-    waiting: Vec<PendingPacket>,
+    pending: Vec<PendingPacket>,
     /// Whether the track is in the router's fan-out queue.
     pub is_queued: bool,
     /// The subscriber at which an interrupted fan-out resumes.
@@ -157,8 +158,8 @@ pub struct Track {
     pub has_nack: bool,
     /// Whether the source supports key frame requests.
     pub has_pli: bool,
-    /// Traffic of removed layers, subscriptions and relays.
-    ended: Traffic,
+    /// Accumulated traffic counters of layers, subscriptions and relays that have been removed.
+    removed_traffic: Traffic,
 }
 
 /// A buffered packet pending fan-out.
@@ -167,7 +168,8 @@ struct PendingPacket {
     layer: u8,
     generation: u32,
     sequence: u64,
-    /// First sequence number of this packet's key frame, if all packets in between have arrived.
+    /// If this packet belongs to a key frame, the frame's first sequence number. `None` while an
+    /// earlier packet of the frame is missing.
     key_frame_start: Option<u64>,
     /// Whether the packet arrived out of order.
     is_late: bool,
@@ -178,7 +180,7 @@ pub struct FanOutContext<'a, W: Wire> {
     /// The current time.
     pub now: Instant,
     /// The router's start time.
-    pub epoch: Instant,
+    pub started_at: Instant,
     /// Relay links by remote node.
     pub links: &'a mut IdMap<NodeId, Link>,
     /// Packet output.
@@ -203,7 +205,7 @@ impl Track {
             codecs: vec![],
             layers: vec![],
             subscriptions: vec![],
-            waiting: vec![],
+            pending: vec![],
             is_queued: false,
             resume: None,
             outbound: vec![],
@@ -217,7 +219,7 @@ impl Track {
             },
             has_nack: false,
             has_pli: false,
-            ended: Traffic::default(),
+            removed_traffic: Traffic::default(),
         };
         track.set_kind(kind, REORDER_CLIENT);
         track
@@ -226,7 +228,7 @@ impl Track {
     /// Sets the track's kind and replaces its layers with empty ones.
     fn set_kind(&mut self, kind: Kind, reordering: Reordering) {
         self.kind = kind;
-        self.ended.add_layers(&self.layers);
+        self.removed_traffic.add_layers(&self.layers);
         let qualities: &[Quality] = match kind {
             Kind::Audio => &[Quality::Low],
             Kind::Video => &[Quality::Low, Quality::Medium, Quality::High],
@@ -241,7 +243,8 @@ impl Track {
             .enumerate()
             .map(|(index, quality)| {
                 let mut stream = Stream::new(*quality, reordering);
-                // Advance the generation, because subscriptions may still refer to the old one.
+                // Give the new stream a higher generation, so that subscriptions do not mistake it
+                // for the replaced stream.
                 stream.generation = generations.get(index).map_or(0, |before| before + 1);
                 Layer {
                     rid: String::new(),
@@ -280,7 +283,8 @@ impl Track {
             TrackSource::Local(_) | TrackSource::Pending => None,
         };
         if self.subscriptions.iter().any(Subscription::has_begun) {
-            // Running subscriptions are frozen until the new source sends a key frame.
+            // Key frames are urgent, because existing subscribers see frozen video until the new
+            // source sends one.
             for layer in &mut self.layers {
                 layer.stream.key_frames.mark_urgent();
             }
@@ -314,10 +318,11 @@ impl Track {
         self.is_muted = is_muted;
         self.level.silence();
         if is_muted {
-            self.waiting.clear();
+            self.pending.clear();
             self.resume = None;
             for subscription in &mut self.subscriptions {
-                // A subscriber would fail to decrypt silence frames from the server.
+                // Send no silence on an end-to-end encrypted track, because subscribers could not
+                // decrypt frames that the server generates.
                 if !self.is_encrypted {
                     subscription.schedule_silence(now);
                 }
@@ -330,7 +335,8 @@ impl Track {
                 layer.stream.key_frames.cancel();
                 layer.stream.nack.clear();
             } else {
-                // The upstream node relayed nothing during the mute, so the next gap is not loss.
+                // The upstream node relayed nothing during the mute, so the next sequence number
+                // gap is not packet loss.
                 layer.stream.expects_gap |= self.inbound.is_some();
                 if needed & 1 << index != 0 && self.kind == Kind::Video {
                     layer.stream.key_frames.request();
@@ -370,15 +376,15 @@ impl Track {
     ) -> bool {
         // Finish an interrupted fan-out first, or subscribers already served would miss this
         // packet.
-        if self.resume.is_some() || self.waiting.len() == WAITING_MAX {
-            self.fan_out_to_all(context.epoch, context.wire, context.events);
+        if self.resume.is_some() || self.pending.len() == PENDING_MAX {
+            self.fan_out_to_all(context.started_at, context.wire, context.events);
         }
         self.relay(layer, accepted, context);
         if self.subscriptions.is_empty() {
             return false;
         }
         let stream = &self.layers[layer].stream;
-        self.waiting.push(PendingPacket {
+        self.pending.push(PendingPacket {
             layer: layer as u8,
             generation: stream.generation,
             sequence: accepted.sequence,
@@ -395,7 +401,7 @@ impl Track {
         context: &mut FanOutContext<'_, W>,
     ) {
         let stream = &self.layers[layer].stream;
-        let Some(packet) = SharedPacket::find(&stream.ring, accepted.sequence, context.epoch)
+        let Some(packet) = SharedPacket::find(&stream.ring, accepted.sequence, context.started_at)
         else {
             return;
         };
@@ -416,17 +422,17 @@ impl Track {
 
     /// Estimates the number of datagrams that fan-out will produce.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.waiting.len() * self.subscriptions.len()
+    pub fn pending(&self) -> usize {
+        self.pending.len() * self.subscriptions.len()
     }
 
     /// Returns whether the newest pending packet is video without the end-of-frame marker (RFC 3551
     /// §5).
     #[must_use]
     pub fn awaits_end_of_frame(&self) -> bool {
-        let newest = self.waiting.last().and_then(|waiting| {
-            let layer = self.layers.get(usize::from(waiting.layer))?;
-            layer.stream.ring.find(waiting.sequence)
+        let newest = self.pending.last().and_then(|pending| {
+            let layer = self.layers.get(usize::from(pending.layer))?;
+            layer.stream.ring.find(pending.sequence)
         });
         self.kind == Kind::Video && newest.is_some_and(|stored| !stored.marker)
     }
@@ -438,25 +444,25 @@ impl Track {
     /// subscriber.
     pub fn fan_out<W: Wire>(
         &mut self,
-        epoch: Instant,
+        started_at: Instant,
         wire: &mut W,
         events: &mut VecDeque<Event>,
     ) -> bool {
-        let mut packets = [None; WAITING_MAX];
-        for (packet, waiting) in packets.iter_mut().zip(&self.waiting) {
-            let layer = self.layers.get(usize::from(waiting.layer));
+        let mut packets = [None; PENDING_MAX];
+        for (packet, pending) in packets.iter_mut().zip(&self.pending) {
+            let layer = self.layers.get(usize::from(pending.layer));
             *packet = layer
                 .map(|layer| &layer.stream)
-                .filter(|stream| stream.generation == waiting.generation)
-                .and_then(|stream| SharedPacket::find(&stream.ring, waiting.sequence, epoch));
+                .filter(|stream| stream.generation == pending.generation)
+                .and_then(|stream| SharedPacket::find(&stream.ring, pending.sequence, started_at));
         }
         let from = self.resume.map_or(0, |peer| {
             self.subscriptions
                 .partition_point(|subscription| subscription.peer < peer)
         });
         // Skip subscribers of other simulcast layers without loading their peer state.
-        let layers = (self.waiting.iter()).fold(0, |bits, waiting| bits | 1 << waiting.layer);
-        let has_late = self.waiting.iter().any(|waiting| waiting.is_late);
+        let layers = (self.pending.iter()).fold(0, |bits, pending| bits | 1 << pending.layer);
+        let has_late = self.pending.iter().any(|pending| pending.is_late);
         let is_served = |one: &Subscription| has_late || one.layers() & layers != 0;
         let arrived = packets.iter().flatten().map(|one| one.stored.arrived).max();
         for at in from..self.subscriptions.len() {
@@ -469,17 +475,18 @@ impl Track {
             if !is_served(subscription) {
                 continue;
             }
-            let frame = packets.iter().zip(&self.waiting);
-            let frame = frame.filter_map(|(packet, waiting)| Some((waiting, packet.as_ref()?)));
+            let frame = packets.iter().zip(&self.pending);
+            let frame = frame.filter_map(|(packet, pending)| Some((pending, packet.as_ref()?)));
             let peer = subscription.peer;
-            let is_first = serve(
+            let is_first = forward_to_subscriber(
                 subscription,
                 frame,
                 &self.layers,
-                epoch,
+                started_at,
                 &mut wire.sink(peer),
             );
-            // A sender report that follows a frame shares its GSO batch.
+            // If a sender report is due, send it right after the frame, so that both share one GSO
+            // batch.
             if let Some((due, now)) = subscription.report_at.zip(arrived)
                 && due <= now
             {
@@ -493,11 +500,12 @@ impl Track {
             }
         }
         self.resume = None;
-        self.waiting.clear();
+        self.pending.clear();
         true
     }
 
-    /// Sends each subscription's first sender report, and reports that waited too long for a frame.
+    /// Sends the RTCP sender reports that are not batched with a frame: each subscription's first
+    /// report, and overdue reports.
     pub fn send_overdue_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for subscription in &mut self.subscriptions {
             if subscription
@@ -511,12 +519,12 @@ impl Track {
 
     fn fan_out_to_all<W: Wire>(
         &mut self,
-        epoch: Instant,
+        started_at: Instant,
         wire: &mut W,
         events: &mut VecDeque<Event>,
     ) {
         let mut unbounded = Unbounded { wire };
-        self.fan_out(epoch, &mut unbounded, events);
+        self.fan_out(started_at, &mut unbounded, events);
     }
 
     /// Updates layer liveness, selects each subscription's target layer, and requests key frames
@@ -534,7 +542,7 @@ impl Track {
                 .iter()
                 .enumerate()
                 .map(|(index, layer)| (quality_of(index), layer.is_live));
-            // Keep the target if no layer is live.
+            // Keep the current target layer if the publisher is sending no layer.
             let chosen = choose(live, subscription.wanted());
             if let Some(target) = chosen {
                 subscription.target = target as u8;
@@ -566,7 +574,8 @@ impl Track {
         for (index, layer) in self.layers.iter_mut().enumerate() {
             layer.is_live = match upstream_live {
                 Some(upstream_live) => upstream_live & 1 << index != 0,
-                // If all layers are idle, the publisher has paused. Keep the previous liveness.
+                // If all layers are idle, the publisher has paused the whole track. Leave `is_live`
+                // unchanged.
                 None if !any_recent => layer.is_live,
                 None => is_recent(layer),
             };
@@ -589,7 +598,7 @@ impl Track {
     /// Returns a bitmask of the layers to request before the upstream node reports its live layers.
     #[must_use]
     pub fn initial_layers(&self) -> u8 {
-        match (self.kind, self.best_wanted()) {
+        match (self.kind, self.highest_desired_quality()) {
             (_, Quality::Off) => 0,
             (Kind::Audio, _) => 1,
             (Kind::Video, best) => 1 << best as u8,
@@ -598,7 +607,7 @@ impl Track {
 
     /// Returns the highest quality that any subscriber or downstream node requests.
     #[must_use]
-    pub fn best_wanted(&self) -> Quality {
+    pub fn highest_desired_quality(&self) -> Quality {
         let local = self
             .subscriptions
             .iter()
@@ -612,21 +621,24 @@ impl Track {
     }
 
     /// Reports a change of the desired quality to a local publisher. Decreases are delayed.
-    pub fn report_wanted(&mut self, now: Instant, events: &mut VecDeque<Event>) {
+    pub fn report_desired_quality(&mut self, now: Instant, events: &mut VecDeque<Event>) {
         let TrackSource::Local(peer) = self.source else {
             return;
         };
         if self.kind == Kind::Audio {
             return;
         }
-        let best = self.best_wanted();
+        let best = self.highest_desired_quality();
         let reported = self.wanted.reported;
         if best == reported {
             self.wanted.lower_at = None;
             return;
         }
         if better(best, reported) != best {
-            let at = *self.wanted.lower_at.get_or_insert(now + LOWER_AFTER);
+            let at = *self
+                .wanted
+                .lower_at
+                .get_or_insert(now + QUALITY_DECREASE_DELAY);
             if now < at {
                 return;
             }
@@ -651,8 +663,8 @@ impl Track {
     }
 }
 
-/// Prefetches the state of a subscriber after `at`. It handles one at a time, because the CPU drops
-/// most of a larger batch.
+/// Prefetches the state of the subscriber [`PREFETCH_DISTANCE`] positions after index `at`. Only
+/// one subscriber is prefetched per call, because the CPU ignores most hints in a larger burst.
 #[inline]
 fn prefetch_ahead<W: Wire>(
     subscriptions: &[Subscription],
@@ -666,7 +678,7 @@ fn prefetch_ahead<W: Wire>(
             .iter()
             .take(at + PREFETCH_DISTANCE + LOOKUP_BATCH)
             .skip(from);
-        wire.locate(next.filter(|one| is_served(one)).map(|one| one.peer));
+        wire.prefetch_lookups(next.filter(|one| is_served(one)).map(|one| one.peer));
     }
     if let Some(later) = subscriptions.get(at + PREFETCH_DISTANCE)
         && is_served(later)
@@ -678,25 +690,25 @@ fn prefetch_ahead<W: Wire>(
 
 /// Forwards packets to one subscriber, switching layers at a key frame. Returns whether this
 /// started the subscription.
-fn serve<'p>(
+fn forward_to_subscriber<'p>(
     subscription: &mut Subscription,
     packets: impl Iterator<Item = (&'p PendingPacket, &'p SharedPacket<'p>)>,
     layers: &[Layer],
-    epoch: Instant,
+    started_at: Instant,
     sink: &mut impl RtpSink,
 ) -> bool {
     let mut is_first = false;
-    // A switch forwards all buffered packets from the key frame on. Record its start to avoid
-    // duplicates.
+    // The layer and first sequence number of a layer switch in this call. The switch forwards all
+    // buffered packets from that number on, so the loop must skip them.
     let mut sent: Option<(u8, u64)> = None;
-    for (waiting, packet) in packets {
-        let number = waiting.layer;
-        if sent.is_some_and(|(layer, start)| layer == number && waiting.sequence >= start) {
+    for (pending, packet) in packets {
+        let number = pending.layer;
+        if sent.is_some_and(|(layer, start)| layer == number && pending.sequence >= start) {
             continue;
         }
-        if subscription.is_on(number, waiting.generation) {
+        if subscription.is_on(number, pending.generation) {
             is_first |= subscription.forward(packet, sink);
-        } else if let Some(start) = waiting.key_frame_start
+        } else if let Some(start) = pending.key_frame_start
             && subscription.target == number
             && subscription.is_active()
             && subscription.accepts(packet.stored.codec)
@@ -706,10 +718,10 @@ fn serve<'p>(
                 .and_then(|before| layers.get(before))
                 .map(|before| &before.stream);
             let stream = &layers[usize::from(number)].stream;
-            is_first |= subscription.switch(number, stream, before, start, epoch, sink);
+            is_first |= subscription.switch(number, stream, before, start, started_at, sink);
             sent = Some((number, start));
-        } else if waiting.is_late {
-            subscription.forward_late(number, waiting.generation, packet, sink);
+        } else if pending.is_late {
+            subscription.forward_late(number, pending.generation, packet, sink);
         }
     }
     is_first
@@ -752,8 +764,8 @@ impl<W: Wire> Wire for Unbounded<'_, W> {
         self.wire.sink(peer)
     }
 
-    fn locate(&self, peers: impl Iterator<Item = PeerId>) {
-        self.wire.locate(peers);
+    fn prefetch_lookups(&self, peers: impl Iterator<Item = PeerId>) {
+        self.wire.prefetch_lookups(peers);
     }
 
     fn prefetch(&self, peer: PeerId) {
@@ -841,7 +853,7 @@ pub fn media_head(
         clock_rate: stream.clock_rate,
         marker: packet.stored.marker,
         is_repair,
-        carried: packet.stored.carried,
+        extensions: packet.stored.extensions,
         sequence: packet.stored.sequence as u32,
         timestamp: packet.stored.timestamp,
         age: now.saturating_duration_since(packet.stored.arrived),

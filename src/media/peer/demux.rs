@@ -20,7 +20,7 @@ pub enum Class {
     Unknown,
 }
 
-/// Minimum length in bytes of each class, which is its header length.
+/// Minimum datagram length in bytes for each protocol, which is the length of its header.
 const STUN_LEN_MIN: usize = 20;
 const DTLS_LEN_MIN: usize = 13;
 const RTP_LEN_MIN: usize = 12;
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_follow_rfc_7983() {
+    fn datagrams_are_classified_as_in_rfc_7983() {
         for (first, second, class) in [
             (0, 1, Class::Stun),
             (3, 1, Class::Stun),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn short_datagrams_are_unknown() {
+    fn short_datagrams_are_classified_as_unknown() {
         assert_eq!(classify(&[]), Class::Unknown);
         assert_eq!(classify(&[0]), Class::Unknown);
         assert_eq!(classify(&datagram(0, 1, 19)), Class::Unknown);

@@ -98,7 +98,7 @@ pub(super) struct Dtls {
     /// Application data buffered until the client's fingerprint is verified.
     unverified_data: Vec<Bytes>,
     handshake_deadline: Option<Instant>,
-    /// The established session, and the sequence number of its next outgoing record.
+    /// Snapshot of the established DTLS session, exported for takeover.
     session: Option<DtlsSnapshot>,
     sequence: u64,
     transmits: VecDeque<Bytes>,
@@ -187,9 +187,9 @@ impl Dtls {
             .export_keying_material(EXPORTER_LABEL, &[], len)
             .ok()?;
         if state.is_client() {
-            srtp::client_ends(profile, material.as_ref())
+            srtp::client_contexts(profile, material.as_ref())
         } else {
-            srtp::server_ends(profile, material.as_ref())
+            srtp::server_contexts(profile, material.as_ref())
         }
     }
 
@@ -305,8 +305,8 @@ impl Dtls {
         }
     }
 
-    /// Builds a plaintext record with a local sequence number, because the client's numbers are
-    /// unauthenticated.
+    /// Builds a plaintext record for rtc-dtls. It gets a locally counted sequence number, because
+    /// the client's plaintext sequence numbers could be forged.
     fn plain_record(&mut self, content: ContentType, payload: &[u8]) -> Vec<u8> {
         self.records_in += 1;
         record::write(content, self.records_in, payload)

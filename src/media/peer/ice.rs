@@ -87,9 +87,9 @@ impl Default for IceTimeouts {
 /// The ICE connection state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IceState {
-    /// No check arrived yet.
+    /// No connectivity check has arrived yet.
     Waiting,
-    /// A valid check arrived recently.
+    /// A valid connectivity check arrived recently.
     Connected,
     /// Checks have stopped, but the connection may still recover.
     Disconnected,
@@ -100,7 +100,7 @@ pub enum IceState {
 /// A state change caused by a check or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IceChange {
-    /// The first check arrived, or the first after [`IceState::Disconnected`].
+    /// A connectivity check arrived for the first time, or in the state [`IceState::Disconnected`].
     Connected,
     /// The client nominated an address with the newest credentials after a restart.
     Restarted,
@@ -173,7 +173,8 @@ impl IceAgent {
         }
     }
 
-    /// Returns the ICE state for a takeover, without streams. `None` before a path is nominated.
+    /// Returns the ICE state for a takeover, or `None` before a path is nominated. The snapshot's
+    /// list of RTP streams is left empty.
     pub(super) fn path_snapshot(&self) -> Option<PathSnapshot> {
         let client = self.nominated?;
         let credentials = self.local.iter();
@@ -195,7 +196,7 @@ impl IceAgent {
         self.local.iter().map(|local| local.ufrag.as_str())
     }
 
-    /// Credentials for the next description.
+    /// Returns the newest local ICE credentials, for the next SDP offer or answer.
     pub(super) fn local(&self) -> &Credentials {
         // Never empty: `new` adds credentials, and `restart` adds before it removes.
         &self.local[0]
@@ -239,8 +240,8 @@ impl IceAgent {
         self.nominated
     }
 
-    /// Whether an address passed a check.
-    pub(super) fn knows(&self, address: Path) -> bool {
+    /// Returns whether a valid connectivity check has arrived from `address`.
+    pub(super) fn is_validated(&self, address: Path) -> bool {
         self.nominated == Some(address) || self.remotes.contains(&address)
     }
 
@@ -328,7 +329,8 @@ impl IceAgent {
 
     fn record_remote(&mut self, from: Path) {
         if let Some(at) = self.remotes.iter().position(|remote| *remote == from) {
-            // Move to the back for LRU eviction. Before nomination, the first path must stay first.
+            // Move the path to the back of the LRU list. Skip this before nomination, when the
+            // first entry is the path used for sending.
             if self.nominated.is_some() {
                 self.remotes[at..].rotate_left(1);
             }

@@ -45,9 +45,9 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 /// Minimum interval between offers that change tracks, as in LiveKit. A lower value speeds up mass
 /// joins, but makes clients process overlapping offers.
 const OFFER_INTERVAL_MIN: Duration = Duration::from_millis(150);
-/// Delay before a section is reused, unless the section limit is reached. Pion-based clients start
-/// and stop receivers some time after answering. A higher value lengthens the SDP when tracks
-/// change quickly.
+/// Delay before a freed media section is reused, unless the section limit is reached. Pion-based
+/// clients stop the old track's receiver only some time after answering. A higher value lengthens
+/// the SDP when tracks change quickly.
 const REUSE_DELAY: Duration = Duration::from_secs(3);
 /// Timeout for a v1 client to offer the requested sections, after which the request is repeated.
 const SECTIONS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,7 +63,7 @@ pub struct Local<'a> {
     pub pwd: &'a str,
     /// Fingerprint of the cluster's certificate.
     pub fingerprint: Fingerprint,
-    /// The node's DTLS role, for answers; offers leave it to the client.
+    /// The node's DTLS role in SDP answers. SDP offers let the client choose the role.
     pub setup: Setup,
     /// The engine's ICE candidates.
     pub candidates: &'a [super::ice::Candidate],
@@ -98,16 +98,18 @@ pub struct LocalDescription {
 /// An action or event that the engine must handle now.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Due {
-    /// v1: ask the client to offer again with this many more receiving sections.
+    /// The engine must request a new SDP offer from the v1 client, with this many additional
+    /// receiving sections.
     SectionsNeeded {
         /// Number of additional audio sections.
         audio: u32,
         /// Number of additional video sections.
         video: u32,
     },
-    /// v0 subscriber: write the next offer ([`Negotiation::write_offer`]).
+    /// The engine must send a new SDP offer to the v0 subscriber ([`Negotiation::write_offer`]).
     Offer,
-    /// Publications were bound to sections by media kind. The router needs the new sections.
+    /// Published tracks without a matching msid were bound to media sections by kind (audio or
+    /// video). The engine must pass the updated sections to the router.
     Bound,
     /// The client did not answer an offer in time.
     Unanswered,
@@ -130,7 +132,7 @@ pub enum NegotiationError {
     /// The description has no media section.
     #[error("the description has no media section")]
     Empty,
-    /// A section outside the bundle.
+    /// A media section is not in the BUNDLE group.
     #[error("section {0} is not bundled; all sections must share one transport")]
     NotBundled(String),
     /// A section lacks `a=rtcp-mux`.
@@ -179,7 +181,7 @@ struct Section {
     slot: Slot,
 }
 
-/// The engine's send state on a section.
+/// Whether the engine sends a subscribed track on a media section.
 #[derive(Debug)]
 enum Slot {
     /// No track. `since` is the SDP version that freed the section, or 0 if it was never used.
@@ -196,7 +198,8 @@ struct Assignment {
     stream: String,
     ssrc: u32,
     rtx_ssrc: u32,
-    /// Whether packets may be sent: the answer has been written (v1) or received (v0).
+    /// Whether packets may be sent. True once the SDP answer has been written (v1 client) or
+    /// received (v0 client).
     is_negotiated: bool,
 }
 
@@ -214,7 +217,7 @@ struct Subscription {
     refused: bool,
 }
 
-/// Limits of one peer.
+/// Limits on the media sections and tracks of one peer connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum number of media sections.
@@ -232,7 +235,7 @@ impl Default for Limits {
     }
 }
 
-/// An outstanding request that a v1 client offer more sections.
+/// A pending request to a v1 client for an SDP offer with more media sections.
 #[derive(Debug)]
 struct SectionRequest {
     audio_total: usize,
@@ -268,8 +271,9 @@ pub struct Negotiation {
     bind_at: Option<Instant>,
     /// Whether negotiation is suspended after a takeover, until the client resumes.
     awaiting_resume: bool,
-    /// When restored sections that still have no subscription are released.
-    claim_deadline: Option<Instant>,
+    /// Deadline after a takeover for releasing the restored media sections that have no
+    /// subscription.
+    resubscribe_deadline: Option<Instant>,
     /// SSRCs that a previous home used with this connection's SRTP keys.
     reserved_ssrcs: Vec<u32>,
     quirks: Quirks,
@@ -302,7 +306,7 @@ impl Negotiation {
             outstanding: None,
             bind_at: None,
             awaiting_resume: false,
-            claim_deadline: None,
+            resubscribe_deadline: None,
             reserved_ssrcs: Vec::new(),
             quirks: Quirks::default(),
             missing_codecs: Vec::new(),
@@ -339,7 +343,7 @@ impl Negotiation {
             // Offer a rejected track again only if its codec changed.
             sub.refused &= format.is_none() || format == sub.format;
             sub.format = format.or(sub.format);
-            // A restored section may have been of another kind.
+            // After a takeover, the media kind came from the restored section and may be wrong.
             sub.kind = kind;
         } else if self.subscriptions.len() < self.limits.tracks_max {
             self.subscriptions.push(Subscription {
@@ -415,7 +419,7 @@ impl Negotiation {
 
     /// Returns the next due action. Poll until `None` at the deadline and after every other call.
     pub fn poll_due(&mut self, now: Instant) -> Option<Due> {
-        self.release_unclaimed(now);
+        self.release_unsubscribed(now);
         if let Some((_, track)) = self.unsupported.pop_front() {
             return Some(Due::CodecUnsupported(track));
         }
@@ -469,7 +473,7 @@ impl Negotiation {
             negotiate_at,
             self.unsupported.front().map(|(since, _)| *since),
             self.bind_at,
-            self.claim_deadline,
+            self.resubscribe_deadline,
             self.outstanding.as_ref().map(|offer| offer.until),
             self.requested.as_ref().map(|requested| requested.until),
         ]
@@ -550,8 +554,8 @@ impl Negotiation {
             .any(|section| matches!(section.slot, Slot::Draining))
     }
 
-    /// Assigns free sections to pending subscriptions. Prefers unused sections, then those free the
-    /// longest, so that the client has removed their previous track.
+    /// Assigns free media sections to pending subscriptions. Prefers sections that were never used,
+    /// then the earliest freed, which gives the client time to remove the previous track.
     fn assign(&mut self, rng: &mut impl Rng) {
         let pending: Vec<usize> = (0..self.subscriptions.len())
             .filter(|index| {
@@ -596,8 +600,8 @@ impl Negotiation {
             && (is_stopped || self.reusable_at.iter().any(|(freed, _)| freed == mid))
     }
 
-    /// Returns a random SSRC that is unused on this connection. Two consecutive results collide
-    /// with probability 2^-32, which RFC 3550 §8.1 accepts.
+    /// Returns a random SSRC that no media section uses. The SSRC is not reserved, so two
+    /// consecutive calls collide with probability 2^-32 (see RFC 3550 §8.1).
     fn fresh_ssrc(&self, rng: &mut impl Rng) -> u32 {
         loop {
             let ssrc = rng.random_range(1..u32::MAX);
@@ -627,11 +631,11 @@ impl Negotiation {
 impl Section {
     /// Returns whether this section can send the subscribed track.
     fn can_carry(&self, sub: &Subscription) -> bool {
-        self.is_slot(sub.kind) && self.has_codec(sub.format)
+        self.only_receives(sub.kind) && self.has_codec(sub.format)
     }
 
     /// Returns whether the client uses this section only to receive media of this kind.
-    fn is_slot(&self, kind: Kind) -> bool {
+    fn only_receives(&self, kind: Kind) -> bool {
         !self.rejected
             && self.media.kind() == Some(kind)
             && self.direction.receives()

@@ -6,12 +6,12 @@
 //! and rtc-sctp gets only the data that it can send soon. `flow_control` applies backpressure to
 //! fast senders, and `slow_consumer` detects clients that read too slowly.
 
-mod brake;
 mod channel;
+mod flow_control;
 mod message;
 mod packet;
+mod slow_consumer;
 mod takeover;
-mod uptake;
 mod wire;
 
 #[cfg(test)]
@@ -41,13 +41,13 @@ use crate::command::Channel;
 use crate::discard::Discard;
 use crate::peer::contain::contain;
 use crate::reach::Reachability;
-use brake::Brake;
-use channel::{Outgoing, label, labelled};
-use takeover::hold::Hold;
+use channel::{Outgoing, from_label, label};
+use flow_control::FlowControl;
+use slow_consumer::{ConsumerState, SlowConsumerDetector};
+use takeover::hold::SackHold;
 use takeover::restart::AssociationRestart;
 use takeover::restore::RestoredAssociation;
 use takeover::tracker::AssociationTracker;
-use uptake::{Pace, Uptake};
 
 pub(super) use takeover::restore::PreviousAssociation;
 pub(crate) use takeover::tracker::AssociationState;
@@ -78,11 +78,11 @@ pub struct DataLimits {
     /// Capacity of each lossy send queue in bytes. A full queue drops its oldest messages.
     pub lossy_bytes_max: usize,
     /// Maximum time to hold the SACK of a reliable message until
-    /// [`Command::DataSafe`](crate::command::Command::DataSafe) arrives. Zero disables holding.
+    /// [`Command::DataReplicated`](crate::command::Command::DataReplicated) arrives. Zero disables holding.
     pub hold_max: Duration,
-    /// This node's reachability. SACKs are held beyond `hold_max` while the node is isolated.
-    /// `None` means always reachable.
-    pub reach: Option<Reachability>,
+    /// Reports whether this node is in contact with the cluster. SACKs are held beyond `hold_max`
+    /// while the node is isolated. `None` means always reachable.
+    pub reachability: Option<Reachability>,
 }
 
 impl Default for DataLimits {
@@ -94,7 +94,7 @@ impl Default for DataLimits {
             slow_below_bps: 100_000,
             lossy_bytes_max: 256 * 1024,
             hold_max: Duration::ZERO,
-            reach: None,
+            reachability: None,
         }
     }
 }
@@ -107,7 +107,8 @@ pub struct DataCounts {
     pub reliable_skipped: u64,
     /// Lossy messages that newer ones replaced before they were sent.
     pub lossy_dropped: u64,
-    /// Acknowledgements delayed because the client sent faster than others read.
+    /// Number of SACKs delayed because the client sent messages faster than their recipients read
+    /// them.
     pub acks_delayed: u64,
 }
 
@@ -139,28 +140,31 @@ pub(super) enum SctpEvent {
     /// The channel is open for sending and receiving.
     Open(Channel),
     /// A message arrived.
-    Data(Channel, Bytes, Token),
+    Data(Channel, Bytes, DeliveryToken),
 }
 
-/// Accompanies a received message until it has been delivered to its recipients.
+/// The replication and backpressure state of a received message, kept until the message is
+/// delivered to its recipients.
 #[derive(Debug)]
-pub(super) struct Token {
-    /// The number to pass to [`Sctp::safe`], or 0 if no SACK is held for this message.
+pub(super) struct DeliveryToken {
+    /// The number to pass to [`Sctp::mark_replicated`], or 0 if no SACK is held for this message.
     pub(super) number: u64,
-    /// The message's part of its sender's backlog.
+    /// Counts the message in its sender's backlog of undelivered bytes until this guard is dropped.
     pub(super) share: Share,
 }
 
 /// Placeholder remote address for rtc-sctp. Each endpoint serves a single client.
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
-/// Maximum number of associations in handshake. A client starts another one if the INIT ACK is late
-/// or if it lost its state.
+/// Maximum number of concurrent association handshakes. A client starts a new handshake if the INIT
+/// ACK is late or if the client lost its state.
 const PENDING_MAX: usize = 3;
-/// Maximum bytes buffered in rtc-sctp per lossy stream, where newer messages cannot replace them.
-/// For the reliable stream, see [`Uptake::ahead`].
-const IN_LIBRARY_LOSSY: usize = 64 * 1024;
-/// Interval of the slow-consumer check while the client blocks senders, in case it sends no SACK.
-const LOOK: Duration = Duration::from_millis(100);
+/// Maximum bytes buffered in rtc-sctp per lossy stream. Data in that buffer can no longer be
+/// dropped in favor of newer messages. For the reliable stream, see
+/// [`SlowConsumerDetector::buffer_limit`].
+const LOSSY_BUFFERED_MAX: usize = 64 * 1024;
+/// Interval of the slow-consumer check while this client's send queue applies backpressure. A timer
+/// is needed because the client may send no SACK to trigger the check.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of channels with application-defined labels per client.
 const CUSTOM_MAX: usize = 8;
 /// The channels that a node sends on, ordered by discriminant.
@@ -190,11 +194,11 @@ pub(super) struct Sctp {
     /// Set while an association restart is planned or in progress.
     restart: Option<AssociationRestart>,
     outgoing: [Outgoing; 3],
-    hold: Hold,
-    brake: Brake,
-    uptake: Uptake,
+    hold: SackHold,
+    flow_control: FlowControl,
+    slow_consumer: SlowConsumerDetector,
     /// Time of the next slow-consumer check or window probe.
-    look_at: Option<Instant>,
+    check_at: Option<Instant>,
     transmits: VecDeque<Bytes>,
     /// Scratch buffer for outgoing packets, empty between calls.
     collected: Vec<Bytes>,
@@ -204,7 +208,7 @@ pub(super) struct Sctp {
     /// Stream ids of channels with application-defined labels.
     custom: Vec<u16>,
     /// Number of messages lost because their first fragments went to the previous home.
-    torn: u64,
+    truncated: u64,
 }
 
 impl Sctp {
@@ -220,10 +224,10 @@ impl Sctp {
         Self {
             plan,
             is_dtls_client: false,
-            hold: Hold::new(limits.hold_max, limits.reach.clone()),
-            brake: Brake::new(limits.messages_per_second),
-            uptake: Uptake::new(limits.slow_below_bps),
-            look_at: None,
+            hold: SackHold::new(limits.hold_max, limits.reachability.clone()),
+            flow_control: FlowControl::new(limits.messages_per_second),
+            slow_consumer: SlowConsumerDetector::new(limits.slow_below_bps),
+            check_at: None,
             limits,
             endpoint,
             current: None,
@@ -238,7 +242,7 @@ impl Sctp {
             events: VecDeque::new(),
             dropped_in: 0,
             custom: Vec::new(),
-            torn: 0,
+            truncated: 0,
         }
     }
 
@@ -258,8 +262,8 @@ impl Sctp {
         self.send_shared(now, channel, message, None)
     }
 
-    /// Queues a message with its `share` of the sender's backlog. The share is released when the
-    /// message leaves the queue or the client stalls.
+    /// Queues a message. `share` counts it in the sender's backlog, until the message leaves the
+    /// queue or the receiving client stalls.
     pub(super) fn send_shared(
         &mut self,
         now: Instant,
@@ -278,23 +282,23 @@ impl Sctp {
     }
 
     /// Marks message `number` as replicated, and sends the SACKs that were held for it.
-    pub(super) fn safe(&mut self, now: Instant, number: u64) {
-        self.hold.take(number);
+    pub(super) fn mark_replicated(&mut self, now: Instant, number: u64) {
+        self.hold.mark_replicated(number);
         self.transmit_released(now);
     }
 
-    /// Returns whether other nodes may lack the client's latest messages. `was_cut_off` is true if
-    /// this node was isolated until now.
-    pub(super) fn may_lose(&self, now: Instant, was_cut_off: bool) -> bool {
-        self.hold.may_lose(now, was_cut_off)
+    /// Returns whether the client's latest messages may not be replicated to other nodes.
+    /// `was_isolated` means that this node has just been cut off from the cluster.
+    pub(super) fn may_lose(&self, now: Instant, was_isolated: bool) -> bool {
+        self.hold.may_lose(now, was_isolated)
     }
 
     /// Marks all received messages as replicated, and sends all delayed SACKs.
-    pub(super) fn all_safe(&mut self, now: Instant) {
-        self.hold.take_all();
+    pub(super) fn mark_all_replicated(&mut self, now: Instant) {
+        self.hold.mark_all_replicated();
         self.transmit_released(now);
-        let last = self.brake.release();
-        self.put(last);
+        let last = self.flow_control.release();
+        self.queue_transmit(last);
     }
 
     /// Handles a decrypted SCTP packet from the client.
@@ -302,10 +306,10 @@ impl Sctp {
         let Some(packet) = packet::sanitize(packet)? else {
             return Ok(());
         };
-        if self.brake.is_overrun_by(&packet) {
+        if self.flow_control.is_overrun_by(&packet) {
             return Err(Discard::LimitReached);
         }
-        self.uptake.note_received(&packet);
+        self.slow_consumer.note_received(&packet);
         self.tracker.note_received(&packet);
         if let Some(restored) = &self.restored
             && restored.is_for(&packet)
@@ -321,7 +325,7 @@ impl Sctp {
         let endpoint = &mut self.endpoint;
         let handled = contain("sctp", || endpoint.handle(now, PEER, None, packet));
         let Ok(handled) = handled else {
-            return self.give_up();
+            return self.reset_after_panic();
         };
         match handled {
             None => return Err(Discard::Malformed),
@@ -345,7 +349,7 @@ impl Sctp {
                     .ok_or(Discard::DtlsRefused)?;
                 let association = &mut session.association;
                 if contain("sctp", || association.handle_event(event)).is_err() {
-                    return self.give_up();
+                    return self.reset_after_panic();
                 }
             }
             Some(_) => return Err(Discard::DtlsRefused),
@@ -357,7 +361,7 @@ impl Sctp {
     pub(super) fn state(&self) -> Option<&AssociationState> {
         self.tracker
             .state()
-            .or_else(|| self.resumable.as_ref().map(|former| &former.state))
+            .or_else(|| self.resumable.as_ref().map(|previous| &previous.state))
     }
 
     pub(super) fn poll_transmit(&mut self) -> Option<Bytes> {
@@ -377,15 +381,18 @@ impl Sctp {
         DataCounts {
             reliable_skipped: dropped(Channel::Reliable),
             lossy_dropped: dropped(Channel::Lossy) + dropped(Channel::DataTrack),
-            acks_delayed: self.brake.delayed(),
+            acks_delayed: self.flow_control.delayed(),
         }
     }
 
     /// Returns the number of received messages that were dropped: unknown stream, too long, or
     /// truncated by a takeover.
     pub(super) fn dropped_in(&self) -> u64 {
-        let torn = self.restored.as_ref().map_or(0, RestoredAssociation::torn);
-        self.dropped_in + self.torn + torn
+        let truncated = self
+            .restored
+            .as_ref()
+            .map_or(0, RestoredAssociation::truncated);
+        self.dropped_in + self.truncated + truncated
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
@@ -399,8 +406,8 @@ impl Sctp {
                     .and_then(RestoredAssociation::deadline),
             )
             .chain(self.hold.deadline())
-            .chain(self.brake.deadline())
-            .chain(self.look_at)
+            .chain(self.flow_control.deadline())
+            .chain(self.check_at)
             .min()
     }
 
@@ -414,14 +421,15 @@ impl Sctp {
                 Ok(())
             }
         });
-        self.repeat_handshake(now);
+        self.retransmit_handshake(now);
         self.handle_restored_timeout(now);
         self.hold.handle_timeout(now);
         self.transmit_released(now);
-        // The error is a packet's discard reason, and a timeout has no packet to count it for.
+        // Ignore the error: it only serves to count discarded packets, and a timeout involves no
+        // packet.
         let _ = match due {
             Ok(()) => self.drive(now),
-            Err(_) => self.give_up(),
+            Err(_) => self.reset_after_panic(),
         };
     }
 
@@ -441,7 +449,7 @@ impl Sctp {
     }
 
     fn drive_once(&mut self, now: Instant) -> Result<(), Discard> {
-        self.look_at = None;
+        self.check_at = None;
         self.promote(now);
         let Some(mut session) = self.current.take() else {
             self.collect_pending(now);
@@ -450,22 +458,22 @@ impl Sctp {
         let association = &mut session.association;
         let mut sent = std::mem::take(&mut self.collected);
         let driven = contain("sctp", || {
-            self.take_events(now, association);
-            self.pump(now, association);
+            self.handle_events(now, association);
+            self.flush_queues(now, association);
             collect(now, association, &mut sent);
         });
         self.transmit(now, session.handle, &mut sent);
         self.collected = sent;
         if driven.is_err() {
             self.current = Some(session);
-            return self.give_up();
+            return self.reset_after_panic();
         }
         if session.association.is_closed() {
             self.forget(&session);
             self.close_channels();
             self.abandon_restored();
             self.hold.clear();
-            self.brake.clear();
+            self.flow_control.clear();
         } else {
             self.current = Some(session);
         }
@@ -482,9 +490,10 @@ impl Sctp {
         let Some(session) = ready.and_then(|at| self.pending.remove(at)) else {
             return;
         };
-        let is_ours = |handle| self.restart.as_ref().is_some_and(|r| r.is_by(handle));
-        // Drop the client's earlier handshake attempts. Keep our own: after an INIT collision it
-        // may still complete and replace this one (RFC 9260 §5.2.4, case B).
+        let is_ours = |handle| self.restart.as_ref().is_some_and(|r| r.initiated(handle));
+        // Drop the client's earlier handshake attempts, but keep a handshake that this node
+        // initiated. After an INIT collision, it may still complete and replace the current
+        // association (RFC 9260 §5.2.4, case B).
         let (kept, others): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.pending)
             .into_iter()
             .partition(|other| is_ours(other.handle));
@@ -503,12 +512,12 @@ impl Sctp {
         self.close_channels();
         self.abandon_restored();
         self.hold.clear();
-        self.brake.clear();
+        self.flow_control.clear();
         self.current = Some(session);
         if restarted_channels.is_empty() {
             self.open_channels(now);
         } else {
-            self.open_agreed(&restarted_channels);
+            self.open_negotiated(&restarted_channels);
         }
     }
 
@@ -525,10 +534,10 @@ impl Sctp {
                 .for_each(|packet| self.tracker.note_sent(packet));
             self.transmits.extend(sent);
         }
-        // Failed associations stay until newer ones evict them, because rtc-sctp also reports
-        // healthy ones as closed before the COOKIE ECHO.
+        // Reset only after a panic. Failed handshakes stay until evicted, because rtc-sctp also
+        // reports a healthy association as closed before its COOKIE ECHO.
         if broken {
-            let _ = self.give_up();
+            let _ = self.reset_after_panic();
         }
     }
 
@@ -540,26 +549,26 @@ impl Sctp {
                 _ => Some(packet),
             };
             let packet = packet.and_then(|packet| self.hold.pass(now, packet));
-            let packet = packet.and_then(|packet| self.brake.pass(now, packet));
-            self.put(packet);
+            let packet = packet.and_then(|packet| self.flow_control.pass(now, packet));
+            self.queue_transmit(packet);
         }
     }
 
     /// Sends the delayed SACKs that are now due.
     fn transmit_released(&mut self, now: Instant) {
         while let Some(packet) = self.hold.poll() {
-            let packet = self.brake.pass(now, packet);
-            self.put(packet);
+            let packet = self.flow_control.pass(now, packet);
+            self.queue_transmit(packet);
         }
-        let packet = self.brake.poll(now);
-        self.put(packet);
+        let packet = self.flow_control.poll(now);
+        self.queue_transmit(packet);
     }
 
-    /// Queues a packet for transmission. The tracker sees it only now, so snapshots exclude delayed
-    /// SACKs.
-    fn put(&mut self, packet: Option<Bytes>) {
+    /// Queues a packet for transmission and records it in the association tracker. Recording at
+    /// this last step keeps unsent SACKs out of takeover snapshots.
+    fn queue_transmit(&mut self, packet: Option<Bytes>) {
         if let Some(packet) = packet {
-            let packet = self.uptake.hurry(packet);
+            let packet = self.slow_consumer.request_immediate_sack(packet);
             self.tracker.note_sent(&packet);
             self.transmits.push_back(packet);
         }
@@ -571,14 +580,14 @@ impl Sctp {
     }
 
     /// Discards all rtc-sctp state after a contained panic. The client may start a new association.
-    fn give_up(&mut self) -> Result<(), Discard> {
+    fn reset_after_panic(&mut self) -> Result<(), Discard> {
         let queues = std::mem::replace(self, Self::new(self.plan, self.limits.clone()));
         self.is_dtls_client = queues.is_dtls_client;
         self.events = queues.events;
         self.hold = queues.hold;
         self.hold.clear();
         self.dropped_in = queues.dropped_in;
-        self.torn = queues.torn;
+        self.truncated = queues.truncated;
         Err(Discard::DtlsRefused)
     }
 
@@ -588,7 +597,7 @@ impl Sctp {
             ChannelPlan::Client => {}
             ChannelPlan::Negotiated => {
                 let ids = CHANNELS.into_iter().zip([100, 101, 102]);
-                self.open_agreed(&ids.collect::<Vec<_>>());
+                self.open_negotiated(&ids.collect::<Vec<_>>());
             }
             ChannelPlan::Server => {
                 // The DTLS client uses even stream ids, the DTLS server odd ones (RFC 8832 §6).
@@ -617,7 +626,7 @@ impl Sctp {
     }
 
     /// Opens pre-negotiated or restored channels without DCEP.
-    fn open_agreed(&mut self, channels: &[(Channel, u16)]) {
+    fn open_negotiated(&mut self, channels: &[(Channel, u16)]) {
         for (channel, id) in channels {
             self.open_stream(*channel, *id);
             self.confirm(*channel);
@@ -638,7 +647,7 @@ impl Sctp {
         self.outgoing[channel as usize].bind(id);
     }
 
-    fn take_events(&mut self, now: Instant, association: &mut Association) {
+    fn handle_events(&mut self, now: Instant, association: &mut Association) {
         while let Some(event) = association.poll() {
             match event {
                 Event::Stream(StreamEvent::Readable { id }) => self.read(now, association, id),
@@ -683,12 +692,12 @@ impl Sctp {
                     // Data implies that the client has the channel open, even if its DCEP ACK is
                     // late.
                     self.confirm(channel);
-                    let token = Token {
+                    let token = DeliveryToken {
                         number: match channel {
-                            Channel::Reliable => self.hold.give(),
+                            Channel::Reliable => self.hold.register(),
                             Channel::Lossy | Channel::DataTrack | Channel::Custom => 0,
                         },
-                        share: self.brake.add(now, payload.len()),
+                        share: self.flow_control.add(now, payload.len()),
                     };
                     self.events
                         .push_back(SctpEvent::Data(channel, payload, token));
@@ -707,7 +716,7 @@ impl Sctp {
     ) {
         match Message::unmarshal(&mut bytes) {
             Ok(Message::DataChannelOpen(open)) => {
-                let channel = labelled(&open.label);
+                let channel = from_label(&open.label);
                 if channel.is_none() && !self.custom.contains(&id) {
                     if self.custom.len() == CUSTOM_MAX {
                         self.dropped_in += 1;
@@ -761,7 +770,7 @@ impl Sctp {
     }
 
     /// Moves queued messages into rtc-sctp, up to each stream's buffer limit.
-    fn pump(&mut self, now: Instant, association: &mut Association) {
+    fn flush_queues(&mut self, now: Instant, association: &mut Association) {
         for outgoing in &mut self.outgoing {
             let Some(id) = outgoing.stream() else {
                 continue;
@@ -770,16 +779,16 @@ impl Sctp {
                 outgoing.close();
                 continue;
             };
-            let ahead_max = if outgoing.is_reliable() {
-                self.uptake.ahead(now)
+            let buffered_max = if outgoing.is_reliable() {
+                self.slow_consumer.buffer_limit(now)
             } else {
-                IN_LIBRARY_LOSSY
+                LOSSY_BUFFERED_MAX
             };
-            while let Ok(ahead) = stream.buffered_amount()
-                && ahead < ahead_max
+            while let Ok(buffered) = stream.buffered_amount()
+                && buffered < buffered_max
                 && let Some(len) = outgoing.next_len()
             {
-                if outgoing.is_reliable() && !self.uptake.has_room(now, ahead, len) {
+                if outgoing.is_reliable() && !self.slow_consumer.has_room(now, buffered, len) {
                     break;
                 }
                 let Some(message) = outgoing.pop() else {
@@ -798,18 +807,21 @@ impl Sctp {
             if !outgoing.is_reliable() {
                 continue;
             }
-            let ahead = stream.buffered_amount().unwrap_or_default() as u64;
-            let taken = outgoing.written().saturating_sub(ahead);
-            self.uptake
-                .note(now, taken, outgoing.is_waiting(), ahead == 0);
-            match self.uptake.pace(now) {
-                Pace::Steady => {}
-                Pace::Away => outgoing.let_senders_go(),
-                Pace::Slow => outgoing.skip(),
+            let buffered = stream.buffered_amount().unwrap_or_default() as u64;
+            let acked = outgoing.written().saturating_sub(buffered);
+            self.slow_consumer
+                .note(now, acked, outgoing.is_waiting(), buffered == 0);
+            match self.slow_consumer.classify(now) {
+                ConsumerState::Steady => {}
+                ConsumerState::Unresponsive => outgoing.release_senders(),
+                ConsumerState::Slow => outgoing.skip(),
             }
-            let look_at = outgoing.has_senders_waiting().then(|| now + LOOK);
-            let probe_at = self.uptake.deadline().filter(|_| outgoing.is_waiting());
-            self.look_at = look_at.into_iter().chain(probe_at).min();
+            let check_at = outgoing.has_senders_waiting().then(|| now + CHECK_INTERVAL);
+            let probe_at = self
+                .slow_consumer
+                .deadline()
+                .filter(|_| outgoing.is_waiting());
+            self.check_at = check_at.into_iter().chain(probe_at).min();
         }
     }
 
@@ -819,8 +831,8 @@ impl Sctp {
 }
 
 fn transport_config(limits: &DataLimits) -> TransportConfig {
-    // The association must survive an ICE restart. rtc-sctp counts expirations of the T3-rtx timer,
-    // which starts at about a second and doubles.
+    // Allow enough retransmissions for the association to survive an ICE restart. The T3-rtx
+    // timeout starts at about a second and doubles each time.
     let timers = TimerConfig {
         max_t3_rtx_retrans: 12,
         ..TimerConfig::default()

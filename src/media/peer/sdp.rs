@@ -152,7 +152,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// The attribute's name.
+    /// Returns the name of the SDP direction attribute.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -199,7 +199,7 @@ pub enum Setup {
 }
 
 impl Setup {
-    /// The attribute's value.
+    /// Returns the value of the `a=setup` attribute.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

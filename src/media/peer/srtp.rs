@@ -1,9 +1,8 @@
-//! SRTP and SRTCP in place: RFC 3711 with AES128_CM_HMAC_SHA1_80, RFC 7714 with AEAD_AES_128_GCM.
+//! In-place SRTP and SRTCP, with AES128_CM_HMAC_SHA1_80 (RFC 3711) or AEAD_AES_128_GCM (RFC 7714).
 //!
-//! The transport makes both ends from the keys that DTLS exports; the engine calls
-//! [`SrtpReceiver`] on what arrives and [`SrtpSender`] on each packet as it is written into the
-//! transmit queue. The two own the packet indices of every SSRC, which is all the state that a
-//! takeover needs besides the keys. A packet costs no allocation; a new SSRC may.
+//! The transport creates a [`SrtpSender`] and a [`SrtpReceiver`] from DTLS keying material, and the
+//! engine calls them for each packet. They own the packet indices of every SSRC. A takeover needs
+//! only these indices and the keys. Only the first packet of an SSRC may allocate.
 
 mod cipher;
 mod index;
@@ -16,17 +15,18 @@ use index::{Streams, Window};
 
 use crate::discard::Discard;
 
-/// How packets are protected.
+/// An SRTP protection profile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
-    /// `SRTP_AEAD_AES_128_GCM`, a third of the cost of the other; taken whenever the client has it.
+    /// `SRTP_AEAD_AES_128_GCM`. Preferred, because it needs a third of the CPU time of AES-CM with
+    /// HMAC-SHA1.
     Aes128Gcm,
     /// `SRTP_AES128_CM_HMAC_SHA1_80`, which every WebRTC client has.
     Aes128CmSha1_80,
 }
 
 impl Profile {
-    /// Bytes of a master salt.
+    /// Returns the length of the master salt in bytes.
     const fn salt_len(self) -> usize {
         match self {
             Self::Aes128Gcm => 12,
@@ -41,28 +41,29 @@ impl Profile {
     }
 }
 
-/// Bytes of a master key.
+/// Length of an SRTP master key in bytes.
 const KEY_LEN: usize = 16;
 
-/// Most bytes that protection adds to an RTP packet.
+/// Maximum number of bytes that SRTP adds to an RTP packet.
 pub const RTP_OVERHEAD_MAX: usize = 16;
 
-/// Most bytes that protection adds to an RTCP packet.
+/// Maximum number of bytes that SRTCP adds to an RTCP packet.
 pub const RTCP_OVERHEAD_MAX: usize = 20;
 
-/// SSRCs that one receiver keeps apart; beyond that the one heard least recently is forgotten.
+/// Maximum number of SSRCs per receiver. The least recently used one is evicted.
 const RECEIVE_STREAMS_MAX: usize = 1024;
 
-/// SSRCs that one sender may ever use. None is forgotten, since an index used twice under one key
-/// gives away what both packets say.
+/// Maximum number of SSRCs over a sender's lifetime. None is evicted, because reusing an index with
+/// the same key would reveal plaintext.
 const SEND_STREAMS_MAX: usize = 65_536;
 
-/// The flag in the last word of an SRTCP packet that says it is encrypted.
+/// The E (encrypted) flag in the SRTCP index word.
 const ENCRYPTED: u32 = 1 << 31;
 
-/// Both ends of one connection's SRTP, as the DTLS server has them. `None` if `material` has not [`Profile::material_len`] bytes.
+/// Creates the DTLS server's SRTP contexts. Returns `None` unless `material` has
+/// [`Profile::material_len`] bytes.
 #[must_use]
-pub fn server_ends(profile: Profile, material: &[u8]) -> Option<(SrtpSender, SrtpReceiver)> {
+pub fn server_contexts(profile: Profile, material: &[u8]) -> Option<(SrtpSender, SrtpReceiver)> {
     let [client, server] = master_keys(profile, material)?;
     Some((
         SrtpSender::new(profile, server.0, server.1)?,
@@ -70,9 +71,10 @@ pub fn server_ends(profile: Profile, material: &[u8]) -> Option<(SrtpSender, Srt
     ))
 }
 
-/// The same, as the DTLS client has them.
+/// Creates the DTLS client's SRTP contexts. Returns `None` unless `material` has
+/// [`Profile::material_len`] bytes.
 #[must_use]
-pub fn client_ends(profile: Profile, material: &[u8]) -> Option<(SrtpSender, SrtpReceiver)> {
+pub fn client_contexts(profile: Profile, material: &[u8]) -> Option<(SrtpSender, SrtpReceiver)> {
     let [client, server] = master_keys(profile, material)?;
     Some((
         SrtpSender::new(profile, client.0, client.1)?,
@@ -91,35 +93,35 @@ fn master_keys(profile: Profile, material: &[u8]) -> Option<[(&[u8], &[u8]); 2]>
     Some([(client_key, client_salt), (server_key, server_salt)])
 }
 
-/// Protects what this end sends.
+/// Encrypts and authenticates outgoing RTP and RTCP packets.
 pub struct SrtpSender {
     cipher: Cipher,
-    /// Indices used, per SSRC.
-    streams: Streams<Sent>,
-    /// Last SRTCP index used; one count for all SSRCs is as good as one for each.
+    /// The SRTP packet indices already used on each SSRC.
+    streams: Streams<SendState>,
+    /// Last SRTCP index used. All SSRCs share this counter.
     rtcp_index: u32,
     /// SSRCs that another node used with this key, which are never used here.
     forbidden: Vec<u32>,
-    /// RTP packets protected.
+    /// Number of RTP packets protected.
     packets: u64,
-    /// Whether any SSRC has an index limit.
+    /// Whether index limits are enabled.
     has_limits: bool,
 }
 
-/// What was sent under an SSRC.
+/// The send state of one SSRC.
 #[derive(Clone, Default)]
-struct Sent {
+struct SendState {
     window: Window,
     limit: Option<IndexLimit>,
 }
 
-impl Sent {
+impl SendState {
     fn exceeds_limit(&self, index: u64) -> bool {
         self.limit.is_some_and(|limit| index > limit.rtp)
     }
 }
 
-/// The highest indices that a sender may use on one SSRC.
+/// The highest SRTP and SRTCP packet indices that a sender may use on one SSRC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexLimit {
     /// Highest SRTP index.
@@ -129,7 +131,7 @@ pub struct IndexLimit {
 }
 
 impl SrtpSender {
-    /// From a master key of 16 bytes and a salt of the profile's length.
+    /// Creates a sender from a 16-byte master key and the profile's master salt.
     fn new(profile: Profile, key: &[u8], salt: &[u8]) -> Option<Self> {
         Some(Self {
             cipher: Cipher::new(&SessionKeys::derive(profile, key, salt)?)?,
@@ -141,13 +143,13 @@ impl SrtpSender {
         })
     }
 
-    /// Protects the RTP packet in the first `len` bytes of `buf`, which needs
-    /// [`RTP_OVERHEAD_MAX`] spare bytes behind them. Gives the protected length.
+    /// Protects the RTP packet in `buf[..len]` and returns its new length. `buf` needs
+    /// [`RTP_OVERHEAD_MAX`] spare bytes.
     ///
-    /// `None`: not an RTP packet, no room, its sequence number was used or passed long ago, and
-    /// using it again would break the cipher, or its index exceeds the [`IndexLimit`].
+    /// Returns `None` if the packet is malformed, `buf` is too small, its index may have been used
+    /// before, or the send credit is exhausted.
     pub fn protect_rtp(&mut self, buf: &mut [u8], len: usize) -> Option<usize> {
-        let head = RtpHead::parse(buf.get(..len)?)?;
+        let head = RtpHeader::parse(buf.get(..len)?)?;
         if buf.len() < len + self.cipher.rtp_overhead() {
             return None;
         }
@@ -160,21 +162,22 @@ impl SrtpSender {
             return None;
         }
         self.packets += 1;
-        // A refused packet still uses its index, so the next checkpoint's credit starts beyond it.
+        // Drop a packet above the index limit. Its index still counts as used, so the next
+        // checkpoint computes its limit from there.
         if self.has_limits && sent.exceeds_limit(index) {
             return None;
         }
         self.cipher.seal_rtp(buf, head, len, index)
     }
 
-    /// Protects an RTP packet again that was protected before and is the same bit by bit: a
-    /// retransmission to a receiver without RTX. Its index is used a second time for the same
-    /// ciphertext, which gives nothing away; any other bytes would break the cipher, so the caller
-    /// must rebuild the packet from what it sent. Otherwise as [`SrtpSender::protect_rtp`].
+    /// Protects a retransmission for a receiver without RTX, reusing the original packet's index.
+    /// The caller must pass exactly the original bytes, because any difference would be nonce
+    /// reuse.
     ///
-    /// `None` also for a sequence number ahead of everything sent: that is no repetition.
+    /// Takes the same arguments as [`SrtpSender::protect_rtp`]. Returns `None` for a sequence
+    /// number above the highest one sent.
     pub fn repeat_rtp(&mut self, buf: &mut [u8], len: usize) -> Option<usize> {
-        let head = RtpHead::parse(buf.get(..len)?)?;
+        let head = RtpHeader::parse(buf.get(..len)?)?;
         if buf.len() < len + self.cipher.rtp_overhead() {
             return None;
         }
@@ -187,7 +190,7 @@ impl SrtpSender {
         let index = window
             .index_to_send(head.sequence)
             .filter(|index| *index <= highest)?;
-        // It may never have left: the queue was full then. From now on it is used.
+        // Mark the index as used, in case a full queue dropped the original before protection.
         window.accept(index);
         if sent.exceeds_limit(index) {
             return None;
@@ -195,10 +198,11 @@ impl SrtpSender {
         self.cipher.seal_rtp(buf, head, len, index)
     }
 
-    /// Protects the RTCP packet in the first `len` bytes of `buf`, which needs
-    /// [`RTCP_OVERHEAD_MAX`] spare bytes behind them. Gives the protected length.
+    /// Protects the RTCP packet in `buf[..len]` and returns its new length. `buf` needs
+    /// [`RTCP_OVERHEAD_MAX`] spare bytes.
     ///
-    /// `None`: not an RTCP packet, no room, or 2³¹ packets were sent.
+    /// Returns `None` if the packet is malformed, `buf` is too small, or the SRTCP indices are
+    /// exhausted.
     pub fn protect_rtcp(&mut self, buf: &mut [u8], len: usize) -> Option<usize> {
         let ssrc = rtcp_ssrc(buf.get(..len)?)?;
         if buf.len() < len + self.cipher.rtcp_overhead() {
@@ -216,30 +220,30 @@ impl SrtpSender {
         self.cipher.seal_rtcp(buf, ssrc, len, index)
     }
 
-    /// Highest index sent of an SSRC: rollover counter and sequence number, 48 bits.
+    /// Returns the highest 48-bit packet index (ROC and sequence number) sent on `ssrc`.
     #[must_use]
     pub fn index(&self, ssrc: u32) -> Option<u64> {
         self.streams.get(ssrc)?.window.highest()
     }
 
-    /// Every SSRC that was ever sent under with this key, here or elsewhere.
+    /// Returns all SSRCs that this node or a previous home used with this key.
     pub fn ssrcs(&self) -> impl Iterator<Item = u32> + '_ {
         let own = self.streams.iter().map(|(ssrc, _)| ssrc);
         self.forbidden.iter().copied().chain(own)
     }
 
-    /// How many they are.
+    /// Returns the number of SSRCs used with this key.
     #[must_use]
     pub fn ssrc_count(&self) -> usize {
         self.forbidden.len() + self.streams.len()
     }
 
-    /// Never sends under these SSRCs: another node did with this key.
+    /// Blocks SSRCs that a previous home used with this key, to prevent nonce reuse.
     pub fn forbid(&mut self, ssrcs: &[u32]) {
         self.forbidden = ssrcs.to_vec();
     }
 
-    /// Goes on above `index` under an SSRC that another node sent under with this key.
+    /// Permits sending on a previous home's `ssrc`, at indices above `index`.
     pub fn restore(&mut self, ssrc: u32, index: u64) {
         self.forbidden.retain(|forbidden| *forbidden != ssrc);
         if let Some(sent) = self.streams.get_or_insert(ssrc, || false) {
@@ -247,7 +251,12 @@ impl SrtpSender {
         }
     }
 
-    /// Restricts an SSRC to `limit`. Keeps an existing lower limit.
+    /// Enables index limits. From then on, sent packets count as progress that needs a checkpoint.
+    pub const fn enable_limits(&mut self) {
+        self.has_limits = true;
+    }
+
+    /// Limits the packet indices of `ssrc` to `limit`, unless a lower limit is already set.
     pub fn lower_limit(&mut self, ssrc: u32, limit: IndexLimit) {
         self.has_limits = true;
         let is_forbidden = || self.forbidden.contains(&ssrc);
@@ -257,23 +266,23 @@ impl SrtpSender {
         }
     }
 
-    /// Replaces the limit of a known SSRC.
+    /// Replaces the packet index limit of `ssrc`. Does nothing for an unknown SSRC.
     pub fn set_limit(&mut self, ssrc: u32, limit: IndexLimit) {
         if let Some(sent) = self.streams.get_or_insert(ssrc, || true) {
             sent.limit = Some(limit);
         }
     }
 
-    /// Returns true if an SSRC's stream has passed its limit, so that its packets are refused.
+    /// Returns whether `ssrc` has exceeded its packet index limit, so that its packets are dropped.
     #[must_use]
     pub fn is_blocked(&self, ssrc: u32) -> bool {
         let sent = self.streams.get(ssrc);
         sent.is_some_and(|sent| sent.exceeds_limit(sent.window.highest().unwrap_or_default()))
     }
 
-    /// RTP packets protected, if they are counted against a limit; 0 if not.
+    /// Returns the number of protected RTP packets, or 0 if no SSRC has a packet index limit.
     #[must_use]
-    pub fn counted(&self) -> u64 {
+    pub fn packets_sent_with_limits(&self) -> u64 {
         if self.has_limits { self.packets } else { 0 }
     }
 
@@ -283,38 +292,40 @@ impl SrtpSender {
         self.rtcp_index
     }
 
-    /// Continues SRTCP above `index`; never goes back.
+    /// Raises the last used SRTCP index to at least `index`.
     pub fn set_rtcp_index(&mut self, index: u32) {
         self.rtcp_index = self.rtcp_index.max(index & !ENCRYPTED);
     }
 }
 
-/// Checks and opens what the other end sent.
+/// Authenticates and decrypts incoming SRTP and SRTCP packets.
 pub struct SrtpReceiver {
     cipher: Cipher,
     streams: Streams<Window>,
     rtcp_streams: Streams<Window>,
-    /// An SSRC was heard for the first time, or its sequence numbers began anew.
-    has_news: bool,
+    /// Whether a new SSRC or a sequence number rollover was seen.
+    roc_changed: bool,
 }
 
 impl SrtpReceiver {
-    /// From a master key of 16 bytes and a salt of the profile's length.
+    /// Creates a receiver from a 16-byte master key and the profile's master salt.
     fn new(profile: Profile, key: &[u8], salt: &[u8]) -> Option<Self> {
         Some(Self {
             cipher: Cipher::new(&SessionKeys::derive(profile, key, salt)?)?,
             streams: Streams::new(RECEIVE_STREAMS_MAX),
             rtcp_streams: Streams::new(RECEIVE_STREAMS_MAX),
-            has_news: false,
+            roc_changed: false,
         })
     }
 
-    /// Opens an SRTP packet in place and gives the length of the RTP packet at the front of `buf`.
+    /// Decrypts an SRTP packet in place. Returns the length of the RTP packet at the start of
+    /// `buf`.
     ///
     /// # Errors
-    /// [`Discard`] if it is not one, was seen before, or is not the peer's; `buf` is then garbage.
+    /// [`Discard`] if the packet is malformed, replayed or unauthenticated. The contents of `buf`
+    /// are then unspecified.
     pub fn unprotect_rtp(&mut self, buf: &mut [u8]) -> Result<usize, Discard> {
-        let head = RtpHead::parse(buf).ok_or(Discard::Malformed)?;
+        let head = RtpHeader::parse(buf).ok_or(Discard::Malformed)?;
         let index = match self.streams.get(head.ssrc) {
             Some(window) => {
                 let index = window.index_of(head.sequence);
@@ -329,14 +340,15 @@ impl SrtpReceiver {
         let window = self.streams.touch(head.ssrc);
         let before = window.highest();
         window.accept(index);
-        self.has_news |= before.is_none_or(|before| index >> 16 > before >> 16);
+        self.roc_changed |= before.is_none_or(|before| index >> 16 > before >> 16);
         Ok(len)
     }
 
-    /// Opens an SRTCP packet in place and gives the length of the RTCP packet at the front.
+    /// Decrypts an SRTCP packet in place. Returns the length of the RTCP packet at the start of
+    /// `buf`.
     ///
     /// # Errors
-    /// As [`SrtpReceiver::unprotect_rtp`].
+    /// See [`SrtpReceiver::unprotect_rtp`].
     pub fn unprotect_rtcp(&mut self, buf: &mut [u8]) -> Result<usize, Discard> {
         let ssrc = rtcp_ssrc(buf).ok_or(Discard::Malformed)?;
         let word = self.cipher.rtcp_index_word(buf).ok_or(Discard::Malformed)?;
@@ -356,59 +368,59 @@ impl SrtpReceiver {
         Ok(len)
     }
 
-    /// Highest index received of an SSRC: rollover counter and sequence number, 48 bits.
+    /// Returns the highest 48-bit packet index (ROC and sequence number) received on `ssrc`.
     #[must_use]
     pub fn index(&self, ssrc: u32) -> Option<u64> {
         self.streams.get(ssrc)?.highest()
     }
 
-    /// Every SSRC with its highest index received.
+    /// Returns each SSRC with its highest received SRTP index.
     pub fn indices(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
         self.streams
             .iter()
             .filter_map(|(ssrc, window)| Some((ssrc, window.highest()?)))
     }
 
-    /// The same for SRTCP.
+    /// Returns each SSRC with its highest received SRTCP index.
     pub fn rtcp_indices(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
         self.rtcp_streams
             .iter()
             .filter_map(|(ssrc, window)| Some((ssrc, window.highest()?)))
     }
 
-    /// Whether, since this was last asked, something came that a takeover cannot guess: an SSRC's
-    /// first packet or a rollover of its sequence numbers.
-    pub fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    /// Returns whether a new SSRC or a rollover was seen since the last call. Both need a
+    /// checkpoint, because a new home cannot infer the ROC.
+    pub fn take_roc_changed(&mut self) -> bool {
+        std::mem::take(&mut self.roc_changed)
     }
 
-    /// Rises with every packet received.
+    /// Returns a counter that increases with every received RTP packet.
     #[must_use]
     pub const fn progress(&self) -> u64 {
         self.streams.clock()
     }
 
-    /// Expects an SSRC's SRTCP to continue above `index`.
+    /// Marks all SRTCP indices of `ssrc` up to `index` as received.
     pub fn set_rtcp_index(&mut self, ssrc: u32, index: u64) {
         self.rtcp_streams.touch(ssrc).advance(index);
     }
 
-    /// Expects an SSRC to continue above `index`.
+    /// Marks all SRTP indices of `ssrc` up to `index` as received.
     pub fn set_index(&mut self, ssrc: u32, index: u64) {
         self.streams.touch(ssrc).advance(index);
     }
 }
 
-/// What protection must know of an RTP header.
+/// The RTP header fields that SRTP needs.
 #[derive(Clone, Copy, Debug)]
-struct RtpHead {
-    /// Bytes before the payload, extension included.
+struct RtpHeader {
+    /// Length of the RTP header in bytes, including header extensions.
     len: usize,
     sequence: u16,
     ssrc: u32,
 }
 
-impl RtpHead {
+impl RtpHeader {
     fn parse(packet: &[u8]) -> Option<Self> {
         let (fixed, rest) = packet.split_first_chunk::<12>()?;
         let &[first, _, s0, s1, _, _, _, _, r0, r1, r2, r3] = fixed;
@@ -429,7 +441,7 @@ impl RtpHead {
     }
 }
 
-/// Sender's SSRC of an RTCP packet, `None` if it is not one.
+/// Returns the sender SSRC of an RTCP packet, or `None` if the header is invalid.
 fn rtcp_ssrc(packet: &[u8]) -> Option<u32> {
     let &[first, _, _, _, r0, r1, r2, r3] = packet.first_chunk::<8>()?;
     (first >> 6 == 2).then_some(u32::from_be_bytes([r0, r1, r2, r3]))

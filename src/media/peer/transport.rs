@@ -1,8 +1,8 @@
-//! One peer connection's way over the network: ICE, DTLS, SRTP and SCTP as one thing.
+//! The transport stack of one peer connection: ICE, DTLS, SRTP and SCTP.
 //!
-//! The engine hands it the STUN and DTLS datagrams of its client, and the time; it polls events and
-//! datagrams. Media packets do not pass through here: the engine takes [`Transport::sender`] and
-//! [`Transport::receiver`] to them directly. An idle transport costs nothing but its one deadline.
+//! The engine passes in STUN and DTLS datagrams and the time, and polls for events and outgoing
+//! datagrams. For media packets it uses [`Transport::sender`] and [`Transport::receiver`] directly.
+//! An idle transport needs only one timer.
 
 #[cfg(test)]
 mod tests;
@@ -28,22 +28,22 @@ use crate::peer::sdp::Setup;
 use crate::peer::srtp::{SrtpReceiver, SrtpSender};
 use crate::prefetch::prefetch;
 use crate::takeover::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
-use crate::takeover::snapshot::{JUMP, PathSnapshot, SentStream};
+use crate::takeover::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 
-/// What a transport is made from.
+/// Configuration of a [`Transport`].
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
-    /// The certificate shown to the client.
+    /// The DTLS certificate presented to the client.
     pub certificate: Arc<Certificate>,
-    /// How long checks are waited for.
+    /// Timeouts for ICE connectivity checks.
     pub timeouts: IceTimeouts,
-    /// Who opens the data channels.
+    /// The side that opens the data channels.
     pub channels: ChannelPlan,
     /// Limits of data channels.
     pub data: DataLimits,
 }
 
-/// What the client's description says of its transport.
+/// Transport parameters from the client's SDP.
 #[derive(Clone, Debug)]
 pub struct RemoteParameters {
     /// `a=ice-ufrag`.
@@ -56,51 +56,53 @@ pub struct RemoteParameters {
     pub setup: Setup,
 }
 
-/// The client's description does not fit.
+/// The client's SDP is incompatible with this transport.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RemoteError {
-    /// Another certificate than before; a new peer connection is needed for that.
+    /// The certificate fingerprint changed, which requires a new peer connection.
     #[error("the certificate fingerprint may not change")]
     FingerprintChanged,
 }
 
-/// What happened to a transport.
+/// An event emitted by a [`Transport`].
 #[derive(Debug)]
 pub enum TransportEvent {
-    /// ICE and DTLS are up: for the first time, or again on the path of an ICE restart.
+    /// ICE and DTLS are connected. Emitted again when an ICE restart completes.
     Connected,
-    /// The client has closed it.
+    /// The client closed the DTLS connection.
     Closed,
-    /// It is over, or checks stopped for too long. After the latter an ICE restart may revive it.
+    /// DTLS failed or ICE timed out. An ICE restart can recover from the timeout.
     Failed(&'static str),
     /// A data channel is open both ways.
     ChannelOpen(Channel),
     /// A message arrived on a data channel.
     Data {
-        /// Which channel.
+        /// The channel on which the message arrived.
         channel: Channel,
         /// The message.
         payload: Bytes,
-        /// Its number on this transport, to be given to [`Transport::data_safe`]; 0: that is not waited for.
+        /// The number to pass to [`Transport::data_replicated`], or 0 if no SACK is held for this
+        /// message.
         number: u64,
-        /// To be kept until the readers have the message.
+        /// Counts the message in its sender's backlog. Drop this guard after delivery to all
+        /// recipients.
         share: Share,
     },
-    /// A user fragment of ours from before an ICE restart is no longer valid.
+    /// A local ufrag from before an ICE restart is no longer valid.
     UfragRetired(String),
 }
 
-/// How far ahead of its snapshot a transport continues elsewhere: farther than the old node can have
-/// sent since.
+/// The amounts by which a new home advances a snapshot's send counters. They must exceed the
+/// previous home's traffic since the snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Skip {
-    /// DTLS records.
+    /// Number of DTLS record sequence numbers to skip.
     pub records: u32,
-    /// SRTCP indices.
+    /// Number of SRTCP indices to skip.
     pub rtcp: u32,
 }
 
-/// Counts of a transport that move with its traffic.
+/// Traffic counters that show whether a transport has changed since its last snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     received: u64,
@@ -111,8 +113,8 @@ pub struct Progress {
 
 /// One peer connection's transport.
 ///
-/// What each outgoing packet reads is inline, and the large rest is boxed. Then several peers share a page
-/// of memory, and fan-out translates fewer addresses.
+/// State read for each outgoing packet is inline, and the rest is boxed. Several peers then share a
+/// memory page, which reduces TLB misses during fan-out.
 pub struct Transport {
     ice: IceAgent,
     dtls: Box<Dtls>,
@@ -120,23 +122,22 @@ pub struct Transport {
     sender: Option<SrtpSender>,
     receiver: Option<Box<SrtpReceiver>>,
     fingerprint: Option<Fingerprint>,
-    /// Of the certificate that the client is shown.
-    shown: Fingerprint,
-    /// The client waits for the ClientHello, which needs a path.
-    begins: bool,
-    /// Continues a session and has no path yet.
+    /// Fingerprint of the certificate presented to the client.
+    local_fingerprint: Fingerprint,
+    /// Whether this node must send the ClientHello once ICE has a path.
+    must_send_client_hello: bool,
+    /// Whether the transport was imported from another node's snapshot and has no ICE path yet.
     awaits_path: bool,
-    /// Continues a session whose client has not been heard of: what comes of its association waits
-    /// there, and is sent again.
+    /// Whether the transport was restored and the client has not resumed yet. SCTP packets are
+    /// dropped until then, and the client retransmits them.
     awaits_channels: bool,
-    /// Where the former node's association with the client stood.
+    /// The previous home's SCTP association state.
     association: Option<AssociationState>,
-    /// Datagrams besides those that wait in the layers: of DTLS, addressed.
     events: VecDeque<TransportEvent>,
 }
 
 impl Transport {
-    /// A transport that waits for its client.
+    /// Creates a transport that waits for the client's connectivity checks.
     #[must_use]
     pub fn new(config: &TransportConfig, rng: &mut (impl RngCore + ?Sized)) -> Self {
         Self::with_dtls(config, Dtls::new(config.certificate.clone()), rng)
@@ -150,8 +151,8 @@ impl Transport {
             sender: None,
             receiver: None,
             fingerprint: None,
-            shown: config.certificate.fingerprint(),
-            begins: false,
+            local_fingerprint: config.certificate.fingerprint(),
+            must_send_client_hello: false,
             awaits_path: false,
             awaits_channels: false,
             association: None,
@@ -159,13 +160,13 @@ impl Transport {
         }
     }
 
-    /// Continues a session from another node. ICE starts anew: the client must be told the new
-    /// credentials, as in any ICE restart. No handshake follows. What was sent under before the
-    /// snapshot is not sent under again ([`TransportSnapshot::sent`]): media needs new SSRCs.
+    /// Imports another node's DTLS session, which avoids a new handshake. The client needs an ICE
+    /// restart with the new credentials. Media needs new SSRCs, because those in
+    /// [`TransportSnapshot::sent`] are blocked.
     ///
     /// # Errors
-    /// [`Discard::Malformed`] if the snapshot is not one, [`Discard::LimitReached`] if its numbers
-    /// are used up.
+    /// [`Discard::Malformed`] if the snapshot is invalid, or [`Discard::LimitReached`] if its
+    /// sequence numbers are exhausted.
     pub fn import(
         now: Instant,
         config: &TransportConfig,
@@ -178,7 +179,7 @@ impl Transport {
         let dtls = Dtls::import(now, certificate, &state.dtls, skip.records)?;
         let mut this = Self::with_dtls(config, dtls, rng);
         this.fingerprint = Some(state.dtls.client());
-        this.shown = snapshot.shown();
+        this.local_fingerprint = snapshot.local_fingerprint();
         this.awaits_path = true;
         this.association.clone_from(&state.sctp);
         this.sctp.set_dtls_role(this.dtls.is_active());
@@ -198,12 +199,12 @@ impl Transport {
         Ok(this)
     }
 
-    /// Continues a session from another node on the path that its client knows, under the SSRCs of the
-    /// passage, [`JUMP`] packets beyond what it says was sent. It is connected at once. Data waits for
+    /// Restores another node's connection on the client's existing path, already connected. Streams
+    /// keep their SSRCs and skip [`SRTP_INDEX_SKIP`] packet indices. Data channels wait for
     /// [`Self::restore_channels`].
     ///
     /// # Errors
-    /// As [`Self::import`].
+    /// See [`Self::import`].
     pub fn restore(
         now: Instant,
         config: &TransportConfig,
@@ -217,42 +218,42 @@ impl Transport {
         this.awaits_channels = true;
         let sender = this.sender.as_mut().ok_or(Discard::NotConnected)?;
         for stream in &path.streams {
-            sender.restore(stream.ssrc, stream.index + JUMP);
-            sender.restore(stream.repair_ssrc, stream.repair_index + JUMP);
+            sender.restore(stream.ssrc, stream.index + SRTP_INDEX_SKIP);
+            sender.restore(stream.repair_ssrc, stream.repair_index + SRTP_INDEX_SKIP);
         }
         this.events.push_back(TransportEvent::Connected);
         Ok(this)
     }
 
-    /// What another node needs, besides [`Self::export`], to go on without a word to the client: the
-    /// path. Streams are to be filled in ([`Self::note_sent`]). `None` without a path.
+    /// Returns the ICE path for [`Self::restore`], or `None` if there is no path. The caller adds
+    /// the streams, using [`Self::note_sent`].
     #[must_use]
     pub fn path_snapshot(&self) -> Option<PathSnapshot> {
         self.ice.path_snapshot()
     }
 
-    /// Fills in how far a stream was sent, where anything was.
+    /// Updates `stream` with the highest SRTP indices sent on its SSRCs, if any.
     pub fn note_sent(&self, stream: &mut SentStream) {
         let index = |ssrc| self.sender.as_ref().and_then(|sender| sender.index(ssrc));
         stream.index = index(stream.ssrc).unwrap_or(stream.index);
         stream.repair_index = index(stream.repair_ssrc).unwrap_or(stream.repair_index);
     }
 
-    /// User fragments that the client's checks may name.
+    /// Returns the local ufrags that are valid in connectivity checks.
     pub fn ufrags(&self) -> impl Iterator<Item = &str> {
         self.ice.ufrags()
     }
 
-    /// The client has come, and has told which channels it has: they go on.
+    /// Starts the SCTP restore or restart after [`Self::restore_channels`], if a path is nominated.
     pub fn resume_channels(&mut self, now: Instant) {
-        self.take_path(now);
+        self.advance_on_path(now);
     }
 
-    /// The client believes its data channels to be open on these streams, with an association that
-    /// another node had. As soon as there is a path the association goes on if the snapshot says where
-    /// it stood, and is begun anew from this side otherwise (RFC 9260 §5.2). Both keep the client's
-    /// channels, and they open without a word. `sequence`: number of the client's reliable messages
-    /// up to which they have been passed on.
+    /// Records the data channels that the client has open after a takeover. `sequence` is the last
+    /// `DataPacket.sequence` already forwarded.
+    ///
+    /// Once a path exists, the association is restored from the snapshot, or else restarted (RFC
+    /// 9260 §5.2). In both cases the channels open without DCEP.
     pub fn restore_channels(&mut self, channels: &[(Channel, u16)], sequence: u32) {
         let state = self.association.take();
         self.awaits_channels = false;
@@ -262,7 +263,7 @@ impl Transport {
         );
     }
 
-    /// What another node needs to continue; `None` before the connection is up.
+    /// Returns a snapshot for takeover by another node, or `None` before DTLS is connected.
     #[must_use]
     pub fn export(&self) -> Option<TransportSnapshot> {
         let receiver = self.receiver.as_ref();
@@ -270,7 +271,7 @@ impl Transport {
         let ssrcs = sender.map_or(0, |sender| sender.ssrc_count());
         Some(TransportSnapshot::new(Fields {
             dtls: self.dtls.export()?,
-            shown: self.shown.0,
+            local_fingerprint: self.local_fingerprint.0,
             sent: sender
                 .into_iter()
                 .flat_map(|sender| sender.ssrcs())
@@ -291,52 +292,55 @@ impl Transport {
         }))
     }
 
-    /// Where its traffic stands: as long as this is the same, an earlier snapshot is as good as
-    /// another. SRTCP does not count, as its numbers are skipped or harmless.
+    /// Returns the traffic counters. While they are unchanged, the last snapshot remains valid.
+    /// SRTCP is excluded, because a takeover tolerates stale SRTCP indices.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress {
             received: self.receiver.as_ref().map_or(0, |r| r.progress()),
             records: self.dtls.sequence(),
             ssrcs: self.sender.as_ref().map_or(0, |s| s.ssrc_count()),
-            sent: self.sender.as_ref().map_or(0, |s| s.counted()),
+            sent: self
+                .sender
+                .as_ref()
+                .map_or(0, |s| s.packets_sent_with_limits()),
         }
     }
 
-    /// Fingerprint for the next description: of the certificate that the client has been shown or
-    /// is to be shown.
+    /// Returns the local certificate's fingerprint for the next SDP.
     #[must_use]
-    pub const fn shown(&self) -> Fingerprint {
-        self.shown
+    pub const fn local_fingerprint(&self) -> Fingerprint {
+        self.local_fingerprint
     }
 
-    /// The node's DTLS role, for an answer. It stays as long as the association (RFC 8842 §5.3).
+    /// Returns this node's DTLS role for an SDP answer. It is fixed for the DTLS association's
+    /// lifetime (RFC 8842 §5.3).
     #[must_use]
     pub const fn setup(&self) -> Setup {
-        if self.begins || self.dtls.is_active() {
+        if self.must_send_client_hello || self.dtls.is_active() {
             Setup::Active
         } else {
             Setup::Passive
         }
     }
 
-    /// Our ICE credentials for the next description.
+    /// Returns the local ICE credentials for the next SDP offer or answer.
     #[must_use]
     pub fn local_credentials(&self) -> &Credentials {
         self.ice.local()
     }
 
-    /// Begins an ICE restart: new credentials, see [`Transport::local_credentials`]. Those before
-    /// stay valid until the client has moved, then [`TransportEvent::UfragRetired`] follows.
+    /// Starts an ICE restart with new [`Transport::local_credentials`]. The old ones stay valid
+    /// until the client switches, which emits [`TransportEvent::UfragRetired`].
     pub fn restart_ice(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
         self.ice.restart(now, rng);
         self.take_retired();
     }
 
-    /// Takes what the client's description says.
+    /// Applies the transport parameters from the client's SDP.
     ///
     /// # Errors
-    /// [`RemoteError`] if it does not fit; nothing is changed then.
+    /// [`RemoteError`] if they are incompatible. The transport is then unchanged.
     pub fn set_remote(
         &mut self,
         now: Instant,
@@ -352,21 +356,22 @@ impl Transport {
         if self.fingerprint.is_none() {
             self.fingerprint = Some(remote.fingerprint);
             self.dtls.set_fingerprint(now, remote.fingerprint);
-            // What waited for the fingerprint has no packet left to be counted against.
+            // Ignore errors: they concern previously buffered DTLS records, so there is no incoming
+            // packet to count as discarded.
             let _ = self.after_dtls(now);
         }
         if !self.dtls.has_begun() {
-            self.begins = remote.setup == Setup::Passive;
-            self.take_path(now);
+            self.must_send_client_hello = remote.setup == Setup::Passive;
+            self.advance_on_path(now);
         }
         Ok(())
     }
 
-    /// Takes a STUN message that names one of our user fragments. If it is good, `from` is an
-    /// address of the client from now on.
+    /// Handles a STUN message for one of our ufrags. A valid check registers `from` as a client
+    /// address.
     ///
     /// # Errors
-    /// [`Discard`] if it is no valid check.
+    /// [`Discard`] if the message is not a valid connectivity check.
     pub fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let change = self.ice.handle(now, from, bytes)?;
         match change {
@@ -376,36 +381,38 @@ impl Transport {
             _ => {}
         }
         self.take_retired();
-        self.take_path(now);
+        self.advance_on_path(now);
         Ok(())
     }
 
-    /// Does what waited for a path to the client.
-    fn take_path(&mut self, now: Instant) {
+    /// Starts the DTLS and SCTP steps that wait for an ICE path.
+    fn advance_on_path(&mut self, now: Instant) {
         if !self.dtls.is_connected() {
-            if self.ice.remote().is_some() && std::mem::take(&mut self.begins) {
+            if self.ice.remote().is_some() && std::mem::take(&mut self.must_send_client_hello) {
                 self.dtls.begin(now);
             }
             return;
         }
-        // A client takes media on each path that it checks, and nominates one a round trip later.
+        // Report the connection without waiting for nomination, which saves one RTT. A client
+        // accepts media on any path where it sent a connectivity check.
         if self.ice.remote().is_some() && std::mem::take(&mut self.awaits_path) {
             self.events.push_back(TransportEvent::Connected);
         }
         if self.ice.nominated().is_none() {
             return;
         }
-        // Its answer would go out on its former path, and be lost.
+        // SCTP waits for nomination, because the client would otherwise respond on its old path.
         self.sctp.begin(now);
         self.after_sctp(now);
     }
 
-    /// Takes a DTLS datagram of the client.
+    /// Handles a DTLS datagram from the client.
     ///
     /// # Errors
-    /// [`Discard`] if `from` never passed a check or nothing in the datagram is of use.
+    /// [`Discard`] if `from` never passed a connectivity check or the datagram has no usable
+    /// record.
     pub fn handle_dtls(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
-        if !self.ice.knows(from) {
+        if !self.ice.is_validated(from) {
             return Err(Discard::UnknownPeer);
         }
         let outcome = self.dtls.handle(now, bytes);
@@ -413,7 +420,7 @@ impl Transport {
         outcome.and(data)
     }
 
-    /// Moves what DTLS brought up to SCTP, and what SCTP answers down.
+    /// Processes DTLS events, passes decrypted packets to SCTP, and sends SCTP's responses.
     fn after_dtls(&mut self, now: Instant) -> Result<(), Discard> {
         let mut outcome = Ok(());
         while let Some(event) = self.dtls.poll_event() {
@@ -422,9 +429,10 @@ impl Transport {
                     self.start_srtp();
                     self.sctp.set_dtls_role(self.dtls.is_active());
                     self.events.push_back(TransportEvent::Connected);
-                    self.take_path(now);
+                    self.advance_on_path(now);
                 }
-                // Nobody knows yet what its packets belong to; the client sends them again.
+                // After a takeover, drop SCTP packets until the resuming client reports its data
+                // channels. The client retransmits these packets.
                 DtlsEvent::Data(_) if self.awaits_channels => {}
                 DtlsEvent::Data(packet) => outcome = outcome.and(self.sctp.handle(now, packet)),
                 DtlsEvent::Closed => self.events.push_back(TransportEvent::Closed),
@@ -448,7 +456,7 @@ impl Transport {
             });
         }
         while let Some(packet) = self.sctp.poll_transmit() {
-            // Not connected any more: as good as lost on the way.
+            // Sending fails once DTLS is closed, which SCTP treats as packet loss.
             let _ = self.dtls.send(now, &packet);
         }
     }
@@ -466,7 +474,7 @@ impl Transport {
         }
     }
 
-    /// Lets time pass. To be called no later than [`Transport::deadline`]; harmless before.
+    /// Handles expired timers. Call it at [`Transport::deadline`]; earlier calls are harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.ice.handle_timeout(now) == Some(IceChange::Failed) {
             self.events.push_back(TransportEvent::Failed(
@@ -475,7 +483,8 @@ impl Transport {
         }
         self.dtls.handle_timeout(now);
         self.sctp.handle_timeout(now);
-        // Only time passed: there is no packet whose fate could be told.
+        // Ignore the error: it only serves to count discarded packets, and a timeout involves no
+        // packet.
         let _ = self.after_dtls(now);
     }
 
@@ -492,7 +501,8 @@ impl Transport {
         .min()
     }
 
-    /// The next datagram to send. DTLS waits here while no address of the client is known.
+    /// Returns the next datagram to send. DTLS datagrams stay queued until a client address is
+    /// known.
     pub fn poll_transmit(&mut self) -> Option<(Path, Bytes)> {
         if let Some(answer) = self.ice.poll_transmit() {
             return Some(answer);
@@ -506,12 +516,11 @@ impl Transport {
         self.events.pop_front()
     }
 
-    /// Sends a message on a data channel. On the reliable channel it may wait for the channel to
-    /// open; lossy channels drop their oldest messages when too much waits. `share`: the message's
-    /// part of its sender's backlog.
+    /// Queues a data channel message with its `share` of the sender's backlog. The reliable channel
+    /// accepts messages before it opens. A full lossy queue drops its oldest messages.
     ///
     /// # Errors
-    /// [`SendError`] if it was not taken.
+    /// [`SendError`] if the message was not queued.
     pub fn send_data(
         &mut self,
         now: Instant,
@@ -524,22 +533,22 @@ impl Transport {
         sent
     }
 
-    /// A message that arrived is kept elsewhere too: the client may forget it.
-    pub fn data_safe(&mut self, now: Instant, number: u64) {
-        self.sctp.safe(now, number);
+    /// Marks the received message `number` as replicated, so that it can be acknowledged.
+    pub fn data_replicated(&mut self, now: Instant, number: u64) {
+        self.sctp.mark_replicated(now, number);
         self.after_sctp(now);
     }
 
-    /// Whether others may lack the messages that arrived last, since this node is cut off or was until now. They have
-    /// not been acknowledged.
+    /// Returns whether other nodes may lack the latest unacknowledged messages, because this node
+    /// is or was isolated.
     #[must_use]
-    pub fn may_lose_data(&self, now: Instant, was_cut_off: bool) -> bool {
-        self.sctp.may_lose(now, was_cut_off)
+    pub fn may_lose_data(&self, now: Instant, was_isolated: bool) -> bool {
+        self.sctp.may_lose(now, was_isolated)
     }
 
-    /// As [`Transport::data_safe`], for all that arrived.
-    pub fn all_data_safe(&mut self, now: Instant) {
-        self.sctp.all_safe(now);
+    /// Marks all received messages as replicated, and sends all delayed SACKs.
+    pub fn all_data_replicated(&mut self, now: Instant) {
+        self.sctp.mark_all_replicated(now);
         self.after_sctp(now);
     }
 
@@ -549,7 +558,8 @@ impl Transport {
         self.ice.nominated()
     }
 
-    /// Where datagrams go: the nominated address, before that the first that passed a check.
+    /// Returns the path for outgoing datagrams: the nominated one, or else the first that passed a
+    /// check.
     #[must_use]
     pub fn destination(&self) -> Option<Path> {
         self.ice.remote()
@@ -561,7 +571,7 @@ impl Transport {
         self.dtls.is_connected() && self.ice.remote().is_some()
     }
 
-    /// Where ICE stands.
+    /// Returns the ICE connection state.
     #[must_use]
     pub const fn ice_state(&self) -> IceState {
         self.ice.state()
@@ -573,36 +583,37 @@ impl Transport {
         self.sctp.is_open(channel)
     }
 
-    /// Messages that the client missed, and how often it was slowed down.
+    /// Returns the counts of dropped outgoing messages and delayed SACKs.
     #[must_use]
     pub fn data_counts(&self) -> DataCounts {
         self.sctp.counts()
     }
 
-    /// Received messages that belonged to no channel or were too long.
+    /// Returns the number of received messages dropped for an unknown channel, excessive size or
+    /// truncation.
     #[must_use]
     pub fn data_refused(&self) -> u64 {
         self.sctp.dropped_in()
     }
 
-    /// What a packet reads here will be needed soon.
+    /// Prefetches the state needed to send a packet into the CPU cache.
     pub(crate) fn prefetch(&self) {
         self.ice.prefetch();
         prefetch(&self.sender);
     }
 
-    /// What protects outgoing media; `None` until connected, or if the client does not do SRTP.
+    /// Returns the SRTP sender, or `None` if not connected or SRTP was not negotiated.
     pub fn sender(&mut self) -> Option<&mut SrtpSender> {
         self.sender.as_mut()
     }
 
-    /// What opens incoming media; `None` until connected, or if the client does not do SRTP.
+    /// Returns the SRTP receiver, or `None` if not connected or SRTP was not negotiated.
     pub fn receiver(&mut self) -> Option<&mut SrtpReceiver> {
         self.receiver.as_deref_mut()
     }
 
-    /// Ends the connection. With `alert` the client is told; without, as when another node takes the
-    /// session over, it notices nothing. Poll what is to be sent afterwards.
+    /// Closes the connection. With `alert`, queues a DTLS close_notify for [`Self::poll_transmit`].
+    /// A takeover closes without an alert.
     pub fn close(&mut self, now: Instant, alert: bool) {
         self.dtls.close(now, alert);
         self.sender = None;

@@ -7,17 +7,19 @@
 use std::time::{Duration, Instant};
 
 /// Quietest level that counts as speech, in −dBov.
-const THRESHOLD: u8 = 35;
+const SPEECH_THRESHOLD: u8 = 35;
 /// Audio duration of one measurement window.
 const WINDOW: Duration = Duration::from_millis(400);
-/// Minimum percentage of speech in an active window.
+/// Minimum percentage of a measurement window that must be speech for the speaker to count as
+/// active.
 const ACTIVE_PERCENT: u32 = 40;
-/// Moving-average weight of a new window: 2 / (N + 1) with N = 2.
+/// Weight of the newest measurement window in the audio level's exponential moving average: 2 / (N
+/// + 1) for N = 2 windows.
 const SMOOTHING: f32 = 2.0 / 3.0;
 /// Smoothed level below which a track is silent.
 const SILENCE: f32 = 0.01;
 /// Time without packets after which a track is silent. Opus DTX sends a packet every 400 ms.
-const STALE: Duration = Duration::from_millis(1_000);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Loudness of one track.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +49,7 @@ impl AudioLevel {
         let level = byte & 0x7f;
         self.last = Some(now);
         self.observed += duration;
-        if level <= THRESHOLD {
+        if level <= SPEECH_THRESHOLD {
             self.active += duration;
             self.loudest = self.loudest.min(level);
         }
@@ -74,7 +76,7 @@ impl AudioLevel {
     pub fn level(&self, now: Instant) -> f32 {
         let is_stale = self
             .last
-            .is_none_or(|last| now.saturating_duration_since(last) > STALE);
+            .is_none_or(|last| now.saturating_duration_since(last) > IDLE_TIMEOUT);
         if is_stale || self.smoothed < SILENCE {
             0.0
         } else {
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn level_rises_with_speech_and_ignores_noise() {
+    fn audio_level_rises_with_speech_but_not_with_background_noise() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         play(&mut meter, &mut now, [60; 60]);
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn burst_below_active_percent_is_silent() {
+    fn audio_level_stays_zero_for_a_short_burst_of_sound() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         let window = [[0; 7].as_slice(), &[80; 13]].concat();
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn level_drops_to_zero_without_packets() {
+    fn audio_level_drops_to_zero_without_packets() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         play(&mut meter, &mut now, [5; 40]);
@@ -139,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn voice_activity_bit_does_not_affect_level() {
+    fn voice_activity_bit_does_not_affect_audio_level() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         play(&mut meter, &mut now, [0x80 | 70; 40]);

@@ -13,7 +13,8 @@ use crate::forward::parameters::{ExtensionIds, ReceiveSection};
 use crate::index::IdMap;
 use crate::rtp::extension::ReceiveExtensions;
 
-/// Maximum number of SSRCs per peer. Far above normal use, it bounds a malicious client.
+/// Maximum number of SSRCs per peer. It is far above normal use, and limits the state that a
+/// malicious client can create.
 pub const STREAMS_MAX: usize = 256;
 
 /// The media section and layer that an SSRC belongs to.
@@ -21,7 +22,7 @@ pub const STREAMS_MAX: usize = 256;
 pub struct Binding {
     /// Index into [`Demux::sections`].
     pub section: usize,
-    /// The router's index of the layer.
+    /// Index of the simulcast layer within its track.
     pub layer: usize,
     /// Whether the SSRC is the layer's RTX stream.
     pub is_repair: bool,
@@ -32,7 +33,7 @@ pub struct Binding {
 pub struct Section {
     /// The negotiated parameters.
     pub negotiated: ReceiveSection,
-    /// The router's key of the track.
+    /// Index of the track in the router's track table.
     pub track: usize,
     /// The track's layers, lowest first: rid (empty without simulcast) and index.
     pub layers: Vec<(String, usize)>,
@@ -201,7 +202,7 @@ impl Demux {
             .map(|(ssrc, binding)| (*ssrc, *binding))
     }
 
-    /// Updates the sections of a track after its router key or its layers changed.
+    /// Updates the media sections of a track after its index in the router or its layers changed.
     pub fn rebind(
         &mut self,
         sid: &TrackSid,
@@ -234,15 +235,15 @@ impl Demux {
         self.streams.get(&ssrc).copied()
     }
 
-    /// Binds a new SSRC to a layer. An RTX packet without a rid is bound to the layer for which
-    /// `lacks` reports its original sequence number as missing.
+    /// Binds a new SSRC to a layer. An RTX packet without a rid is bound to the layer that is
+    /// missing the retransmitted packet, as reported by `has_gap_at`.
     ///
     /// # Errors
     /// `UnknownStream`, `UnknownPayloadType`, `Truncated` or `LimitReached`.
     pub fn learn(
         &mut self,
         packet: UnboundPacket<'_>,
-        lacks: impl Fn(&Section, usize, u16) -> bool,
+        has_gap_at: impl Fn(&Section, usize, u16) -> bool,
     ) -> Result<Binding, Discard> {
         if self.streams.len() >= STREAMS_MAX {
             return Err(Discard::LimitReached);
@@ -266,7 +267,7 @@ impl Demux {
                     layers
                         .iter()
                         .map(|(_, layer)| *layer)
-                        .find(|layer| lacks(section, *layer, original))
+                        .find(|layer| has_gap_at(section, *layer, original))
                         .ok_or(Discard::UnknownStream)?
                 }
                 _ => return Err(Discard::UnknownStream),
@@ -375,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn simulcast_streams_are_learned_and_survive_a_new_offer() {
+    fn learned_simulcast_ssrcs_survive_renegotiation() {
         let mut demux = Demux::default();
         let rids = ["q", "h", "f"];
         demux.set_sections(vec![section("1", "TR_a", &rids, &[])]);
@@ -482,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_streams_is_limited() {
+    fn number_of_ssrcs_per_peer_is_limited() {
         let mut demux = Demux::default();
         let ssrcs: Vec<(u32, Option<u32>)> = (0..300).map(|ssrc| (ssrc, None)).collect();
         let mut wide = section("1", "TR_a", &[], &ssrcs);

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::track::Quality;
 
-/// Time after which an unanswered request is repeated.
+/// Time after which an unanswered key frame request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(350);
-/// Minimum interval before an urgent request. libwebrtc ignores a request within 300 ms of the
-/// previous one.
+/// Minimum interval between a key frame request and a following urgent one. libwebrtc ignores a
+/// request within 300 ms of the previous one.
 const URGENT_INTERVAL: Duration = Duration::from_millis(320);
 
 /// Requests for key frames of one layer.
@@ -20,8 +20,8 @@ pub struct KeyFrameRequests {
     requested_at: Option<Instant>,
     /// Whether a key frame has arrived since the last request.
     is_answered: bool,
-    /// Minimum interval after an answered request. A key frame is several times larger than a delta
-    /// frame, so higher layers wait longer.
+    /// Minimum interval between an answered key frame request and the next request. It is longer
+    /// for higher layers, whose key frames cost more bandwidth.
     interval: Duration,
     /// Whether the next request uses [`URGENT_INTERVAL`].
     is_urgent: bool,
@@ -51,12 +51,14 @@ impl KeyFrameRequests {
         self.is_pending = true;
     }
 
-    /// Shortens the interval before the next request, for a subscriber whose video was interrupted.
+    /// Shortens the interval before the next key frame request, for a subscriber whose video was
+    /// interrupted.
     pub fn mark_urgent(&mut self) {
         self.is_urgent = true;
     }
 
-    /// Returns whether the next request uses the shortened interval.
+    /// Returns whether the next key frame request is urgent, and may therefore be sent sooner than
+    /// usual.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         self.is_urgent
@@ -79,7 +81,7 @@ impl KeyFrameRequests {
         self.is_answered = true;
     }
 
-    /// Requests sent so far.
+    /// Returns the number of key frame requests sent so far.
     #[must_use]
     pub fn sent(&self) -> u64 {
         self.sent
@@ -120,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_is_retried_until_answered_then_throttled() {
+    fn key_frame_request_is_retried_until_answered_then_throttled() {
         let start = crate::test_epoch();
         let ms = Duration::from_millis;
         let mut requests = KeyFrameRequests::new(Quality::High);
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_request_shortens_the_interval_once() {
+    fn urgent_key_frame_request_shortens_the_throttle_interval_once() {
         let start = crate::test_epoch();
         let ms = Duration::from_millis;
         let mut requests = KeyFrameRequests::new(Quality::High);
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn lowest_layer_has_a_shorter_request_interval() {
+    fn lowest_layer_has_a_shorter_key_frame_request_interval() {
         let start = crate::test_epoch();
         let mut requests = KeyFrameRequests::new(Quality::Low);
         requests.request();

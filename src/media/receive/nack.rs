@@ -6,9 +6,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Maximum number of tracked missing packets. A larger gap is an outage and needs a key frame.
+/// Maximum number of missing packets tracked for NACK. A longer run of lost packets is not NACKed,
+/// and needs a key frame instead.
 pub const MISSING_MAX: usize = 512;
-/// Maximum NACKs per packet. At 5 % loss in each direction, all fail with probability 10^-10.
+/// Maximum number of NACKs per packet. With 5% loss in each direction, one attempt fails about 10%
+/// of the time, so all ten fail with probability 10^-10.
 const TRIES_MAX: u8 = 10;
 /// Minimum interval between NACKs for one packet, so that a retransmission has time to arrive.
 const RETRY_MIN: Duration = Duration::from_millis(25);
@@ -18,12 +20,14 @@ const REORDER_PACKETS_MAX: u64 = 96;
 /// Maximum age of a packet to NACK. A subscriber's jitter buffer would discard an older one.
 const AGE_MAX: Duration = Duration::from_secs(2);
 
-/// Reordering tolerance. A gap counts as loss when either threshold is reached.
+/// Tolerance for packet reordering. A missing packet counts as lost when either threshold is
+/// reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reordering {
-    /// Time since the gap was detected.
+    /// Time to wait for a missing packet before it counts as lost.
     pub time: Duration,
-    /// Distance in sequence numbers from the newest packet.
+    /// Number of sequence numbers by which a missing packet must trail the newest packet to count
+    /// as lost.
     pub packets: u64,
 }
 
@@ -43,15 +47,16 @@ pub enum Origin {
     Original,
     /// A retransmission.
     Repair,
-    /// The sender does not mark retransmissions.
+    /// Either an original or a retransmission, because the sender does not mark retransmissions.
     Unknown,
 }
 
 /// The result of receiving a packet that was missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repaired {
-    /// RTT sample, measured from the first NACK. It is too high if that NACK or its response was
-    /// lost. Measuring from the latest NACK could lock in an underestimate.
+    /// RTT sample, measured from the packet's first NACK. The sample is too high if that NACK or
+    /// its response was lost. Measuring from the latest NACK could give a low RTT, which triggers
+    /// earlier retries and so stays low.
     pub round_trip: Option<Duration>,
     /// Whether the packet arrived in response to a NACK.
     pub was_requested: bool,
@@ -63,14 +68,15 @@ pub struct NackGenerator {
     missing: VecDeque<Missing>,
     /// The minimum reordering tolerance.
     reordering: Reordering,
-    /// The current tolerance. It grows with observed reordering and shrinks with real losses.
+    /// The current reordering tolerance. It grows with observed reordering and shrinks with real
+    /// losses.
     tolerance: Reordering,
     /// Highest sequence number received.
     highest: u64,
     /// Lowest missing sequence number that has not been NACKed yet.
     first_unrequested: Option<u64>,
     next: Option<Instant>,
-    /// Number of repaired gaps that were caused by loss rather than reordering.
+    /// Number of recovered packets that had been lost rather than reordered.
     losses: u32,
     unrecovered: u64,
     requested: u64,
@@ -163,7 +169,8 @@ impl NackGenerator {
         self.schedule(now + self.tolerance.time);
     }
 
-    /// Records a new highest sequence number. Schedules a NACK if a gap now exceeds the tolerance.
+    /// Records a new highest sequence number. Schedules a NACK if a missing packet now trails it by
+    /// the reordering tolerance.
     pub fn advanced(&mut self, now: Instant, highest: u64) {
         self.highest = highest;
         if let Some(first_unrequested) = self.first_unrequested
@@ -225,8 +232,8 @@ impl NackGenerator {
             tolerance.time = tolerance.time.max(late + late / 4).min(REORDER_TIME_MAX);
             tolerance.packets = tolerance.packets.max(behind + 2).min(REORDER_PACKETS_MAX);
         } else {
-            // Shrink only on every 16th loss. A spurious NACK costs a packet, while waiting costs
-            // only milliseconds.
+            // Shrink the reordering tolerance only on every 16th loss. A spurious NACK costs a
+            // retransmission, while a late NACK costs only milliseconds.
             self.losses = self.losses.wrapping_add(1);
             if self.losses.is_multiple_of(16) {
                 let base = self.reordering;
@@ -236,8 +243,8 @@ impl NackGenerator {
         }
     }
 
-    /// Raises the tolerance after a duplicate from a sender without RTX. The duplicate suggests
-    /// that a reordered packet was NACKed.
+    /// Raises the reordering tolerance after a duplicate packet from a sender without RTX. The
+    /// duplicate suggests that a reordered packet was NACKed.
     pub fn handle_duplicate(&mut self) {
         let tolerance = &mut self.tolerance;
         tolerance.time = (tolerance.time + Duration::from_millis(1)).min(REORDER_TIME_MAX);
@@ -340,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_spaced_by_rtt_and_limited() {
+    fn nack_retries_are_spaced_by_rtt_up_to_a_retry_limit() {
         let mut now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 6);
@@ -369,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_above_missing_max_is_not_nacked() {
+    fn loss_burst_too_large_to_track_is_not_nacked() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 0, MISSING_MAX as u64 + 1);
@@ -383,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_adapts_to_observed_reordering() {
+    fn nack_delay_adapts_to_observed_reordering() {
         let mut now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         // Packets come 20 ms late, behind ten others, without being lost.
@@ -413,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_before_the_first_packet_is_nacked() {
+    fn missing_packets_older_than_the_first_received_packet_are_nacked() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 20, 21);

@@ -65,7 +65,7 @@ pub struct Reception {
     received: u64,
     expected_prior: u64,
     received_prior: u64,
-    /// Jitter in 1/16 clock units.
+    /// Interarrival jitter in RTP ticks, scaled by 16 (RFC 3550 §A.8).
     jitter: u32,
     transit: Option<u32>,
     last_report: u32,

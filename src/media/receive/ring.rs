@@ -1,7 +1,8 @@
 //! A ring buffer that stores each packet of a layer once for all receivers.
 //!
-//! [`crate::receive::stream`] fills it. Forwarding, retransmission and starts at a buffered key
-//! frame read it. Payloads are unencrypted, and headers are built per receiver.
+//! [`crate::receive::stream`] writes the packets. They are read for forwarding, for retransmission,
+//! and to start a subscriber at a buffered key frame. Payloads are unencrypted, and headers are
+//! built per receiver.
 
 use std::time::Instant;
 
@@ -31,11 +32,11 @@ pub struct StoredPacket {
     /// The payload format.
     pub codec: Codec,
     /// Header extension values to forward.
-    pub carried: ForwardedExtensions,
+    pub extensions: ForwardedExtensions,
     /// VP8's descriptor, all zero for other codecs.
     pub vp8: vp8::Descriptor,
-    /// Whether RED includes the previous packet. Fixed on arrival, so that retransmissions are
-    /// identical to the original.
+    /// Whether this packet's RED encoding includes the previous packet as a redundant block. This
+    /// is decided on arrival, so that retransmissions are identical to the original.
     pub carries_redundant: bool,
 }
 
@@ -84,7 +85,7 @@ impl Ring {
             is_key_frame: false,
             is_frame_start: false,
             codec: Codec::Other,
-            carried: ForwardedExtensions::default(),
+            extensions: ForwardedExtensions::default(),
             vp8: vp8::Descriptor::default(),
             carries_redundant: false,
         };
@@ -180,7 +181,7 @@ mod tests {
             is_key_frame: false,
             is_frame_start: false,
             codec: Codec::Opus,
-            carried: ForwardedExtensions::default(),
+            extensions: ForwardedExtensions::default(),
             vp8: vp8::Descriptor::default(),
             carries_redundant: false,
         }
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn grow_keeps_stored_packets() {
+    fn growing_the_ring_keeps_stored_packets() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         ring.grow(4, now);
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_start_requires_contiguous_packets() {
+    fn frame_start_is_found_only_if_no_packet_is_missing() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         ring.grow(16, now);

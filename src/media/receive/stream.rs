@@ -17,24 +17,27 @@ use crate::receive::ring::{PAYLOAD_LEN_MAX, Ring, StoredPacket};
 use crate::rtp::extension::ForwardedExtensions;
 use crate::rtp::sequence::{extend_16, first_extended};
 
-/// Initial ring capacity for video. Holds the largest key frame of a camera.
+/// Initial ring buffer capacity for video, in packets. It is enough for the largest key frames of
+/// camera video.
 const VIDEO_SLOTS: usize = 256;
 /// Initial ring capacity for audio: over two seconds of 20 ms packets.
 const AUDIO_SLOTS: usize = 128;
-/// Maximum ring capacity: three seconds at 3 Mb/s, or 1.4 MB.
+/// Maximum ring buffer capacity, in packets. That is three seconds of video at 3 Mb/s, and takes
+/// 1.4 MB.
 const SLOTS_MAX: usize = 1_024;
 /// Duration of media that the ring should hold.
 const RING_SPAN: Duration = Duration::from_millis(1_500);
 /// Largest forward jump in sequence numbers. A larger jump restarts the stream.
 const JUMP_MAX: u64 = 4_096;
-/// Number of consecutive too-old packets after which the stream restarts.
+/// Number of consecutive packets older than the receive window after which the stream resets its
+/// sequence number state.
 const STALE_MAX: u32 = 32;
 /// Time over which the bitrate is measured.
 const BITRATE_WINDOW: Duration = Duration::from_millis(500);
 
 /// The sequence number of an incoming packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Numbering {
+pub enum SequenceNumber {
     /// The 16-bit RTP sequence number from a publisher.
     Wire(u16),
     /// The extended sequence number assigned by the publisher's node.
@@ -45,7 +48,7 @@ pub enum Numbering {
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     /// The sequence number.
-    pub numbering: Numbering,
+    pub numbering: SequenceNumber,
     /// RTP timestamp.
     pub timestamp: u32,
     /// RTP marker.
@@ -55,7 +58,7 @@ pub struct Arrival {
     /// RTP clock rate in Hz.
     pub clock_rate: u32,
     /// Header extension values to forward.
-    pub carried: ForwardedExtensions,
+    pub extensions: ForwardedExtensions,
     /// Whether the packet is a retransmission.
     pub origin: Origin,
     /// Arrival time at the publisher's node.
@@ -71,16 +74,17 @@ pub struct Accepted {
     pub is_repair: bool,
     /// An RTT sample, if the packet answered a NACK.
     pub round_trip: Option<Duration>,
-    /// First sequence number of this packet's key frame, if the frame has no gap up to this packet.
+    /// If this packet belongs to a key frame, the frame's first sequence number. `None` while an
+    /// earlier packet of the frame is missing.
     pub key_frame_start: Option<u64>,
 }
 
 /// Counters of a layer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Distinct packets.
+    /// Number of packets received, excluding duplicates.
     pub packets: u64,
-    /// Payload bytes of distinct packets.
+    /// Payload bytes received, excluding duplicates.
     pub bytes: u64,
     /// Packets received by retransmission.
     pub repaired: u64,
@@ -100,7 +104,8 @@ pub struct Stream {
     pub codec: Codec,
     /// RTP clock rate in Hz.
     pub clock_rate: u32,
-    /// Incremented on each restart, which invalidates state derived from earlier sequence numbers.
+    /// Number of times the stream has restarted. A change invalidates state derived from earlier
+    /// sequence numbers.
     pub generation: u32,
     /// The buffered packets.
     pub ring: Ring,
@@ -108,7 +113,7 @@ pub struct Stream {
     pub nack: NackGenerator,
     /// Requests for key frames.
     pub key_frames: KeyFrameRequests,
-    /// Statistics for reports to the source.
+    /// Loss and jitter statistics for RTCP receiver reports.
     pub reception: Reception,
     /// The clock mapping from the latest sender report.
     pub clock: Option<SenderClock>,
@@ -123,7 +128,8 @@ pub struct Stream {
     first: u64,
     highest: Option<u64>,
     stale: u32,
-    /// Whether the next gap comes from a requested pause and must not be NACKed.
+    /// Whether the next sequence number gap results from an intentional pause, and so must not be
+    /// NACKed.
     pub expects_gap: bool,
     started: Option<Instant>,
     metered_bytes: u64,
@@ -180,9 +186,10 @@ impl Stream {
         self.generation = self.generation.wrapping_add(1);
     }
 
-    /// Returns whether `sequence` is a gap that a retransmission could fill.
+    /// Returns whether the packet with this sequence number is missing, and recent enough for a
+    /// retransmission to be stored.
     #[must_use]
-    pub fn lacks(&self, sequence: u16) -> bool {
+    pub fn has_gap_at(&self, sequence: u16) -> bool {
         self.highest.is_some_and(|highest| {
             let number = extend_16(highest, sequence);
             number < highest
@@ -192,7 +199,8 @@ impl Stream {
         })
     }
 
-    /// Returns whether `sequence` has not arrived, so that its RED copy should be used.
+    /// Returns whether the packet with this sequence number has not arrived, in which case its
+    /// redundant RED copy should be used.
     #[must_use]
     pub fn is_missing(&self, sequence: u16) -> bool {
         self.highest.is_some_and(|highest| {
@@ -211,7 +219,7 @@ impl Stream {
                 .and_then(|before| self.ring.find(before))
                 .is_some_and(|before| {
                     let ticks = arrival.timestamp.wrapping_sub(before.timestamp);
-                    red::can_carry(ticks, usize::from(before.len), payload.len())
+                    red::redundant_block_fits(ticks, usize::from(before.len), payload.len())
                 })
     }
 
@@ -241,7 +249,7 @@ impl Stream {
             is_key_frame: inspection.is_key_frame && !payload.is_empty(),
             is_frame_start: inspection.is_frame_start,
             codec: arrival.codec,
-            carried: arrival.carried,
+            extensions: arrival.extensions,
             vp8: inspection.vp8.unwrap_or_default(),
             carries_redundant: self.can_carry_redundant(sequence, arrival, payload),
         };
@@ -274,8 +282,8 @@ impl Stream {
     /// Returns the extended sequence number. Starts or restarts the stream if necessary.
     fn extend_sequence(&mut self, now: Instant, arrival: &Arrival) -> Result<u64, Discard> {
         let extended = |highest: u64| match arrival.numbering {
-            Numbering::Wire(sequence) => extend_16(highest, sequence),
-            Numbering::Extended(number) => number,
+            SequenceNumber::Wire(sequence) => extend_16(highest, sequence),
+            SequenceNumber::Extended(number) => number,
         };
         if let Some(highest) = self.highest {
             let number = extended(highest);
@@ -295,8 +303,8 @@ impl Stream {
             self.restart();
         }
         let number = match arrival.numbering {
-            Numbering::Wire(sequence) => first_extended(sequence),
-            Numbering::Extended(number) => number,
+            SequenceNumber::Wire(sequence) => first_extended(sequence),
+            SequenceNumber::Extended(number) => number,
         };
         let slots = if arrival.codec.has_key_frames() {
             VIDEO_SLOTS

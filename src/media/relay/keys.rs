@@ -1,13 +1,14 @@
-//! Keys of a link and the sealing of its packets.
+//! Key derivation and packet encryption for relay links.
 //!
 //! ```text
 //! byte 0      1..5   5..13     13..          last 16
 //! first byte  tag    counter   ciphertext    authentication tag
 //! ```
 //!
-//! Each direction between two starts of two nodes has its own AES-128-GCM key, salt and tag, derived
-//! with HKDF-SHA256 from the cluster's relay secret. The nonce is salt and counter. The counter
-//! starts at a random place, so that even a key derived twice would not repeat a nonce.
+//! Each direction and pair of boot ids has its own AES-128-GCM key, salt and identifying tag. They
+//! are derived from the cluster's relay secret with HKDF-SHA256. The nonce is the salt followed by
+//! the counter. The counter starts at a random value, so that a key derived twice does not repeat a
+//! nonce.
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
 use flotilla_model::id::{BootId, NodeId};
@@ -17,22 +18,22 @@ use crate::discard::Discard;
 
 /// First byte of a relay packet: at or above 192, where no client protocol starts (RFC 7983).
 pub const FIRST_BYTE: u8 = 0xc1;
-/// Bytes before the ciphertext.
+/// Length in bytes of the relay packet header, which precedes the ciphertext.
 pub const HEAD_LEN: usize = 13;
-/// Bytes behind it.
+/// Length of the authentication tag in bytes.
 pub const TAG_LEN: usize = 16;
 
-/// One end of a link.
+/// The identity of the node at one end of a relay link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct End {
-    /// Node.
+pub struct LinkEnd {
+    /// The node's id.
     pub node: NodeId,
-    /// Its start.
+    /// The node's boot id, which changes at each restart.
     pub boot: BootId,
 }
 
-impl End {
-    /// How keys are told which end they are for.
+impl LinkEnd {
+    /// Encodes the node and boot ids for key derivation.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
@@ -49,7 +50,7 @@ pub(super) struct SaltedKey {
 }
 
 impl SaltedKey {
-    /// Derives the key of this purpose for what `info` names; and a tag that names the key.
+    /// Derives a key and its 32-bit identifier, with `purpose` as the HKDF salt.
     pub(super) fn derive(secret: &[u8; 32], purpose: &[u8], info: &[u8]) -> (Self, u32) {
         let mut material = [0; 24];
         Salt::new(HKDF_SHA256, purpose)
@@ -67,7 +68,7 @@ impl SaltedKey {
         (key, u32::from_be_bytes(tag))
     }
 
-    /// Salt and counter. A counter must never seal twice.
+    /// Returns the nonce for `counter`. A counter must never be reused for sealing.
     pub(super) fn nonce(&self, counter: u64) -> Nonce {
         let mut nonce = [0; 12];
         nonce[..4].copy_from_slice(&self.salt);
@@ -76,10 +77,10 @@ impl SaltedKey {
     }
 }
 
-/// Key material of one direction.
+/// The encryption key for one direction of a relay link.
 pub struct DirectionKey {
     key: SaltedKey,
-    /// Names the key on the wire.
+    /// Identifies the key in packet headers.
     pub tag: u32,
 }
 
@@ -92,10 +93,10 @@ impl KeyType for Length {
 }
 
 impl DirectionKey {
-    /// Derives the key for packets from one end to the other. `shard` separates the shards of a
-    /// node, which seal without knowing of each other.
+    /// Derives the key for packets from `from` to `to`. Each shard has its own key, because shards
+    /// have independent nonce counters.
     #[must_use]
-    pub fn derive(secret: &[u8; 32], shard: u16, from: End, to: End) -> Self {
+    pub fn derive(secret: &[u8; 32], shard: u16, from: LinkEnd, to: LinkEnd) -> Self {
         let mut info = [0; 34];
         info[..16].copy_from_slice(&from.to_bytes());
         info[16..32].copy_from_slice(&to.to_bytes());
@@ -104,8 +105,8 @@ impl DirectionKey {
         Self { key, tag }
     }
 
-    /// Seals `len` plain bytes that lie behind the head in `packet`; returns the packet's length, 0
-    /// if there is no room for the authentication tag. A counter must never be used twice.
+    /// Encrypts the `len` bytes after the header in `packet`. Returns the packet's length, or 0 if
+    /// the authentication tag does not fit. `counter` must never be reused.
     pub fn seal(&self, packet: &mut [u8], len: usize, counter: u64) -> usize {
         let total = HEAD_LEN + len + TAG_LEN;
         if total > packet.len() {
@@ -130,10 +131,10 @@ impl DirectionKey {
         }
     }
 
-    /// Opens a packet in place; returns the plain bytes and the counter.
+    /// Decrypts a packet in place. Returns its counter and plaintext.
     ///
     /// # Errors
-    /// `Unauthenticated`.
+    /// `Truncated`, `Malformed` or `Unauthenticated`.
     pub fn open<'a>(&self, packet: &'a mut [u8]) -> Result<(u64, &'a [u8]), Discard> {
         let (_, counter) = head(packet)?;
         let (head, sealed) = packet.split_at_mut(HEAD_LEN);
@@ -146,10 +147,10 @@ impl DirectionKey {
     }
 }
 
-/// Tag and counter of a packet.
+/// Parses the key identifier and counter from a packet's header.
 ///
 /// # Errors
-/// `Truncated`, or `Malformed` if it is no relay packet of this version.
+/// `Truncated`, or `Malformed` if the first byte is not [`FIRST_BYTE`].
 pub fn head(packet: &[u8]) -> Result<(u32, u64), Discard> {
     let head: &[u8; HEAD_LEN] = packet.first_chunk().ok_or(Discard::Truncated)?;
     if head[0] != FIRST_BYTE {
@@ -162,8 +163,8 @@ pub fn head(packet: &[u8]) -> Result<(u32, u64), Discard> {
     ))
 }
 
-/// Counters of received packets: which were seen, and how far back is told apart. Relays reorder
-/// more than clients do, so the window is wide.
+/// A sliding replay window over packet counters. It is wide, because relay links reorder more than
+/// client paths.
 pub struct ReplayWindow {
     highest: Option<u64>,
     seen: [u64; REPLAY_WORDS],
@@ -188,10 +189,10 @@ impl ReplayWindow {
         self.highest
     }
 
-    /// Accepts an authenticated packet's counter once.
+    /// Records the counter of an authenticated packet.
     ///
     /// # Errors
-    /// `Replayed` if it was seen or is too old to tell.
+    /// `Replayed` if the counter is a duplicate or older than the window.
     pub fn accept(&mut self, counter: u64) -> Result<(), Discard> {
         match self.highest {
             Some(highest) if counter <= highest => {
@@ -232,8 +233,8 @@ mod tests {
 
     use super::*;
 
-    fn end(node: u64, boot: u64) -> End {
-        End {
+    fn end(node: u64, boot: u64) -> LinkEnd {
+        LinkEnd {
             node: NodeId(node),
             boot: BootId(boot),
         }
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_direction_boots_secret_and_shard_open() {
+    fn key_depends_on_direction_boot_ids_secret_and_shard() {
         let secret = [7; 32];
         let key = DirectionKey::derive(&secret, 0, end(1, 10), end(2, 20));
         let packet = sealed(&key, b"hello", 99);
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn any_flipped_bit_fails_authentication() {
         let key = DirectionKey::derive(&[7; 32], 0, end(1, 10), end(2, 20));
         let packet = sealed(&key, b"hello", 99);
         for bit in 8..packet.len() * 8 {
@@ -289,7 +290,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_window_agrees_with_a_set(
+        fn replay_window_matches_a_hash_set_model(
             start in 0_u64..1 << 62,
             steps in proptest::collection::vec(-3_000_i64..3_000, 1..200)
         ) {

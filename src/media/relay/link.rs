@@ -1,7 +1,6 @@
-//! One other node: its address, keys, counters, round trip and whether it is heard.
+//! A relay link to another node: address, keys, counters, RTT and liveness.
 //!
-//! Owned by the router. Sealing and opening happen here; what the messages mean is decided by the
-//! router.
+//! The link encrypts and decrypts packets. The router owns it and interprets the messages.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,39 +9,41 @@ use flotilla_model::id::{BootId, NodeId};
 
 use crate::discard::Discard;
 use crate::forward::Wire;
-use crate::relay::keys::{DirectionKey, End, HEAD_LEN, ReplayWindow, TAG_LEN};
+use crate::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN};
 use crate::relay::message;
 use crate::relay::transit::Detour;
 
 /// Time between pings.
 pub const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// Without an authentic packet for so long a link counts as down.
-const SILENCE: Duration = Duration::from_secs(4);
-/// Round trip assumed until it is measured.
+/// A link is down after this long without an authenticated packet.
+const LINK_TIMEOUT: Duration = Duration::from_secs(4);
+/// RTT assumed before the first measurement.
 const RTT_DEFAULT: Duration = Duration::from_millis(50);
 
-/// Identity of this side, as keys are derived from it.
+/// The local inputs to a link's key derivation.
 #[derive(Clone, Copy)]
 pub struct Local<'a> {
-    /// This node and start.
-    pub end: End,
-    /// This shard.
+    /// This node's id and boot id.
+    pub end: LinkEnd,
+    /// The local shard's index.
     pub shard: u16,
     /// The cluster's relay secret.
     pub secret: &'a [u8; 32],
 }
 
-/// The highest id of a real node.
+/// The highest id of a real node. Higher ids address local shards (see [`sibling`]).
 pub const NODE_ID_MAX: u64 = u64::MAX - (1 << 16);
 
-/// The id under which a shard is a node to the other shards of its own node. Forwarded tracks take such links.
+/// Returns the pseudo node id that addresses `shard` on this node. Relay links between local shards
+/// use these ids, for tracks forwarded to another room.
 #[must_use]
 pub const fn sibling(shard: u16) -> NodeId {
     NodeId(u64::MAX - shard as u64)
 }
 
 impl Local<'_> {
-    /// This end of a link to a node or a [`sibling`].
+    /// Returns the local identity for a link to `node`. A link between shards has [`sibling`] ids
+    /// at both ends.
     #[must_use]
     pub const fn towards(mut self, node: NodeId) -> Self {
         if node.0 > NODE_ID_MAX {
@@ -54,13 +55,14 @@ impl Local<'_> {
 
 /// A link to another node.
 pub struct Link {
-    /// The other end.
-    pub remote: End,
-    /// Where it is reached.
+    /// The remote node's id and boot id.
+    pub remote: LinkEnd,
+    /// The remote node's relay address.
     pub address: SocketAddr,
-    /// The node is gone; keys and counters stay, so that it may come back without repeating one.
+    /// Whether the remote node was removed. The link keeps its keys and counters, to prevent nonce
+    /// reuse if that node is added again.
     pub is_removed: bool,
-    /// The way to it while the direct one is cut.
+    /// The route through a third node, used while the direct path is down.
     pub detour: Option<Detour>,
     /// Packets sent.
     pub packets_sent: u64,
@@ -71,14 +73,15 @@ pub struct Link {
     counter: u64,
     replay: ReplayWindow,
     first_received: Option<u64>,
-    heard: Option<Instant>,
+    last_received: Option<Instant>,
     rtt: Option<Duration>,
     ping: Option<(u64, Instant)>,
     next_ping: Instant,
 }
 
 impl Link {
-    /// A link whose counter starts at `counter`, which no earlier one between these starts has reached.
+    /// Creates a link. The initial nonce `counter` must exceed all counters used on this link since
+    /// either node last restarted.
     #[must_use]
     pub fn new(
         now: Instant,
@@ -88,7 +91,7 @@ impl Link {
         address: SocketAddr,
         counter: u64,
     ) -> Self {
-        let remote = End { node, boot };
+        let remote = LinkEnd { node, boot };
         Self {
             remote,
             address,
@@ -101,39 +104,40 @@ impl Link {
             counter,
             replay: ReplayWindow::default(),
             first_received: None,
-            heard: None,
+            last_received: None,
             rtt: None,
             ping: None,
             next_ping: now,
         }
     }
 
-    /// Names the key of packets that arrive on it.
+    /// Returns the key identifier of incoming packets.
     #[must_use]
     pub fn tag(&self) -> u32 {
         self.opening.tag
     }
 
-    /// Smoothed round trip; an assumption until measured.
+    /// Returns the smoothed RTT, or a default before the first measurement.
     #[must_use]
     pub fn rtt(&self) -> Duration {
         self.rtt.unwrap_or(RTT_DEFAULT)
     }
 
-    /// Round trip, if measured.
+    /// Returns the smoothed RTT, if measured.
     #[must_use]
     pub fn measured_rtt(&self) -> Option<Duration> {
         self.rtt
     }
 
-    /// Authentic packets arrive.
+    /// Returns whether an authenticated packet arrived recently.
     #[must_use]
     pub fn is_up(&self, now: Instant) -> bool {
-        self.heard
-            .is_some_and(|heard| now.saturating_duration_since(heard) < SILENCE)
+        self.last_received.is_some_and(|last_received| {
+            now.saturating_duration_since(last_received) < LINK_TIMEOUT
+        })
     }
 
-    /// Packets lost on the way here, by the gaps in the counter.
+    /// Returns the number of lost incoming packets, from gaps in the counter.
     #[must_use]
     pub fn packets_lost(&self) -> u64 {
         let sent = match (self.first_received, self.replay.highest()) {
@@ -143,7 +147,8 @@ impl Link {
         sent.saturating_sub(self.packets_received)
     }
 
-    /// Sends a message that `write` builds; nothing if it writes 0 bytes or the node is gone.
+    /// Encrypts and sends the message that `write` builds. Does nothing if it is empty or the node
+    /// was removed.
     pub fn send<W: Wire>(&mut self, wire: &mut W, write: impl FnOnce(&mut [u8]) -> usize) {
         if self.is_removed {
             return;
@@ -173,7 +178,7 @@ impl Link {
         }
     }
 
-    /// Opens a packet in place.
+    /// Authenticates and decrypts a relay packet in place.
     ///
     /// # Errors
     /// `Unauthenticated` or `Replayed`.
@@ -184,7 +189,7 @@ impl Link {
             self.first_received
                 .map_or(counter, |first| first.min(counter)),
         );
-        self.heard = Some(now);
+        self.last_received = Some(now);
         self.packets_received += 1;
         Ok(plain)
     }
@@ -195,7 +200,7 @@ impl Link {
         self.next_ping
     }
 
-    /// Sends a ping if one is due. A lost one is simply followed by the next.
+    /// Sends a ping if one is due. Lost pings are not retransmitted.
     pub fn ping<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         if now < self.next_ping || self.is_removed {
             return;
@@ -206,7 +211,7 @@ impl Link {
         self.send(wire, |buffer| message::write_ping(buffer, number));
     }
 
-    /// The other node answered a ping.
+    /// Updates the RTT if the pong matches the outstanding ping.
     pub fn pong(&mut self, now: Instant, number: u64) {
         if let Some((_, sent)) = self.ping.take_if(|(expected, _)| *expected == number) {
             let sample = now.saturating_duration_since(sent);

@@ -1,8 +1,8 @@
-//! What nodes say to each other on a link: the plain text of a relay packet.
+//! Encoding of relay messages, the plaintext of relay packets.
 //!
-//! Big-endian fields, first byte is the kind. Media leaves RTP's header behind: numbers are the
-//! first node's extended ones, extension values are carried by name, so that both ends need no
-//! agreement but this file. Parsing allocates nothing and never panics.
+//! The first byte is the message type, and fields are big-endian. Media messages have no RTP
+//! header. They carry the origin node's extended sequence number and fixed extension fields, so
+//! links need no negotiation. Parsing never allocates or panics.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::rtp::extension::ForwardedExtensions;
 
 const MEDIA: u8 = 1;
-const WANT: u8 = 2;
+const LAYER_REQUEST: u8 = 2;
 const NACK: u8 = 3;
 const STATUS: u8 = 4;
 const PING: u8 = 5;
@@ -29,128 +29,130 @@ const FLAG_AUDIO_LEVEL: u8 = 4;
 const FLAG_ORIENTATION: u8 = 8;
 const FLAG_PLAYOUT_DELAY: u8 = 16;
 
-/// Entries of one want message: 20 bytes each.
-pub const WANTS_MAX: usize = 48;
-/// Pairs of one NACK message: 8 bytes each.
+/// Maximum number of layer requests per message, at 20 bytes each.
+pub const LAYER_REQUESTS_MAX: usize = 48;
+/// Maximum number of (sequence number, bitmask) pairs per NACK message, at 8 bytes each.
 pub const NACK_PAIRS_MAX: usize = 64;
 
 /// A track on a link: the hash of its sid, and the epoch of its publisher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TrackRef {
-    /// `fnv1a(sid)`.
+    /// The FNV-1a hash of the track sid.
     pub hash: u64,
-    /// Epoch. A lower one than seen before is refused.
+    /// The publisher's epoch. Messages with a stale epoch are rejected.
     pub epoch: u64,
 }
 
-/// Head of a media message; the payload follows.
+/// The header of a media message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Media {
-    /// Track.
+    /// The track that the packet belongs to.
     pub track: TrackRef,
-    /// Layer.
+    /// The simulcast layer index.
     pub layer: u8,
-    /// Low bits of the layer's generation at the sender: a change starts the numbers anew.
+    /// Low bits of the layer's generation counter at the sending node. A new value means that the
+    /// layer's sequence numbers have restarted.
     pub generation: u8,
-    /// Codec.
+    /// The payload's codec.
     pub codec: Codec,
-    /// RTP clock, Hz; whole kilohertz up to 255.
+    /// RTP clock rate in Hz. Must be a multiple of 1,000, up to 255,000.
     pub clock_rate: u32,
     /// RTP marker.
     pub marker: bool,
-    /// Sent because it was asked for.
+    /// Whether the packet is a retransmission.
     pub is_repair: bool,
-    /// Extension values.
-    pub carried: ForwardedExtensions,
+    /// Values of the forwarded RTP header extensions.
+    pub extensions: ForwardedExtensions,
     /// Low 32 bits of the extended sequence number.
     pub sequence: u32,
     /// RTP timestamp.
     pub timestamp: u32,
-    /// Time since the packet arrived at the first node, known hops included.
+    /// Time since the packet arrived at the origin node, including known hop delays.
     pub age: Duration,
 }
 
-/// In [`Want::key_frames`]: somebody was cut off in the middle of a picture and is back, so the source
-/// is to be asked even if it was a moment ago. No layer has this bit.
-pub const IN_HASTE: u8 = 1 << 7;
+/// Flag in [`LayerRequest::key_frames`] that bypasses the rate limit on key frame requests. It is
+/// set when a subscriber's video resumes after an interruption. No layer uses this bit.
+pub const KEY_FRAME_URGENT: u8 = 1 << 7;
 
-/// What a node wants of one track. Sent when it changes and repeated, since it may be lost.
+/// A node's request for layers of one track. It is sent on change, and repeated in case of loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Want {
-    /// Track.
+pub struct LayerRequest {
+    /// The requested track.
     pub track: TrackRef,
-    /// Layers to send, a bit each.
+    /// Bitmask of the layers to send.
     pub layers: u8,
-    /// Layers of which a key frame is needed, a bit each, and [`IN_HASTE`].
+    /// Bitmask of the layers that need a key frame, optionally with [`KEY_FRAME_URGENT`].
     pub key_frames: u8,
-    /// Best quality that somebody there wants, as a number; 3: nobody wants any.
+    /// The highest video quality that the node's subscribers request, from 0 (low) to 2 (high). 3
+    /// means that no quality is requested.
     pub quality: u8,
-    /// Share of packets lost on the link, 1/256.
+    /// Fraction of packets lost on the link, in units of 1/256.
     pub fraction_lost: u8,
 }
 
 /// State of one track at the sending node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Status {
-    /// Track.
+    /// The track that this status describes.
     pub track: TrackRef,
-    /// Layers that arrive there, a bit each.
+    /// Bitmask of the layers that the sending node currently receives.
     pub live: u8,
-    /// The publisher muted it.
+    /// Whether the track is muted.
     pub is_muted: bool,
-    /// Clock of one layer, if one is told.
+    /// The sender report timing of one layer, if included.
     pub clock: Option<Clock>,
 }
 
-/// A sender report, carried over.
+/// The NTP-to-RTP time mapping from a publisher's sender report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Clock {
-    /// Layer.
+    /// The simulcast layer index.
     pub layer: u8,
-    /// Publisher's wall time.
+    /// The report's NTP timestamp.
     pub ntp: u64,
-    /// RTP time at that moment.
+    /// The RTP timestamp that corresponds to `ntp`.
     pub rtp: u32,
-    /// Time since the report arrived at the first node.
+    /// Time since the report arrived at the origin node.
     pub age: Duration,
 }
 
-/// A message.
+/// A parsed relay message.
 #[derive(Clone, Copy, Debug)]
 pub enum Message<'a> {
-    /// A packet of a track.
+    /// The header and payload of a media packet.
     Media(Media, &'a [u8]),
-    /// What the other node wants.
-    Want(Wants<'a>),
-    /// Packets the other node lacks.
+    /// The layers that the remote node requests.
+    LayerRequest(LayerRequests<'a>),
+    /// A request to retransmit lost packets.
     Nack {
-        /// Track.
+        /// The track of the lost packets.
         track: TrackRef,
-        /// Layer.
+        /// The simulcast layer index.
         layer: u8,
-        /// Low bits of extended numbers.
+        /// Low 32 bits of the lost packets' extended sequence numbers.
         sequences: Sequences<'a>,
     },
     /// State of a track at the other node.
     Status(Status),
-    /// To be answered with the same number.
+    /// An RTT probe. The pong echoes its number.
     Ping(u64),
-    /// The answer.
+    /// The response to a ping.
     Pong(u64),
-    /// A datagram of a client whose path one of the two nodes lends to the other.
+    /// A client datagram proxied between its previous home and its new home.
     Proxied(ProxyHeader, &'a [u8]),
 }
 
-/// Entries of a want message.
+/// An iterator over the layer requests in a message.
 #[derive(Clone, Copy, Debug)]
-pub struct Wants<'a>(&'a [u8]);
+pub struct LayerRequests<'a>(&'a [u8]);
 
-impl Iterator for Wants<'_> {
-    type Item = Want;
+impl Iterator for LayerRequests<'_> {
+    type Item = LayerRequest;
 
-    fn next(&mut self) -> Option<Want> {
+    fn next(&mut self) -> Option<LayerRequest> {
         let mut reader = Reader(self.0);
-        let want = Want {
+        let request = LayerRequest {
             track: reader.track()?,
             layers: reader.byte()?,
             key_frames: reader.byte()?,
@@ -158,16 +160,17 @@ impl Iterator for Wants<'_> {
             fraction_lost: reader.byte()?,
         };
         self.0 = reader.0;
-        Some(want)
+        Some(request)
     }
 }
 
-/// Pairs of a NACK message: a number and a mask of the 32 behind it.
+/// The entries of a NACK message. Each has a lost sequence number and a loss bitmask for the next
+/// 32 sequence numbers.
 #[derive(Clone, Copy, Debug)]
 pub struct Sequences<'a>(&'a [u8]);
 
 impl Sequences<'_> {
-    /// Calls `each` with the low 32 bits of every number asked for.
+    /// Calls `each` with the low 32 bits of every requested sequence number.
     pub fn for_each(self, mut each: impl FnMut(u32)) {
         let mut reader = Reader(self.0);
         while let (Some(first), Some(mut mask)) = (reader.u32(), reader.u32()) {
@@ -189,7 +192,7 @@ pub fn parse(plain: &[u8]) -> Result<Message<'_>, Discard> {
     let mut reader = Reader(body);
     match kind {
         MEDIA => parse_media(reader),
-        WANT => Ok(Message::Want(Wants(body))),
+        LAYER_REQUEST => Ok(Message::LayerRequest(LayerRequests(body))),
         NACK => {
             let track = reader.track().ok_or(Discard::Truncated)?;
             let layer = reader.byte().ok_or(Discard::Truncated)?;
@@ -228,7 +231,7 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
             sequence: reader.u32()?,
             timestamp: reader.u32()?,
             age: Duration::from_micros(u64::from(reader.u32()?)),
-            carried: ForwardedExtensions {
+            extensions: ForwardedExtensions {
                 audio_level: reader.flagged(flags & FLAG_AUDIO_LEVEL)?.map(|[v]| v),
                 video_orientation: reader.flagged(flags & FLAG_ORIENTATION)?.map(|[v]| v),
                 playout_delay: reader.flagged(flags & FLAG_PLAYOUT_DELAY)?,
@@ -274,12 +277,12 @@ fn parse_status(mut reader: Reader<'_>) -> Option<Status> {
 
 /// Writes a media message; returns its length, 0 if it does not fit.
 pub fn write_media(buffer: &mut [u8], media: &Media, payload: &[u8]) -> usize {
-    let carried = &media.carried;
+    let extensions = &media.extensions;
     let flags = flag(media.marker, FLAG_MARKER)
         | flag(media.is_repair, FLAG_REPAIR)
-        | flag(carried.audio_level.is_some(), FLAG_AUDIO_LEVEL)
-        | flag(carried.video_orientation.is_some(), FLAG_ORIENTATION)
-        | flag(carried.playout_delay.is_some(), FLAG_PLAYOUT_DELAY);
+        | flag(extensions.audio_level.is_some(), FLAG_AUDIO_LEVEL)
+        | flag(extensions.video_orientation.is_some(), FLAG_ORIENTATION)
+        | flag(extensions.playout_delay.is_some(), FLAG_PLAYOUT_DELAY);
     let mut writer = Writer::new(buffer, MEDIA);
     writer.track(media.track);
     writer.put(&[
@@ -292,36 +295,36 @@ pub fn write_media(buffer: &mut [u8], media: &Media, payload: &[u8]) -> usize {
     writer.put(&media.sequence.to_be_bytes());
     writer.put(&media.timestamp.to_be_bytes());
     writer.put(&micros(media.age));
-    if let Some(level) = carried.audio_level {
+    if let Some(level) = extensions.audio_level {
         writer.put(&[level]);
     }
-    if let Some(orientation) = carried.video_orientation {
+    if let Some(orientation) = extensions.video_orientation {
         writer.put(&[orientation]);
     }
-    if let Some(delay) = carried.playout_delay {
+    if let Some(delay) = extensions.playout_delay {
         writer.put(&delay);
     }
     writer.put(payload);
     writer.finish()
 }
 
-/// Writes a want message from up to [`WANTS_MAX`] entries.
-pub fn write_wants(buffer: &mut [u8], wants: &[Want]) -> usize {
-    let mut writer = Writer::new(buffer, WANT);
-    for want in &wants[..wants.len().min(WANTS_MAX)] {
-        writer.track(want.track);
+/// Writes a message with up to [`LAYER_REQUESTS_MAX`] layer requests.
+pub fn write_layer_requests(buffer: &mut [u8], requests: &[LayerRequest]) -> usize {
+    let mut writer = Writer::new(buffer, LAYER_REQUEST);
+    for request in &requests[..requests.len().min(LAYER_REQUESTS_MAX)] {
+        writer.track(request.track);
         writer.put(&[
-            want.layers,
-            want.key_frames,
-            want.quality,
-            want.fraction_lost,
+            request.layers,
+            request.key_frames,
+            request.quality,
+            request.fraction_lost,
         ]);
     }
     writer.finish()
 }
 
-/// Writes a NACK message for ascending extended numbers; returns its length and how many of them it
-/// covers.
+/// Writes a NACK for ascending extended sequence numbers. Returns its length and the number of
+/// `sequences` included.
 pub fn write_nack(
     buffer: &mut [u8],
     track: TrackRef,
@@ -381,7 +384,8 @@ pub fn write_pong(buffer: &mut [u8], number: u64) -> usize {
     writer.finish()
 }
 
-/// Writes a client's datagram; returns the length, 0 if it does not fit.
+/// Writes a message with a proxied client datagram. Returns the message length, or 0 if it does not
+/// fit.
 pub fn write_proxied(buffer: &mut [u8], proxy_header: &ProxyHeader, datagram: &[u8]) -> usize {
     let kind = match proxy_header.direction {
         Direction::Up => CLIENT_UP,
@@ -415,9 +419,10 @@ impl Reader<'_> {
         Some(*bytes)
     }
 
-    /// `Some(None)`: not there and not expected; `None`: expected but truncated.
-    fn flagged<const N: usize>(&mut self, is_there: u8) -> Option<Option<[u8; N]>> {
-        if is_there == 0 {
+    /// Reads an optional field. Returns `Some(None)` if its flag is clear, and `None` if it is
+    /// truncated.
+    fn flagged<const N: usize>(&mut self, flag_bit: u8) -> Option<Option<[u8; N]>> {
+        if flag_bit == 0 {
             Some(None)
         } else {
             self.array().map(Some)
@@ -494,7 +499,7 @@ mod tests {
     };
 
     #[test]
-    fn media_survives() {
+    fn media_message_round_trips() {
         for flags in 0..8_u8 {
             let media = Media {
                 track: TRACK,
@@ -504,7 +509,7 @@ mod tests {
                 clock_rate: 90_000,
                 marker: flags & 1 != 0,
                 is_repair: flags & 2 != 0,
-                carried: ForwardedExtensions {
+                extensions: ForwardedExtensions {
                     audio_level: (flags & 1 != 0).then_some(7),
                     video_orientation: (flags & 2 != 0).then_some(3),
                     playout_delay: (flags & 4 != 0).then_some([1, 2, 3]),
@@ -525,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn status_wants_and_pings_survive() {
+    fn control_messages_round_trip() {
         let mut buffer = [0; 1_200];
         let clock = Clock {
             layer: 1,
@@ -543,18 +548,21 @@ mod tests {
             let len = write_status(&mut buffer, &status);
             assert!(matches!(parse(&buffer[..len]), Ok(Message::Status(read)) if read == status));
         }
-        let want = Want {
+        let request = LayerRequest {
             track: TRACK,
             layers: 4,
             key_frames: 4,
             quality: 2,
             fraction_lost: 12,
         };
-        let len = write_wants(&mut buffer, &[want; WANTS_MAX + 3]);
-        let Ok(Message::Want(wants)) = parse(&buffer[..len]) else {
-            panic!("not wants");
+        let len = write_layer_requests(&mut buffer, &[request; LAYER_REQUESTS_MAX + 3]);
+        let Ok(Message::LayerRequest(requests)) = parse(&buffer[..len]) else {
+            panic!("not a layer request");
         };
-        assert_eq!(wants.collect::<Vec<_>>(), vec![want; WANTS_MAX]);
+        assert_eq!(
+            requests.collect::<Vec<_>>(),
+            vec![request; LAYER_REQUESTS_MAX]
+        );
         let len = write_ping(&mut buffer, 77);
         assert!(matches!(parse(&buffer[..len]), Ok(Message::Ping(77))));
         let len = write_pong(&mut buffer, 78);
@@ -563,7 +571,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_nack_list_survives(start in 0_u64..1 << 40, steps in proptest::collection::vec(1_u64..60, 1..100)) {
+        fn nack_list_round_trips(start in 0_u64..1 << 40, steps in proptest::collection::vec(1_u64..60, 1..100)) {
             let mut next = start;
             let sequences: Vec<u64> = steps.iter().map(|step| { next += step; next }).collect();
             let mut buffer = [0; 1_200];
@@ -585,7 +593,7 @@ mod tests {
                 *first = kind;
             }
             match parse(&bytes) {
-                Ok(Message::Want(wants)) => { wants.count(); }
+                Ok(Message::LayerRequest(requests)) => { requests.count(); }
                 Ok(Message::Nack { sequences, .. }) => sequences.for_each(|_| ()),
                 _ => (),
             }

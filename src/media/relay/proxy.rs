@@ -1,65 +1,65 @@
-//! Datagrams of a client on a link: the node whose address the client knows passes them on to the one
-//! that serves it, and sends back what that gives it.
+//! The header of proxied client datagrams. After a takeover, the previous home forwards datagrams
+//! between the client and the new home over the relay link.
 //!
 //! ```text
-//! byte 0   1          2..18             18..20   20..
-//! kind     own number  client's address   port     datagram, as the client sent or is to get it
+//! byte 0   1                     2..18       18..20   20..
+//! type     local address index   client IP   port     unmodified datagram
 //! ```
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Bytes before the datagram, the message's kind included.
+/// Length of the proxy header in bytes, including the message type.
 pub const HEAD_LEN: usize = 20;
 
-/// Which way a datagram goes.
+/// The direction of a proxied datagram, or a control signal for the proxied path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
-    /// It came from the client.
+    /// A datagram from the client.
     Up,
-    /// It is for the client.
+    /// A datagram to the client.
     Down,
-    /// No datagram: the client has another path, this one is no longer needed.
+    /// Ends proxying, because the client has another path. Carries no datagram.
     Done,
-    /// As [`Self::Down`], with video for a connection. Only nodes that lend connections get it.
+    /// A video datagram to a TCP client, which the proxy may drop under congestion.
     DownVideo,
-    /// No datagram: the client's connection has dropped video.
+    /// Reports that the client's TCP connection dropped video. Carries no datagram.
     Congested,
 }
 
-/// Whose datagram.
+/// Identifies the client path of a proxied datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProxyHeader {
-    /// Which way it goes.
+    /// The datagram's direction, or a control signal.
     pub direction: Direction,
     /// The client's address.
     pub client: SocketAddr,
-    /// By which of the passing node's own addresses the client is heard.
-    pub own: u8,
+    /// Index of the proxying node's local address that the client sends to.
+    pub local_index: u8,
 }
 
 impl ProxyHeader {
-    /// The head behind the kind.
+    /// Encodes the header without the message type byte.
     pub(super) fn head(&self) -> [u8; HEAD_LEN - 1] {
         let ip = match self.client.ip() {
             IpAddr::V4(v4) => v4.to_ipv6_mapped(),
             IpAddr::V6(v6) => v6,
         };
         let mut head = [0; HEAD_LEN - 1];
-        head[0] = self.own;
+        head[0] = self.local_index;
         head[1..17].copy_from_slice(&ip.octets());
         head[17..].copy_from_slice(&self.client.port().to_be_bytes());
         head
     }
 
-    /// Reads it.
+    /// Decodes the header bytes that follow the message type.
     pub(super) fn read(direction: Direction, head: [u8; HEAD_LEN - 1]) -> Self {
-        let [own, address @ .., high, low] = head;
+        let [local_index, address @ .., high, low] = head;
         let ip = Ipv6Addr::from_octets(address);
         let ip = ip.to_ipv4_mapped().map_or(IpAddr::V6(ip), IpAddr::V4);
         Self {
             direction,
             client: SocketAddr::new(ip, u16::from_be_bytes([high, low])),
-            own,
+            local_index,
         }
     }
 }
@@ -70,7 +70,7 @@ mod tests {
     use crate::relay::message::{Message, parse, write_proxied};
 
     #[test]
-    fn a_datagram_survives_with_its_address() {
+    fn proxied_datagram_round_trips_with_its_address() {
         let mut buffer = [0; 1_200];
         for (direction, address) in [
             (Direction::Up, "192.0.2.7:300"),
@@ -80,7 +80,7 @@ mod tests {
             let proxy_header = ProxyHeader {
                 direction,
                 client: address.parse().expect("an address"),
-                own: 3,
+                local_index: 3,
             };
             let len = write_proxied(&mut buffer, &proxy_header, b"datagram");
             assert_eq!(len, HEAD_LEN + 8);

@@ -1,14 +1,14 @@
-//! Relay packets by way of a third node, while the direct way to a node is cut.
+//! Routes relay packets through a transit node while the direct path is down.
 //!
 //! ```text
 //! byte 0      1..9   9..17    17..25    25..                    last 16
 //! first byte  from   target   counter   relay packet, sealed    authentication tag
 //! ```
 //!
-//! The packet inside stays sealed for the node it is meant for. The envelope proves to the node on
-//! the way that another node of the cluster asks it, so that nobody else can bounce packets off it;
-//! there is a key for each direction, target and start of both ends. The node on the way sends the
-//! inside on as it is, and only directly: there is no second detour, so nothing goes in circles.
+//! The inner packet stays encrypted for the target. The outer transit packet authenticates the
+//! sender to the transit node, which prevents reflection attacks. Each direction, target and pair
+//! of boot ids has its own key. The transit node forwards the inner packet unchanged and never
+//! through another detour, so loops cannot form.
 
 use std::net::SocketAddr;
 
@@ -16,69 +16,77 @@ use flotilla_model::id::{BootId, NodeId};
 use ring::aead::Aad;
 
 use crate::discard::Discard;
-use crate::relay::keys::{self, End, ReplayWindow, SaltedKey, TAG_LEN};
+use crate::relay::keys::{self, LinkEnd, ReplayWindow, SaltedKey, TAG_LEN};
 
-/// First byte of a packet by way of a third node.
+/// First byte of a transit packet, which wraps a relay packet for forwarding by a third node.
 pub const FIRST_BYTE: u8 = 0xc2;
-/// Bytes before the relay packet.
+/// Length in bytes of the transit header, which precedes the inner relay packet.
 pub const HEAD_LEN: usize = 25;
 
-/// Who asks whom to send a packet on to where.
+/// The source and destination of a transit packet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Course {
-    /// Who sealed the packet.
+pub struct TransitHeader {
+    /// The source node.
     pub from: NodeId,
-    /// For whom.
+    /// The destination node.
     pub target: NodeId,
 }
 
-/// Key of the envelopes from one node by another one to a third.
-fn envelope_key(secret: &[u8; 32], shard: u16, from: End, via: End, target: NodeId) -> SaltedKey {
+/// Derives the key for transit packets that `from` sends to `target` through `via`.
+fn derive_transit_key(
+    secret: &[u8; 32],
+    shard: u16,
+    from: LinkEnd,
+    via: LinkEnd,
+    target: NodeId,
+) -> SaltedKey {
     let mut info = [0; 42];
     info[..16].copy_from_slice(&from.to_bytes());
     info[16..32].copy_from_slice(&via.to_bytes());
     info[32..40].copy_from_slice(&target.0.to_be_bytes());
     info[40..].copy_from_slice(&shard.to_be_bytes());
-    // The envelope names its course, and so needs no tag.
+    // Discard the derived key identifier, because the transit node looks up the key by the node ids
+    // in the header.
     SaltedKey::derive(secret, b"flotilla relay transit v1", &info).0
 }
 
-/// The sending end: a way to one node by another one.
+/// The sender's state for a route through a transit node.
 pub struct Detour {
-    /// The node on the way, and its start.
-    pub via: End,
-    /// Where that is reached.
+    /// The transit node's id and boot id.
+    pub via: LinkEnd,
+    /// The transit node's relay address.
     pub address: SocketAddr,
-    course: Course,
+    header: TransitHeader,
     key: SaltedKey,
     counter: u64,
 }
 
 impl Detour {
-    /// A way whose counter starts at `counter`, which no earlier one between these starts has reached.
+    /// Creates a detour. The initial nonce `counter` must exceed all counters used on this detour
+    /// since this node or the transit node last restarted.
     #[must_use]
     pub fn new(
         secret: &[u8; 32],
         shard: u16,
-        local: End,
-        (via, address): (End, SocketAddr),
+        local: LinkEnd,
+        (via, address): (LinkEnd, SocketAddr),
         target: NodeId,
         counter: u64,
     ) -> Self {
         Self {
             via,
             address,
-            course: Course {
+            header: TransitHeader {
                 from: local.node,
                 target,
             },
-            key: envelope_key(secret, shard, local, via, target),
+            key: derive_transit_key(secret, shard, local, via, target),
             counter,
         }
     }
 
-    /// Lets `write` put a sealed packet into an envelope; returns the length of all, 0 if nothing
-    /// was written or there is no room.
+    /// Adds the transit header and authentication tag to the relay packet that `write` builds.
+    /// Returns the total length, or 0 if the packet is empty or does not fit.
     pub fn wrap(&mut self, buffer: &mut [u8], write: impl FnOnce(&mut [u8]) -> usize) -> usize {
         let Some(end) = buffer.len().checked_sub(TAG_LEN) else {
             return 0;
@@ -93,13 +101,13 @@ impl Detour {
         let counter = self.counter;
         self.counter += 1;
         buffer[0] = FIRST_BYTE;
-        buffer[1..9].copy_from_slice(&self.course.from.0.to_be_bytes());
-        buffer[9..17].copy_from_slice(&self.course.target.0.to_be_bytes());
+        buffer[1..9].copy_from_slice(&self.header.from.0.to_be_bytes());
+        buffer[9..17].copy_from_slice(&self.header.target.0.to_be_bytes());
         buffer[17..25].copy_from_slice(&counter.to_be_bytes());
-        let (known, tag) = buffer.split_at_mut(HEAD_LEN + len);
+        let (authenticated, tag) = buffer.split_at_mut(HEAD_LEN + len);
         let sealed = self.key.key.seal_in_place_separate_tag(
             self.key.nonce(counter),
-            Aad::from(&*known),
+            Aad::from(&*authenticated),
             &mut [],
         );
         match sealed {
@@ -112,59 +120,65 @@ impl Detour {
     }
 }
 
-/// The node on the way: what it knows of one course.
-pub struct Passage {
-    /// Start of the asking node that the key belongs to.
+/// A transit node's key and replay window for one source and target.
+pub struct TransitKey {
+    /// The source node's boot id, from which the key was derived.
     pub boot: BootId,
     key: SaltedKey,
     replay: ReplayWindow,
 }
 
-impl Passage {
-    /// For envelopes of this start of a node.
+impl TransitKey {
+    /// Derives the key for transit packets that `from` sends to `target` through this node.
     #[must_use]
-    pub fn new(secret: &[u8; 32], shard: u16, from: End, local: End, target: NodeId) -> Self {
+    pub fn new(
+        secret: &[u8; 32],
+        shard: u16,
+        from: LinkEnd,
+        local: LinkEnd,
+        target: NodeId,
+    ) -> Self {
         Self {
             boot: from.boot,
-            key: envelope_key(secret, shard, from, local, target),
+            key: derive_transit_key(secret, shard, from, local, target),
             replay: ReplayWindow::default(),
         }
     }
 
-    /// The packet inside.
+    /// Authenticates a transit packet and returns the inner relay packet.
     ///
     /// # Errors
     /// `Truncated`, `Malformed`, `Unauthenticated` or `Replayed`.
     pub fn open<'a>(&mut self, packet: &'a mut [u8]) -> Result<&'a [u8], Discard> {
         let (_, counter) = head(packet)?;
         let end = packet.len() - TAG_LEN;
-        let (known, tag) = packet.split_at_mut(end);
+        let (authenticated, tag) = packet.split_at_mut(end);
         self.key
             .key
-            .open_in_place(self.key.nonce(counter), Aad::from(&*known), tag)
+            .open_in_place(self.key.nonce(counter), Aad::from(&*authenticated), tag)
             .map_err(|_| Discard::Unauthenticated)?;
         self.replay.accept(counter)?;
-        Ok(&known[HEAD_LEN..])
+        Ok(&authenticated[HEAD_LEN..])
     }
 }
 
-/// Whether a relay datagram is one to be sent on.
+/// Returns whether a datagram is a transit packet, to be forwarded to another node.
 #[must_use]
 pub fn is_transit(packet: &[u8]) -> bool {
     packet.first() == Some(&FIRST_BYTE)
 }
 
-/// Course and counter of a packet.
+/// Parses a transit packet's header and nonce counter.
 ///
 /// # Errors
-/// `Truncated`, or `Malformed` if there is no relay packet of this version inside.
-pub fn head(packet: &[u8]) -> Result<(Course, u64), Discard> {
-    let inside = packet
+/// `Truncated`, or `Malformed` if the outer or the inner packet has a wrong first byte.
+pub fn head(packet: &[u8]) -> Result<(TransitHeader, u64), Discard> {
+    let inner = packet
         .len()
         .checked_sub(TAG_LEN)
         .and_then(|end| packet.get(HEAD_LEN..end))
         .ok_or(Discard::Truncated)?;
-    keys::head(inside)?;
+    keys::head(inner)?;
     let number = |at: usize| {
         let bytes = packet[at..at + 8].try_into();
         u64::from_be_bytes(bytes.expect("eight bytes"))
@@ -172,11 +186,11 @@ pub fn head(packet: &[u8]) -> Result<(Course, u64), Discard> {
     if !is_transit(packet) {
         return Err(Discard::Malformed);
     }
-    let course = Course {
+    let header = TransitHeader {
         from: NodeId(number(1)),
         target: NodeId(number(9)),
     };
-    Ok((course, number(17)))
+    Ok((header, number(17)))
 }
 
 #[cfg(test)]
@@ -185,8 +199,8 @@ mod tests {
 
     const SECRET: [u8; 32] = [3; 32];
 
-    fn end(node: u64, boot: u64) -> End {
-        End {
+    fn end(node: u64, boot: u64) -> LinkEnd {
+        LinkEnd {
             node: NodeId(node),
             boot: BootId(boot),
         }
@@ -198,7 +212,7 @@ mod tests {
         Detour::new(&SECRET, 0, end(1, 10), via, NodeId(3), 1 << 40)
     }
 
-    fn inside() -> Vec<u8> {
+    fn inner() -> Vec<u8> {
         let mut packet = vec![0x55; 60];
         packet[0] = keys::FIRST_BYTE;
         packet
@@ -207,52 +221,52 @@ mod tests {
     fn wrapped(detour: &mut Detour) -> Vec<u8> {
         let mut buffer = [0; 1472];
         let len = detour.wrap(&mut buffer, |room| {
-            room[..60].copy_from_slice(&inside());
+            room[..60].copy_from_slice(&inner());
             60
         });
         buffer[..len].to_vec()
     }
 
     #[test]
-    fn the_node_on_the_way_finds_the_packet_once() {
+    fn transit_packet_is_accepted_only_once() {
         let mut packet = wrapped(&mut detour());
-        let mut passage = Passage::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
-        let course = Course {
+        let mut transit_key = TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
+        let header = TransitHeader {
             from: NodeId(1),
             target: NodeId(3),
         };
-        assert_eq!(head(&packet).map(|(course, _)| course), Ok(course));
-        assert_eq!(passage.open(&mut packet.clone()), Ok(&*inside()));
-        assert_eq!(passage.open(&mut packet), Err(Discard::Replayed));
+        assert_eq!(head(&packet).map(|(header, _)| header), Ok(header));
+        assert_eq!(transit_key.open(&mut packet.clone()), Ok(&*inner()));
+        assert_eq!(transit_key.open(&mut packet), Err(Discard::Replayed));
     }
 
     #[test]
-    fn every_changed_bit_and_every_other_key_is_noticed() {
+    fn transit_packet_with_flipped_bit_or_wrong_key_is_rejected() {
         let packet = wrapped(&mut detour());
-        let passage = || Passage::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
+        let transit_key = || TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
         for bit in 0..packet.len() * 8 {
             let mut bad = packet.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(passage().open(&mut bad).is_err(), "bit {bit}");
+            assert!(transit_key().open(&mut bad).is_err(), "bit {bit}");
         }
         for other in [
-            Passage::new(&[4; 32], 0, end(1, 10), end(2, 20), NodeId(3)),
-            Passage::new(&SECRET, 1, end(1, 10), end(2, 20), NodeId(3)),
-            Passage::new(&SECRET, 0, end(1, 11), end(2, 20), NodeId(3)),
-            Passage::new(&SECRET, 0, end(1, 10), end(2, 21), NodeId(3)),
-            Passage::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(4)),
+            TransitKey::new(&[4; 32], 0, end(1, 10), end(2, 20), NodeId(3)),
+            TransitKey::new(&SECRET, 1, end(1, 10), end(2, 20), NodeId(3)),
+            TransitKey::new(&SECRET, 0, end(1, 11), end(2, 20), NodeId(3)),
+            TransitKey::new(&SECRET, 0, end(1, 10), end(2, 21), NodeId(3)),
+            TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(4)),
         ] {
             let mut other = other;
             let mut packet = packet.clone();
             assert_eq!(other.open(&mut packet), Err(Discard::Unauthenticated));
         }
         for len in 0..packet.len() {
-            assert!(passage().open(&mut packet[..len].to_vec()).is_err());
+            assert!(transit_key().open(&mut packet[..len].to_vec()).is_err());
         }
     }
 
     #[test]
-    fn nothing_is_sent_without_room_or_packet() {
+    fn detour_writes_nothing_for_a_small_buffer_or_an_empty_packet() {
         let mut detour = detour();
         assert_eq!(detour.wrap(&mut [0; 40], |_| 20), 0);
         assert_eq!(detour.wrap(&mut [0; 10], |_| 20), 0);

@@ -4,7 +4,7 @@
 
 use crate::forward::parameters::ExtensionIds;
 
-/// Profile of the one-byte form.
+/// Profile value that identifies one-byte RTP header extensions (RFC 8285 §4.2).
 pub const PROFILE_ONE_BYTE: u16 = 0xbede;
 
 /// Elements of a header extension block: id and value.
@@ -13,7 +13,8 @@ pub struct Elements<'a> {
     is_two_byte: bool,
 }
 
-/// Iterates over the elements of a block. An unknown profile has none; a truncated element ends it.
+/// Iterates over the elements of an RTP header extension block. Yields nothing for an unknown
+/// profile, and stops at a truncated element.
 #[must_use]
 pub fn elements(profile: u16, bytes: &[u8]) -> Elements<'_> {
     let is_two_byte = profile & 0xfff0 == 0x1000;
@@ -54,9 +55,9 @@ impl<'a> Iterator for Elements<'a> {
 /// Header extension values that are used on arrival and not forwarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReceiveExtensions<'a> {
-    /// Media section.
+    /// The MID, which identifies the packet's media section.
     pub mid: Option<&'a [u8]>,
-    /// Simulcast stream.
+    /// The RID, which identifies the packet's simulcast stream.
     pub rid: Option<&'a [u8]>,
     /// Simulcast stream that this retransmission repairs.
     pub repaired_rid: Option<&'a [u8]>,
@@ -83,13 +84,13 @@ pub fn read<'a>(
     bytes: &'a [u8],
 ) -> (ReceiveExtensions<'a>, ForwardedExtensions) {
     let mut identity = ReceiveExtensions::default();
-    let mut carried = ForwardedExtensions::default();
+    let mut extensions = ForwardedExtensions::default();
     for (id, value) in elements(profile, bytes) {
         let id = Some(id);
         if id == ids.twcc {
             identity.twcc = value.first_chunk().map(|bytes| u16::from_be_bytes(*bytes));
         } else if id == ids.audio_level {
-            carried.audio_level = value.first().copied();
+            extensions.audio_level = value.first().copied();
         } else if id == ids.mid {
             identity.mid = Some(trimmed(value));
         } else if id == ids.rid {
@@ -97,12 +98,12 @@ pub fn read<'a>(
         } else if id == ids.repaired_rid {
             identity.repaired_rid = Some(trimmed(value));
         } else if id == ids.video_orientation {
-            carried.video_orientation = value.first().copied();
+            extensions.video_orientation = value.first().copied();
         } else if id == ids.playout_delay {
-            carried.playout_delay = value.first_chunk().copied();
+            extensions.playout_delay = value.first_chunk().copied();
         }
     }
-    (identity, carried)
+    (identity, extensions)
 }
 
 /// Strips the trailing zero bytes with which some stacks pad strings.
@@ -131,32 +132,32 @@ mod tests {
     };
 
     #[test]
-    fn one_byte_elements_are_parsed_across_padding() {
+    fn one_byte_header_extensions_are_parsed_across_padding() {
         let bytes = [
             0x40, b'0', 0, 0, 0x31, 0x12, 0x34, 0xa0, b'q', 0x10, 0xb0, 0x52, 1, 2, 3,
         ];
-        let (identity, carried) = read(&IDS, PROFILE_ONE_BYTE, &bytes);
+        let (identity, extensions) = read(&IDS, PROFILE_ONE_BYTE, &bytes);
         assert_eq!(identity.mid, Some(&b"0"[..]));
         assert_eq!(identity.rid, Some(&b"q"[..]));
         assert_eq!(identity.repaired_rid, None);
         assert_eq!(identity.twcc, Some(0x1234));
-        assert_eq!(carried.audio_level, Some(0xb0));
-        assert_eq!(carried.playout_delay, Some([1, 2, 3]));
+        assert_eq!(extensions.audio_level, Some(0xb0));
+        assert_eq!(extensions.playout_delay, Some([1, 2, 3]));
     }
 
     #[test]
-    fn two_byte_elements_may_be_long_or_empty() {
+    fn two_byte_header_extensions_may_be_long_or_empty() {
         let mut bytes = vec![11, 18];
         bytes.extend_from_slice(b"a-rather-long-rid\0");
         bytes.extend_from_slice(&[10, 0, 13, 1, 3]);
-        let (identity, carried) = read(&IDS, 0x1000, &bytes);
+        let (identity, extensions) = read(&IDS, 0x1000, &bytes);
         assert_eq!(identity.repaired_rid, Some(&b"a-rather-long-rid"[..]));
         assert_eq!(identity.rid, Some(&b""[..]));
-        assert_eq!(carried.video_orientation, Some(3));
+        assert_eq!(extensions.video_orientation, Some(3));
     }
 
     #[test]
-    fn the_reserved_id_and_a_truncated_element_end_the_block() {
+    fn header_extension_parsing_stops_at_a_reserved_id_or_truncated_element() {
         assert_eq!(elements(PROFILE_ONE_BYTE, &[0xf0, 1, 0x10, 1]).count(), 0);
         assert_eq!(elements(PROFILE_ONE_BYTE, &[0x10, 1, 0x43, 1]).count(), 1);
         assert_eq!(elements(0x1234, &[0x10, 1]).count(), 0);

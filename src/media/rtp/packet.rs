@@ -22,7 +22,7 @@ pub struct Header {
     pub timestamp: u32,
     /// Synchronisation source.
     pub ssrc: u32,
-    /// Profile and elements of the header extension.
+    /// The header extension's profile value and the byte range of its elements.
     pub extension: Option<(u16, Range<usize>)>,
     /// Byte range of the payload without padding. Empty for a padding-only packet.
     pub payload: Range<usize>,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn contributing_sources_extension_and_padding_are_skipped() {
+    fn payload_range_excludes_csrcs_header_extension_and_padding() {
         let mut rest = vec![0, 0, 0, 1]; // one CSRC
         rest.extend_from_slice(&[0xbe, 0xde, 0, 1, 0x10, 0xaa, 0, 0]);
         rest.extend_from_slice(b"payload");
@@ -171,7 +171,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_give_ranges_inside_the_packet(
+        fn parsed_byte_ranges_stay_inside_the_packet_for_arbitrary_input(
             bytes in proptest::collection::vec(any::<u8>(), 0..80)
         ) {
             if let Ok(header) = Header::parse(&bytes) {

@@ -29,7 +29,7 @@ pub struct ReportBlock {
     pub fraction_lost: u8,
     /// Cumulative packets lost, as a signed 24-bit value. Duplicates reduce it.
     pub packets_lost: i32,
-    /// Highest sequence number received, with cycles.
+    /// Extended highest sequence number received. The upper 16 bits count wraparounds.
     pub highest_sequence: u32,
     /// Interarrival jitter in clock units.
     pub jitter: u32,
@@ -102,7 +102,7 @@ pub enum Packet<'a> {
     Other,
 }
 
-/// Iterator over a compound packet. After an error it ends.
+/// Iterator over the packets in a compound RTCP packet. It stops after the first parse error.
 pub struct Packets<'a> {
     rest: &'a [u8],
 }

@@ -29,8 +29,8 @@ pub fn extend_32(reference: u64, value: u32) -> u64 {
     reference.saturating_add_signed(i64::from(distance))
 }
 
-/// Extends a stream's first sequence number. Starts in the second cycle, so that reordered earlier
-/// packets do not underflow.
+/// Extends a stream's first sequence number to 64 bits. Adds 2^16, so that earlier packets that
+/// arrive late do not underflow.
 #[must_use]
 pub fn first_extended(sequence: u16) -> u64 {
     (1 << 16) + u64::from(sequence)
@@ -42,7 +42,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn extend_handles_wraparound_in_both_directions() {
+    fn sequence_number_extension_handles_wraparound_in_both_directions() {
         let start = first_extended(65_534);
         assert_eq!(extend_16(start, 65_535), start + 1);
         assert_eq!(extend_16(start, 3), start + 5);
@@ -53,7 +53,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn extend_recovers_any_number_within_half_a_cycle(
+        fn extended_sequence_number_is_recovered_within_half_the_16_bit_range(
             reference in 1_u64 << 16..1 << 40, distance in -32_768_i64..32_768
         ) {
             let target = reference.saturating_add_signed(distance);

@@ -6,14 +6,14 @@
 
 use crate::rtp::sequence::{extend_16, first_extended};
 
-/// Number of recorded arrival times, a power of two. Covers five feedback intervals at 1,000
-/// packets/s.
+/// Number of packet arrival times kept, a power of two. It covers half a second at 1,000 packets
+/// per second.
 const WINDOW: u64 = 512;
 /// Maximum packet statuses per feedback packet, so that deltas and chunks fit in 1,200 bytes.
 const STATUSES_MAX: u64 = 480;
-/// Unit of deltas, microseconds.
+/// Unit of TWCC receive deltas, in microseconds.
 const TICK_US: u64 = 250;
-/// Unit of the reference time, microseconds.
+/// Unit of the TWCC reference time field, in microseconds.
 const REFERENCE_US: u64 = 64_000;
 
 /// Arrival times of one peer's packets, by transport-wide sequence number.
@@ -39,7 +39,7 @@ impl Default for Arrivals {
 }
 
 impl Arrivals {
-    /// Records a packet's arrival, `at_us` microseconds after a fixed epoch.
+    /// Records a packet's arrival time `at_us`, in microseconds since an arbitrary fixed origin.
     pub fn record(&mut self, sequence: u16, at_us: u64) {
         let at_us = at_us.max(1);
         let Some(highest) = self.highest else {
@@ -51,7 +51,7 @@ impl Arrivals {
         };
         let number = extend_16(highest, sequence);
         if number > highest {
-            // Clear the slots of skipped sequence numbers.
+            // Mark skipped sequence numbers as not received.
             for skipped in (highest + 1..number).rev().take(WINDOW as usize) {
                 self.times_us[(skipped % WINDOW) as usize] = 0;
             }
@@ -202,7 +202,8 @@ pub fn read(packet: &[u8], mut each: impl FnMut(u16, Option<u64>)) -> bool {
     is_valid
 }
 
-/// Walks `count` symbols of the status chunks; returns where the deltas start.
+/// Calls `each` for the first `count` symbols in the TWCC status chunks. Returns the byte offset of
+/// the receive deltas.
 fn for_each_symbol(packet: &[u8], count: usize, mut each: impl FnMut(usize, u16)) -> Option<usize> {
     let mut at = 20;
     let mut index = 0;
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_and_reordering_are_reported() {
+    fn twcc_feedback_reports_lost_and_reordered_packets() {
         let mut arrivals = Arrivals::default();
         arrivals.record(65_534, 1_000_000);
         arrivals.record(65_535, 1_001_000);
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn delta_overflow_starts_a_new_feedback_packet() {
+    fn receive_delta_overflow_starts_a_new_twcc_feedback_packet() {
         let mut arrivals = Arrivals::default();
         arrivals.record(10, 1_000_000);
         arrivals.record(11, 60_000_000);
@@ -290,7 +291,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_arrival_is_reported(
+        fn twcc_feedback_reports_every_received_packet(
             start in any::<u16>(),
             packets in proptest::collection::vec((any::<bool>(), 0_u64..20_000), 1..400)
         ) {

@@ -9,21 +9,23 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::unit::Bitrate;
 
-/// An estimate below this percentage of the send rate signals congestion.
+/// Congestion threshold for the REMB estimate, as a percentage of the send rate. A lower estimate
+/// signals congestion.
 const LOW_PERCENT: u64 = 80;
 /// Fraction lost above which the path is congested, in 1/256 (15 %).
 const LOSS_HIGH: u8 = 38;
-/// Consecutive congested evaluations before a layer is dropped.
+/// Number of consecutive checks that must find congestion before a track switches to a lower layer.
 const CONGESTED_CHECKS_MAX: u32 = 3;
 /// Initial and maximum delay before probing a higher layer.
 const RAISE_AFTER: Duration = Duration::from_secs(8);
 const RAISE_AFTER_MAX: Duration = Duration::from_secs(120);
-/// Congestion within this time of raising a layer or resuming video doubles the backoff.
+/// Period after a layer upgrade or video resumption in which new congestion doubles the delay
+/// before the next attempt.
 const BACKOFF_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum age of a usable bandwidth estimate.
 const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(5);
-/// Initial and maximum video pause after a TCP stall. Each resume requests key frames, which all
-/// other subscribers also receive.
+/// Initial and maximum duration for which video pauses after a TCP connection stalls. The pause
+/// backs off, because each resumption triggers key frames that all other subscribers also receive.
 const STALL_PAUSE: Duration = Duration::from_millis(500);
 const STALL_PAUSE_MAX: Duration = Duration::from_secs(16);
 
@@ -47,7 +49,7 @@ pub struct Congestion {
     /// Time of the last layer change or stall.
     changed: Option<Instant>,
     raised: Option<Instant>,
-    /// The end of the last pause after a stall, and its length.
+    /// End time and duration of the last video pause caused by a stalled TCP connection.
     stall: Option<(Instant, Duration)>,
 }
 
@@ -70,8 +72,8 @@ impl Congestion {
         self.estimate = Some((bitrate, now));
     }
 
-    /// Pauses video after the connection dropped some. The pause doubles if the last one just
-    /// ended.
+    /// Pauses video after the TCP send queue dropped video packets. The pause doubles in length if
+    /// the previous pause ended recently.
     pub fn stalled(&mut self, now: Instant) {
         let pause = match self.stall {
             Some((end, _)) if now < end => return,
@@ -82,7 +84,7 @@ impl Congestion {
         self.lowered(now);
     }
 
-    /// Whether video pauses after [`Self::stalled`].
+    /// Returns whether the video pause started by [`Self::stalled`] is still in effect.
     #[must_use]
     pub fn is_stalled(&self, now: Instant) -> bool {
         self.stall.is_some_and(|(end, _)| now < end)
@@ -142,8 +144,8 @@ impl Congestion {
 mod tests {
     use super::*;
 
-    /// Simulates a three-layer sender on a path of fixed capacity. Returns the layer of each
-    /// second.
+    /// Simulates a three-layer sender on a path of fixed capacity. Returns the selected layer for
+    /// each simulated second.
     fn simulate(capacity: u64, seconds: u64) -> Vec<usize> {
         let layers = [150_000, 500_000, 1_700_000];
         let mut now = crate::test_epoch();
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn layer_is_not_lowered_without_an_estimate() {
+    fn layer_is_not_lowered_without_a_bandwidth_estimate() {
         let mut now = crate::test_epoch();
         let mut congestion = Congestion::default();
         for _ in 0..20 {

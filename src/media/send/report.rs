@@ -51,7 +51,8 @@ impl Reports {
         }
     }
 
-    /// Returns whether a report block has arrived, which proves that the subscriber bound the SSRC.
+    /// Returns whether a receiver report has arrived, which proves that the subscriber has mapped
+    /// the SSRC to its media section.
     #[must_use]
     pub fn has_report(&self) -> bool {
         self.has_report
@@ -63,13 +64,13 @@ impl Reports {
         self.rtt
     }
 
-    /// Cumulative loss; never negative.
+    /// Returns the cumulative number of lost packets that the subscriber reported, clamped to zero.
     #[must_use]
     pub fn packets_lost(&self) -> u32 {
         self.packets_lost.max(0) as u32
     }
 
-    /// Fraction lost, 1/256.
+    /// Returns the fraction of packets lost in the latest receiver report, in units of 1/256.
     #[must_use]
     pub fn fraction_lost(&self) -> u8 {
         self.fraction_lost

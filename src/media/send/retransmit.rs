@@ -65,7 +65,8 @@ impl Retransmissions {
         let rate = (bitrate.0 / 8).max(RATE_MIN);
         self.tokens = (self.tokens + rate * elapsed_ms.min(10_000) / 1_000).min(BURST);
         if elapsed_ms == 0 {
-            // Keep the refill time, so that sub-millisecond intervals accumulate.
+            // No tokens were added, so restore the previous refill time. Otherwise sub-millisecond
+            // intervals would never add tokens.
             self.filled = Some(since);
         }
         let bytes = bytes as u64;
@@ -87,7 +88,7 @@ mod tests {
     const RTT: Duration = Duration::from_millis(40);
 
     #[test]
-    fn duplicate_requests_within_an_rtt_are_ignored() {
+    fn duplicate_nacks_within_an_rtt_are_ignored() {
         let now = crate::test_epoch();
         let mut limiter = Retransmissions::default();
         let mut request = |at, key| limiter.allow(at, key, 1_000, RTT, Bitrate(1_000_000));
@@ -109,7 +110,7 @@ mod tests {
             }
             now += Duration::from_micros(100);
         }
-        // Ten seconds at 100 kB/s and one burst.
+        // Expect ten seconds at 100 kB/s, plus the token bucket's initial capacity.
         assert!((1_000_000..1_110_000).contains(&bytes), "{bytes}");
     }
 }

@@ -9,15 +9,17 @@ use std::collections::VecDeque;
 
 use crate::receive::ring::StoredPacket;
 
-/// Number of past segments kept. Segments change rarely, so this covers more time than the ring.
+/// Number of past [`Segment`]s kept for retransmissions. New segments are rare, so they outlast the
+/// packets in the ring buffer.
 const HISTORY: usize = 32;
 
-/// A run of packets of one layer with constant offsets. All arithmetic wraps.
+/// A range of packets from one layer that are forwarded with the same sequence number and timestamp
+/// offsets. All arithmetic wraps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Segment {
     /// Index of the source layer.
     pub layer: u8,
-    /// The source stream's generation when the segment began.
+    /// The source stream's generation (restart count) when the segment began.
     pub generation: u32,
     /// Whether headers carry the mid extension.
     pub has_mid: bool,
@@ -25,13 +27,13 @@ pub struct Segment {
     pub first: u64,
     /// Last source sequence number, inclusive; `u64::MAX` while the segment is current.
     pub last: u64,
-    /// Sent minus received sequence number.
+    /// Offset added to a received sequence number to get the sent one.
     pub sequence_offset: u64,
-    /// Sent minus received RTP timestamp.
+    /// Offset added to a received RTP timestamp to get the sent one.
     pub timestamp_offset: u32,
-    /// Sent minus received VP8 picture id.
+    /// Offset added to a received VP8 picture id to get the sent one.
     pub picture_offset: u16,
-    /// Sent minus received TL0PICIDX.
+    /// Offset added to a received VP8 TL0PICIDX to get the sent one.
     pub tl0_offset: u8,
 }
 
@@ -99,7 +101,7 @@ impl Segment {
 /// A bounded list of a subscription's past segments, newest last.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Grows on demand: most subscriptions switch rarely.
+    /// The past segments. Not preallocated, because most subscriptions rarely switch layers.
     segments: VecDeque<Segment>,
 }
 
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn sequence_numbers_map_in_both_directions() {
+    fn segment_maps_between_received_and_sent_sequence_numbers() {
         let segment = segment(1, 1_000, 1_009, 500);
         assert_eq!(segment.sent(1_003), 503);
         assert_eq!(segment.received(503), Some(1_003));
@@ -179,7 +181,8 @@ mod tests {
         );
         assert_eq!(history.find_received(1, 0, 395), None);
         assert_eq!(history.find_received(0, 1, 395), None);
-        // Sent ranges overlap by one here: the newest wins.
+        // Adjacent segments in this test share one sent sequence number. The lookup returns the
+        // newer segment.
         assert_eq!(
             history.find_sent(1_000 + 39 * 9).map(|found| found.first),
             Some(390)

@@ -1,9 +1,8 @@
-//! Reports what another node needs to continue a peer connection, before it is needed.
+//! Emits checkpoints, from which another node can restore a peer connection.
 //!
-//! A checkpoint is due when a connection comes up, soon after something that a takeover cannot guess
-//! (a stream's first packet, a rollover of its sequence numbers), and every
-//! `EngineConfig::checkpoint_interval` as long as packets come. A connection at rest is asked once
-//! per interval and reports nothing.
+//! A checkpoint is due on connect, and soon after a stream's first packet or a sequence number
+//! rollover. It is also due every `EngineConfig::checkpoint_interval`, unless the connection is
+//! idle.
 
 use std::time::{Duration, Instant};
 
@@ -14,17 +13,17 @@ use crate::takeover::credit::SendCredit;
 use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::tick::{TICK, last_tick};
 
-/// Least time between two checkpoints of a peer, however much happens: a client that makes up
-/// streams costs no more than this.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Minimum interval between a peer's checkpoints. It bounds the cost of a client that keeps
+/// creating streams.
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 impl Engine {
-    /// Reports a peer's state now, if it is connected.
+    /// Emits a checkpoint now, if the peer is connected.
     pub(crate) fn checkpoint(&mut self, now: Instant, id: PeerId) {
         self.checkpoint_before(now, self.next_checkpoint(now), id);
     }
 
-    /// `next`: when the checkpoint after this one is due.
+    /// Emits a checkpoint and schedules the following one for `next`.
     fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -34,13 +33,14 @@ impl Engine {
         };
         let (mut path, mut descriptions) = (None, None);
         let mut credit = SendCredit::default();
-        if self.config.moves {
+        if self.config.has_floating_ip {
             path = peer.path_snapshot(now, id, &self.router);
             descriptions = peer.described.take_new();
             let streams = peer.sent_streams(now, id, &self.router);
             if let Some(sender) = peer.transport.sender() {
                 credit = SendCredit::reserve(sender, &streams);
-                // A blocked stream makes no progress, but needs further checkpoints to get credit.
+                // A stream blocked at its SRTP index limit looks idle. Force another checkpoint,
+                // because only a checkpoint can raise the limit.
                 peer.checkpoint.is_urgent |= self
                     .router
                     .block_streams(id, |ssrc| sender.is_blocked(ssrc));
@@ -49,7 +49,7 @@ impl Engine {
         peer.checkpoint.made = Some((now, peer.transport.progress()));
         peer.checkpoint.due = Some(next);
         if let Some(receiver) = peer.transport.receiver() {
-            receiver.take_news();
+            receiver.take_roc_changed();
         }
         let snapshot = Box::new(ConnectionSnapshot {
             transport,
@@ -67,13 +67,17 @@ impl Engine {
         last_tick(self.started, now) + self.config.checkpoint_interval.max(TICK)
     }
 
-    /// Something came that the last checkpoint does not tell.
+    /// Schedules an early checkpoint, after a change that a new home could not infer, such as a new
+    /// SSRC.
     #[cold]
     pub(crate) fn checkpoint_soon(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        let made = peer.checkpoint.made.map_or(now, |(at, _)| at + PAUSE);
+        let made = peer
+            .checkpoint
+            .made
+            .map_or(now, |(at, _)| at + INTERVAL_MIN);
         let due = made.max(now);
         if peer.checkpoint.due.is_none_or(|known| due < known) {
             peer.checkpoint.due = Some(due);
@@ -82,12 +86,13 @@ impl Engine {
         }
     }
 
-    /// Reports a peer's state if it is time and the state has changed.
+    /// Emits a checkpoint if one is due and the peer's state has changed.
     pub(crate) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
         self.checkpoint_if_due_by(now, now, id);
     }
 
-    /// The same for a checkpoint that is due by the time `by`, which may be ahead.
+    /// Emits a checkpoint if the peer's state has changed and a checkpoint is due no later than
+    /// `by`.
     pub(crate) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
         let next = self.next_checkpoint(by);
         let Some(peer) = self.peers.get_mut(&id) else {

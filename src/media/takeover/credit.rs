@@ -1,22 +1,25 @@
-//! Keeps a home's SRTP indices below those that a new home would use on the same SSRCs.
+//! Keeps a home's SRTP packet indices below those that a new home would use on the same SSRCs.
 //!
-//! The first checkpoint of a stream limits its indices. The limit advances only when the shell
-//! returns a later checkpoint's [`SendCredit`]. A stream pauses at its limit, so that the receiver
-//! keeps the right rollover counter (RFC 3711 §3.3.1).
+//! The first checkpoint of a stream sets an upper limit on its indices. The limit rises only when
+//! the node passes a later checkpoint's [`SendCredit`] back to the engine. A stream pauses at its
+//! limit, so that the receiver keeps the right rollover counter (RFC 3711 §3.3.1).
 
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::peer::srtp::{IndexLimit, SrtpSender};
-use crate::takeover::snapshot::{JUMP, RTCP_JUMP, SentStream};
+use crate::takeover::snapshot::{SRTCP_INDEX_SKIP, SRTP_INDEX_SKIP, SentStream};
 
-/// The index limit of each SSRC that is safe once no node can restore an older checkpoint.
+/// The highest SRTP packet indices that a checkpoint permits on each SSRC. These limits may be
+/// applied once no node can restore an older checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SendCredit(Vec<(u32, IndexLimit)>);
 
 impl SendCredit {
-    /// Computes the credit of a checkpoint with these streams, and restricts `sender` to it.
+    /// Computes the SRTP index limits for a checkpoint of `streams`. Applies them to `sender`,
+    /// unless it already has lower limits.
     pub(super) fn reserve(sender: &mut SrtpSender, streams: &[SentStream]) -> Self {
-        let rtcp = sender.rtcp_index().saturating_add(RTCP_JUMP);
+        sender.enable_limits();
+        let rtcp = sender.rtcp_index().saturating_add(SRTCP_INDEX_SKIP);
         let mut limits = Vec::with_capacity(2 * streams.len());
         for stream in streams {
             for (ssrc, index) in [
@@ -24,7 +27,7 @@ impl SendCredit {
                 (stream.repair_ssrc, stream.repair_index),
             ] {
                 let limit = IndexLimit {
-                    rtp: index + JUMP,
+                    rtp: index + SRTP_INDEX_SKIP,
                     rtcp,
                 };
                 sender.lower_limit(ssrc, limit);
@@ -34,7 +37,7 @@ impl SendCredit {
         Self(limits)
     }
 
-    /// Returns true if the checkpoint limits no stream.
+    /// Returns true if the credit contains no SSRC.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -42,7 +45,8 @@ impl SendCredit {
 }
 
 impl Engine {
-    /// Raises a peer's index limits, and resumes the streams that had reached them.
+    /// Raises a peer's SRTP packet index limits, and resumes the streams that were blocked at their
+    /// limit.
     pub(crate) fn grant_credit(&mut self, id: PeerId, credit: SendCredit) {
         let peer = self.peers.get_mut(&id);
         if let Some(sender) = peer.and_then(|peer| peer.transport.sender()) {

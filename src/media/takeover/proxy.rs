@@ -30,11 +30,12 @@ use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::transmit::DATAGRAM_LEN_MAX;
 
-/// How long a path is proxied at most. It covers a resume and an ICE restart.
+/// Maximum time that a path is proxied. It is long enough for the client to resume and complete an
+/// ICE restart.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a released path stays proxied, for packets in flight.
 const PROXY_LINGER: Duration = Duration::from_millis(500);
-/// Most proxy nodes during an engine's lifetime.
+/// Maximum number of distinct nodes that can proxy paths for this engine during its lifetime.
 const PROXY_NODES_MAX: usize = 255;
 
 /// The paths that this engine proxies, and those that other nodes proxy for it.
@@ -42,7 +43,8 @@ const PROXY_NODES_MAX: usize = 255;
 pub(crate) struct ProxyTable {
     /// Paths that this engine proxies, by [`path_key`].
     served: HashMap<(SocketAddr, u8), ProxiedPath>,
-    /// Nodes that have proxied a path for this engine, by slot.
+    /// Nodes that have proxied a path for this engine. [`PathKind::Proxied`] stores an index into
+    /// this list.
     nodes: Vec<NodeId>,
     /// Restored connections that still use their proxied path.
     restored: IdMap<PeerId, Path>,
@@ -86,7 +88,8 @@ impl ProxyTable {
         proxied.ok_or(Discard::UnknownPeer)
     }
 
-    /// This engine's end of a path at another node; `None` if there are too many nodes.
+    /// Returns the [`PathKind`] for a path that `node` proxies, or `None` if there are too many
+    /// proxy nodes.
     pub(crate) fn proxied_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
         let slot = match self.nodes.iter().position(|known| *known == node) {
             Some(slot) => slot,
@@ -108,7 +111,11 @@ impl ProxyTable {
 
     /// The node that proxies a path, and the header for that path's datagrams.
     fn route(&self, path: Path, direction: Direction) -> Option<(NodeId, ProxyHeader)> {
-        let PathKind::Proxied { proxy, local: own } = path.kind else {
+        let PathKind::Proxied {
+            proxy,
+            local: local_index,
+        } = path.kind
+        else {
             return None;
         };
         let client = path.remote();
@@ -117,13 +124,13 @@ impl ProxyTable {
             ProxyHeader {
                 direction,
                 client,
-                own,
+                local_index,
             },
         ))
     }
 }
 
-/// Identifies one of this engine's local paths to other nodes.
+/// Returns the client address and local address index, which identify a path in proxy headers.
 fn path_key(path: Path) -> Option<(SocketAddr, u8)> {
     Some((path.remote(), path.kind.local()?.try_into().ok()?))
 }
@@ -147,20 +154,25 @@ impl Engine {
         let peer = self.peers.get_mut(&id);
         let peer = peer.ok_or("there is no such connection")?;
         if peer.transport.may_lose_data(now, was_cut_off) {
-            // The client retransmits the messages to its next home, which may not be `to`.
+            // Acknowledging these messages could lose them. Unacknowledged, they are retransmitted
+            // to the client's next home, which may not be `to`.
             return Err("other nodes may lack the client's last messages");
         }
-        // This node still distributes the received messages, so it can acknowledge them.
-        peer.transport.all_data_safe(now);
+        // This node stays up and delivers the received data messages, so it can acknowledge them
+        // all now.
+        peer.transport.all_data_replicated(now);
         self.advance(now, id);
-        let peer = self.peers.get(&id).ok_or("it has just ended")?;
-        let transport = peer.transport.export().ok_or("it is not connected")?;
+        let peer = self.peers.get(&id).ok_or("connection closed")?;
+        let transport = peer
+            .transport
+            .export()
+            .ok_or("connection not established")?;
         let path = peer.path_snapshot(now, id, &self.router);
-        let path = path.ok_or("it has no path")?;
+        let path = path.ok_or("no selected path")?;
         if path.local().is_none() {
-            return Err("its path is already proxied");
+            return Err("path already proxied");
         }
-        let descriptions = peer.described.agreed().ok_or("nothing was agreed on yet")?;
+        let descriptions = peer.described.agreed().ok_or("no completed SDP exchange")?;
         let descriptions = descriptions.clone();
         for path in peer.addresses() {
             self.proxies.serve(now, *path, to);
@@ -173,7 +185,7 @@ impl Engine {
         })
     }
 
-    /// Takes a datagram that a client has sent through its TURN allocation here to another node.
+    /// Forwards a datagram from a client's local TURN allocation to `node`.
     pub fn handle_datagram_for(&mut self, now: Instant, node: NodeId, from: Path, bytes: &[u8]) {
         self.proxies.serve(now, from, node);
         if let Err(reason) = self.forward_to_home(now, from, Direction::Up, bytes) {
@@ -189,14 +201,14 @@ impl Engine {
         direction: Direction,
         bytes: &[u8],
     ) -> Result<(), Discard> {
-        let (client, own) = path_key(path).ok_or(Discard::UnknownPeer)?;
-        let to = self.proxies.find(now, (client, own))?.to;
-        self.carry(
+        let (client, local_index) = path_key(path).ok_or(Discard::UnknownPeer)?;
+        let to = self.proxies.find(now, (client, local_index))?.to;
+        self.send_proxied(
             to,
             &ProxyHeader {
                 direction,
                 client,
-                own,
+                local_index,
             },
             bytes,
         );
@@ -211,11 +223,11 @@ impl Engine {
         let ProxyHeader {
             direction,
             client,
-            own,
+            local_index,
         } = proxy_header;
         let datagram = bytes.get_mut(range).ok_or(Discard::Truncated)?;
         if matches!(direction, Direction::Up | Direction::Congested) {
-            let kind = self.proxies.proxied_kind(node, own.into());
+            let kind = self.proxies.proxied_kind(node, local_index.into());
             let from = Path::new(client, kind.ok_or(Discard::LimitReached)?);
             if direction == Direction::Up {
                 return self.handle_client(now, from, datagram, classify(datagram));
@@ -223,7 +235,7 @@ impl Engine {
             self.handle_congestion(now, from);
             return Ok(());
         }
-        let proxied = self.proxies.find(now, (client, own))?;
+        let proxied = self.proxies.find(now, (client, local_index))?;
         if proxied.to != node {
             return Err(Discard::UnknownPeer);
         }
@@ -235,7 +247,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Fails the peers whose path leads through a lost node. Those in a handover are resuming already.
+    /// Fails the peers whose TURN allocation is on the lost `node`. Skips peers that `node` proxied
+    /// after a takeover, because their clients are already resuming.
     pub(crate) fn handle_proxy_lost(&mut self, node: NodeId) {
         let stranded = self.paths().filter(|(id, path)| {
             let route = self.proxies.route(*path, Direction::Done);
@@ -258,7 +271,7 @@ impl Engine {
         }
         self.proxies.restored.remove(&id);
         if let Some((proxy, done)) = self.proxies.route(client, Direction::Done) {
-            self.carry(proxy, &done, &[]);
+            self.send_proxied(proxy, &done, &[]);
         }
     }
 
@@ -280,13 +293,14 @@ impl Engine {
             };
             let len = usize::from(datagram.len);
             inside[..len].copy_from_slice(self.transmits.bytes(&datagram));
-            self.carry(proxy, &proxy_header, &inside[..len]);
+            self.send_proxied(proxy, &proxy_header, &inside[..len]);
         }
         self.transmits.retain(|to| to.kind.local().is_some());
     }
 
-    fn carry(&mut self, node: NodeId, proxy_header: &ProxyHeader, datagram: &[u8]) {
+    fn send_proxied(&mut self, node: NodeId, proxy_header: &ProxyHeader, datagram: &[u8]) {
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-        self.router.carry(node, proxy_header, datagram, &mut wire);
+        self.router
+            .send_proxied(node, proxy_header, datagram, &mut wire);
     }
 }

@@ -13,7 +13,7 @@ use flotilla_model::media::Quirks;
 
 use crate::command::{PeerId, PeerRole};
 use crate::engine::Engine;
-use crate::engine::peer::{Peer, Plan};
+use crate::engine::peer::{Peer, PeerParams};
 use crate::event::Event;
 use crate::takeover::snapshot::ParsedSnapshot;
 
@@ -35,8 +35,10 @@ impl Engine {
             return;
         }
         if let Some(proxy) = proxy {
-            let own = from.path.local();
-            let Some(kind) = own.and_then(|own| self.proxies.proxied_kind(proxy, own)) else {
+            let local_index = from.path.local();
+            let Some(kind) =
+                local_index.and_then(|local_index| self.proxies.proxied_kind(proxy, local_index))
+            else {
                 tracing::warn!(
                     peer = id.0,
                     "cannot restore connection: too many proxy nodes"
@@ -94,23 +96,23 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// Applies the client's resume to a restored connection. Returns the plan if a new connection is
-    /// needed, because none was restored or the media sections differ.
+    /// Applies the client's resume to a restored connection. Returns `params` if a new connection
+    /// is needed, because none was restored or the media sections differ.
     pub(crate) fn resume_restored(
         &mut self,
         now: Instant,
         id: PeerId,
-        mut plan: Plan,
-    ) -> Option<Plan> {
+        mut params: PeerParams,
+    ) -> Option<PeerParams> {
         let Some(peer) = self
             .peers
             .get_mut(&id)
             .filter(|peer| peer.is_awaiting_resume)
         else {
-            return Some(plan);
+            return Some(params);
         };
-        let Some(restore) = &mut plan.restore else {
-            return Some(plan);
+        let Some(restore) = &mut params.restore else {
+            return Some(params);
         };
         let descriptions = restore.descriptions.as_ref();
         if !peer.negotiation.resume_restored(now, descriptions) {
@@ -120,10 +122,10 @@ impl Engine {
             );
             restore.transport = peer.transport.export();
             self.close_peer(now, id);
-            return Some(plan);
+            return Some(params);
         }
         peer.is_awaiting_resume = false;
-        peer.negotiation.set_quirks(plan.quirks);
+        peer.negotiation.set_quirks(params.quirks);
         if !restore.channels.is_empty() || peer.opens_channels() {
             peer.transport
                 .restore_channels(&restore.channels, restore.sequence);

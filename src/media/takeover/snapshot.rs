@@ -1,8 +1,8 @@
 //! The state that another node needs to restore a peer connection.
 //!
-//! The engine makes a snapshot for each checkpoint, and when it starts to proxy a path. The shell
-//! seals it and sends it to other nodes. The encoding is CBOR with numbered fields. Decoders skip
-//! unknown fields, so a new field needs an unused number and an `Option` type.
+//! The engine makes a snapshot for each checkpoint, and when it starts to proxy a path. The node
+//! encrypts the snapshot and sends it to other nodes. The encoding is CBOR with numbered fields.
+//! Decoders skip unknown fields, so a new field needs an unused number and an `Option` type.
 
 pub(crate) mod path;
 pub(crate) mod transport;
@@ -15,10 +15,10 @@ use minicbor::{Decode, Decoder, Encode};
 use crate::discard::Discard;
 use crate::peer::sdp::Parsed;
 
-pub use path::{JUMP, PathSnapshot, RTCP_JUMP, SentStream};
+pub use path::{PathSnapshot, SRTCP_INDEX_SKIP, SRTP_INDEX_SKIP, SentStream};
 pub use transport::TransportSnapshot;
 
-/// The state of one peer connection. It contains keys, so it must be sealed before it is sent.
+/// The state of one peer connection. It contains keys, so it must be encrypted before it is sent.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct ConnectionSnapshot {
     /// DTLS, SRTP and SCTP state. This is enough for a takeover with an ICE restart.
@@ -27,7 +27,8 @@ pub struct ConnectionSnapshot {
     /// ICE and stream state. Checkpoints have it only on nodes with a floating IP.
     #[cbor(n(1), decode_with = "path::decode_valid")]
     pub path: Option<PathSnapshot>,
-    /// Checkpoints have these only on nodes with a floating IP, and only after a change.
+    /// The last SDP offer and answer. A checkpoint includes them only if they have changed and the
+    /// node has a floating IP.
     #[n(2)]
     pub descriptions: Option<Descriptions>,
 }
@@ -49,7 +50,7 @@ pub struct ParsedSnapshot {
     /// DTLS, SRTP and SCTP state.
     pub transport: TransportSnapshot,
     pub(crate) path: PathSnapshot,
-    /// Offer and answer.
+    /// The parsed SDP offer and answer.
     pub(crate) descriptions: (Parsed, Parsed),
 }
 
@@ -61,8 +62,8 @@ impl ParsedSnapshot {
 }
 
 impl ConnectionSnapshot {
-    /// Parses the descriptions, which is too slow for the engine's thread. Returns `None` if the
-    /// path or the descriptions are missing.
+    /// Parses the SDP offer and answer. This is slow, so do not call it on a media thread. Returns
+    /// `None` if the path or the SDP is missing.
     #[must_use]
     pub fn parse(self) -> Option<ParsedSnapshot> {
         let Descriptions { offer, answer } = self.descriptions?;
@@ -80,7 +81,7 @@ pub fn encode(snapshot: &impl Encode<()>) -> Vec<u8> {
     minicbor::to_vec(snapshot).expect("writing to a Vec cannot fail")
 }
 
-/// Largest encoding that [`decode`] accepts. It equals the limit of a gRPC message.
+/// Maximum size in bytes that [`decode`] accepts. It equals the gRPC message size limit.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Decodes the result of [`encode`].

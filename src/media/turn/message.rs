@@ -23,7 +23,7 @@ use crate::peer::ice::message::{decode, is_signed_with};
 pub(super) type Attributes = Vec<Box<dyn Setter>>;
 
 /// The comprehension-required attributes that this server supports.
-const KNOWN: [AttrType; 12] = [
+const SUPPORTED_ATTRIBUTES: [AttrType; 12] = [
     attribute::ATTR_USERNAME,
     attribute::ATTR_REALM,
     attribute::ATTR_NONCE,
@@ -150,7 +150,7 @@ impl TurnMessage {
     pub(super) fn unknown(&self) -> Vec<AttrType> {
         let kinds = self.message.attributes.0.iter().map(|one| one.typ);
         kinds
-            .filter(|kind| kind.required() && !KNOWN.contains(kind))
+            .filter(|kind| kind.required() && !SUPPORTED_ATTRIBUTES.contains(kind))
             .collect()
     }
 
@@ -179,7 +179,8 @@ impl TurnMessage {
         let all = self.message.attributes.0.iter();
         all.filter(|one| one.typ == attribute::ATTR_XOR_PEER_ADDRESS)
             .map(|one| {
-                // The library reads only the first attribute of a kind.
+                // rtc-stun reads only the first attribute of each type, so decode each address from
+                // its own message.
                 let mut alone = Message::new();
                 alone.transaction_id = self.id();
                 alone.attributes.0.push(one.clone());

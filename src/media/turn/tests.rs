@@ -147,7 +147,7 @@ impl Client {
 }
 
 #[test]
-fn allocate_requires_valid_credentials_and_succeeds_once() {
+fn only_the_first_valid_allocate_request_succeeds() {
     let mut client = Client::new(Carrier::Udp);
     let tcp = Box::new(RequestedTransport {
         protocol: PROTO_TCP,

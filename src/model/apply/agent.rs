@@ -1,7 +1,7 @@
-//! Workers and dispatches: their commands, their imports, and which rooms to schedule after an entry.
+//! Applies and imports changes to agent workers and dispatches, and selects the rooms to schedule.
 //!
-//! [`super::job`] decides about single jobs. Every change of a dispatch goes through
-//! [`State::put_dispatch`], which keeps deadlines and assignments true.
+//! [`super::job`] schedules the individual jobs. All changes to a dispatch use
+//! [`State::put_dispatch`], which maintains deadlines and assignments.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,9 @@ use crate::participant::LeaveReason;
 use crate::region::RegionStatus;
 use crate::room::{Room, RoomSetup};
 
-/// New rooms get the automatic dispatch for this long after its last worker has gone.
-const UNNAMED_MS: u64 = 10 * 60 * 1000;
+/// How long new rooms still get an automatic agent dispatch after the last worker without an agent
+/// name disconnects.
+const AUTO_DISPATCH_GRACE_MS: u64 = 10 * 60 * 1000;
 
 impl State {
     pub(super) fn run_agent(
@@ -78,7 +79,7 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// A dispatch of a room.
+    /// Looks up a dispatch of a room.
     #[must_use]
     pub fn dispatch(&self, room: &RoomName, id: &DispatchId) -> Option<&Dispatch> {
         self.rooms.get(room)?.services.dispatches.get(id)
@@ -124,7 +125,7 @@ impl State {
         let reply = run(self, context)?;
         self.add_room_webhooks(room, &setup.webhooks);
         for request in &setup.agents {
-            // A room with too many dispatches still takes participants.
+            // At the room's dispatch limit, skip the agent instead of failing the join.
             if dispatches && self.check_dispatches(room).is_ok() {
                 self.add_dispatch(context, room, &id_of(room, request), request);
             }
@@ -142,7 +143,7 @@ impl State {
         limit::check("dispatches of a room", count + 1, limit::DISPATCHES_MAX)
     }
 
-    /// A known dispatch begins anew if all its jobs have ended.
+    /// Adds a dispatch. An existing dispatch restarts only if all its jobs have ended.
     fn add_dispatch(
         &mut self,
         context: &mut Context<'_>,
@@ -174,7 +175,8 @@ impl State {
         }
     }
 
-    /// Returns whether that is a change. The agents of attempts that end by it leave the room.
+    /// Stores or deletes a dispatch, and removes from the room each agent whose job attempt has
+    /// ended. Returns true if the state changed.
     pub(super) fn put_dispatch(
         &mut self,
         context: &mut Context<'_>,
@@ -193,7 +195,8 @@ impl State {
             None => room.services.dispatches.remove(id),
         };
         self.index_dispatch((name, id), old.as_ref(), new.as_ref());
-        // A withdrawn dispatch may have gone to a third region, with its jobs running.
+        // Remove agents only for local dispatches. An imported dispatch may disappear because a
+        // third region took it over, while its jobs still run.
         let old = old.filter(|old| old.imported_from.is_none());
         for job in old.iter().flat_map(|old| old.jobs.values()) {
             let next = new.as_ref().and_then(|new| new.jobs.get(&job.number));
@@ -246,7 +249,7 @@ impl State {
         }
     }
 
-    /// Returns whether that is a change.
+    /// Stores or deletes a worker. Returns true if the state changed.
     pub(super) fn put_worker(
         &mut self,
         context: &mut Context<'_>,
@@ -292,7 +295,8 @@ impl State {
             .is_ok_and(|record| record.status == RegionStatus::Serving)
     }
 
-    /// Of two regions that schedule one dispatch, the later term wins, and then the older dispatch.
+    /// Stores or removes a dispatch imported from another region. If two regions schedule the same
+    /// dispatch, the higher [`Dispatch::term`] wins, then the earlier creation time.
     pub(super) fn import_dispatch(
         &mut self,
         context: &mut Context<'_>,
@@ -324,7 +328,7 @@ impl State {
         }
     }
 
-    /// After a command was carried out: moves on the jobs that it concerns.
+    /// Advances the agent jobs that a successful command affects.
     pub(super) fn schedule(&mut self, context: &mut Context<'_>, command: &Command) {
         let (mut created, mut checks_workers) = (Vec::new(), context.schedules_all);
         for event in &*context.events {
@@ -389,7 +393,7 @@ impl State {
         };
         setup.is_none_or(|setup| setup.agents.is_empty())
             && self.agents.unnamed_seen_at.is_some_and(|seen| {
-                at < seen.after(UNNAMED_MS)
+                at < seen.after(AUTO_DISPATCH_GRACE_MS)
                     || self
                         .agents
                         .workers
@@ -421,7 +425,7 @@ impl State {
     }
 }
 
-/// Equal requests in the tokens of one room are one dispatch.
+/// Derives the dispatch id from the request, so that equal requests for one room share a dispatch.
 fn id_of(room: &RoomName, request: &AgentRequest) -> DispatchId {
     DispatchId(format!("AD_{:016x}", digest(&(room, request))))
 }

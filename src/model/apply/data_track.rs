@@ -1,4 +1,5 @@
-//! Publishes and unpublishes data tracks, and assigns handles to their subscribers.
+//! Publishes and unpublishes data tracks, and assigns the 16-bit handles that identify them in
+//! packets to subscribers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl State {
         }
         let mut edit = self.edit(name, context.at);
         if after.data_tracks == before.data_tracks {
-            edit.participant_unseen(identity, |one| *one = after);
+            edit.participant_unversioned(identity, |one| *one = after);
             edit.push(RoomEvent::SubscriptionsChanged {
                 identity: identity.clone(),
             });
@@ -72,7 +73,8 @@ impl State {
     }
 }
 
-/// Each request gets a new handle, because SDKs wait to be told one.
+/// Updates data track subscriptions. Even a repeated request gets a new track handle, because SDKs
+/// wait for one in response.
 fn subscribe(
     room: &Room,
     subscriber: &mut Participant,

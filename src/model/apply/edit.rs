@@ -1,8 +1,8 @@
-//! One entry's changes to one room.
+//! The changes that one command makes to one room.
 //!
-//! Begun when it is certain that something changes: it raises the room's version at once. Every
-//! change goes through a method here or in [`super::route`], which together keep deadlines, counts,
-//! the publishers' index and the routes in step; [`Edit::finish`] hands the events out in order.
+//! Creating an edit increments the room's version, so handlers validate first. The methods here and
+//! in [`super::route`] maintain deadlines, counts, the publisher index and routes. [`Edit::finish`]
+//! emits the events in order.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub(super) struct Edit<'a> {
 }
 
 impl State {
-    /// Begins to change a room that is known to exist.
+    /// Starts an edit. The room must exist.
     pub(super) fn edit(&mut self, name: &RoomName, at: UnixMillis) -> Edit<'_> {
         let room = self.rooms.get_mut(name).expect("the caller looked it up");
         let room = Arc::make_mut(room);
@@ -45,7 +45,7 @@ impl State {
 }
 
 impl Edit<'_> {
-    /// Ends the change: the room's new version.
+    /// Emits the edit's events and returns the room's new version.
     pub(super) fn finish(mut self, context: &mut Context<'_>) -> Version {
         if self.routes_changed {
             self.changes.push(RoomEvent::RoutesChanged);
@@ -66,7 +66,7 @@ impl Edit<'_> {
         self.changes.push(change);
     }
 
-    /// The epoch for whoever changes its home by this entry.
+    /// Returns the epoch for all participants that get a new home in this edit.
     pub(super) fn new_epoch(&mut self) -> Epoch {
         *self.epoch.get_or_insert_with(|| {
             self.room.epoch_max.0 += 1;
@@ -74,20 +74,21 @@ impl Edit<'_> {
         })
     }
 
-    /// Changes what others see of a participant: raises the record's version.
+    /// Changes fields that other participants see, and increments the participant's version.
     pub(super) fn participant(
         &mut self,
         identity: &Identity,
         change: impl FnOnce(&mut Participant),
     ) -> Arc<Participant> {
-        self.participant_unseen(identity, |participant| {
+        self.participant_unversioned(identity, |participant| {
             participant.version = participant.version.saturating_add(1);
             change(participant);
         })
     }
 
-    /// Changes what others do not see of a participant.
-    pub(super) fn participant_unseen(
+    /// Changes a participant without incrementing its version, for fields that other participants
+    /// do not see.
+    pub(super) fn participant_unversioned(
         &mut self,
         identity: &Identity,
         change: impl FnOnce(&mut Participant),
@@ -104,18 +105,18 @@ impl Edit<'_> {
         self.deadlines
             .change(due, deadline, participant.activate_by);
         let changed = Arc::clone(present);
-        self.note_forwards(&changed);
+        self.record_forwards(&changed);
         changed
     }
 
-    pub(super) fn note_forwards(&mut self, participant: &Arc<Participant>) {
+    pub(super) fn record_forwards(&mut self, participant: &Arc<Participant>) {
         if participant.is_forwarded() || !participant.forwards.is_empty() {
             self.forwarded
                 .push((self.room.name.clone(), Arc::clone(participant)));
         }
     }
 
-    /// Lets a participant in.
+    /// Adds a participant to the room.
     pub(super) fn add(&mut self, participant: Participant) -> Arc<Participant> {
         let participant = Arc::new(participant);
         let due = Due::Participant(self.room.name.clone(), participant.identity.clone());
@@ -123,7 +124,7 @@ impl Edit<'_> {
         if participant.job.is_none() {
             self.set_close_at(None);
         }
-        self.note_forwards(&participant);
+        self.record_forwards(&participant);
         *self.room.homes.entry(participant.home).or_default() += 1;
         let before = self
             .room
@@ -131,29 +132,30 @@ impl Edit<'_> {
             .insert(participant.identity.clone(), Arc::clone(&participant));
         assert!(before.is_none(), "an earlier session has left before");
         self.push(RoomEvent::ParticipantJoined(Arc::clone(&participant)));
-        self.subscriber_came(&participant);
+        self.add_subscriber(&participant);
         participant
     }
 
-    /// Lets a participant go.
+    /// Removes a participant from the room.
     pub(super) fn remove(&mut self, identity: &Identity, reason: LeaveReason) {
-        let participant = self.take_out(identity, reason);
-        self.subscriber_went(&participant);
+        let participant = self.remove_record(identity, reason);
+        self.remove_subscriber(&participant);
     }
 
-    /// Lets several participants go; looks at the routes once.
+    /// Removes several participants, and recomputes the routes only once.
     pub(super) fn remove_all(&mut self, identities: &[Identity], reason: LeaveReason) {
         if let [identity] = identities {
             return self.remove(identity, reason);
         }
         for identity in identities {
-            self.take_out(identity, reason);
+            self.remove_record(identity, reason);
         }
-        self.route_everything();
+        self.recompute_routes();
     }
 
-    /// Everything about a participant that leaves but its own routes. Returns its last record.
-    fn take_out(&mut self, identity: &Identity, reason: LeaveReason) -> Arc<Participant> {
+    /// Removes a participant and returns its last record. The caller removes the routes of its
+    /// subscriptions.
+    fn remove_record(&mut self, identity: &Identity, reason: LeaveReason) -> Arc<Participant> {
         let mut participant = self
             .room
             .participants
@@ -166,7 +168,7 @@ impl Edit<'_> {
             self.room.publishers.remove(track);
             self.unroute(track);
         }
-        self.note_forwards(&participant);
+        self.record_forwards(&participant);
         if participant.state != ParticipantState::Active {
             self.aborted.push(participant.sid.clone());
         }
@@ -228,7 +230,7 @@ impl Edit<'_> {
         self.push(RoomEvent::TrackUnpublished { publisher, track });
     }
 
-    /// Forgets the room's own deadline and lets everybody go.
+    /// Removes all participants and clears the room's deadline.
     pub(super) fn close(&mut self, reason: LeaveReason) {
         let present: Vec<Identity> = self.room.participants.keys().cloned().collect();
         self.remove_all(&present, reason);
@@ -239,14 +241,15 @@ impl Edit<'_> {
         let homes = &mut self.room.homes;
         let count = homes
             .get_mut(&participant.home)
-            .expect("everybody present is counted");
+            .expect("every participant is counted at its home");
         *count -= 1;
         if *count == 0 {
             homes.remove(&participant.home);
         }
     }
 
-    /// In a room without participants, the time at which it closes moves with the time-out.
+    /// Sets the room's options. In an empty room, a changed timeout also moves the closing
+    /// deadline.
     pub(super) fn set_options(&mut self, options: RoomOptions) {
         let before = std::mem::replace(&mut self.room.options, options);
         let Some(close_at) = self.room.close_at else {
@@ -263,7 +266,7 @@ impl Edit<'_> {
         self.set_close_at(Some(UnixMillis(since.saturating_add(timeout))));
     }
 
-    /// The last participant has left.
+    /// Starts the departure timeout, after the last participant has left.
     pub(super) fn close_after_departure(&mut self) {
         self.set_close_at(Some(self.at.after(self.room.options.departure_timeout_ms)));
     }

@@ -1,4 +1,4 @@
-//! Deadlines that have passed by the leader's clock, as stamped on the entry.
+//! Handles expired deadlines, using the leader's timestamp on the command.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::limit::EXPIRED_MAX;
 use crate::participant::LeaveReason;
 
 impl State {
-    /// Meets the deadlines at or before the entry's time, a limited number at once.
+    /// Handles up to `EXPIRED_MAX` deadlines at or before the command's timestamp.
     pub(super) fn expire(&mut self, context: &mut Context<'_>) -> Reply {
         let due: Vec<Due> = self
             .deadlines
@@ -32,7 +32,8 @@ impl State {
                 Due::Revocation(room, identity) => self.end_revocation(&room, &identity),
             }
         }
-        // A room with nothing but agents may have closed.
+        // Skip rooms that the loop above has closed. A room can expire while agents are still in
+        // it.
         late.retain(|room, _| self.rooms.contains_key(room));
         for (room, identities) in late {
             let mut edit = self.edit(&room, context.at);

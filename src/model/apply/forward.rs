@@ -1,7 +1,7 @@
-//! Moves to another room, and forwarded participants.
+//! Moves and forwards participants to other rooms.
 //!
-//! A forwarded participant is a copy that each region makes from the original's record. It has the
-//! original's track sids, so the nodes relay each track once for all rooms.
+//! A forwarded participant is a copy that each region derives from the original's record. The copy
+//! has the original's track sids, so the nodes relay each track once for all rooms.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl State {
         change: impl FnOnce(&mut Participant),
     ) -> Reply {
         let mut edit = self.edit(room, context.at);
-        edit.participant_unseen(identity, change);
+        edit.participant_unversioned(identity, change);
         edit.push(RoomEvent::SubscriptionsChanged {
             identity: identity.clone(),
         });
@@ -79,10 +79,10 @@ impl State {
     ) -> Result<(), Rejection> {
         if let Some(room) = self.rooms.get(&create.name) {
             match room.participants.get(&one.identity) {
-                // A move replaces the participant's own copy.
+                // A move replaces the participant's own forwarded copy.
                 Some(present) if present.forwarded_from.as_ref() == Some(from) => {}
                 Some(_) => return Err(Rejection::ParticipantExists),
-                None if one.takes_place() && !room.has_place(None) => {
+                None if one.needs_seat() && !room.has_free_seat(None) => {
                     return Err(Rejection::RoomFull);
                 }
                 None => limit::check(
@@ -95,8 +95,9 @@ impl State {
         self.create_room(context, create).map(drop)
     }
 
-    /// After a command was carried out: copies follow their originals, and a removed copy ends its forward.
-    pub(super) fn follow_forwards(&mut self, context: &mut Context<'_>) {
+    /// Updates forwarded copies from their originals after a command. Removing a copy stops the
+    /// forwarding.
+    pub(super) fn sync_forwards(&mut self, context: &mut Context<'_>) {
         let (copies, originals): (Vec<_>, Vec<_>) = std::mem::take(&mut context.forwarded)
             .into_iter()
             .partition(|(_, one)| one.is_forwarded());
@@ -108,13 +109,13 @@ impl State {
                     .is_some_and(|one| one.presence.imported_from.is_none())
             {
                 let mut edit = self.edit(from, context.at);
-                edit.participant_unseen(&copy.identity, |one| _ = one.forwards.remove(&to));
+                edit.participant_unversioned(&copy.identity, |one| _ = one.forwards.remove(&to));
                 edit.finish(context);
             }
         }
         for (from, one) in originals {
             for (to, sid) in &one.forwards {
-                self.follow_original(context, &from, (to, &one.identity, sid));
+                self.sync_copy(context, &from, (to, &one.identity, sid));
             }
         }
     }
@@ -124,7 +125,7 @@ impl State {
         (one.forwards.get(to) == Some(sid)).then_some(one)
     }
 
-    fn follow_original(
+    fn sync_copy(
         &mut self,
         context: &mut Context<'_>,
         from: &RoomName,
@@ -144,7 +145,7 @@ impl State {
                 edit.replace(&present, copy);
                 edit.finish(context);
             }
-            (None, Some(copy)) if !self.is_buried(to, &copy, copy.epoch.term()) => {
+            (None, Some(copy)) if !self.has_tombstone(to, &copy, copy.epoch.term()) => {
                 let mut edit = self.edit(to, context.at);
                 let added = edit.add(copy);
                 edit.replace_tracks(None, &added);

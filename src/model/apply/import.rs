@@ -1,7 +1,7 @@
 //! Merges records of another region into this region's state.
 //!
-//! Each step returns whether it changed the state. A record that loses, or that is known, changes
-//! nothing. So regions that have seen the same exports agree, in whatever order they saw them.
+//! Each function returns whether it changed the state. Duplicate and superseded records change
+//! nothing, so regions converge regardless of import order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,8 +62,9 @@ impl State {
         Ok(())
     }
 
-    /// Imports one record, or its withdrawal, outside the log. Returns whether it changed anything.
-    /// A leader tries records on a copy of its state, and proposes only those that do.
+    /// Applies the import or removal of one record directly, without a log entry. Returns true if
+    /// the state changed. The leader calls this on a clone of its state, to propose only records
+    /// that have an effect.
     pub fn try_import(
         &mut self,
         at: UnixMillis,
@@ -121,7 +122,7 @@ impl State {
                         imported_from: Some(from.clone()),
                         ..participant.presence
                     },
-                    // The serving region meets that deadline.
+                    // The serving region enforces the activation deadline.
                     activate_by: None,
                     ..Participant::clone(participant)
                 };
@@ -135,22 +136,26 @@ impl State {
             Key::Node(node) => self.withdraw_node(context, from, *node),
             Key::Worker(id) => self.put_worker(context, id, None),
             Key::Dispatch(room, id) => self.import_dispatch(context, from, (room, id), None),
-            // Without a tombstone it has moved to a third region, whose export is still on its way.
+            // A participant that leaves the export without a tombstone has moved to a third region.
+            // Keep it for a grace period, until that region's export arrives.
             Key::Participant(room, identity) => {
-                let is_news = self.present(room, identity).is_ok_and(|(_, present)| {
+                let is_change = self.present(room, identity).is_ok_and(|(_, present)| {
                     present.presence.is_from(from)
                         && present.activate_by.is_none()
                         && !present.is_forwarded()
                 });
-                if is_news {
+                if is_change {
                     let by = context.at.after(limit::WITHDRAWN_MS);
                     let mut edit = self.edit(room, context.at);
-                    edit.participant_unseen(identity, |present| present.activate_by = Some(by));
+                    edit.participant_unversioned(identity, |present| {
+                        present.activate_by = Some(by)
+                    });
                     edit.finish(context);
                 }
-                is_news
+                is_change
             }
-            // These end by their own deadlines, or never.
+            // These records stay when the other region stops exporting them. They have their own
+            // expiry, or are permanent.
             Key::Region(_)
             | Key::Report
             | Key::Tombstone(_)
@@ -160,7 +165,8 @@ impl State {
         }
     }
 
-    /// A node whose id is known in another region is left out, and so are its participants.
+    /// Imports a node. If a different region already uses the id, the node and its participants are
+    /// ignored.
     pub(super) fn import_node(&mut self, context: &mut Context<'_>, node: &Arc<Node>) -> bool {
         let known = self.node(node.id);
         if known.is_some_and(|known| known == node || known.region != node.region) {
@@ -217,12 +223,13 @@ impl State {
             }
         };
         if let Ok((_, present)) = self.session(name, identity, sid) {
-            if self.is_buried(name, present, present.epoch.term()) {
+            if self.has_tombstone(name, present, present.epoch.term()) {
                 self.remove_participant(context, name, identity, tombstone.reason);
             }
             return true;
         }
-        // The participant came and went between two imports.
+        // The session is unknown here, so the participant joined and left between two imports.
+        // Release its capacity reservation.
         self.regions.seats.remove(&(name.clone(), identity.clone()));
         let room = self.rooms.get(name);
         if room.is_some_and(|room| {
@@ -235,8 +242,10 @@ impl State {
         true
     }
 
-    /// Whether a room that ran empty in another region goes on here. Imported participants count, unless
-    /// this region's copies are the stale ones: it was lost, or that region is the only other one.
+    /// Returns whether a room that expired in another region is still in use here.
+    ///
+    /// Imported participants count as users, unless their records must be stale. They are stale if
+    /// this region was lost, or if the room expired in the only other region.
     fn is_used(&self, at: UnixMillis, room: &Room) -> bool {
         let is_stale = self.is_own_region_lost() || self.regions.others().count() == 1;
         let mut presences = room.participants.values().map(|one| &one.presence);
@@ -245,14 +254,15 @@ impl State {
             || !is_stale && presences.any(|one| one.imported_from.is_some())
     }
 
-    /// A participant that joined with a revoked token before the revocation arrived is removed.
+    /// Imports a token revocation. Removes the participant if it has already joined with a revoked
+    /// token.
     fn import_revocation(
         &mut self,
         context: &mut Context<'_>,
         (room, identity): (&RoomName, &Identity),
         revocation: Revocation,
     ) -> bool {
-        let is_news = match self.revocations.get(&(room.clone(), identity.clone())) {
+        let is_change = match self.revocations.get(&(room.clone(), identity.clone())) {
             Some(known) => known.before < revocation.before,
             None if self.revocations.len() < limit::REVOCATIONS_MAX => true,
             None => self
@@ -260,7 +270,7 @@ impl State {
                 .values()
                 .any(|known| known.until < revocation.until),
         };
-        if !is_news || revocation.until <= context.at {
+        if !is_change || revocation.until <= context.at {
             return false;
         }
         self.revoke(room, identity, revocation);
@@ -291,7 +301,8 @@ impl State {
         let is_alive = header.is_occupied || header.close_at > Some(context.at);
         match self.rooms.get(name).cloned() {
             Some(room) => {
-                // A region that returns may list a room that has ended, and whose name is in use again.
+                // A recovering region may still export a room that has closed. Do not merge it into
+                // a newer room of the same name.
                 let ended = self
                     .regions
                     .tombstones
@@ -315,7 +326,8 @@ impl State {
         }
     }
 
-    /// The older room gives the sid. Of each setting, the greater stamp wins.
+    /// Merges another region's header into the local room. The older room's sid wins. For options
+    /// and metadata, the later write wins.
     fn merge_room(&mut self, context: &mut Context<'_>, room: &Room, header: &RoomHeader) -> bool {
         let (mut ours, theirs) = (room.stamps(), &header.stamps);
         let takes_sid = (header.created_at, &header.sid) < (room.created_at, &room.sid);
@@ -328,10 +340,10 @@ impl State {
         }
         if takes_options && room.options != header.options {
             let value = format!("{:?}", room.options);
-            self.note_conflict(room, ("options", &value), &ours.options, &theirs.options);
+            self.record_conflict(room, ("options", &value), &ours.options, &theirs.options);
         }
         if takes_metadata && room.metadata != header.metadata {
-            self.note_conflict(
+            self.record_conflict(
                 room,
                 ("metadata", &room.metadata),
                 &ours.metadata,
@@ -357,7 +369,7 @@ impl State {
         true
     }
 
-    fn note_conflict(
+    fn record_conflict(
         &mut self,
         room: &Room,
         (setting, value): (&str, &str),
@@ -393,9 +405,10 @@ impl State {
         let is_winner = match &present {
             Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
-            // A region that starts again must not bring back participants whose clients are gone.
+            // Skip a participant whose client has not resumed. Otherwise a restarted region would
+            // restore participants whose clients have left.
             _ if new.presence.awaits_client => false,
-            Some(present) => self.claim(&new) > self.claim(present),
+            Some(present) => self.precedence(&new) > self.precedence(present),
             None => true,
         };
         let home = self.regions.nodes.get(&new.home);
@@ -411,7 +424,7 @@ impl State {
         if !is_winner
             || home.is_none_or(|home| home.region != *from)
             || !owns_tracks()
-            || self.is_buried(name, &new, new.epoch.term())
+            || self.has_tombstone(name, &new, new.epoch.term())
             || self.is_revoked(name, &new.identity, new.token_issued_at)
         {
             return false;
@@ -431,8 +444,9 @@ impl State {
         true
     }
 
-    /// Of two records of one identity the later join wins, and of one session the later term.
-    fn claim<'a>(&'a self, participant: &'a Participant) -> impl Ord + 'a {
+    /// Returns the sort key that decides between two records of one identity. The later join wins.
+    /// Within one session, the later rejoin or region change wins.
+    fn precedence<'a>(&'a self, participant: &'a Participant) -> impl Ord + 'a {
         let region = participant.presence.imported_from.as_ref();
         let region = region.or(self.regions.own_name());
         (
@@ -445,12 +459,12 @@ impl State {
 }
 
 impl Edit<'_> {
-    /// Replaces a session's record, with the events that the single changes would have caused.
+    /// Replaces a session's record, and emits an event for each difference.
     pub(super) fn replace(&mut self, before: &Arc<Participant>, new: Participant) {
         self.leave_home(before);
-        self.note_forwards(before);
+        self.record_forwards(before);
         *self.room.homes.entry(new.home).or_default() += 1;
-        let after = self.participant_unseen(&before.identity, |present| *present = new);
+        let after = self.participant_unversioned(&before.identity, |present| *present = new);
         if (before.home, before.epoch) != (after.home, after.epoch) {
             self.push(RoomEvent::ParticipantMoved {
                 participant: Arc::clone(&after),
@@ -458,7 +472,7 @@ impl Edit<'_> {
             });
         }
         self.replace_tracks(Some(before), &after);
-        if shown(before) != shown(&after) {
+        if visible_fields(before) != visible_fields(&after) {
             self.push(RoomEvent::ParticipantUpdated {
                 participant: Arc::clone(&after),
                 before: Arc::clone(before),
@@ -469,13 +483,13 @@ impl Edit<'_> {
                 self.push(change);
             }
         }
-        let wishes_differ = before.subscriptions != after.subscriptions
+        let subscriptions_differ = before.subscriptions != after.subscriptions
             || before.permission.can_subscribe != after.permission.can_subscribe;
-        if wishes_differ || before.home != after.home {
-            self.subscriber_went(before);
-            self.subscriber_came(&after);
+        if subscriptions_differ || before.home != after.home {
+            self.remove_subscriber(before);
+            self.add_subscriber(&after);
         }
-        if wishes_differ {
+        if subscriptions_differ {
             let identity = after.identity.clone();
             self.push(RoomEvent::SubscriptionsChanged { identity });
         }
@@ -516,8 +530,8 @@ impl Edit<'_> {
     }
 }
 
-/// The fields that [`RoomEvent::ParticipantUpdated`] is about.
-fn shown(participant: &Participant) -> impl PartialEq + '_ {
+/// Returns the fields whose change causes [`RoomEvent::ParticipantUpdated`].
+fn visible_fields(participant: &Participant) -> impl PartialEq + '_ {
     let Participant {
         state,
         name,

@@ -1,7 +1,8 @@
-//! The jobs of one dispatch: which there are, which worker is asked, and when one runs again.
+//! Schedules the jobs of one dispatch: creation, worker selection and retries.
 //!
-//! [`super::agent`] calls it and stores the result. An attempt whose worker is gone counts as running
-//! while its agent is in the room. So a broken connection ends no call, and no job runs twice.
+//! [`super::agent`] runs the scheduler and stores the result. If a worker disconnects, its job
+//! counts as running while the job's agent is in the room. So a lost worker connection neither
+//! interrupts the agent nor starts a second one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,22 +19,24 @@ use crate::participant::LeaveReason;
 use crate::room::Room;
 use crate::webhook::JobNotice;
 
-/// A worker has this long to answer an offer, as with LiveKit.
-const OFFER_MS: u64 = 10_000;
-/// An accepted job fails if it is neither reported as running nor in the room by then.
-const START_MS: u64 = 60_000;
-/// Wait for a worker whose agent was not in the room. Python workers reconnect after 0, 2, 6 and 12 s.
-const RECONNECT_MS: u64 = 15_000;
-/// Wait for a worker's report after its agent has left.
-const REPORT_MS: u64 = 2_500;
-/// A job fails if workers refuse it for this long.
-const REFUSED_MS: u64 = 5 * 60 * 1000;
-/// An attempt that has run for this long clears the count of failures.
-const STEADY_MS: u64 = 2 * START_MS;
-/// A job fails for good after this many failures in a row.
+/// Timeout for a worker's response to a job offer, as in LiveKit.
+const OFFER_TIMEOUT_MS: u64 = 10_000;
+/// Timeout for an accepted job to be reported as running, or for its agent to join.
+const START_TIMEOUT_MS: u64 = 60_000;
+/// Timeout for a disconnected worker to reconnect, if the job's agent is not in the room. It covers
+/// the Python SDK's retries after 0, 2, 6 and 12 s.
+const RECONNECT_TIMEOUT_MS: u64 = 15_000;
+/// Time that a disconnected worker has to report a job's result after the job's agent has left the
+/// room.
+const REPORT_TIMEOUT_MS: u64 = 2_500;
+/// Timeout for finding a worker that accepts a job. The job fails afterwards.
+const ASSIGNMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
+/// Run time after which a job attempt counts as stable, which resets the job's failure count.
+const STEADY_MS: u64 = 2 * START_TIMEOUT_MS;
+/// Number of consecutive failures after which a job is not retried.
 const FAILURES_MAX: u32 = 6;
-/// Workers that are asked before a pause.
-const ASKED_MAX: usize = 8;
+/// Maximum number of workers that are offered a job before a backoff.
+const OFFERS_PER_ROUND_MAX: usize = 8;
 /// Assumed load, in percent, of a job that the worker's last report does not include.
 const JOB_LOAD: usize = 5;
 
@@ -43,7 +46,8 @@ pub(super) struct Scheduler<'a, 'events> {
     room: &'a Room,
     id: &'a DispatchId,
     dispatch: Dispatch,
-    /// Offers of this run, which the state does not have yet.
+    /// The workers that received a job offer in this scheduler run. The state does not include
+    /// these offers yet.
     offered: Vec<WorkerId>,
 }
 
@@ -64,7 +68,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         }
     }
 
-    /// Adds the jobs that are missing, and moves all on.
+    /// Creates missing jobs, and advances the phase of every job.
     pub(super) fn advance(mut self, pools: &BTreeSet<&Pool>) -> Dispatch {
         let (room, request) = (self.room, Arc::clone(&self.dispatch.request));
         for pool in pools.iter().filter(|pool| request.is_for(pool)) {
@@ -72,7 +76,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
                 self.add(pool, None);
                 continue;
             }
-            for one in room.participants.values().filter(|one| one.takes_place()) {
+            for one in room.participants.values().filter(|one| one.needs_seat()) {
                 if pool.kind == JobKind::Participant
                     || one.tracks.values().any(|track| track.announced)
                 {
@@ -86,7 +90,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             if !has_target && job.phase == JobPhase::Pending {
                 self.end(&mut job, JobPhase::Succeeded);
             }
-            self.follow(&mut job);
+            self.reconcile(&mut job);
             if job.phase == JobPhase::Pending && job.due.is_none_or(|due| due <= self.context.at) {
                 self.offer(&mut job);
             }
@@ -99,7 +103,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         self.dispatch
     }
 
-    /// Takes a worker's report.
+    /// Applies a worker's report on a job.
     pub(super) fn update(
         mut self,
         job: &Job,
@@ -108,7 +112,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     ) -> Result<Dispatch, Rejection> {
         let mut job = job.clone();
         let is_offered = job.phase == JobPhase::Offered(worker.clone());
-        // Only the process that has accepted an attempt reports on it, on whichever connection.
+        // Accept the report from any worker of the pool: the process that runs the job may have
+        // reconnected under a new worker id.
         let has_begun = !matches!(job.phase, JobPhase::Offered(_))
             && self
                 .state
@@ -120,8 +125,12 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             JobUpdate::Accepted(identity) if is_offered => {
                 limit::check_name("bytes of an identity", identity.as_str())?;
                 (job.identity, job.started_at) = (identity.clone(), self.context.at);
-                job.asked.clear();
-                self.enter(&mut job, JobPhase::Running(worker.clone()), Some(START_MS));
+                job.tried.clear();
+                self.enter(
+                    &mut job,
+                    JobPhase::Running(worker.clone()),
+                    Some(START_TIMEOUT_MS),
+                );
                 self.announce(&job);
             }
             JobUpdate::Declined if is_offered => self.enter(&mut job, JobPhase::Pending, None),
@@ -141,7 +150,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         Ok(self.dispatch)
     }
 
-    /// Announces the end of all jobs, for a dispatch that goes away.
+    /// Ends all jobs of a dispatch that is being deleted, and emits their webhook events.
     pub(super) fn end_all(mut self) {
         for job in self
             .dispatch
@@ -170,14 +179,14 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             started_at: self.context.at,
             updated_at: self.context.at,
             failures: 0,
-            asked: BTreeSet::new(),
+            tried: BTreeSet::new(),
         };
         self.announce(&job);
         self.dispatch.jobs.insert(number, Arc::new(job));
     }
 
-    /// Follows the job's worker, its agent and its deadline.
-    fn follow(&mut self, job: &mut Job) {
+    /// Updates a job's phase from the presence of its worker and agent, and from its deadline.
+    fn reconcile(&mut self, job: &mut Job) {
         let Some(worker) = job.worker().cloned() else {
             return;
         };
@@ -191,28 +200,32 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             JobPhase::Running(_) if is_gone => self.enter(
                 job,
                 JobPhase::Detached(worker),
-                (!has_agent).then_some(RECONNECT_MS),
+                (!has_agent).then_some(RECONNECT_TIMEOUT_MS),
             ),
             _ if has_agent => job.due = None,
             JobPhase::Running(_) if is_due => self.fail(job, "the worker did not start the job"),
             JobPhase::Detached(_) if is_due => self.fail(job, "the worker is gone"),
-            JobPhase::Detached(_) => _ = job.due.get_or_insert(self.context.at.after(REPORT_MS)),
+            JobPhase::Detached(_) => {
+                _ = job
+                    .due
+                    .get_or_insert(self.context.at.after(REPORT_TIMEOUT_MS))
+            }
             _ => {}
         }
     }
 
-    /// Whether this entry is an administrator's removal of the job's agent.
+    /// Returns whether an administrator removed the job's agent with the command being applied.
     fn is_agent_removed(&self, job: &Job) -> bool {
         self.context.events.iter().any(|event| matches!(event, Event::Room {
             change: RoomEvent::ParticipantLeft { participant, reason: LeaveReason::ParticipantRemoved }, ..
         } if participant.job == Some(job.id())))
     }
 
-    /// Asks the worker with the least load, of this region if there is one.
+    /// Offers a job to the least loaded worker, preferring the local region.
     fn offer(&mut self, job: &mut Job) {
         let agents = &self.state.agents;
         let free = agents.workers.iter().filter(|(id, worker)| {
-            worker.pool == job.pool && !worker.load.is_full && !job.asked.contains(*id)
+            worker.pool == job.pool && !worker.load.is_full && !job.tried.contains(*id)
         });
         let best = free.min_by_key(|(id, worker)| {
             let jobs = agents.assignments.get(*id).map_or(0, Map::len)
@@ -225,28 +238,30 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             )
         });
         let waited = self.context.at.0.saturating_sub(job.started_at.0);
-        match best.filter(|_| job.asked.len() < ASKED_MAX) {
+        match best.filter(|_| job.tried.len() < OFFERS_PER_ROUND_MAX) {
             Some((id, _)) => {
-                if job.asked.is_empty() && job.due.is_none() {
+                if job.tried.is_empty() && job.due.is_none() {
                     job.started_at = self.context.at;
                 }
-                job.asked.insert(id.clone());
+                job.tried.insert(id.clone());
                 self.offered.push(id.clone());
-                self.enter(job, JobPhase::Offered(id.clone()), Some(OFFER_MS));
+                self.enter(job, JobPhase::Offered(id.clone()), Some(OFFER_TIMEOUT_MS));
             }
-            // The next free worker of the pool schedules the room.
-            None if job.asked.is_empty() => job.due = None,
-            None if waited > REFUSED_MS => {
+            // No worker is available. The job needs no deadline, because scheduling runs again when
+            // a worker becomes available.
+            None if job.tried.is_empty() => job.due = None,
+            None if waited > ASSIGNMENT_TIMEOUT_MS => {
                 self.end(job, JobPhase::Failed("no worker took the job".to_owned()))
             }
             None => {
-                job.asked.clear();
+                job.tried.clear();
                 job.due = Some(self.context.at.after(waited.clamp(1_000, 30_000)));
             }
         }
     }
 
-    /// Ends the attempt. The next one begins at once after a first failure, then after 1, 3, 7 and 15 s.
+    /// Fails the current attempt. The first retry is immediate, and later retries wait 1, 3, 7 and
+    /// 15 s.
     fn fail(&mut self, job: &mut Job, error: &str) {
         self.end(job, JobPhase::Failed(error.to_owned()));
         let was_steady = job.started_at.after(STEADY_MS) <= self.context.at;

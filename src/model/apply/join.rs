@@ -1,4 +1,4 @@
-//! Participants that join.
+//! Applies joins and rejoins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use crate::command::{Join, Outcome, Rejection, Reply};
 use crate::id::{Epoch, JobId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
-    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions, takes_place,
+    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions, needs_seat,
 };
 use crate::permission::SubscriptionPermission;
 use crate::room::Room;
 
-/// Clients ignore versions of a participant that they have passed. They may have seen versions of the
-/// former region that were never imported here.
+/// Amount added to a participant's version at a rejoin or region change. Clients ignore updates
+/// with old versions, and may have seen higher versions that this region never imported.
 const VERSION_JUMP: u32 = 1 << 12;
 
 impl State {
@@ -32,7 +32,7 @@ impl State {
                 if let Some(present) = present.filter(|present| present.sid == join.sid) {
                     return Ok(joined(room, present));
                 }
-                check_place(room, join)?;
+                check_capacity(room, join)?;
             }
             (None, Some(create)) => {
                 self.check_new_room(&join.room, create)?;
@@ -43,7 +43,8 @@ impl State {
         Ok(self.admit(context, join))
     }
 
-    /// The new token decides name, metadata and permissions, as in any join.
+    /// Joins again under an existing sid. The new token sets name, metadata and permissions, as in
+    /// any join.
     pub(super) fn rejoin(
         &mut self,
         context: &mut Context<'_>,
@@ -54,8 +55,8 @@ impl State {
         if before.is_forwarded() || before.job != Self::job_of(join) {
             return Err(Rejection::StaleSession);
         }
-        if !before.takes_place() {
-            check_place(room, join)?;
+        if !before.needs_seat() {
+            check_capacity(room, join)?;
         }
         let rejoins = before.presence.rejoins.saturating_add(1);
         limit::check(
@@ -88,7 +89,8 @@ impl State {
         Ok(joined(room, participant))
     }
 
-    /// Makes a record this region's own, in a term that wins over every copy of the former one.
+    /// Makes this region the participant's owner. Starts a new [`Epoch::term`], so that this record
+    /// supersedes all older ones.
     pub(super) fn begin_term(
         &self,
         at: UnixMillis,
@@ -96,9 +98,10 @@ impl State {
         participant: &mut Participant,
     ) {
         participant.epoch = participant.epoch.next_term(at);
-        // With a clock that is behind, the term may be one that another region has used and ended.
+        // Skip epoch terms that have a tombstone. Terms are timestamps, so another region may have
+        // used this one if the local clock is behind.
         for _ in 0..limit::REGIONS_MAX {
-            if self.is_buried(room, participant, participant.epoch.term()) {
+            if self.has_tombstone(room, participant, participant.epoch.term()) {
                 participant.epoch = participant.epoch.next_term(at);
             }
         }
@@ -114,7 +117,8 @@ impl State {
         if self.is_revoked(&join.room, &join.identity, join.token_issued_at) {
             return Err(Rejection::TokenRevoked);
         }
-        // The agent of an attempt that is over must not come back beside the next one.
+        // Refuse an agent whose job attempt has ended. Otherwise it would run alongside the agent
+        // of the retry.
         if Self::job_of(join)
             .is_some_and(|id| self.job(&id).is_none_or(|job| job.room.name != join.room))
         {
@@ -129,7 +133,8 @@ impl State {
     }
 
     fn admit(&mut self, context: &mut Context<'_>, join: &Join) -> Reply {
-        // Other regions tell the later join by its time.
+        // Other regions order joins by `joined_at`, so the new session needs a later value than the
+        // session that it replaces.
         let replaced = self
             .regions
             .own
@@ -167,12 +172,12 @@ fn check_limits(join: &Join) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// An earlier session of the same identity makes room for the new one.
-fn check_place(room: &Room, join: &Join) -> Result<(), Rejection> {
+/// Checks the room's participant limits. A session that the join replaces is not counted.
+fn check_capacity(room: &Room, join: &Join) -> Result<(), Rejection> {
     let replaces = room.participants.contains_key(&join.identity);
     let after = room.participants.len() + usize::from(!replaces);
     limit::check("participants", after, limit::PARTICIPANTS_MAX)?;
-    if takes_place(join.kind, &join.permission) && !room.has_place(Some(&join.identity)) {
+    if needs_seat(join.kind, &join.permission) && !room.has_free_seat(Some(&join.identity)) {
         return Err(Rejection::RoomFull);
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Nodes that come, change and go.
+//! Applies changes to the node table, and moves participants between nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,8 +14,9 @@ use crate::limit;
 use crate::participant::{LeaveReason, Participant};
 
 impl State {
-    /// After a restart the node keeps its participants under a new epoch, and their clients may resume anywhere.
-    /// A changed record of the same boot begins a new liveness epoch.
+    /// Registers or updates a node. After a restart, the node keeps its participants under a new
+    /// epoch, and their clients may resume anywhere. A changed record with the same boot id begins
+    /// a new [`crate::cluster::LivenessEpoch`].
     pub(super) fn put_node(
         &mut self,
         context: &mut Context<'_>,
@@ -69,8 +70,8 @@ impl State {
         }
     }
 
-    /// A node whose present start is this one.
-    fn start(&self, id: NodeId, boot: BootId) -> Result<&Arc<Node>, Rejection> {
+    /// Looks up a node, and checks that `boot` is its current boot id.
+    fn node_at_boot(&self, id: NodeId, boot: BootId) -> Result<&Arc<Node>, Rejection> {
         let node = self.nodes.get(&id).ok_or(Rejection::NodeNotFound)?;
         if node.boot == boot {
             Ok(node)
@@ -79,14 +80,15 @@ impl State {
         }
     }
 
-    /// Another liveness epoch of the same start, for a node that is not taken for lost.
+    /// Begins a new liveness epoch for a node that recovers from an expired lease. Fails if the
+    /// node is declared lost.
     pub(super) fn return_node(
         &mut self,
         context: &mut Context<'_>,
         id: NodeId,
         boot: BootId,
     ) -> Result<Reply, Rejection> {
-        let node = self.start(id, boot)?;
+        let node = self.node_at_boot(id, boot)?;
         if node.state.is_lost() {
             return Err(Rejection::NodeNotFound);
         }
@@ -108,7 +110,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether participants may be placed on a node.
+    /// Checks that a node exists and is not lost, so that it can be a participant's home.
     pub(super) fn check_home(&self, id: NodeId) -> Result<(), Rejection> {
         match self.nodes.get(&id) {
             Some(node) if !node.state.is_lost() => Ok(()),
@@ -127,7 +129,7 @@ impl State {
             return Err(Rejection::NodeNotFound);
         }
         if state.is_lost() {
-            let text = "a node is lost by a verdict, not by a wish";
+            let text = "only the failure detector may declare a node lost";
             return Err(Rejection::NotPermitted(text.to_owned()));
         }
         if present.state != state {
@@ -138,7 +140,8 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Whom the standbys cannot take leaves: without its record, nobody could stay at the node.
+    /// Removes a node. Each of its participants moves to a standby, or leaves the room if there is
+    /// no standby.
     pub(super) fn remove_node(
         &mut self,
         context: &mut Context<'_>,
@@ -154,15 +157,16 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// For a node that is already lost, this moves the participants that had no standby before.
-    pub(super) fn lose_node(
+    /// Declares a node lost and moves its participants. A repeated command moves the participants
+    /// that had no standby before.
+    pub(super) fn declare_lost(
         &mut self,
         context: &mut Context<'_>,
         (id, boot, returns): (NodeId, BootId, Option<u32>),
         cause: LossCause,
         successor: Option<NodeId>,
     ) -> Result<Reply, Rejection> {
-        let mut node = Node::clone(self.start(id, boot)?);
+        let mut node = Node::clone(self.node_at_boot(id, boot)?);
         if returns.is_some_and(|returns| returns != node.returns) {
             return Err(Rejection::StaleEpoch);
         }
@@ -197,37 +201,37 @@ impl State {
         boot: BootId,
         addresses: &[IpAddr],
     ) -> Result<Reply, Rejection> {
-        let mut node = Node::clone(self.start(id, boot)?);
+        let mut node = Node::clone(self.node_at_boot(id, boot)?);
         node.floating_ips.retain(|ip| !addresses.contains(ip));
         self.set_node(context, node);
         Ok(done(Version(0)))
     }
 
-    /// Moves that still hold are carried out. The command is refused if none does, with what was
-    /// wrong with the first.
+    /// Applies the moves that are still valid. If none is valid, returns the first move's
+    /// rejection.
     pub(super) fn rehome(
         &mut self,
         context: &mut Context<'_>,
         moves: &[Rehome],
     ) -> Result<Reply, Rejection> {
         limit::check("moves", moves.len(), limit::MOVES_MAX)?;
-        let mut holding: BTreeMap<&RoomName, BTreeMap<&Identity, &Rehome>> = BTreeMap::new();
+        let mut valid: BTreeMap<&RoomName, BTreeMap<&Identity, &Rehome>> = BTreeMap::new();
         let mut refused = None;
         for rehome in moves {
             match self.check_move(rehome) {
                 Ok(()) => {
-                    let room = holding.entry(&rehome.room).or_default();
+                    let room = valid.entry(&rehome.room).or_default();
                     room.insert(&rehome.identity, rehome);
                 }
                 Err(rejection) => refused = refused.or(Some(rejection)),
             }
         }
-        if holding.is_empty() {
+        if valid.is_empty() {
             return refused.map_or(Ok(done(Version(0))), Err);
         }
-        let single_room = holding.len() == 1;
+        let single_room = valid.len() == 1;
         let mut version = Version(0);
-        for (room, moves) in holding {
+        for (room, moves) in valid {
             let moves = moves
                 .into_values()
                 .map(|rehome| (rehome, self.arrival(context, rehome)));
@@ -239,13 +243,14 @@ impl State {
                     None => edit.set_home(&rehome.identity, rehome.home, false),
                 }
             }
-            edit.route_everything();
+            edit.recompute_routes();
             version = edit.finish(context);
         }
         Ok(done(if single_room { version } else { Version(0) }))
     }
 
-    /// A participant that comes from another region: its record before the move and after it.
+    /// Returns a participant's record before and after a move from another region. Returns `None`
+    /// for a local move.
     fn arrival(
         &self,
         context: &Context<'_>,
@@ -268,8 +273,8 @@ impl State {
         self.check_home(rehome.home)
     }
 
-    /// Moves whom a node serves to where `to` says; whom it says nothing of stays. Looks at every
-    /// room of the region: nodes are lost rarely.
+    /// Moves each participant of `home` to the node that `to` returns, if any. Scans all rooms,
+    /// which is acceptable because node loss is rare.
     fn move_all_at(
         &mut self,
         context: &mut Context<'_>,
@@ -291,12 +296,12 @@ impl State {
             for (identity, to) in moves {
                 edit.set_home(identity, *to, true);
             }
-            edit.route_everything();
+            edit.recompute_routes();
             edit.finish(context);
         }
     }
 
-    /// Lets everybody go whom a node serves.
+    /// Removes all participants of the node `home`.
     fn remove_all_at(&mut self, context: &mut Context<'_>, home: NodeId, reason: LeaveReason) {
         let rooms: Vec<(RoomName, Vec<Identity>)> = self
             .rooms
@@ -317,8 +322,8 @@ impl State {
 }
 
 impl super::edit::Edit<'_> {
-    /// Gives a participant a new home, or a new epoch at the same one. The caller looks at the
-    /// routes afterwards.
+    /// Gives a participant a new epoch at `home`, which may be its current home. The caller
+    /// recomputes the routes.
     fn set_home(&mut self, identity: &Identity, home: NodeId, awaits_client: bool) {
         let epoch = self.new_epoch();
         let before = self.room.participants.get(identity).cloned();
@@ -327,7 +332,8 @@ impl super::edit::Edit<'_> {
         *self.room.homes.entry(home).or_default() += 1;
         let after = self.participant(identity, |participant| {
             participant.home = home;
-            // In a later term the participant's epoch is above the room's.
+            // The epoch must always increase. After a rejoin or region change, the participant's
+            // epoch is already above the room's counter.
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
             participant.presence.awaits_client = awaits_client;
             participant.presence.moves = participant.presence.moves.saturating_add(1);

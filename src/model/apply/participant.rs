@@ -1,4 +1,4 @@
-//! Participants that become active, change and leave.
+//! Activates, updates and removes participants, and revokes their tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::participant::{LeaveReason, Participant, ParticipantState};
 use crate::permission::{Permission, Revocation};
 use crate::track::Source;
 
-/// How somebody leaves.
+/// Parameters of `Command::Leave`.
 pub(super) struct Leave<'a> {
     pub(super) sid: Option<&'a ParticipantSid>,
     pub(super) reason: LeaveReason,
@@ -21,11 +21,11 @@ pub(super) struct Leave<'a> {
     pub(super) epoch: Option<Epoch>,
 }
 
-/// Data that a participant keeps for the others.
+/// Parameters of `Command::StoreDataBlob`.
 pub(super) struct Blob<'a> {
     pub(super) key: &'a [u8],
     pub(super) contents: &'a Arc<[u8]>,
-    /// For all that it keeps.
+    /// Maximum total size of the participant's blobs.
     pub(super) bytes_max: usize,
 }
 
@@ -55,7 +55,8 @@ impl State {
         Ok(participant_reply(edit.finish(context), &participant))
     }
 
-    /// Tokens are revoked even if nobody of that identity is present: it may be about to come back.
+    /// Removes a participant. A requested token revocation applies even to an absent participant,
+    /// whose client may be about to reconnect.
     pub(super) fn leave(
         &mut self,
         context: &mut Context<'_>,
@@ -101,7 +102,8 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let (present, before) = self.present(room, identity)?;
         let mut after = updated(before, update)?;
-        // As with LiveKit, only a token grants `agent`.
+        // As in LiveKit, the `agent` permission comes only from the token, so an update cannot
+        // change it.
         after.permission.agent = before.permission.agent;
         if after == **before {
             return Ok(participant_reply(present.version, before));
@@ -127,9 +129,9 @@ impl State {
         });
         if before.permission.can_subscribe != may_subscribe {
             if may_subscribe {
-                edit.subscriber_came(&participant);
+                edit.add_subscriber(&participant);
             } else {
-                edit.subscriber_went(&before);
+                edit.remove_subscriber(&before);
             }
             edit.push(RoomEvent::SubscriptionsChanged {
                 identity: identity.clone(),
@@ -138,7 +140,7 @@ impl State {
         Ok(participant_reply(edit.finish(context), &participant))
     }
 
-    /// Other participants ask for it, so there is no event.
+    /// Stores a data blob. Emits no event, because other participants fetch blobs on demand.
     pub(super) fn store_data_blob(
         &mut self,
         context: &mut Context<'_>,
@@ -157,14 +159,14 @@ impl State {
         let bytes_max = blob.bytes_max.min(limit::DATA_BLOBS_BYTES_MAX);
         limit::check("bytes of data blobs", bytes, bytes_max)?;
         let mut edit = self.edit(room, context.at);
-        let participant = edit.participant_unseen(identity, |participant| {
+        let participant = edit.participant_unversioned(identity, |participant| {
             let contents = Arc::clone(contents);
             participant.data_blobs.insert(key.to_owned(), contents);
         });
         Ok(participant_reply(edit.finish(context), &participant))
     }
 
-    /// Forgets a revocation whose time has come.
+    /// Removes a revocation and its deadline.
     pub(super) fn end_revocation(&mut self, room: &RoomName, identity: &Identity) {
         let removed = self.revocations.remove(&(room.clone(), identity.clone()));
         if let Some(revocation) = removed {
@@ -199,7 +201,7 @@ impl State {
     }
 }
 
-/// The record after an update, if that is within limits.
+/// Returns the updated record, or a rejection if it exceeds a limit.
 fn updated(before: &Participant, update: &ParticipantUpdate) -> Result<Participant, Rejection> {
     let mut after = before.clone();
     if let Some(name) = &update.name {
@@ -228,7 +230,7 @@ fn set_attributes(attributes: &mut BTreeMap<String, String>, update: &BTreeMap<S
     }
 }
 
-/// Tracks that a participant may not publish under its new permission.
+/// Returns the published tracks that the participant's new permission forbids.
 fn no_longer_allowed(participant: &Participant, permission: &Permission) -> Vec<TrackSid> {
     participant
         .tracks

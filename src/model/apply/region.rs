@@ -1,4 +1,5 @@
-//! Commands about regions, and what other commands leave behind for the export.
+//! Applies region commands, and records the tombstones and write timestamps that other regions
+//! import.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::region::{
 use crate::room::{Room, RoomOptions};
 
 impl State {
-    /// The other region that serves the participant or dispatch which a command changes. Only that region accepts
-    /// the command. `None` for commands that this region decides.
+    /// Returns the remote region that owns the command's participant or dispatch. Only that region
+    /// accepts the command. Returns `None` if the command applies locally.
     #[must_use]
     pub fn serving_region(&self, command: &Command) -> Option<&Region> {
         self.regions.own.as_ref()?;
@@ -34,7 +35,7 @@ impl State {
         dispatch.imported_from.as_ref()
     }
 
-    /// The participant whose record a command changes. `None` while this is the only region.
+    /// Returns the participant that `command` changes. Always `None` in a single-region cluster.
     #[must_use]
     pub fn changed_by(&self, command: &Command) -> Option<&Participant> {
         self.regions.own.as_ref()?;
@@ -88,7 +89,7 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// A region that is not removed.
+    /// Returns the record of a region that is not removed.
     ///
     /// # Errors
     /// [`Rejection::RegionNotFound`].
@@ -98,7 +99,7 @@ impl State {
         record.ok_or_else(|| Rejection::RegionNotFound(name.clone()))
     }
 
-    /// Whether this group's own region is recorded as lost.
+    /// Returns whether the local region is recorded as lost.
     #[must_use]
     pub fn is_own_region_lost(&self) -> bool {
         let own = self
@@ -127,7 +128,8 @@ impl State {
             .present()
             .filter(|(name, _)| self.nodes_in(name).next().is_none());
         if let Some((name, record)) = starting.find(|(_, record)| record.bootstrap.node == node) {
-            // The first attempt may have ended before the first node had the answer.
+            // An identical request succeeds, because the new region's first node retries if it
+            // missed the reply.
             let is_repeated = name == region && record.bootstrap.address == address;
             return if is_repeated {
                 Ok(())
@@ -138,7 +140,7 @@ impl State {
         drop(starting);
         if first.region == *region || self.region(region).is_ok() {
             return Err(Rejection::RegionRefused(format!(
-                "region {region} exists already"
+                "region {region} already exists"
             )));
         }
         limit::check(
@@ -215,7 +217,8 @@ impl State {
         Ok(())
     }
 
-    /// Keeps the greater of two records. Returns whether that is the new one.
+    /// Stores a region's record if its [`RegionRecord::rank`] is higher than the current record's.
+    /// Returns true if it was stored.
     pub(super) fn merge_region(
         &mut self,
         context: &mut Context<'_>,
@@ -285,7 +288,7 @@ impl State {
             .get(room)
             .into_iter()
             .flat_map(|room| room.participants.values());
-        let seated = present.filter(|present| present.takes_place());
+        let seated = present.filter(|present| present.needs_seat());
         let mut taken: BTreeSet<_> = seated.map(|present| &present.identity).collect();
         let reserved = self.regions.seats.iter();
         let reserved = reserved.filter(|((name, _), until)| name == room && **until > at);
@@ -301,8 +304,14 @@ impl State {
         Ok(())
     }
 
-    /// After a command was carried out: writes the tombstones and stamps that other regions need.
-    pub(super) fn note_for_export(&mut self, at: UnixMillis, command: &Command, events: &[Event]) {
+    /// After a successful command, records the tombstones and write timestamps that other regions
+    /// need to merge the change.
+    pub(super) fn record_for_export(
+        &mut self,
+        at: UnixMillis,
+        command: &Command,
+        events: &[Event],
+    ) {
         let Some(own) = self.regions.own_name().cloned() else {
             return;
         };
@@ -330,8 +339,8 @@ impl State {
                 RoomEvent::ParticipantLeft {
                     participant,
                     reason,
-                } => self.bury_session(at, room, participant, *reason),
-                RoomEvent::Closed(closed) => self.bury_room(at, closed, command),
+                } => self.put_session_tombstone(at, room, participant, *reason),
+                RoomEvent::Closed(closed) => self.put_room_tombstone(at, closed, command),
                 _ => {}
             }
         }
@@ -365,7 +374,7 @@ impl State {
         }
     }
 
-    fn bury_room(&mut self, at: UnixMillis, room: &Room, command: &Command) {
+    fn put_room_tombstone(&mut self, at: UnixMillis, room: &Room, command: &Command) {
         let regions = &self.regions;
         let name = room.name.clone();
         let (subject, reason) = match command {
@@ -384,7 +393,7 @@ impl State {
         self.put_tombstone(&subject, tombstone);
     }
 
-    fn bury_session(
+    fn put_session_tombstone(
         &mut self,
         at: UnixMillis,
         room: &RoomName,
@@ -413,8 +422,14 @@ impl State {
         }
     }
 
-    /// Whether a session has ended, everywhere or in this term.
-    pub(super) fn is_buried(&self, room: &RoomName, participant: &Participant, term: u64) -> bool {
+    /// Returns whether this session has a tombstone that applies to the epoch term `term`, or to
+    /// all terms.
+    pub(super) fn has_tombstone(
+        &self,
+        room: &RoomName,
+        participant: &Participant,
+        term: u64,
+    ) -> bool {
         let subjects = [None, Some(term)]
             .into_iter()
             .map(|term| session_of(room, participant, term));
@@ -423,14 +438,14 @@ impl State {
             .any(|tombstone| participant.presence.rejoins <= tombstone.rejoins)
     }
 
-    /// Creation time of the newest deleted room of a name.
+    /// Returns the creation time of the newest deleted room with this name.
     #[must_use]
     pub fn deleted_up_to(&self, room: &RoomName) -> Option<UnixMillis> {
         let tombstone = self.regions.tombstones.get(&Subject::Room(room.clone()))?;
         Some(tombstone.created_at)
     }
 
-    /// Returns whether the tombstone is new.
+    /// Stores a tombstone. Returns false if an equal or newer one exists.
     pub(super) fn put_tombstone(&mut self, subject: &Subject, tombstone: Tombstone) -> bool {
         let known = self.regions.tombstones.get(subject);
         if known.is_some_and(|known| {
@@ -452,7 +467,8 @@ impl State {
         }
     }
 
-    /// Notes a write of a setting. It is later than the one before, even if this region's clock is behind.
+    /// Records the time of a write to a room setting. The timestamps always increase, even if this
+    /// region's clock is behind.
     fn stamp(
         &mut self,
         room: &RoomName,
@@ -498,7 +514,8 @@ fn session_of(room: &RoomName, participant: &Participant, term: Option<u64>) -> 
     }
 }
 
-/// A full minute, so that many tombstones expire with one entry of the log.
+/// Returns the expiry time rounded up to a full minute, so that one log entry expires many
+/// tombstones.
 fn expiry(at: UnixMillis, lifetime_ms: u64) -> UnixMillis {
     UnixMillis(at.0 - at.0 % 60_000).after(lifetime_ms + 60_000)
 }

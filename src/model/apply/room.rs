@@ -1,4 +1,4 @@
-//! Rooms that are made, changed and closed.
+//! Creates, updates and closes rooms.
 
 use std::sync::Arc;
 
@@ -25,8 +25,8 @@ impl State {
         Ok(room_reply(self.room(&create.name)?))
     }
 
-    /// A room that exists takes over what the request says, as LiveKit has it. Time-outs that run
-    /// count from where they began.
+    /// Creates a room, or updates an existing room from the request, as LiveKit does. Running
+    /// timeouts keep their start time.
     pub(super) fn put_room(
         &mut self,
         context: &mut Context<'_>,
@@ -85,7 +85,7 @@ impl State {
         Ok(room_reply(self.room(name)?))
     }
 
-    /// Whether a room that does not exist may be made.
+    /// Checks the limits for a new room.
     pub(super) fn check_new_room(
         &self,
         name: &RoomName,
@@ -98,7 +98,7 @@ impl State {
         limit::check("rooms", self.rooms.len() + 1, limit::ROOMS_MAX)
     }
 
-    /// Makes a room; the caller has checked that it may be.
+    /// Creates a room. The caller has run `check_new_room`.
     pub(super) fn add_room(
         &mut self,
         context: &mut Context<'_>,
@@ -128,10 +128,10 @@ impl State {
             change: RoomEvent::Created(Arc::clone(&room)),
         });
         let before = self.rooms.insert(name, room);
-        assert!(before.is_none(), "the caller saw that there is none");
+        assert!(before.is_none(), "the room must not exist yet");
     }
 
-    /// Lets everybody go and forgets the room. Returns its last version.
+    /// Removes all participants and deletes the room. Returns the room's last version.
     pub(super) fn close_room(
         &mut self,
         context: &mut Context<'_>,
@@ -140,7 +140,7 @@ impl State {
     ) -> Version {
         let mut edit = self.edit(name, context.at);
         edit.close(reason);
-        // Nobody is left to care for routes: the closing says it all.
+        // The `Closed` event implies that all routes are removed.
         edit.routes_changed = false;
         let version = edit.finish(context);
         if let Some(room) = self.rooms.remove(name) {

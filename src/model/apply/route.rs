@@ -1,8 +1,8 @@
-//! Keeps a room's routes true by small steps.
+//! Updates a room's routes incrementally.
 //!
-//! The definition is [`crate::placement::routes`]; computing it anew for every join would cost a
-//! look at every track for every participant. A step looks at the tracks concerned only, and at
-//! participants only until one is found that still needs a route.
+//! [`crate::placement::routes`] defines the result, but takes O(tracks × participants). An
+//! incremental update visits only the affected tracks, and stops at the first participant that
+//! still needs a route.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::room::{Room, Route};
 use crate::track::Track;
 
 impl Edit<'_> {
-    /// A track came, changed or is to be looked at again.
+    /// Recomputes the routes of one track.
     pub(super) fn route(&mut self, publisher: &Participant, track: &Track) {
         let routes = track_routes(self.room, publisher, track);
         if routes.is_empty() {
@@ -26,24 +26,24 @@ impl Edit<'_> {
         }
     }
 
-    /// A track went.
+    /// Removes the routes of one track.
     pub(super) fn unroute(&mut self, track: &TrackSid) {
-        // Removing an absent key would copy shared nodes.
+        // Check first, because `remove` copies shared B+ tree nodes even if the key is absent.
         if self.room.routes.contains_key(track) {
             self.room.routes.remove(track);
             self.routes_changed = true;
         }
     }
 
-    /// All tracks of a publisher are to be looked at again.
+    /// Recomputes the routes of all tracks of a publisher.
     pub(super) fn route_all_of(&mut self, publisher: &Participant) {
         for track in publisher.tracks.values() {
             self.route(publisher, track);
         }
     }
 
-    /// So much has changed that looking at every track once is cheapest.
-    pub(super) fn route_everything(&mut self) {
+    /// Recomputes all routes of the room, which is cheapest after a bulk change.
+    pub(super) fn recompute_routes(&mut self) {
         let routes = routes(self.room);
         if routes != self.room.routes {
             self.room.routes = routes;
@@ -51,16 +51,16 @@ impl Edit<'_> {
         }
     }
 
-    /// A participant came, or may now subscribe.
-    pub(super) fn subscriber_came(&mut self, subscriber: &Participant) {
+    /// Adds the routes for a participant that has joined or gained permission to subscribe.
+    pub(super) fn add_subscriber(&mut self, subscriber: &Participant) {
         for (publisher, track) in remote_tracks(self.room, subscriber) {
             self.add_route(subscriber.home, &publisher, &track);
         }
     }
 
-    /// A participant went from its home, or may no longer subscribe. `before` is its record from
-    /// before; the room no longer shows it.
-    pub(super) fn subscriber_went(&mut self, before: &Participant) {
+    /// Removes routes that became unused when a participant left its home or lost permission to
+    /// subscribe. `before` is the previous record, which is no longer in the room.
+    pub(super) fn remove_subscriber(&mut self, before: &Participant) {
         let tracks = remote_tracks(self.room, before);
         if tracks.is_empty() {
             return;
@@ -73,7 +73,7 @@ impl Edit<'_> {
         }
     }
 
-    /// A participant changed its mind about one track.
+    /// Updates a track's routes after a participant has subscribed or unsubscribed.
     pub(super) fn subscription_changed(&mut self, identity: &Identity, track: &TrackSid) {
         let (Some(subscriber), Some((publisher, track))) = (
             self.room.participants.get(identity).cloned(),
@@ -135,7 +135,8 @@ fn has_route(room: &Room, track: &TrackSid, route: &Route) -> bool {
         .is_some_and(|routes| routes.contains(route))
 }
 
-/// Tracks of other nodes that a participant is subscribed to.
+/// Returns the participant's subscribed tracks that are published on other nodes, with their
+/// publishers.
 fn remote_tracks(room: &Room, subscriber: &Participant) -> Vec<(Arc<Participant>, Arc<Track>)> {
     let somewhere_else = room.homes.keys().any(|node| *node != subscriber.home);
     if !somewhere_else || !subscriber.permission.can_subscribe {

@@ -1,4 +1,4 @@
-//! Who wants to receive what, and who may.
+//! Applies changes to subscriptions and subscription permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::placement::may_subscribe;
 use crate::room::Room;
 
 impl State {
-    /// Wishes are kept whether or not permissions allow them now, and whether or not the track is
-    /// there yet. Only what differs from `auto` takes space.
+    /// Stores the desired subscriptions, even if a track is not yet published or permitted. Only
+    /// choices that differ from the participant's auto-subscribe default are stored.
     pub(super) fn update_subscriptions(
         &mut self,
         context: &mut Context<'_>,
@@ -25,12 +25,12 @@ impl State {
         tracks: &BTreeMap<TrackSid, bool>,
     ) -> Result<Reply, Rejection> {
         let (present, participant) = self.present(room, identity)?;
-        let (after, changed) = wished(present, &participant.subscriptions, tracks)?;
+        let (after, changed) = updated_subscriptions(present, &participant.subscriptions, tracks)?;
         if changed.is_empty() {
             return Ok(participant_reply(present.version, participant));
         }
         let mut edit = self.edit(room, context.at);
-        let participant = edit.participant_unseen(identity, |participant| {
+        let participant = edit.participant_unversioned(identity, |participant| {
             participant.subscriptions = after;
         });
         for track in &changed {
@@ -56,7 +56,7 @@ impl State {
         }
         let before = Arc::clone(before);
         let mut edit = self.edit(room, context.at);
-        let after = edit.participant_unseen(identity, |participant| {
+        let after = edit.participant_unversioned(identity, |participant| {
             participant.subscription_permission = permission.clone();
         });
         for change in permission_changes(edit.room, &before, &after) {
@@ -67,9 +67,9 @@ impl State {
     }
 }
 
-/// The wishes after an update, and the tracks about which they changed. When they grow over the
-/// limit, those about tracks that are gone are forgotten.
-fn wished(
+/// Returns the updated subscriptions and the tracks that changed. Above `SUBSCRIPTIONS_MAX`
+/// entries, those for unpublished tracks are dropped.
+fn updated_subscriptions(
     room: &Room,
     before: &Subscriptions,
     tracks: &BTreeMap<TrackSid, bool>,
@@ -116,7 +116,8 @@ fn check_size(permission: &SubscriptionPermission) -> Result<(), Rejection> {
     )
 }
 
-/// Per subscriber: the tracks for which the answer changed, then that its subscriptions may have.
+/// Returns the events for a changed subscription permission. Each affected subscriber gets one
+/// event per changed track, then `SubscriptionsChanged`.
 pub(super) fn permission_changes(
     room: &Room,
     before: &Participant,

@@ -1,4 +1,4 @@
-//! Commands applied one by one, and what must come of them.
+//! Tests of the replies, events and state changes of individual commands.
 
 mod formats;
 mod nodes;
@@ -30,7 +30,7 @@ use crate::permission::{Permission, SubscriptionPermission};
 use crate::room::{Room, RoomOptions};
 use crate::track::{Kind, Source, Track};
 
-/// A state, and a clock and request ids for the entries given to it.
+/// A state machine with a test clock and a request id counter.
 pub(crate) struct Replica {
     pub(crate) state: State,
     now: u64,
@@ -68,7 +68,7 @@ impl Replica {
 
     pub(crate) fn done(&mut self, command: Command) -> (Reply, Vec<Event>) {
         let applied = self.apply(command);
-        (applied.result.expect("is carried out"), applied.events)
+        (applied.result.expect("is accepted"), applied.events)
     }
 
     fn refused(&mut self, command: Command) -> Rejection {
@@ -77,7 +77,7 @@ impl Replica {
         applied.result.expect_err("is refused")
     }
 
-    fn pass(&mut self, milliseconds: u64) {
+    fn advance_ms(&mut self, milliseconds: u64) {
         self.now += milliseconds;
     }
 
@@ -87,7 +87,10 @@ impl Replica {
 
     fn participant(&self, room: &str, identity: &str) -> &Arc<Participant> {
         let identity = Identity::from(identity);
-        self.room(room).participants.get(&identity).expect("is in")
+        self.room(room)
+            .participants
+            .get(&identity)
+            .expect("is in the room")
     }
 }
 
@@ -121,9 +124,9 @@ fn permit(room: &str, identity: &str, permission: Permission) -> Command {
     }
 }
 
-/// The kinds of a room's events, and whom or what they are about.
-fn told(events: &[Event]) -> Vec<String> {
-    let tell = |event: &Event| match event {
+/// Formats each event as a short string for assertions.
+fn describe(events: &[Event]) -> Vec<String> {
+    let describe_one = |event: &Event| match event {
         Event::NodeChanged(node) => format!("node {node} changed"),
         Event::NodeRemoved(node) => format!("node {node} removed"),
         Event::Room { change, .. } => match change {
@@ -144,7 +147,9 @@ fn told(events: &[Event]) -> Vec<String> {
             RoomEvent::TrackPublished { track, .. } => format!("{} published", track.sid),
             RoomEvent::TrackUpdated { track, .. } => format!("{} changed", track.sid),
             RoomEvent::TrackUnpublished { track, .. } => format!("{} unpublished", track.sid),
-            RoomEvent::SubscriptionsChanged { identity } => format!("{identity} looks again"),
+            RoomEvent::SubscriptionsChanged { identity } => {
+                format!("{identity} subscriptions changed")
+            }
             RoomEvent::SubscriptionPermissionChanged {
                 subscriber,
                 track,
@@ -154,14 +159,14 @@ fn told(events: &[Event]) -> Vec<String> {
             RoomEvent::RoutesChanged => "routes".to_owned(),
         },
     };
-    events.iter().map(tell).collect()
+    events.iter().map(describe_one).collect()
 }
 
 #[test]
-fn a_join_creates_the_room_and_shows_it() {
+fn first_join_creates_the_room_and_replies_with_it() {
     let mut replica = Replica::new();
     let (reply, events) = replica.done(join("r", "a", 1));
-    assert_eq!(told(&events), ["created", "a joined"]);
+    assert_eq!(describe(&events), ["created", "a joined"]);
     let Outcome::Joined { room, participant } = reply.outcome else {
         panic!("a join is answered with the room");
     };
@@ -178,14 +183,14 @@ fn a_join_creates_the_room_and_shows_it() {
 }
 
 #[test]
-fn a_second_session_replaces_the_first() {
+fn join_with_the_same_identity_replaces_the_session() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
     let mut second = join_of("r", "a", 2);
     second.sid = "PA_second".into();
     let (reply, events) = replica.done(Command::Join(Box::new(second.clone())));
-    assert_eq!(told(&events), ["a left: DuplicateIdentity", "a joined"]);
+    assert_eq!(describe(&events), ["a left: DuplicateIdentity", "a joined"]);
     let versions: BTreeSet<Version> = events
         .iter()
         .filter_map(|event| match event {
@@ -201,13 +206,13 @@ fn a_second_session_replaces_the_first() {
     assert_eq!(replica.refused(activate("r", "a")), Rejection::StaleSession);
     let late = publish("r", "a", "TR_2", Source::Camera);
     assert_eq!(replica.refused(late), Rejection::StaleSession);
-    // The same session again, under another request id, changes nothing.
+    // Repeating the join under a new request id changes nothing.
     let (again, events) = replica.done(Command::Join(Box::new(second)));
     assert_eq!((again, events), (reply, vec![]));
 }
 
 #[test]
-fn a_full_room_takes_agents_and_replacements_only() {
+fn full_room_admits_only_agents_recorders_and_identities_already_present() {
     let mut replica = Replica::new();
     let mut first = join_of("r", "a", 1);
     if let Some(create) = &mut first.create {
@@ -231,7 +236,7 @@ fn a_full_room_takes_agents_and_replacements_only() {
 }
 
 #[test]
-fn a_room_that_exists_takes_over_what_a_request_says() {
+fn put_room_command_updates_options_and_deadline_of_an_existing_room() {
     let mut replica = Replica::new();
     let put = |options: RoomOptions, metadata: &str| Command::PutRoom {
         create: CreateRoom {
@@ -248,16 +253,16 @@ fn a_room_that_exists_takes_over_what_a_request_says() {
         ..RoomOptions::default()
     };
     let (_, events) = replica.done(put(nothing.clone(), "first"));
-    assert_eq!(told(&events), ["created"]);
+    assert_eq!(describe(&events), ["created"]);
     let created_at = replica.now;
-    replica.pass(1_000);
+    replica.advance_ms(1_000);
     let longer = RoomOptions {
         empty_timeout_ms: 900_000,
         max_participants: 5,
         ..nothing.clone()
     };
     let (_, events) = replica.done(put(longer, ""));
-    assert_eq!(told(&events), ["updated"]);
+    assert_eq!(describe(&events), ["updated"]);
     let room = replica.room("r");
     assert_eq!(room.metadata, "first");
     assert_eq!(room.options.max_participants, 5);
@@ -266,7 +271,7 @@ fn a_room_that_exists_takes_over_what_a_request_says() {
     let (_, events) = replica.done(put(nothing.clone(), "first"));
     assert_eq!(events, [], "nothing is new");
 
-    // A join that made the room a moment before does not keep the request from its time-out.
+    // A new departure timeout also applies to a room that already has a participant.
     replica.done(join("r", "a", 1));
     let shorter = RoomOptions {
         departure_timeout_ms: 3_000,
@@ -280,7 +285,7 @@ fn a_room_that_exists_takes_over_what_a_request_says() {
         replica.room("r").close_at,
         Some(UnixMillis(left_at + 3_000))
     );
-    replica.pass(1_000);
+    replica.advance_ms(1_000);
     let longer = RoomOptions {
         departure_timeout_ms: 8_000,
         ..nothing
@@ -294,7 +299,7 @@ fn a_room_that_exists_takes_over_what_a_request_says() {
 }
 
 #[test]
-fn data_blobs_stay_for_as_long_as_their_participant() {
+fn data_blobs_are_kept_until_their_participant_leaves() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     let store = |sid: &str, contents: &[u8]| Command::StoreDataBlob {
@@ -325,7 +330,7 @@ fn data_blobs_stay_for_as_long_as_their_participant() {
 }
 
 #[test]
-fn rooms_close_when_nobody_came_or_everybody_left() {
+fn room_closes_after_the_empty_or_departure_timeout() {
     let mut replica = Replica::new();
     replica.done(Command::CreateRoom(create("empty")));
     replica.done(join("left", "a", 1));
@@ -337,44 +342,44 @@ fn rooms_close_when_nobody_came_or_everybody_left() {
     assert_eq!(replica.room("left").close_at, Some(left));
     assert_eq!(replica.state.next_deadline(), Some(left));
 
-    replica.pass(19_999);
+    replica.advance_ms(19_999);
     let (reply, events) = replica.done(Command::Expire);
-    assert_eq!(told(&events), [""; 0]);
+    assert_eq!(describe(&events), [""; 0]);
     let nothing = Outcome::Expired {
         rooms: 0,
         participants: 0,
     };
     assert_eq!(reply.outcome, nothing);
-    replica.pass(1);
+    replica.advance_ms(1);
     let (_, events) = replica.done(Command::Expire);
-    assert_eq!(told(&events), ["closed"]);
-    replica.pass(280_000);
+    assert_eq!(describe(&events), ["closed"]);
+    replica.advance_ms(280_000);
     replica.done(Command::Expire);
     assert!(replica.state.rooms.is_empty());
     assert_eq!(replica.state.next_deadline(), None);
 }
 
 #[test]
-fn a_participant_must_become_active_in_time() {
+fn inactive_participant_is_removed_after_the_activation_timeout() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 1));
     let (_, events) = replica.done(activate("r", "b"));
-    assert_eq!(told(&events), ["b updated"]);
+    assert_eq!(describe(&events), ["b updated"]);
     assert_eq!(
         replica.participant("r", "b").state,
         ParticipantState::Active
     );
-    replica.pass(limit::ACTIVATION_MS);
+    replica.advance_ms(limit::ACTIVATION_MS);
     let (_, events) = replica.done(Command::Expire);
-    assert_eq!(told(&events), ["a left: JoinFailure"]);
+    assert_eq!(describe(&events), ["a left: JoinFailure"]);
     assert_eq!(replica.state.next_deadline(), None);
     let (_, events) = replica.done(Command::DeleteRoom { room: "r".into() });
-    assert_eq!(told(&events), ["b left: RoomDeleted", "closed"]);
+    assert_eq!(describe(&events), ["b left: RoomDeleted", "closed"]);
 }
 
 #[test]
-fn an_epoch_is_above_those_of_earlier_rooms_of_the_name() {
+fn epochs_increase_when_a_room_is_recreated() {
     let mut replica = Replica::new();
     for identity in ["a", "b", "c"] {
         replica.done(join("r", identity, 1));
@@ -386,7 +391,7 @@ fn an_epoch_is_above_those_of_earlier_rooms_of_the_name() {
 }
 
 #[test]
-fn revoked_tokens_stay_out_until_the_revocation_ends() {
+fn revoked_tokens_are_refused_until_the_revocation_expires() {
     let mut replica = Replica::new();
     let revoke = |identity: &str| Command::Leave {
         room: "r".into(),
@@ -407,14 +412,14 @@ fn revoked_tokens_stay_out_until_the_revocation_ends() {
     let mut fresh = join_of("r", "a", 1);
     fresh.token_issued_at = UnixMillis(600_000);
     replica.done(Command::Join(Box::new(fresh)));
-    replica.pass(limit::REVOCATION_MS);
+    replica.advance_ms(limit::REVOCATION_MS);
     replica.done(Command::Expire);
     assert!(replica.state.revocations.is_empty());
     replica.done(join("r", "not here yet", 1));
 }
 
 #[test]
-fn an_update_merges_attributes_and_raises_versions_once() {
+fn participant_update_merges_attributes_in_one_version_increment() {
     let mut replica = Replica::new();
     let mut first = join_of("r", "a", 1);
     first.attributes = BTreeMap::from([("k".into(), "v".into()), ("gone".into(), "x".into())]);
@@ -450,11 +455,11 @@ fn an_update_merges_attributes_and_raises_versions_once() {
         room: "r".into(),
         metadata: "m".to_owned(),
     });
-    assert_eq!(told(&events), ["updated"]);
+    assert_eq!(describe(&events), ["updated"]);
 }
 
 #[test]
-fn commands_that_ask_for_what_is_there_are_found() {
+fn commands_that_change_nothing_are_answered_without_a_log_entry() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -494,16 +499,16 @@ fn commands_that_ask_for_what_is_there_are_found() {
         },
     ];
     for command in commands {
-        assert_eq!(replica.state.reply_if_met(&command), None, "{command:?}");
+        assert_eq!(replica.state.reply_if_noop(&command), None, "{command:?}");
         let (reply, _) = replica.done(command.clone());
-        assert_eq!(replica.state.reply_if_met(&command), Some(reply));
+        assert_eq!(replica.state.reply_if_noop(&command), Some(reply));
     }
-    // Their place in the log is what they are for.
-    assert_eq!(replica.state.reply_if_met(&Command::Noop), None);
+    // `Noop` is a log barrier, so it must always be proposed.
+    assert_eq!(replica.state.reply_if_noop(&Command::Noop), None);
 }
 
 #[test]
-fn a_subscription_permission_is_told_to_those_it_concerns() {
+fn subscription_permission_notifies_only_affected_subscribers() {
     let mut replica = Replica::new();
     for identity in ["a", "b", "c"] {
         replica.done(join("r", identity, 1));
@@ -518,11 +523,14 @@ fn a_subscription_permission_is_told_to_those_it_concerns() {
         identity: "a".into(),
         permission: only_b,
     });
-    assert_eq!(told(&events), ["c may have TR_1: false", "c looks again"]);
+    assert_eq!(
+        describe(&events),
+        ["c may have TR_1: false", "c subscriptions changed"]
+    );
 }
 
 #[test]
-fn a_move_needs_the_epoch_it_knows() {
+fn rehome_is_refused_with_a_stale_epoch() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 1));
@@ -537,7 +545,7 @@ fn a_move_needs_the_epoch_it_knows() {
     let epoch_b = replica.participant("r", "b").epoch;
     let moves = vec![to("a", epoch_a, 2), to("b", Epoch(0), 2)];
     let (_, events) = replica.done(Command::Rehome { moves });
-    assert_eq!(told(&events), ["a moved to 2"]);
+    assert_eq!(describe(&events), ["a moved to 2"]);
     assert!(replica.participant("r", "a").epoch > epoch_b);
     let moves = vec![to("a", epoch_a, 3)];
     let refused = replica.refused(Command::Rehome { moves });
@@ -548,7 +556,7 @@ fn a_move_needs_the_epoch_it_knows() {
 }
 
 #[test]
-fn only_the_present_home_takes_a_participant_for_gone() {
+fn leave_command_from_a_previous_home_is_refused() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 1));
@@ -572,12 +580,12 @@ fn only_the_present_home_takes_a_participant_for_gone() {
     assert_eq!(replica.refused(depart(before)), Rejection::StaleEpoch);
     let now = replica.participant("r", "a").epoch;
     let (_, events) = replica.done(depart(now));
-    assert_eq!(told(&events), ["a left: ServerShutdown"]);
+    assert_eq!(describe(&events), ["a left: ServerShutdown"]);
     assert_eq!(replica.refused(depart(now)), Rejection::ParticipantNotFound);
 }
 
 #[test]
-fn only_the_present_session_at_its_home_changes_a_participant() {
+fn commands_from_a_stale_session_or_home_are_refused() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 2));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -614,7 +622,7 @@ fn only_the_present_session_at_its_home_changes_a_participant() {
 }
 
 #[test]
-fn a_request_applies_once() {
+fn duplicate_request_is_applied_once() {
     let mut replica = Replica::new();
     let entry = replica.entry(join("r", "a", 1));
     let first = replica.state.apply(&entry);
@@ -624,11 +632,11 @@ fn a_request_applies_once() {
     assert_eq!(again.events, []);
     let (first, again) = (
         first.result.expect("joins"),
-        again.result.expect("is answered alike"),
+        again.result.expect("the retry succeeds"),
     );
     assert_eq!(first.version, again.version);
     let Outcome::Joined { room, participant } = again.outcome else {
-        panic!("answered alike");
+        panic!("a retry has the same outcome");
     };
     assert_eq!(participant.sid, ParticipantSid::from("PA_a"));
     assert!(room.publishers.contains_key(&TrackSid::from("TR_1")));
@@ -637,7 +645,7 @@ fn a_request_applies_once() {
     after.revision = before.revision;
     assert_eq!(after, before);
 
-    // What was joined has ended meanwhile: the answer says so and nothing comes back.
+    // A join retried after the participant has left fails, and does not restore the participant.
     replica.done(leave("r", "a"));
     let again = replica.state.apply(&entry);
     assert_eq!(again.result, Err(Rejection::ParticipantNotFound));

@@ -1,4 +1,4 @@
-//! Tracks that are published, described, muted and unpublished.
+//! Publishes, updates, mutes and unpublishes tracks.
 
 use std::sync::Arc;
 
@@ -33,7 +33,8 @@ impl State {
         Ok(track_reply(edit.finish(context), &track))
     }
 
-    /// What was checked at publication stays: kind and source are not taken from the command.
+    /// Updates a track but keeps its mute state. Kind and source are kept too, because they were
+    /// checked at publication.
     pub(super) fn update_track(
         &mut self,
         context: &mut Context<'_>,

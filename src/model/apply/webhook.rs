@@ -1,7 +1,7 @@
-//! Turns what an entry has changed into webhook events, and queues them in the outbox.
+//! Converts state changes into webhook events, and queues them in the outbox.
 //!
-//! The region that serves a participant queues its events. A participant's tracks are told between
-//! its `participant_joined` and its `participant_left`.
+//! The region that serves a participant queues its events. Track events come between the
+//! publisher's `participant_joined` and `participant_left`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,8 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Returns whether that is a change. Regions that add the same webhooks in any order agree.
+    /// Adds webhooks to a room, and returns true if the set changed. The result is independent of
+    /// order, so regions converge.
     pub(super) fn add_room_webhooks(&mut self, name: &RoomName, more: &BTreeSet<Webhook>) -> bool {
         let Some(room) = self.rooms.get_mut(name) else {
             return false;
@@ -42,14 +43,14 @@ impl State {
             .take(limit::WEBHOOKS_MAX)
             .cloned()
             .collect();
-        let is_news = room.services.webhooks != all;
-        if is_news {
+        let is_change = room.services.webhooks != all;
+        if is_change {
             Arc::make_mut(room).services.webhooks = all;
         }
-        is_news
+        is_change
     }
 
-    /// After a command was carried out.
+    /// Queues the webhook events of a successful command.
     pub(super) fn queue_webhooks(&mut self, context: &Context<'_>, command: &Command) {
         let mut rooms = BTreeMap::new();
         let mut note = |state: &Self, room: Option<&Arc<Room>>| {
@@ -104,13 +105,14 @@ impl State {
         room: &RoomName,
         change: &RoomEvent,
     ) -> Vec<Notice> {
-        // Events that every region sees by itself are queued by the room's home region.
+        // Some events occur independently in every region. To avoid duplicates, only the region
+        // that `home_region` selects queues them.
         let is_home = || {
             self.home_region(room).is_none_or(|home| {
                 Some(home) == self.regions.own_name() || self.regions.is_silent(home)
             })
         };
-        let is_told = |one: &Participant| {
+        let is_reported = |one: &Participant| {
             one.presence.imported_from.is_none() && one.state == ParticipantState::Active
         };
         match change {
@@ -123,14 +125,15 @@ impl State {
             RoomEvent::Closed(_) if *command == Command::Expire && is_home() => {
                 vec![Notice::RoomExpired]
             }
-            // Only a forwarded participant is active from the start. Events of its tracks follow.
-            RoomEvent::ParticipantJoined(one) if is_told(one) => {
+            // This arm matches only forwarded participants, which are active as soon as they join.
+            // Their tracks get separate events.
+            RoomEvent::ParticipantJoined(one) if is_reported(one) => {
                 vec![Notice::Joined(for_event(one))]
             }
             RoomEvent::ParticipantUpdated {
                 participant: one,
                 before,
-            } if is_told(one) && before.state != one.state => [
+            } if is_reported(one) && before.state != one.state => [
                 vec![Notice::Joined(for_event(one))],
                 of_tracks(one, one.tracks.values(), Notice::Published),
             ]
@@ -159,8 +162,8 @@ impl State {
             RoomEvent::TrackPublished { publisher, track }
             | RoomEvent::TrackUpdated {
                 publisher, track, ..
-            } if is_told(publisher) => of_tracks(publisher, [track], Notice::Published),
-            RoomEvent::TrackUnpublished { publisher, track } if is_told(publisher) => {
+            } if is_reported(publisher) => of_tracks(publisher, [track], Notice::Published),
+            RoomEvent::TrackUnpublished { publisher, track } if is_reported(publisher) => {
                 of_tracks(publisher, [track], Notice::Unpublished)
             }
             _ => Vec::new(),
@@ -184,7 +187,7 @@ impl State {
                 .map(|webhook| (&webhook.receiver, webhook.has_full_room))
                 .collect();
             for (receiver, has_full_room) in receivers {
-                let is_short = self.outbox.is_crowded_by(receiver, &room.name)
+                let is_short = self.outbox.is_near_quota(receiver, &room.name)
                     || !has_full_room
                         && matches!(notice, Notice::Published(..) | Notice::Unpublished(..));
                 self.outbox.push(
@@ -213,7 +216,8 @@ fn of_tracks<'a>(
         .collect()
 }
 
-/// Drops the large fields that no webhook shows, so that they take no space in the outbox.
+/// Returns the participant without the large fields that webhooks omit, to save space in the
+/// outbox.
 fn for_event(participant: &Arc<Participant>) -> Arc<Participant> {
     let mut participant = Arc::clone(participant);
     if !participant.data_blobs.is_empty() || !participant.data_subscriptions.is_empty() {

@@ -24,7 +24,8 @@ use crate::room::RoomOptions;
 use crate::track::{Layer, Quality, Source, Track, TrackCodec};
 use crate::unit::Size;
 
-/// A node record that does not depend on the current versions.
+/// Returns a node record with fixed format versions, so that a version bump does not change the
+/// fixture files.
 fn node(id: u64, boot: u64) -> Node {
     Node {
         formats: Formats {
@@ -324,7 +325,8 @@ fn service_commands() -> Vec<Command> {
     ]
 }
 
-/// At least one of each command of [`VERSION_MIN`]. Some are refused.
+/// Returns log entries that cover every command of [`VERSION_MIN`]. The state machine rejects some
+/// of them.
 fn entries() -> Vec<LoggedCommand> {
     let with_origin = vec![publish("hall", "f", "TR_9", Source::Camera)];
     let mut entries = numbered(
@@ -366,7 +368,7 @@ fn state() -> State {
     state
 }
 
-/// Entries one after the other, each with its length in front.
+/// Concatenates the encoded entries, each with a length prefix.
 fn join_entries(entries: &[LoggedCommand]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for entry in entries {
@@ -406,7 +408,7 @@ fn check_fixture(name: &str, encoded: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn entries_match_their_fixture() {
+fn encoded_log_entries_match_their_fixture() {
     let stored = check_fixture("entries.bin", &join_entries(&entries()));
     assert_eq!(split_entries(&stored), entries());
 }
@@ -418,7 +420,7 @@ fn snapshot_matches_its_fixture() {
 }
 
 #[test]
-fn region_feed_matches_its_fixture() {
+fn encoded_region_export_matches_its_fixture() {
     let batch = state()
         .export_since(&State::default())
         .expect("has regions");
@@ -427,7 +429,7 @@ fn region_feed_matches_its_fixture() {
 }
 
 #[test]
-fn forwarded_reply_matches_its_fixture_and_has_data_tracks() {
+fn encoded_reply_with_data_tracks_matches_its_fixture() {
     let mut replica = Replica::new();
     replica.done(join("hall", "a", 1));
     replica.done(crate::fixture::services::publish_data_track("hall", "a"));
@@ -443,7 +445,7 @@ fn forwarded_reply_matches_its_fixture_and_has_data_tracks() {
 }
 
 #[test]
-fn obsolete_versions_are_refused() {
+fn obsolete_encoding_versions_are_refused() {
     for found in 1..VERSION_MIN {
         let error = Some(DecodeError::ObsoleteVersion { found });
         assert_eq!(decode_entry(&[found, 0]).err(), error);
@@ -453,10 +455,10 @@ fn obsolete_versions_are_refused() {
 }
 
 #[test]
-fn a_huge_declared_length_is_not_allocated() {
+fn decoder_does_not_allocate_a_huge_declared_length() {
     let snapshot = encode_snapshot(&state());
     for length in 1..snapshot.len() {
-        // Gives each item in turn a huge 64-bit argument.
+        // Rewrite each byte in turn as a CBOR head that declares a huge 64-bit length or value.
         let frame = [
             &snapshot[..length],
             &[(snapshot[length] & 0xe0) | 27],
@@ -468,7 +470,7 @@ fn a_huge_declared_length_is_not_allocated() {
 }
 
 #[test]
-fn the_hash_is_that_of_the_snapshot() {
+fn state_hash_is_the_sha256_prefix_of_the_snapshot() {
     let state = state();
     let digest = Sha256::digest(&encode_snapshot(&state)[1..]);
     let first: [u8; 8] = digest[..8].try_into().expect("has 32 bytes");
@@ -477,7 +479,7 @@ fn the_hash_is_that_of_the_snapshot() {
 }
 
 #[test]
-fn refuses_what_is_not_an_encoding() {
+fn decode_refuses_empty_newer_truncated_and_overlong_frames() {
     let snapshot = encode_snapshot(&Replica::new().state);
     assert_eq!(decode_snapshot(&[]), Err(DecodeError::Empty));
     let mut newer = snapshot.clone();
@@ -505,21 +507,21 @@ fn refuses_what_is_not_an_encoding() {
 }
 
 #[test]
-fn rejections_are_remembered_across_a_snapshot() {
+fn cached_rejections_survive_a_snapshot() {
     let mut state = state();
     let refused = entries()
         .into_iter()
         .find(|entry| matches!(entry.command, Command::UnpublishTrack { .. }))
         .expect("is among them");
     let mut decoded = decode_snapshot(&encode_snapshot(&state)).expect("decodes");
-    let answer = state.apply(&refused).result;
-    assert_eq!(answer, Err(Rejection::TrackNotFound));
-    assert_eq!(decoded.apply(&refused).result, answer);
+    let result = state.apply(&refused).result;
+    assert_eq!(result, Err(Rejection::TrackNotFound));
+    assert_eq!(decoded.apply(&refused).result, result);
 }
 
 proptest! {
     #[test]
-    fn any_bytes_decode_or_are_refused(
+    fn decoding_arbitrary_bytes_never_panics(
         mut bytes in prop::collection::vec(any::<u8>(), 0..400),
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -535,7 +537,7 @@ proptest! {
             let index = index.index(snapshot.len());
             snapshot[index] = value;
         }
-        // A damaged snapshot that still decodes is a state like any other: it hashes and encodes.
+        // A corrupt snapshot that decodes must also hash and encode without a panic.
         if let Ok(state) = decode_snapshot(&snapshot) {
             let _ = (state_hash(&state), encode_snapshot(&state));
         }

@@ -49,15 +49,16 @@ impl Refusal {
 #[derive(Clone, Debug)]
 pub struct ConnectionLimiter {
     limits: Arc<ConnectionLimits>,
-    /// Shared by the port and its connections. Locked briefly when a connection or request starts
-    /// or ends.
+    /// Connection counts and eviction queue, shared by the port and its connections. Locked briefly
+    /// when a connection or request starts or ends.
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default, Debug)]
 struct State {
     open: usize,
-    /// Per-address counts. Exempt addresses have no entry.
+    /// Connection counts per client address. Addresses exempt from the per-address limit have no
+    /// entry.
     addresses: HashMap<IpAddr, Address>,
     /// Connections without an active request, longest idle first.
     idle: BTreeMap<u64, IdleConnection>,
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn acquire_fails_while_too_many_evicted_connections_are_open() {
+    fn new_connection_is_refused_while_too_many_evicted_connections_are_still_open() {
         let limiter = limiter(1, 0);
         let mut held = Vec::new();
         while let Ok(permit) = acquire(&limiter, "10.0.0.1") {

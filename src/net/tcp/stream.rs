@@ -37,9 +37,9 @@ pub struct StreamConfig {
     pub idle_timeout: Option<Duration>,
     /// Timeout for a write that blocks because the client does not read.
     pub write_timeout: Duration,
-    /// Whether to set `TCP_QUICKACK` after reads, which avoids ACK delays of up to 40 ms. SDKs on
-    /// LiveKit's Rust core use Nagle's algorithm, and lose a buffered message if they close before
-    /// the ACK.
+    /// Whether to set `TCP_QUICKACK` after reads, which avoids ACK delays of up to 40 ms. LiveKit's
+    /// Rust-based SDKs use Nagle's algorithm, so they buffer a message until the previous one is
+    /// acknowledged. They lose that message if they close first.
     pub quick_ack: bool,
 }
 
@@ -54,7 +54,7 @@ pub struct Activity {
     /// Time of the last activity, in milliseconds since `opened_at`.
     last: AtomicU64,
     phase: AtomicU64,
-    /// Gauge of open connections. It includes sockets that have moved to a shard.
+    /// Gauge of open connections. It includes connections handed over to a media shard.
     open: IntGauge,
 }
 
@@ -109,7 +109,8 @@ impl Activity {
         }
     }
 
-    /// When the phase began, or the client last read something while idle.
+    /// Returns the time of the last activity: the start of the current phase or, in the idle phase,
+    /// the client's last read.
     #[must_use]
     pub fn last(&self) -> Instant {
         self.opened_at + Duration::from_millis(self.last.load(Ordering::Relaxed))
@@ -134,7 +135,7 @@ pub struct Stream {
     /// Time of the last successful read.
     last_read: Option<Instant>,
     read_timer: Option<Pin<Box<Sleep>>>,
-    /// Bytes were read, and no write has carried their acknowledgement since.
+    /// Whether bytes were read since the last write, so that their TCP ACK may still be delayed.
     owes_ack: bool,
     /// Time since which writes have been blocked.
     blocked_since: Option<Instant>,
@@ -298,8 +299,8 @@ impl Stream {
     }
 }
 
-/// Becomes ready at `due`. The timer is reset only when it fires early, because `due` changes with
-/// every read.
+/// Returns `Ready` once `due` has passed. `due` advances with every read, so the timer is re-armed
+/// lazily: only when it fires before `due`.
 fn poll_until(
     timer: &mut Option<Pin<Box<Sleep>>>,
     due: Instant,
@@ -332,7 +333,7 @@ impl AsyncRead for Stream {
             }
             Poll::Pending => {
                 if std::mem::take(&mut self.owes_ack) {
-                    // A failure only delays the ACK.
+                    // Ignore errors, because without `TCP_QUICKACK` the ACK is merely delayed.
                     #[cfg(target_os = "linux")]
                     let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
                 }

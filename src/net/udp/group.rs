@@ -97,8 +97,8 @@ impl Groups {
     }
 }
 
-/// Hashes IP and port, since many clients can share one IP. The hash is unkeyed, because each
-/// collision costs an attacker a connection.
+/// Hashes IP and port, since many clients can share one IP. The hash needs no secret key, because
+/// an attacker must establish a connection for each colliding address.
 fn hash(address: SocketAddr) -> u64 {
     let ip = match address.ip() {
         IpAddr::V4(ip) => u64::from(u32::from(ip)),
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_preserve_order_per_destination() {
+    fn grouping_preserves_datagram_order_per_destination() {
         let mut groups = Groups::default();
         for round in 0..3 {
             let ports: Vec<u16> = (0..500)
@@ -153,7 +153,7 @@ mod tests {
 
     /// Clients behind one NAT must not collide in the hash table.
     #[test]
-    fn hash_spreads_ports_of_one_ip() {
+    fn hash_spreads_ports_of_one_ip_across_buckets() {
         for ip in ["10.0.0.1", "2001:db8::1"] {
             let ip: IpAddr = ip.parse().expect("an address");
             let slots: std::collections::HashSet<u64> = (30_000..30_500)

@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 
 use super::{canonical, is_transient, set_option};
 
-/// Maximum messages per `recvmmsg` call. Each takes 64 kB, and more gave no measurable gain.
+/// Maximum messages per `recvmmsg` call. Each message needs a 64 kB buffer, and larger batches were
+/// not measurably faster.
 const MESSAGES: usize = 32;
-/// Messages per `recvmmsg` call under light load, where initializing unused headers only costs
-/// cache misses.
+/// Number of messages per `recvmmsg` call under light load. A small batch avoids the cache misses
+/// of initializing headers that stay unused.
 const MESSAGES_FEW: usize = 4;
 /// Buffer size per message with GRO.
 const GRO_BYTES_MAX: usize = 65_536;

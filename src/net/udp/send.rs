@@ -66,7 +66,7 @@ pub(super) fn never_fragment(socket: &impl AsRawFd, is_ipv6: bool) {
 pub(super) struct Sender {
     is_ipv6: bool,
     segments: bool,
-    /// The kernel has no `sendmmsg`.
+    /// Whether each datagram needs its own system call, because the kernel lacks `sendmmsg`.
     single: bool,
     groups: Groups,
     messages: Vec<Message>,
@@ -469,7 +469,7 @@ mod tests {
 
     /// Batches datagrams of the given sizes for one destination. Returns the datagram count of each
     /// message.
-    fn runs(sizes: &[usize]) -> Vec<usize> {
+    fn message_lengths(sizes: &[usize]) -> Vec<usize> {
         let mut queue = TransmitQueue::new(256);
         let to = SocketAddr::from(([127, 0, 0, 1], 9));
         for size in sizes {
@@ -491,10 +491,10 @@ mod tests {
 
     #[test]
     fn gso_segments_have_equal_size_except_the_last() {
-        assert_eq!(runs(&[100, 100, 100]), [3]);
-        assert_eq!(runs(&[100, 100, 50, 50, 50, 60]), [3, 2, 1]);
-        assert_eq!(runs(&[50, 100, 100, 20, 100]), [1, 3, 1]);
-        assert_eq!(runs(&[1200; 120]), [54, 54, 12]);
-        assert_eq!(runs(&[1472; 50]), [44, 6]);
+        assert_eq!(message_lengths(&[100, 100, 100]), [3]);
+        assert_eq!(message_lengths(&[100, 100, 50, 50, 50, 60]), [3, 2, 1]);
+        assert_eq!(message_lengths(&[50, 100, 100, 20, 100]), [1, 3, 1]);
+        assert_eq!(message_lengths(&[1200; 120]), [54, 54, 12]);
+        assert_eq!(message_lengths(&[1472; 50]), [44, 6]);
     }
 }

@@ -1,8 +1,9 @@
-//! Steers routine RTCP receiver reports to a second socket on the same port.
+//! Steers routine RTCP receiver reports, those without a NACK, PLI or FIR, to a second socket on
+//! the same port.
 //!
-//! The sockets form an `SO_REUSEPORT` group, and a classic BPF program picks one per datagram
-//! (socket(7)). That needs no privilege. SRTCP encrypts everything after the first header (RFC 3711
-//! §3.4), so the program classifies compound packets by length.
+//! The sockets form an `SO_REUSEPORT` group, and a classic BPF program picks the socket for each
+//! datagram (socket(7)). That needs no privilege. SRTCP encrypts everything after the first header
+//! (RFC 3711 §3.4), so the program classifies compound packets by length.
 
 use std::io;
 use std::net::UdpSocket;
@@ -18,14 +19,15 @@ use super::set_option;
 /// Mask for the version and packet type in the first two bytes of RTCP (RFC 3550 §6.4.2).
 const VERSION_AND_TYPE: u32 = 0xc0ff;
 const RECEIVER_REPORT: u32 = 0x8000 | 201;
-/// RTCP length field of a report with the maximum of 31 blocks. Longer datagrams could fill the
-/// report socket's buffer.
+/// Largest RTCP length field, in 32-bit words, that is steered to the report socket: a receiver
+/// report with 31 blocks. Longer datagrams could fill that socket's buffer.
 const WORDS_MAX: u32 = 1 + 31 * 6;
-/// Bytes that may follow a routine report: none, or a REMB for one or two streams. A PLI has 12
-/// bytes and a FIR 20. A NACK with three or four entries is misclassified as routine.
-const ROUTINE: [u32; 3] = [0, 24, 28];
+/// Numbers of bytes that may follow the receiver report in a non-urgent compound packet: nothing,
+/// or a REMB for one or two streams. A PLI (12 bytes) or FIR (20 bytes) does not match. A NACK with
+/// three or four entries has a REMB's length, so it is misclassified.
+const ROUTINE_SUFFIX_BYTES: [u32; 3] = [0, 24, 28];
 /// Bytes of SRTCP's index and tag, with AES-GCM and with HMAC-SHA1.
-const TRAILERS: [u32; 2] = [20, 14];
+const SRTCP_TRAILER_BYTES: [u32; 2] = [20, 14];
 /// Socket indices in the `SO_REUSEPORT` group, in bind order.
 const MAIN: u32 = 0;
 const REPORTS: u32 = 1;
@@ -33,7 +35,8 @@ const REPORTS: u32 = 1;
 /// Builds the BPF program, which runs on the UDP payload. An out-of-bounds read selects socket 0,
 /// [`MAIN`].
 fn program() -> Vec<sock_filter> {
-    // A comparison skips `jt` instructions if it holds, and `jf` if not.
+    // Builds a BPF jump, which skips `jt` instructions if its condition is true, and `jf`
+    // otherwise.
     let jump = |code: u32, k, jt, jf| {
         let code = code as u16;
         sock_filter { code, jt, jf, k }
@@ -54,8 +57,8 @@ fn program() -> Vec<sock_filter> {
         step(BPF_LD | BPF_LEN, 0),
         step(BPF_ALU | BPF_SUB | BPF_X, 0),
     ];
-    for trailer in TRAILERS {
-        for trailing in ROUTINE {
+    for trailer in SRTCP_TRAILER_BYTES {
+        for trailing in ROUTINE_SUFFIX_BYTES {
             program.push(jump(BPF_JMP | BPF_JEQ, trailing + trailer, 0, 1));
             program.push(step(BPF_RET, REPORTS));
         }
@@ -64,9 +67,11 @@ fn program() -> Vec<sock_filter> {
     program
 }
 
-/// Binds `reports` to the address of `main`. After an error the caller must close `reports`.
+/// Binds `reports` to the address of `main`, and steers RTCP receiver reports to it. After an error
+/// the caller must close `reports`.
 ///
-/// Every node binds its main socket without `SO_REUSEPORT`, so a second node still finds the port taken.
+/// A second node on this host still cannot bind the port, because nodes bind their main socket
+/// without `SO_REUSEPORT`.
 pub(super) fn divert_reports(main: &UdpSocket, reports: &Socket) -> io::Result<()> {
     let main = SockRef::from(main);
     reports.set_reuse_address(main.reuse_address()?)?;

@@ -34,7 +34,7 @@ fn drain(socket: &mut Socket, expected: usize) -> Vec<(SocketAddr, Vec<u8>)> {
 }
 
 #[test]
-fn wait_returns_on_datagram_wake_up_or_timeout() {
+fn socket_wait_ends_on_a_datagram_or_a_wakeup_or_a_timeout() {
     for offload in ALL {
         let (mut left, waker, to) = bind("127.0.0.1:0", offload);
         let right = UdpSocket::bind("127.0.0.1:0").expect("bind");
@@ -62,7 +62,7 @@ fn wait_returns_on_datagram_wake_up_or_timeout() {
 }
 
 #[test]
-fn no_wake_up_is_lost() {
+fn concurrent_socket_wakeups_are_never_lost() {
     let (mut socket, waker, _) = bind("127.0.0.1:0", Offload::Segments);
     let (orders, waiting) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
@@ -125,7 +125,7 @@ fn queued_datagrams_arrive_intact_and_in_order_per_destination() {
 }
 
 #[test]
-fn receive_resumes_after_the_handler_stops_early() {
+fn remaining_datagrams_are_delivered_after_the_handler_stops_early() {
     for offload in ALL {
         let (mut sender, _, _) = bind("127.0.0.1:0", offload);
         let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
@@ -271,7 +271,7 @@ fn secondary_socket_sends_and_receives_only_for_its_address() {
 }
 
 #[test]
-fn send_while_drops_the_batch_when_fenced() {
+fn queued_datagrams_are_dropped_when_sending_is_not_permitted() {
     for offload in ALL {
         let (mut sender, _, _) = bind("127.0.0.1:0", offload);
         let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
@@ -288,7 +288,7 @@ fn send_while_drops_the_batch_when_fenced() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn only_routine_receiver_reports_reach_the_report_socket() {
+fn only_non_urgent_receiver_reports_are_steered_to_the_report_socket() {
     // Builds an RTCP packet with length field `words`, followed by `trailing` bytes.
     let packet = |first: u8, kind: u8, words: u8, trailing: usize| {
         let mut bytes = vec![first, kind, 0, words];

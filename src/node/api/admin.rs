@@ -1,12 +1,11 @@
-//! The gRPC admin service: what operators see of a cluster and tell it to do.
+//! The gRPC admin service, with which operators inspect and manage a cluster.
 //!
 //! ```text
-//! flotilla admin, grpcurl ═ admin port ─ gate (token) ─ service ─┬─ group: reads, feed, commands
+//! flotilla admin, grpcurl ═ admin port ─ auth (token) ─ service ─┬─ group: reads, feed, commands
 //!                                                                └─ shards: counters of relays
 //! ```
-//! [`crate::run`] makes an [`AdminContext`] and lets [`serve`] have a port of its own, with server
-//! reflection and the standard health service beside. No state is kept here: answers come from the
-//! group's state and carry the place in the log they were taken at.
+//! [`serve`] runs it on its own port, with server reflection and the standard health service.
+//! Responses come from the replicated state and carry their log position.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -25,7 +24,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tracing::info;
 
-use self::auth::Gate;
+use self::auth::TokenInterceptor;
 use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
 use crate::mesh::Mesh;
@@ -56,75 +55,75 @@ pub mod proto {
     tonic::include_proto!("flotilla.admin.v1");
 }
 
-/// `proto/admin.proto`, compiled: what reflection serves.
+/// The compiled descriptors of `proto/admin.proto`, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/admin.bin"));
 
-/// Largest request; the longest field is a room's name or a metadata-sized token of a page.
+/// Maximum request size in bytes. The longest fields are room names and page tokens.
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
-/// Longest call, streams not counted: above every deadline of the group.
-const CALL_MAX: Duration = Duration::from_secs(90);
-/// Calls at once on one connection.
-const CALLS_PER_CONNECTION_MAX: usize = 64;
-/// How often idle connections are checked, so that watchers that vanished are noticed.
+/// Timeout for unary RPCs. It exceeds the timeout of every Raft operation.
+const RPC_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum number of concurrent RPCs on one connection.
+const RPCS_PER_CONNECTION_MAX: usize = 64;
+/// HTTP/2 keepalive interval. Keepalives detect dead clients of watch streams.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// How often the health service is told how the group is.
+/// Interval between updates of the gRPC health status.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long calls under way may take when the port closes.
+/// Grace period for in-flight RPCs at shutdown.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// Gives the counters of this node's media engines, one [`Stats`] per shard that answers.
+/// Callback that returns one [`Stats`] for each responsive shard.
 pub type MediaStats = Arc<dyn Fn() -> StatsFuture + Send + Sync>;
 
-/// What [`MediaStats`] returns.
+/// The future returned by [`MediaStats`].
 pub type StatsFuture = Pin<Box<dyn Future<Output = Vec<Stats>> + Send>>;
 
-/// What the admin service needs of its node.
+/// The node's components that the admin service uses.
 #[derive(Clone)]
 pub struct AdminContext {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The region's group.
+    /// The region's Raft group.
     pub group: Group,
     /// Links to other nodes.
     pub mesh: Mesh,
     /// The media engines' counters.
     pub media: MediaStats,
-    /// The paths of participants, at any node.
+    /// Looks up participants' media paths on any node.
     pub paths: PathService,
-    /// Who was taken over.
+    /// History of recent takeovers.
     pub takeovers: History,
 }
 
-/// Who may call.
+/// Authentication settings of the admin port.
 #[derive(Clone, Default)]
 pub struct AdminAccess {
-    /// Token that calls must carry. Needed also with TLS if set.
+    /// Bearer token. If set, every admin RPC must carry it, even over TLS.
     pub token: Option<String>,
-    /// TLS of the port.
+    /// TLS settings, or `None` to serve plaintext.
     pub tls: Option<AdminTls>,
 }
 
-/// TLS of the admin port, all of it PEM.
+/// TLS settings of the admin port, PEM-encoded.
 #[derive(Clone)]
 pub struct AdminTls {
     /// Certificate chain.
     pub certificate: String,
     /// Private key.
     pub key: String,
-    /// Authority whose certificates callers must show; `None`: callers need no certificate.
+    /// CA for client certificates. `None` disables client authentication.
     pub client_authority: Option<String>,
 }
 
 /// Why the admin port is not served.
 #[derive(Debug, Error)]
 pub enum AdminError {
-    /// Anybody who reaches the port could do anything.
+    /// The port is reachable from other hosts without authentication.
     #[error(
         "the admin port {address} is open to other hosts: set `admin.token`, or \
          `admin.tls.client_ca_file`, or bind it to a loopback address"
     )]
     Unprotected {
-        /// Where it listens.
+        /// The listening address.
         address: std::net::SocketAddr,
     },
     /// The certificate, the key or the connection cannot be used.
@@ -133,16 +132,16 @@ pub enum AdminError {
     /// The listener has no address.
     #[error("the admin port cannot be served: {0}")]
     Listener(#[from] std::io::Error),
-    /// The service's description cannot be used.
+    /// The reflection descriptors are invalid.
     #[error("the admin service's description: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
 }
 
-/// Serves the admin port until `stopped` resolves; then watch streams end and calls under way get a
-/// moment.
+/// Serves the admin port until `stopped` resolves. Watch streams then end, and in-flight calls get
+/// a grace period.
 ///
 /// # Errors
-/// The port would be open to everybody, or cannot be served.
+/// Fails if the port would be public without authentication, or cannot be served.
 pub async fn serve(
     port: Port,
     context: AdminContext,
@@ -152,20 +151,20 @@ pub async fn serve(
     let address = port.address()?;
     check_access(address, &access)?;
     let (stop, stopping) = watch::channel(false);
-    let gate = Gate::new(access.token.as_deref());
+    let auth = TokenInterceptor::new(access.token.as_deref());
     let (health, health_service) = tonic_health::server::health_reporter();
     let group = context.group.clone();
-    // Before the first call can ask.
-    tell_health(&health, status(&group)).await;
+    // Set the health status before the first call arrives.
+    set_health(&health, status(&group)).await;
     let admin = AdminServer::new(AdminService::new(context, stopping))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     let (v1, v1alpha) = (reflection().build_v1()?, reflection().build_v1alpha()?);
     let incoming = port.into_incoming();
     let (begin_stop, begun) = oneshot::channel::<()>();
     let serving = server(access.tls)?
-        .add_service(InterceptedService::new(admin, gate.clone()))
-        .add_service(InterceptedService::new(v1, gate.clone()))
-        .add_service(InterceptedService::new(v1alpha, gate))
+        .add_service(InterceptedService::new(admin, auth.clone()))
+        .add_service(InterceptedService::new(v1, auth.clone()))
+        .add_service(InterceptedService::new(v1alpha, auth))
         .add_service(health_service)
         .serve_with_incoming_shutdown(incoming, async {
             let _ = begun.await;
@@ -197,9 +196,9 @@ fn check_access(address: std::net::SocketAddr, access: &AdminAccess) -> Result<(
 
 fn server(tls: Option<AdminTls>) -> Result<Server, AdminError> {
     let mut server = Server::builder()
-        .timeout(CALL_MAX)
-        .concurrency_limit_per_connection(CALLS_PER_CONNECTION_MAX)
-        .max_concurrent_streams(CALLS_PER_CONNECTION_MAX as u32)
+        .timeout(RPC_TIMEOUT)
+        .concurrency_limit_per_connection(RPCS_PER_CONNECTION_MAX)
+        .max_concurrent_streams(RPCS_PER_CONNECTION_MAX as u32)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE));
     if let Some(tls) = tls {
@@ -226,12 +225,12 @@ fn status(group: &Group) -> ServingStatus {
     }
 }
 
-async fn tell_health(health: &HealthReporter, status: ServingStatus) {
+async fn set_health(health: &HealthReporter, status: ServingStatus) {
     health.set_service_status("", status).await;
     health.set_service_status(service::NAME, status).await;
 }
 
-/// The node is healthy for administration as long as its group runs here.
+/// Reports the service as healthy while the local Raft group runs.
 async fn report_health(health: &HealthReporter, group: &Group) -> std::convert::Infallible {
     let mut interval = tokio::time::interval(HEALTH_INTERVAL);
     let mut before = None;
@@ -239,7 +238,7 @@ async fn report_health(health: &HealthReporter, group: &Group) -> std::convert::
         interval.tick().await;
         let status = status(group);
         if before != Some(status) {
-            tell_health(health, status).await;
+            set_health(health, status).await;
             before = Some(status);
         }
     }

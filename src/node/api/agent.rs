@@ -31,15 +31,15 @@ use crate::clock::wall_clock_ms;
 use crate::inbox::connection::close;
 use crate::proposal::new_request;
 
-/// For the registration, as with LiveKit, and for each write.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// A worker that is silent for this long gets a ping.
+/// Timeout for a worker's registration, as in LiveKit, and for each write.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idle time after which the server pings a worker.
 const PING_AFTER: Duration = Duration::from_secs(5);
-/// Pings without an answer after which the connection ends.
+/// Number of unanswered pings after which the server closes a worker's connection.
 const PINGS_MAX: u32 = 2;
-/// Least time between two entries about one worker's load.
+/// Minimum interval between log entries about one worker's load.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Reports of one worker that may wait for the log, and for how long each.
+/// Maximum number of a worker's job reports that may await their Raft commit.
 const REPORTS_MAX: usize = 10_000;
 const REPORT_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -92,7 +92,8 @@ pub(super) async fn open(
 struct WorkerTask {
     shared: Arc<Shared>,
     socket: WebSocket,
-    /// Proposals and their replies. A job in an unreachable region must not hold up the others.
+    /// In-flight proposals of job reports, each yielding an optional reply for the worker. They run
+    /// concurrently, so that an unreachable region delays only its own jobs.
     reports: JoinSet<Result<Option<Box<Message>>, ProposeError>>,
 }
 
@@ -106,7 +107,8 @@ impl WorkerTask {
             }
             Err(error) => {
                 warn!(error = format!("{error:#}"), "a worker could not register");
-                // Python workers reconnect without a pause if the upgrade has succeeded.
+                // Delay the close: Python workers reconnect without backoff after a successful
+                // WebSocket upgrade.
                 sleep(LOAD_INTERVAL).await;
                 error
             }
@@ -120,8 +122,8 @@ impl WorkerTask {
         } = self;
         let closing = async move { close(&mut socket, close_code::ERROR, &reason).await };
         let removing = async {
-            // A job's last report counts only while the log has its worker.
-            let _ = timeout(PATIENCE, reports.join_all()).await;
+            // Commit the pending job reports first: reports from a removed worker have no effect.
+            let _ = timeout(WORKER_TIMEOUT, reports.join_all()).await;
             remove(&shared, id).await;
         };
         tokio::join!(closing, removing);
@@ -135,7 +137,7 @@ impl WorkerTask {
                 }
             }
         };
-        let first = timeout(PATIENCE, first)
+        let first = timeout(WORKER_TIMEOUT, first)
             .await
             .ok()
             .context("no registration within 10 s")??;
@@ -159,7 +161,8 @@ impl WorkerTask {
             pool: session.pool.clone(),
             load: Load::default(),
         };
-        // Other regions must know the worker before it claims their jobs.
+        // Replicate the registration: other regions must know the worker before it can accept their
+        // jobs.
         sessions
             .remote
             .propose(new_request(), AgentCommand::AddWorker(id, worker).into())
@@ -189,17 +192,18 @@ impl WorkerTask {
                     let now = UnixMillis(wall_clock_ms());
                     let steps = decode(frame)?.map(|message| session.handle(now, &group.state(), message));
                     for step in steps.unwrap_or_default() {
-                        self.carry_out(step).await?;
+                        self.execute(step).await?;
                     }
                     (ping_at, pings) = (Instant::now() + PING_AFTER, 0);
                 }
-                // After an error, the worker names its jobs again on its next connection.
+                // A failed proposal closes the connection. The worker reports its jobs again when
+                // it reconnects.
                 Some(reply) = self.reports.join_next() => if let Some(reply) = reply?? {
                     self.send(*reply).await?;
                 },
                 () = group.wait_for(|state| session.has_job_changes(state) || !state.agents.workers.contains_key(&session.id)) => {}
                 Some(load) = async { let load = load?; sleep_until(load_at).await; Some(load) } => {
-                    // The next turn tries again.
+                    // Ignore a failed load update: a later loop iteration proposes it again.
                     let _ = group.propose(new_request(), load.into()).await;
                     load_at = Instant::now() + LOAD_INTERVAL;
                 }
@@ -212,7 +216,7 @@ impl WorkerTask {
         }
     }
 
-    async fn carry_out(&mut self, step: Step) -> anyhow::Result<()> {
+    async fn execute(&mut self, step: Step) -> anyhow::Result<()> {
         match step {
             Step::Send(message) => self.send(*message).await?,
             Step::Propose {
@@ -250,7 +254,7 @@ impl WorkerTask {
     }
 
     async fn write(&mut self, frame: Frame) -> anyhow::Result<()> {
-        Ok(timeout(PATIENCE, self.socket.send(frame))
+        Ok(timeout(WORKER_TIMEOUT, self.socket.send(frame))
             .await
             .ok()
             .context("the worker does not read")??)
@@ -266,7 +270,7 @@ fn decode(frame: Option<Result<Frame, axum::Error>>) -> anyhow::Result<Option<Wo
     }
 }
 
-/// Proposes a report in the region that schedules its job.
+/// Proposes a worker's job report in the region that schedules the job.
 async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<(), ProposeError> {
     let (mut request, began) = (new_request(), Instant::now());
     loop {
@@ -286,9 +290,9 @@ async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<()
                 .map(drop)
         };
         match result {
-            // That region may not have imported the worker yet.
+            // Retry: the job's region may not have replicated the worker's registration yet.
             Err(ProposeError::Rejected(Rejection::StaleSession))
-                if is_remote && is_claim && began.elapsed() < PATIENCE =>
+                if is_remote && is_claim && began.elapsed() < WORKER_TIMEOUT =>
             {
                 request = new_request()
             }
@@ -300,7 +304,8 @@ async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<()
     }
 }
 
-/// Also after a registration that has timed out, because the log may have it.
+/// Removes a worker from the log. Also needed after a timed-out registration, which may have
+/// committed.
 async fn remove(shared: &Shared, id: WorkerId) {
     let command = Command::from(AgentCommand::RemoveWorker(id));
     while let Err(error) = shared.group.propose(new_request(), command.clone()).await

@@ -1,4 +1,4 @@
-//! Reads the body of a request: bounded in bytes and time, and in memory for all clients together.
+//! Reads request bodies, with limits on size, time and total memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use tokio::time::Instant;
 
 use crate::telemetry::Metrics;
 
-/// Slowest sender that is waited for, in bytes per second.
+/// Minimum upload rate, in bytes per second.
 const RATE_MIN: usize = 8 * 1024;
 
-/// Bytes of a refused request's body that are read.
-const DISCARDED_MAX: usize = 64 * 1024;
-/// How long they may take.
-const DISCARD_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of bytes drained from a refused request's body.
+const DRAIN_BYTES_MAX: usize = 64 * 1024;
+/// Timeout for draining a refused request's body.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads the body of a refused request away while the response leaves. If the body is short, the client can use its
-/// connection again; otherwise the connection closes.
+/// Drains a refused request's body in the background. The connection stays reusable if the body is
+/// short, and closes otherwise.
 pub fn discard(body: Body) {
     let reading = async {
-        let (mut parts, mut left) = (body.into_data_stream(), DISCARDED_MAX);
+        let (mut parts, mut left) = (body.into_data_stream(), DRAIN_BYTES_MAX);
         while let Some(Ok(part)) = parts.next().await {
             match left.checked_sub(part.len()) {
                 Some(rest) => left = rest,
@@ -32,17 +32,17 @@ pub fn discard(body: Body) {
             }
         }
     };
-    tokio::spawn(tokio::time::timeout(DISCARD_MAX, reading));
+    tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, reading));
 }
 
-/// Bounds of bodies.
+/// Reads request bodies within the configured limits.
 #[derive(Clone)]
 pub struct Bodies {
-    /// Largest one.
+    /// Maximum body size in bytes.
     bytes_max: usize,
-    /// Longest pause.
-    pause_max: Duration,
-    /// For all that are being received.
+    /// Maximum time between two chunks of a request body.
+    read_timeout: Duration,
+    /// Memory budget shared by all bodies being received.
     memory: Budget,
     metrics: Arc<Metrics>,
 }
@@ -50,13 +50,13 @@ pub struct Bodies {
 /// Why a body was not read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum BodyError {
-    /// It has more bytes than allowed.
+    /// The body exceeds the size limit.
     #[error("the request body is larger than {0} bytes (limit.max_api_request_body_size)")]
     TooLarge(usize),
-    /// It pauses, or trickles.
+    /// The upload stalled or fell below the minimum rate.
     #[error("the request body took too long to arrive")]
     TooSlow,
-    /// Other clients send so much at present.
+    /// The shared memory budget is exhausted.
     #[error("this node receives too many large requests at present; try again")]
     NoMemory,
     /// The connection broke.
@@ -76,7 +76,7 @@ impl BodyError {
 }
 
 impl Bodies {
-    /// Bounds as configured; `memory` is shared with the headers of requests.
+    /// Creates a body reader with the configured limits. Request headers share the `memory` budget.
     #[must_use]
     pub fn new(config: &Config, memory: Budget, metrics: Arc<Metrics>) -> Self {
         let bytes_max = config.cluster.limit.max_api_request_body_size;
@@ -86,16 +86,16 @@ impl Bodies {
             } else {
                 bytes_max
             },
-            pause_max: config.limit.request_timeout,
+            read_timeout: config.limit.request_timeout,
             memory,
             metrics,
         }
     }
 
-    /// The whole body, and its share of the memory: keep it for as long as the bytes.
+    /// Returns the whole body and its memory reservation, which must live as long as the bytes.
     ///
     /// # Errors
-    /// Why it was given up; also counted.
+    /// Fails if a limit is exceeded or the connection breaks. Failures are counted in the metrics.
     pub async fn read(&self, body: Body) -> Result<(Vec<u8>, Share), BodyError> {
         let read = self.read_all(body).await;
         if let Err(error) = &read {
@@ -112,8 +112,8 @@ impl Bodies {
         let (mut bytes, mut memory) = (Vec::new(), self.memory.share());
         let mut parts = body.into_data_stream();
         loop {
-            let allowed = Duration::from_secs((bytes.len() / RATE_MIN) as u64) + self.pause_max;
-            let due = (begun + allowed).min(Instant::now() + self.pause_max);
+            let allowed = Duration::from_secs((bytes.len() / RATE_MIN) as u64) + self.read_timeout;
+            let due = (begun + allowed).min(Instant::now() + self.read_timeout);
             let part = match tokio::time::timeout_at(due, parts.next()).await {
                 Ok(Some(part)) => part.map_err(|_| BodyError::Broken)?,
                 Ok(None) => return Ok((bytes, memory)),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bodies_are_bounded_in_bytes_time_and_memory() {
+    async fn request_bodies_are_limited_in_size_upload_time_and_memory() {
         let memory = Budget::new(1500);
         let bodies = bodies(&memory);
         let quick = Duration::from_millis(1);
@@ -171,7 +171,7 @@ mod tests {
             refused(parts(1, Duration::from_secs(3))).await,
             BodyError::TooSlow
         );
-        // No pause is too long here, but the whole would go on for ever.
+        // Each pause is within the limit, but the overall rate is too low.
         assert_eq!(
             refused(parts(9, Duration::from_secs(1))).await,
             BodyError::TooSlow

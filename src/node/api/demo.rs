@@ -1,5 +1,5 @@
-//! The demo page, embedded at build time, and what it asks: a token, the state of the cluster, and
-//! in demo mode the end of a node. Served only where `demo.enabled` is set, as nothing here asks for a token.
+//! The embedded demo page and its API: tokens, cluster state and, in demo mode, killing a node. The
+//! API is unauthenticated, so it needs `demo.enabled`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,16 +26,16 @@ mod files {
     include!(concat!(env!("OUT_DIR"), "/page.rs"));
 }
 
-/// How long a token of the demo page lives.
-const TOKEN_LIFE: Duration = Duration::from_secs(6 * 3600);
-/// A node that was silent for longer is shown as dead.
-const SILENT_MAX: Duration = Duration::from_millis(1500);
-/// Takeovers told to the page, the latest.
-const TAKEOVERS_SHOWN: usize = 50;
+/// Lifetime of the access tokens issued to the demo page.
+const TOKEN_TTL: Duration = Duration::from_secs(6 * 3600);
+/// Time without a response after which the demo page shows a node as dead.
+const LIVENESS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum number of recent takeovers sent to the page.
+const TAKEOVERS_LISTED_MAX: usize = 50;
 const NOT_BUILT: &str = "<!doctype html><title>Flotilla</title><p>The demo page is not part of this binary. \
     Build it with <code>make page</code> (npm is needed), then build the binary again.";
 
-/// Nothing unless `demo.enabled` is set.
+/// Returns the demo routes, or an empty router unless `demo.enabled` is set.
 pub(super) fn routes(shared: &Arc<Shared>) -> Router<Arc<Shared>> {
     if !shared.config.demo {
         return Router::new();
@@ -113,7 +113,7 @@ async fn session(State(shared): State<Arc<Shared>>, Query(query): Query<SessionQ
         sub: query.identity.clone(),
         name: query.identity.clone(),
         nbf: Some(now),
-        exp: Some(now + TOKEN_LIFE.as_secs()),
+        exp: Some(now + TOKEN_TTL.as_secs()),
         video: Some(VideoGrant {
             room_join: true,
             room: query.room.clone(),
@@ -168,12 +168,12 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
                 "region": state.regions.own.as_ref().map(|_| node.region.as_str()),
                 "client_url": node.client_url,
                 "role": role,
-                "alive": shared.mesh.is_alive(node.id, SILENT_MAX),
+                "alive": shared.mesh.is_alive(node.id, LIVENESS_TIMEOUT),
                 "participants": participants,
             })
         })
         .collect();
-    // The page asks any node, and its rows should stay in place.
+    // Sort, so that every node gives the page the same row order.
     nodes.sort_by_key(|node| node["id"].as_u64());
     let takeovers = query.room.as_deref().map_or_else(Vec::new, |room| {
         let name = RoomName(room.to_owned());
@@ -181,7 +181,10 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
         let recent = shared.takeovers.list(None).into_iter().rev();
         let of_room = recent.filter(|takeover| takeover.room == name);
         let view = |takeover: TakeoverRecord| takeover_view(&takeover, present);
-        of_room.filter_map(view).take(TAKEOVERS_SHOWN).collect()
+        of_room
+            .filter_map(view)
+            .take(TAKEOVERS_LISTED_MAX)
+            .collect()
     });
     let room = query
         .room
@@ -229,7 +232,7 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
     .into_response()
 }
 
-/// What this node knows of a takeover; nothing if the participant has left since.
+/// Returns a takeover as JSON, or `None` if the participant is hidden or has left.
 fn takeover_view(takeover: &TakeoverRecord, room: Option<&Arc<Room>>) -> Option<Value> {
     let mut present = room?.participants.values();
     let participant = present
@@ -257,7 +260,7 @@ struct KillQuery {
 async fn kill(State(shared): State<Arc<Shared>>, Query(query): Query<KillQuery>) -> Response {
     let node = NodeId(query.node);
     if node == shared.node {
-        // Answered first, so that the page hears of it.
+        // Delay the crash, so that the response reaches the page.
         tokio::spawn(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             crate::mesh::crash();

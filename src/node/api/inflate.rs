@@ -1,9 +1,8 @@
-//! Compressed WebSocket messages (`permessage-deflate`, RFC 7692), which LiveKit's server takes as well.
+//! Decompresses WebSocket messages (`permessage-deflate`, RFC 7692), which LiveKit also accepts.
 //!
-//! The WebSocket library has no extensions. [`Inflated`] reads the connection below the library and hands it
-//! each compressed message as an ordinary frame. It starts once the handler of the upgrade has accepted the
-//! client's offer ([`Compression::agree`]); before that, it changes nothing. Responses are not compressed: the
-//! extension leaves that to the sender.
+//! The WebSocket library has no extensions. [`Inflated`] sits below it and turns each compressed
+//! message into an ordinary frame. It is inactive until [`Compression::negotiate`] accepts the
+//! client's offer. Responses stay uncompressed, as the extension allows.
 
 use std::io::{self, Read as _};
 use std::pin::Pin;
@@ -19,18 +18,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 const EXTENSION: &str = "permessage-deflate";
-/// Each message stands alone, so that nothing is kept for a connection between two of them.
-const ANSWER: HeaderValue = HeaderValue::from_static(
+/// The `Sec-WebSocket-Extensions` response value. It disables context takeover (RFC 7692 §7.1.1),
+/// so a connection keeps no deflate state between messages.
+const RESPONSE_HEADER: HeaderValue = HeaderValue::from_static(
     "permessage-deflate; server_no_context_takeover; client_no_context_takeover",
 );
-/// Bytes read at a time.
-const PART: usize = 16 * 1024;
-/// Inflated bytes per second and client. Above it, the connection is read more slowly: a few kilobytes can
-/// inflate to megabytes.
+/// Maximum bytes per read from the connection.
+const READ_BYTES: usize = 16 * 1024;
+/// Maximum decompressed bytes per second for one client. Reads are throttled above this rate,
+/// because a few kilobytes can inflate to megabytes.
 const RATE: f64 = 1024.0 * 1024.0;
-/// How far ahead of that rate a client may be.
+/// Burst tolerance of [`RATE`].
 const BURST: Duration = Duration::from_secs(4);
-/// What RFC 7692 §7.2.2 has the receiver append, and an empty last block.
+/// Bytes appended to a message before inflating it: the suffix of RFC 7692 §7.2.2, then an empty
+/// final deflate block.
 const TAIL: &[u8] = &[0, 0, 0xff, 0xff, 1, 0, 0, 0xff, 0xff];
 
 const FINAL: u8 = 0x80;
@@ -39,25 +40,26 @@ const OPCODE: u8 = 0x0f;
 const CLOSE: u8 = 8;
 const MASKED: u8 = 0x80;
 
-/// Close codes of RFC 6455 §7.4.1. Size on the wire and after it differ, as with LiveKit's server.
+/// Close codes of RFC 6455 §7.4.1. As in LiveKit, the compressed and inflated size limits have
+/// different codes.
 const INVALID: u16 = 1007;
 const POLICY: u16 = 1008;
 const TOO_LARGE: u16 = 1009;
 
-/// What a connection's client and the handler of its upgrade have agreed on.
+/// A connection's maximum message size after decompression. Unset until compression is negotiated.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Compression(Arc<OnceLock<usize>>);
 
 impl Compression {
-    /// Accepts the client's offer if the response opens a WebSocket. From then on, compressed messages may
-    /// inflate to `bytes_max` bytes.
-    pub(super) fn agree(&self, request: &HeaderMap, response: &mut Response, bytes_max: usize) {
+    /// Accepts the client's `permessage-deflate` offer if the response opens a WebSocket.
+    /// Compressed messages may then inflate to `bytes_max` bytes.
+    pub(super) fn negotiate(&self, request: &HeaderMap, response: &mut Response, bytes_max: usize) {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && is_offered(request)
             && self.0.set(bytes_max).is_ok()
         {
             let headers = response.headers_mut();
-            headers.insert(header::SEC_WEBSOCKET_EXTENSIONS, ANSWER);
+            headers.insert(header::SEC_WEBSOCKET_EXTENSIONS, RESPONSE_HEADER);
         }
     }
 }
@@ -71,7 +73,8 @@ fn is_offered(request: &HeaderMap) -> bool {
     offers.any(is_acceptable)
 }
 
-/// An offer that limits the server's window is declined; clients may make several offers.
+/// Whether a `permessage-deflate` offer has only supported parameters. `server_max_window_bits` is
+/// not supported.
 fn is_acceptable(offer: &str) -> bool {
     let mut parts = offer.split(';').map(str::trim);
     let is_known = |part: &str| {
@@ -86,49 +89,49 @@ fn is_acceptable(offer: &str) -> bool {
     parts.next() == Some(EXTENSION) && parts.all(is_known)
 }
 
-/// A connection whose compressed messages arrive inflated.
+/// A connection wrapper that decompresses incoming WebSocket messages.
 pub(super) struct Inflated<S> {
     inner: S,
-    agreed: Compression,
+    compression: Compression,
     frames: Frames,
-    /// When the inflated bytes so far are within [`RATE`].
-    paid_at: Instant,
+    /// Rate limiter state: the time at which the bytes inflated so far would finish at [`RATE`].
+    within_rate_at: Instant,
     waiting: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Inflated<S> {
-    pub(super) fn new(inner: S, agreed: Compression) -> Self {
+    pub(super) fn new(inner: S, compression: Compression) -> Self {
         Self {
             inner,
-            agreed,
+            compression,
             frames: Frames::default(),
-            paid_at: Instant::now(),
+            within_rate_at: Instant::now(),
             waiting: None,
         }
     }
 
-    fn pay(&mut self, bytes: usize) {
+    fn throttle(&mut self, bytes: usize) {
         let now = Instant::now();
         let cost = Duration::from_secs_f64(bytes as f64 / RATE);
-        self.paid_at = self.paid_at.max(now) + cost;
-        if self.paid_at > now + BURST {
-            self.waiting = Some(Box::pin(sleep_until(self.paid_at - BURST)));
+        self.within_rate_at = self.within_rate_at.max(now) + cost;
+        if self.within_rate_at > now + BURST {
+            self.waiting = Some(Box::pin(sleep_until(self.within_rate_at - BURST)));
         }
     }
 }
 
-/// The frames of one client, on their way to the library.
+/// Rewrites one client's frames for the WebSocket library.
 #[derive(Default)]
 struct Frames {
-    /// Read from the connection.
+    /// Bytes read from the connection.
     input: BytesMut,
-    /// For the library.
+    /// Bytes ready for the WebSocket library.
     output: BytesMut,
-    /// Bytes of the present frame that pass as they are.
-    passing: u64,
-    /// The compressed message that has begun: its opcode and its bytes so far.
+    /// Remaining bytes of the current frame to pass through unchanged.
+    passthrough_bytes: u64,
+    /// The opcode and buffered payload of a partly received compressed message.
     message: Option<(u8, Vec<u8>)>,
-    /// Inflated since it was last asked.
+    /// Inflated bytes not yet charged to the rate limit.
     inflated: usize,
     is_closed: bool,
 }
@@ -137,12 +140,12 @@ struct Header {
     first: u8,
     mask: Option<[u8; 4]>,
     payload: u64,
-    /// Its own bytes.
+    /// Header length in bytes.
     length: usize,
 }
 
 impl Header {
-    /// `None` while it is not complete (RFC 6455 §5.2).
+    /// Parses a frame header (RFC 6455 §5.2). Returns `None` if it is incomplete.
     fn read(bytes: &[u8]) -> Option<Self> {
         let (&[first, second], rest) = bytes.split_first_chunk::<2>()?;
         let (payload, extended) = match second & !MASKED {
@@ -164,25 +167,27 @@ impl Header {
 }
 
 impl Frames {
-    /// Takes what has been read as far as it goes.
+    /// Processes as much buffered input as possible.
     fn advance(&mut self, bytes_max: usize) {
         while !self.is_closed {
-            let passing = self
+            let passthrough_bytes = self
                 .input
                 .len()
-                .min(usize::try_from(self.passing).unwrap_or(usize::MAX));
-            self.output.extend_from_slice(&self.input[..passing]);
-            self.input.advance(passing);
-            self.passing -= passing as u64;
-            let Some(header) = Header::read(&self.input).filter(|_| self.passing == 0) else {
+                .min(usize::try_from(self.passthrough_bytes).unwrap_or(usize::MAX));
+            self.output
+                .extend_from_slice(&self.input[..passthrough_bytes]);
+            self.input.advance(passthrough_bytes);
+            self.passthrough_bytes -= passthrough_bytes as u64;
+            let Some(header) = Header::read(&self.input).filter(|_| self.passthrough_bytes == 0)
+            else {
                 return;
             };
             let opcode = header.first & OPCODE;
             let begins = header.first & COMPRESSED != 0 && (1..CLOSE).contains(&opcode);
-            let goes_on = opcode == 0 && self.message.is_some();
-            if !(begins && self.message.is_none() || goes_on) {
-                // The library refuses what is wrong here.
-                self.passing = header.length as u64 + header.payload;
+            let continues = opcode == 0 && self.message.is_some();
+            if !(begins && self.message.is_none() || continues) {
+                // Pass the frame through. The WebSocket library rejects invalid frames.
+                self.passthrough_bytes = header.length as u64 + header.payload;
                 continue;
             }
             let before = self.message.as_ref().map_or(0, |(_, bytes)| bytes.len());
@@ -227,7 +232,7 @@ impl Frames {
         }
     }
 
-    /// One frame with a mask that changes nothing: without one, the library takes it for a server's.
+    /// Writes one frame with an all-zero mask, because client frames must be masked.
     fn put(&mut self, opcode: u8, payload: &[u8]) {
         self.output
             .extend_from_slice(&[FINAL | opcode, MASKED | 127]);
@@ -237,8 +242,8 @@ impl Frames {
         self.output.extend_from_slice(payload);
     }
 
-    /// Hands the library a close frame as if the client had sent it; the library answers the client with the
-    /// same code.
+    /// Closes the WebSocket by injecting a close frame into the client's input. The WebSocket
+    /// library then sends the client the same close code.
     fn close(&mut self, code: u16, reason: &str) {
         self.is_closed = true;
         self.message = None;
@@ -258,7 +263,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflated<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let Some(bytes_max) = this.agreed.0.get().copied() else {
+        let Some(bytes_max) = this.compression.0.get().copied() else {
             return Pin::new(&mut this.inner).poll_read(context, buffer);
         };
         loop {
@@ -267,7 +272,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflated<S> {
                 let part = output.split_to(output.len().min(buffer.remaining()));
                 buffer.put_slice(&part);
                 if output.is_empty() {
-                    // A large message's memory is not kept for the next one.
+                    // Free the drained buffer, which a large message may have grown.
                     *output = BytesMut::new();
                 }
                 return Poll::Ready(Ok(()));
@@ -276,7 +281,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflated<S> {
                 ready!(waiting.as_mut().poll(context));
                 this.waiting = None;
             }
-            let mut part = [0; PART];
+            let mut part = [0; READ_BYTES];
             let mut part = ReadBuf::new(&mut part);
             ready!(Pin::new(&mut this.inner).poll_read(context, &mut part))?;
             if part.filled().is_empty() {
@@ -289,7 +294,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflated<S> {
             }
             let inflated = std::mem::take(&mut this.frames.inflated);
             if inflated > 0 {
-                this.pay(inflated);
+                this.throttle(inflated);
             }
         }
     }

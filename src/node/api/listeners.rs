@@ -1,11 +1,13 @@
-//! The TCP ports for clients. One port can carry HTTP, TLS, ICE-TCP and TURN; the first bytes tell which.
+//! The TCP ports for clients. One port can carry HTTP, TLS, ICE-TCP and TURN, demultiplexed by the
+//! first bytes.
 //!
 //! ```text
 //! accept ─ PROXY header ─┬─ TLS ─┬─ HTTP ─────────────────────────► router
 //!                        └───────┼─ ICE: check of a known peer ──┬─► that peer's shard
 //!                                └─ TURN: allocation, first data ┘
 //! ```
-//! Handshakes and strangers stay on the threads for clients. See `docs/connectivity.md`.
+//! Handshakes and unauthenticated connections stay on the client runtime. See
+//! `docs/connectivity.md`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ use crate::api;
 use crate::shard::closed::Closed;
 use crate::shard::connection::{Connection, Protocol, Transport};
 use crate::shard::turn::{TurnServer, TurnStep};
-use crate::shard::{Order, ShardHandle};
+use crate::shard::{ShardCommand, ShardHandle};
 use crate::telemetry::Metrics;
 
 mod proxy;
@@ -38,17 +40,18 @@ pub mod turn_udp;
 
 use tls::Certificates;
 
-/// First byte of a TLS handshake (RFC 8446 §5.1). Frames of ICE and TURN begin lower, and HTTP higher.
+/// First byte of a TLS handshake (RFC 8446 §5.1). The first byte of ICE-TCP and TURN is lower, and
+/// that of HTTP is higher.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What a port speaks, either inside TLS or without it.
+/// The protocols that a port accepts, either inside TLS or without it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Protocols {
     /// HTTP and WebSocket.
     pub http: bool,
     /// ICE over TCP.
     pub ice: bool,
-    /// TURN, and what clients carry it with.
+    /// The transport over which the port accepts TURN, or `None` if it does not accept TURN.
     pub turn: Option<Carrier>,
 }
 
@@ -58,37 +61,37 @@ impl Protocols {
     }
 }
 
-/// Everything that one port offers.
+/// The protocols and trusted proxies of one TCP port.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
-    /// Without TLS.
+    /// Protocols accepted without TLS.
     pub plain: Protocols,
-    /// Inside TLS.
+    /// Protocols accepted inside TLS.
     pub tls: Protocols,
     /// Connections from these networks begin with a PROXY header.
     pub proxies: Vec<Network>,
 }
 
-/// Brings the connections of clients to the router or to a shard.
+/// Dispatches client connections to the HTTP router or a shard.
 pub struct Acceptor {
-    /// Answers HTTP.
+    /// Handles HTTP requests.
     pub router: Router,
     /// The node's shards.
     pub shards: Vec<ShardHandle>,
-    /// Its TURN server, if that is enabled.
+    /// The TURN server, if enabled.
     pub turn: Option<Arc<TurnServer>>,
-    /// Its certificates.
+    /// The TLS certificates.
     pub certificates: Arc<Certificates>,
-    /// How long a client may take to say what it wants.
+    /// Timeout for a client's handshake and first request.
     pub request_timeout: Duration,
     /// The next [`ConnectionId`].
     pub next_id: AtomicU32,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// A connection for media whose shard is not known yet.
-struct Opening<'a, S> {
+/// An ICE-TCP or TURN connection that is not yet assigned to a shard.
+struct PendingConnection<'a, S> {
     id: ConnectionId,
     io: &'a mut S,
     activity: &'a Activity,
@@ -97,7 +100,7 @@ struct Opening<'a, S> {
 }
 
 impl Acceptor {
-    /// Serves until the task is dropped.
+    /// Accepts and dispatches connections on `port` until the task is dropped.
     pub async fn serve(self: Arc<Self>, mut port: Port, services: Services) -> Infallible {
         let services = Arc::new(services);
         loop {
@@ -137,7 +140,7 @@ impl Acceptor {
                 self.spawn_http(io, activity);
                 return Ok(());
             }
-            let opening = Opening {
+            let opening = PendingConnection {
                 id,
                 io: &mut io,
                 activity: &activity,
@@ -151,7 +154,7 @@ impl Acceptor {
             self.spawn_http(stream, activity);
             return Ok(());
         } else {
-            let opening = Opening {
+            let opening = PendingConnection {
                 id,
                 io: &mut stream,
                 activity: &activity,
@@ -168,7 +171,7 @@ impl Acceptor {
             activity,
         };
         shard
-            .send(Order::Connection(Connection::new(
+            .send(ShardCommand::Connection(Connection::new(
                 id, transport, protocol, unread,
             )))
             .await;
@@ -185,10 +188,11 @@ impl Acceptor {
         ));
     }
 
-    /// Reads up to the first datagram for an engine, and leaves that unread.
+    /// Finds the shard of an ICE-TCP or TURN connection. The first datagram for the engine stays
+    /// buffered.
     async fn find_shard<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        mut opening: Opening<'_, S>,
+        mut opening: PendingConnection<'_, S>,
         protocols: Protocols,
     ) -> Result<(&ShardHandle, Protocol), Closed> {
         let (id, client) = (opening.id, opening.activity.client);
@@ -229,12 +233,12 @@ impl Acceptor {
     }
 }
 
-impl<S: AsyncRead + Unpin> Opening<'_, S> {
+impl<S: AsyncRead + Unpin> PendingConnection<'_, S> {
     async fn read_until<T>(
         &mut self,
         find: impl Fn(&[u8]) -> Result<Option<T>, Discard>,
     ) -> Result<T, Closed> {
-        // A timeout does not end reads that never wait.
+        // Check the deadline here too: `timeout_at` never fires while reads are ready.
         while Instant::now() < self.deadline {
             if let Some(found) = find(self.unread)? {
                 return Ok(found);

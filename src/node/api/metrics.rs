@@ -1,7 +1,6 @@
-//! `/metrics` on its own port, with a password if one is configured.
+//! `/metrics` on its own port, with optional basic authentication.
 //!
-//! The text is written beside the runtime, once for all that ask at the same time: scrapes, however many, hold
-//! up nothing else.
+//! Concurrent scrapes share one rendering on a blocking thread, so they cannot stall the runtime.
 
 use std::sync::Arc;
 
@@ -22,8 +21,8 @@ use crate::telemetry::Metrics;
 struct Shared {
     metrics: Arc<Metrics>,
     authorization: Option<String>,
-    /// The latest text and when its writing began. The lock is held while it is written, so that scrapes that
-    /// come meanwhile wait for one text.
+    /// The latest rendering and its start time. Locked while rendering, so that concurrent scrapes
+    /// wait.
     page: Mutex<Option<(Instant, Bytes)>>,
 }
 
@@ -67,11 +66,11 @@ async fn show(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response
 }
 
 impl Shared {
-    /// The text, as it was at `asked` or later.
-    async fn page(&self, asked: Instant) -> Option<Bytes> {
+    /// Returns the metrics as rendered at `requested_at` or later.
+    async fn page(&self, requested_at: Instant) -> Option<Bytes> {
         let mut page = self.page.lock().await;
         if let Some((begun, text)) = &*page
-            && *begun >= asked
+            && *begun >= requested_at
         {
             return Some(text.clone());
         }
@@ -90,16 +89,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn scrapes_at_the_same_time_share_one_text() {
+    async fn concurrent_scrapes_share_one_rendering() {
         let shared = Shared {
             metrics: Metrics::new(NodeId(1)).expect("no clash"),
             authorization: None,
             page: Mutex::new(None),
         };
-        let asked = Instant::now();
-        let first = shared.page(asked).await.expect("is written");
+        let requested_at = Instant::now();
+        let first = shared.page(requested_at).await.expect("is written");
         shared.metrics.rooms.set(5);
-        let second = shared.page(asked).await.expect("is written");
+        let second = shared.page(requested_at).await.expect("is written");
         assert_eq!(first.as_ptr(), second.as_ptr(), "the same bytes");
         let later = shared.page(Instant::now()).await.expect("is written");
         assert!(

@@ -36,7 +36,8 @@ struct Client {
     address: Option<IpAddr>,
 }
 
-/// `livekit.RegionInfo`; protobuf's JSON has 64-bit numbers as text.
+/// The JSON form of `livekit.RegionInfo`. Protobuf's JSON mapping encodes 64-bit integers as
+/// strings.
 #[derive(Serialize)]
 struct RegionInfo {
     region: String,
@@ -61,7 +62,8 @@ async fn list(
         .into_response()
 }
 
-/// The node makes no token here: only the application knows which user may join which room.
+/// Returns the nearest region's URL and echoes the caller's token. It issues no new token, because
+/// only the application's backend may do that.
 async fn token_source(
     State(shared): State<Arc<Shared>>,
     Query(client): Query<Client>,
@@ -96,7 +98,8 @@ fn open_regions(
     source: IpAddr,
     headers: &HeaderMap,
 ) -> Vec<RegionInfo> {
-    // A caller that lies about its address only misleads itself.
+    // Trusting `X-Forwarded-For` is safe: a forged address only changes the caller's own region
+    // ranking.
     let forwarded = || {
         headers
             .get("x-forwarded-for")?

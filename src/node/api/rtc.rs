@@ -25,11 +25,11 @@ use crate::inbox::connection::{SocketConfig, send_and_close};
 use crate::inbox::{Inbox, Message};
 use crate::telemetry::status_label;
 
-/// How many times the limit a message may have and still be read to its end, so that its sender is
-/// told by a close code; a larger one is cut off while it arrives, and the code may get lost.
+/// Multiple of the message size limit up to which an oversized message is still read, so that its
+/// sender gets a close code. Larger messages abort the connection.
 const MESSAGE_SLACK: usize = 2;
-/// Bytes that a connection keeps for what comes in, and clears for each read. Longer messages get a buffer of
-/// their own for as long as they take. The library's 128 KiB were most of an idle participant's memory.
+/// Read buffer size per WebSocket. The library's default of 128 KiB would dominate an idle
+/// participant's memory.
 const READ_BUFFER: usize = 4 * 1024;
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
@@ -51,7 +51,7 @@ async fn v0(
 ) -> Response {
     let bytes_max = shared.sessions.config.limits.signal_message_bytes_max;
     let mut response = open(shared, Endpoint::V0, query, &headers, upgrade).await;
-    compression.agree(&headers, &mut response, bytes_max);
+    compression.negotiate(&headers, &mut response, bytes_max);
     response
 }
 
@@ -64,7 +64,7 @@ async fn v1(
 ) -> Response {
     let bytes_max = shared.sessions.config.limits.signal_message_bytes_max;
     let mut response = open(shared, Endpoint::V1, query, &headers, upgrade).await;
-    compression.agree(&headers, &mut response, bytes_max);
+    compression.negotiate(&headers, &mut response, bytes_max);
     response
 }
 
@@ -120,7 +120,8 @@ fn check(
         });
     }
     if connect.parameters.reconnect.is_some() {
-        // Native clients ask once: whatever the state of this node, it is better than none.
+        // Accept a resume even on a draining or full node, because native clients try to resume
+        // only once.
         return Ok(connect);
     }
     if !shared.is_open() {
@@ -174,7 +175,7 @@ async fn open(
                 .open(socket, inbox.clone(), socket_config(&shared));
             inbox.deliver(Message::Resume(resuming, connection));
         }),
-        // The session is not here: the first and only message sends the client back to a join.
+        // The session is unknown: tell the client to join again, and close.
         Ok(Admission::Unknown) => upgrade
             .on_upgrade(async move |socket| send_and_close(socket, &resume_refusal(), limit).await),
         Err(refusal) => {
@@ -201,12 +202,12 @@ fn socket_config(shared: &Shared) -> SocketConfig {
     }
 }
 
-/// The rate of new joins. A region that returns gets its users back all at once: an early refusal makes
-/// them try again, where a queue would make all of them time out.
+/// Rate limit for joins. In a burst, an early refusal makes clients retry, whereas a queue would
+/// time them all out.
 pub struct JoinLimit(Mutex<WriteBudget>);
 
 impl JoinLimit {
-    /// `per_second` 0: no limit.
+    /// Creates the limiter. A rate of 0 disables it.
     #[must_use]
     pub fn new(per_second: u32) -> Self {
         let rate = WriteRate {
@@ -233,8 +234,8 @@ enum Admission {
     Unknown,
 }
 
-/// Refuses `publish=` connections of a participant whose tokens are revoked: their identity differs from the
-/// revoked one.
+/// Refuses an extra publishing connection (the `publish=` parameter) if its owner's tokens are
+/// revoked. Such a connection has its own identity, which the revocation does not name.
 async fn check_owner(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
     let Some(owner) = &connect.parameters.publishes_for else {
         return Ok(());
@@ -263,7 +264,8 @@ async fn admit(
     let (room, sid) = (room_of(&connect), reconnect.sid.clone());
     let identity = Identity(connect.claims.identity().to_owned());
     shared.sessions.await_other_regions(&connect).await;
-    // The identity may be in the room again with a newer token. That session is not this client's.
+    // A client with a revoked token must not resume the session that the same identity opened with
+    // a newer token.
     let issued_at = connect.claims.issued_at();
     if shared.group.state().is_revoked(&room, &identity, issued_at) {
         return Ok(Admission::Unknown);
@@ -282,6 +284,7 @@ async fn admit(
     if let Some(inbox) = shared.sessions.adopt(connect.clone(), participant) {
         return Ok(Admission::Joined(inbox));
     }
-    // The client has knocked twice at the same time.
+    // A concurrent resume by the same client has already taken the session over, so look it up
+    // again.
     Ok(find().map_or(Admission::Unknown, |inbox| resumed(inbox, connect)))
 }

@@ -1,7 +1,7 @@
-//! HTTP/1.1 on a [`Port`]: a connection ends when its client takes too long for a request's headers, has been
-//! idle for long, or has to make room for another one.
+//! Serves HTTP/1.1 on a [`Port`]. A connection closes on a header timeout, an idle timeout or
+//! eviction.
 //!
-//! HTTP/2 is not spoken here: WebSockets, SDKs and LiveKit's own server do without.
+//! HTTP/2 is not supported: WebSockets and the SDKs do not need it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,14 +22,15 @@ use tonic::codegen::Service as _;
 use super::inflate::{Compression, Inflated};
 use super::target::LongTarget;
 
-/// How long a connection is kept for the client's next request. Longer than load balancers keep theirs
-/// (60 s), so that none sends a request into a closing connection.
-const IDLE_MAX: Duration = Duration::from_secs(120);
-/// Longest headers of a request, as LiveKit has it: tokens and join requests travel in them.
+/// Idle timeout of a keep-alive connection. It exceeds the usual 60 s of load balancers, so that
+/// they never send a request on a closing connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum header size, as in LiveKit. Headers carry tokens and join requests.
 const HEADERS_MAX: usize = 1024 * 1024;
 
-/// Serves until the task is dropped. `headers_max` is how long a client may take for a request's headers.
-pub async fn serve(mut port: Port, router: Router, headers_max: Duration) -> Infallible {
+/// Serves HTTP on `port` until the task is dropped. A request's headers must arrive within
+/// `header_timeout`.
+pub async fn serve(mut port: Port, router: Router, header_timeout: Duration) -> Infallible {
     loop {
         let stream = port.accept().await;
         let watched = (stream.activity().clone(), stream.metrics().clone());
@@ -37,7 +38,7 @@ pub async fn serve(mut port: Port, router: Router, headers_max: Duration) -> Inf
             Box::new(stream),
             watched,
             router.clone(),
-            headers_max,
+            header_timeout,
         ));
     }
 }
@@ -52,7 +53,7 @@ pub async fn serve_one(
     stream: Box<dyn Io>,
     (activity, metrics): (Arc<Activity>, Arc<PortMetrics>),
     router: Router,
-    headers_max: Duration,
+    header_timeout: Duration,
 ) {
     let compression = Compression::default();
     let stream = Inflated::new(LongTarget::new(stream), compression.clone());
@@ -64,7 +65,7 @@ pub async fn serve_one(
         async move {
             activity.enter(Phase::Request);
             let response = router.call(request).await;
-            // A WebSocket keeps its place for as long as it is open.
+            // An open WebSocket never counts as idle, so it is not evicted.
             let is_upgrade = matches!(&response, Ok(response)
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS);
             if !is_upgrade {
@@ -80,24 +81,25 @@ pub async fn serve_one(
     let reason = tokio::select! {
         ended = connection => match ended {
             Err(error) if error.is_parse_too_large() => "headers_too_large",
-            // Other errors are the client's too: it is gone, or sends no HTTP.
+            // Any other error means that the client disconnected or sent invalid HTTP.
             _ => return,
         },
-        reason = overdue(&activity, headers_max) => reason,
+        reason = wait_for_timeout(&activity, header_timeout) => reason,
     };
     let closed = &metrics.closed;
     closed.with_label_values(&[reason]).inc();
 }
 
-/// Returns when the client has taken too long for its next request, with the reason for the metrics.
-async fn overdue(activity: &Arc<Activity>, headers_max: Duration) -> &'static str {
+/// Resolves when the connection's header or idle timeout expires. Returns the metric label of that
+/// timeout.
+async fn wait_for_timeout(activity: &Arc<Activity>, header_timeout: Duration) -> &'static str {
     loop {
         let (since, phase) = (activity.last(), activity.phase());
         let due = match phase {
-            Phase::Headers => since + headers_max,
-            Phase::Idle => since + IDLE_MAX,
-            // Looked at again: it takes longer than its request at most by this.
-            Phase::Request => Instant::now() + headers_max,
+            Phase::Headers => since + header_timeout,
+            Phase::Idle => since + IDLE_TIMEOUT,
+            // A running request has no deadline here; check again later.
+            Phase::Request => Instant::now() + header_timeout,
         };
         if due <= Instant::now() {
             return match phase {
@@ -105,8 +107,8 @@ async fn overdue(activity: &Arc<Activity>, headers_max: Duration) -> &'static st
                 Phase::Request | Phase::Idle => "idle",
             };
         }
-        // A phase may begin meanwhile that ends earlier.
-        let soon = Instant::now() + headers_max;
+        // Wake up early: the connection may meanwhile enter a phase with a shorter timeout.
+        let soon = Instant::now() + header_timeout;
         tokio::time::sleep_until(due.min(soon)).await;
     }
 }

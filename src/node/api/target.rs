@@ -1,9 +1,8 @@
-//! Requests with a long target: a token with much metadata, or a join request, in the query.
+//! Supports long request targets, such as a query with a large token or join request.
 //!
-//! The HTTP library refuses targets above 64 KiB, and LiveKit's clients send up to 1 MiB. [`LongTarget`]
-//! reads the connection below the library and moves a long query into a header; [`query`] reads it from
-//! there. It rewrites the first request of a connection only: later ones begin at places that only the
-//! library knows. WebSockets always come first.
+//! The HTTP library refuses targets above 64 KiB, but LiveKit's clients send up to 1 MiB.
+//! [`LongTarget`] sits below the library and moves a long query into a header, where [`query`]
+//! finds it. Only a connection's first request is rewritten, which covers WebSocket upgrades.
 
 use std::borrow::Cow;
 use std::io;
@@ -14,24 +13,25 @@ use axum::http::HeaderMap;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Header that carries a long query.
-const QUERY: &str = "x-flotilla-query";
-/// Longest request line that the library takes; it refuses targets of 65,535 bytes.
-const LINE_SHORT: usize = 60_000;
-/// Longest one that is moved, as for LiveKit's server.
-const LINE_MAX: usize = 1 << 20;
-/// Bytes read at a time.
-const PART: usize = 16 * 1024;
+const QUERY_HEADER: &str = "x-flotilla-query";
+/// Maximum length of a request line that passes unmodified. The HTTP library refuses targets of
+/// 65,535 bytes.
+const UNMODIFIED_LINE_MAX: usize = 60_000;
+/// Maximum length of a rewritten request line, as in LiveKit.
+const REQUEST_LINE_MAX: usize = 1 << 20;
+/// Maximum bytes per read from the connection.
+const READ_BYTES: usize = 16 * 1024;
 
-/// The query of a request, wherever it is.
+/// Returns a request's query, from the URI or the [`QUERY_HEADER`] header.
 pub(super) fn query<'a>(uri: Option<&'a str>, headers: &'a HeaderMap) -> Cow<'a, str> {
-    match (uri, headers.get(QUERY)) {
+    match (uri, headers.get(QUERY_HEADER)) {
         (Some(query), _) => query.into(),
         (None, Some(moved)) => String::from_utf8_lossy(moved.as_bytes()),
         (None, None) => "".into(),
     }
 }
 
-/// A connection whose first request may have a long target.
+/// A connection wrapper that moves an overlong query string of the first request into a header.
 pub(super) struct LongTarget<S> {
     inner: S,
     head: Head,
@@ -39,24 +39,24 @@ pub(super) struct LongTarget<S> {
 
 enum Head {
     /// The request line is not complete.
-    Begun(Vec<u8>),
-    /// Bytes for the library, and how many it has.
+    Incomplete(Vec<u8>),
+    /// Buffered bytes for the HTTP library, and the read offset.
     Ready(Vec<u8>, usize),
-    /// The library reads the connection itself.
-    Passed,
+    /// The request line has been handled, so all further reads pass through.
+    Passthrough,
 }
 
 impl<S> LongTarget<S> {
     pub(super) fn new(inner: S) -> Self {
         Self {
             inner,
-            head: Head::Begun(Vec::new()),
+            head: Head::Incomplete(Vec::new()),
         }
     }
 }
 
-/// Returns the bytes for the library once the request line is complete or cannot be a long one. The bytes from
-/// `new` on have not been looked at yet.
+/// Returns the bytes for the HTTP library, or `None` if more of the request line is needed. `new`
+/// is the offset of the first byte not yet scanned.
 fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
     let begins_well = bytes
         .iter()
@@ -64,14 +64,14 @@ fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
         .all(|(byte, expected)| byte == expected);
     let line = bytes[new..].iter().position(|byte| *byte == b'\n');
     let line = line.map(|end| new + end);
-    if let Some(end) = line.filter(|end| *end > LINE_SHORT && begins_well) {
+    if let Some(end) = line.filter(|end| *end > UNMODIFIED_LINE_MAX && begins_well) {
         return Some(move_query(bytes, end).unwrap_or_else(|| std::mem::take(bytes)));
     }
-    let is_clear = line.is_some() || !begins_well || bytes.len() > LINE_MAX;
+    let is_clear = line.is_some() || !begins_well || bytes.len() > REQUEST_LINE_MAX;
     is_clear.then(|| std::mem::take(bytes))
 }
 
-/// Writes the query behind the request line, which ends at `end`.
+/// Moves the query into a header after the request line, which ends at `end`.
 fn move_query(bytes: &[u8], end: usize) -> Option<Vec<u8>> {
     let line = bytes[..end].strip_suffix(b"\r")?;
     let question = line.iter().position(|byte| *byte == b'?')?;
@@ -82,7 +82,7 @@ fn move_query(bytes: &[u8], end: usize) -> Option<Vec<u8>> {
         before,
         version,
         b"\r\n",
-        QUERY.as_bytes(),
+        QUERY_HEADER.as_bytes(),
         b": ",
         query,
         b"\r",
@@ -100,20 +100,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for LongTarget<S> {
         let Self { inner, head } = &mut *self;
         loop {
             match head {
-                Head::Passed => return Pin::new(inner).poll_read(context, buffer),
+                Head::Passthrough => return Pin::new(inner).poll_read(context, buffer),
                 Head::Ready(bytes, given) => {
                     let rest = &bytes[*given..];
                     let count = rest.len().min(buffer.remaining());
                     buffer.put_slice(&rest[..count]);
                     *given += count;
                     if *given == bytes.len() {
-                        *head = Head::Passed;
+                        *head = Head::Passthrough;
                     }
                     return Poll::Ready(Ok(()));
                 }
-                Head::Begun(bytes) => {
+                Head::Incomplete(bytes) => {
                     let before = bytes.len();
-                    bytes.resize(before + PART, 0);
+                    bytes.resize(before + READ_BYTES, 0);
                     let mut part = ReadBuf::new(&mut bytes[before..]);
                     let read = Pin::new(&mut *inner).poll_read(context, &mut part);
                     let count = part.filled().len();
@@ -166,8 +166,8 @@ mod tests {
 
     use super::*;
 
-    /// What the library reads of a connection on which a client sends this, in parts.
-    async fn seen(sent: &str) -> String {
+    /// Sends the text in chunks through [`LongTarget`], and returns the output.
+    async fn rewritten(sent: &str) -> String {
         let (mut client, server) = tokio::io::duplex(1000);
         let sent = sent.to_owned();
         let sending = tokio::spawn(async move {
@@ -185,12 +185,12 @@ mod tests {
         let rest = "Host: a\r\n\r\nGET /second?x=1 HTTP/1.1\r\n\r\n";
         let query = "x".repeat(500_000);
         let long = format!("GET /rtc?{query} HTTP/1.1\r\n{rest}");
-        let moved = format!("GET /rtc HTTP/1.1\r\n{QUERY}: {query}\r\n{rest}");
-        assert!(seen(&long).await == moved, "another text");
+        let moved = format!("GET /rtc HTTP/1.1\r\n{QUERY_HEADER}: {query}\r\n{rest}");
+        assert!(rewritten(&long).await == moved, "another text");
     }
 
     #[tokio::test]
-    async fn everything_else_passes_as_it_is() {
+    async fn requests_without_a_valid_long_query_pass_through_unchanged() {
         let path = "x".repeat(100_000);
         for text in [
             "",
@@ -201,17 +201,21 @@ mod tests {
             &format!("GET /?{path}\r\n\r\n"),
             &format!("GET /?{path}\n\n"),
             &format!("POST /?{path} HTTP/1.1\r\n\r\n"),
-            &format!("GET /?{}", "x".repeat(2 * LINE_MAX)),
+            &format!("GET /?{}", "x".repeat(2 * REQUEST_LINE_MAX)),
         ] {
-            assert!(seen(text).await == text, "{}", &text[..text.len().min(40)]);
+            assert!(
+                rewritten(text).await == text,
+                "{}",
+                &text[..text.len().min(40)]
+            );
         }
     }
 
     #[test]
-    fn the_query_is_found_in_both_places() {
+    fn query_is_read_from_the_uri_or_the_header() {
         let mut headers = HeaderMap::new();
         assert_eq!(query(None, &headers), "");
-        headers.insert(QUERY, "a=b".parse().expect("a value"));
+        headers.insert(QUERY_HEADER, "a=b".parse().expect("a value"));
         assert_eq!(query(None, &headers), "a=b");
         assert_eq!(query(Some("c=d"), &headers), "c=d");
     }

@@ -28,17 +28,17 @@ use crate::proposal::new_request;
 use crate::receipt::Pending;
 use crate::telemetry::{known_label, status_label};
 
-/// How long a call waits for a moved participant to join its new room.
-const ARRIVAL_MAX: Duration = Duration::from_secs(10);
-/// Header by which LiveKit's server SDKs name all attempts of one call.
+/// How long an API request waits for a moved participant to join its new room.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idempotency header. LiveKit's server SDKs repeat it in all retries of a call.
 const REQUEST_ID: &str = "x-livekit-request-id";
-/// Header by which a caller asks that its change survives the loss of a region.
+/// Request header that demands replication to a second region before the response.
 const DURABILITY: &str = "x-flotilla-durability";
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/twirp/{*path}", post(call))
-        // SDKs given a URL that ends with a slash ask for a double one.
+        // SDKs send a double slash if their URL ends with a slash.
         .route("//twirp/{*path}", post(call))
 }
 
@@ -77,7 +77,7 @@ async fn call(
     }
 }
 
-/// The service that has a method, and all its methods.
+/// Returns the name of the Twirp service that defines `method`, and all methods of that service.
 fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
     if dispatch::METHODS.contains(&method) {
         ("AgentDispatchService", dispatch::METHODS)
@@ -100,7 +100,7 @@ async fn answer(
     body: Body,
 ) -> Result<(Format, Vec<u8>), ApiError> {
     let route = format!("POST /twirp/{service}/{method}");
-    // Before the body: strangers have nothing to send.
+    // Authenticate before reading the body.
     let (format, claims) = match admit(shared, (service, method), &route, headers) {
         Ok(admitted) => admitted,
         Err(error) => {
@@ -137,25 +137,29 @@ async fn answer(
             answer,
         } => {
             check_rate(shared, &command)?;
-            let needs_copy = needs_copy(shared, headers)?;
-            // A copy of the second change includes the first. A missing copy must not stop a revocation.
-            let mut result = propose(shared, id, command, needs_copy && after.is_none()).await;
+            let needs_replication = needs_replication(shared, headers)?;
+            // If a second command (`after`, a token revocation) follows, require cross-region
+            // replication only for that one. It covers both, and a replication failure cannot skip
+            // the revocation.
+            let mut result =
+                propose(shared, id, command, needs_replication && after.is_none()).await;
             if let Some(after) = after.filter(|_| !is_unavailable(&result)) {
                 #[cfg(feature = "planted-bugs")]
                 let after = without_revocation(after);
-                let after = propose(shared, second(id), after, needs_copy).await;
-                // The caller is to ask again until both are done.
+                let after = propose(shared, second_request_id(id), after, needs_replication).await;
+                // Report the second command's failure, so that the caller retries until both
+                // commands have committed.
                 if is_unavailable(&after) {
                     result = after;
                 }
             }
             let body = answer.finish(result.as_ref())?;
-            let shown = timeout(
-                ARRIVAL_MAX,
+            let visible = timeout(
+                MOVE_TIMEOUT,
                 shared.group.wait_for(|state| answer.is_visible_in(state)),
             )
             .await;
-            shown.map_err(|_| {
+            visible.map_err(|_| {
                 ApiError::new(
                     Code::DeadlineExceeded,
                     "the participant has not joined the destination room yet",
@@ -167,7 +171,7 @@ async fn answer(
             let before = read(shared).await?;
             if let Some(command) = call.command.clone() {
                 check_rate(shared, &command)?;
-                propose(shared, id, command, needs_copy(shared, headers)?)
+                propose(shared, id, command, needs_replication(shared, headers)?)
                     .await
                     .map_err(|error| ApiError::from(&error))?;
             }
@@ -180,7 +184,7 @@ async fn answer(
     Ok((format, body))
 }
 
-/// What a request's headers say: the format of its body, and what its caller may do.
+/// Checks the route and token. Returns the body's format and the caller's claims.
 fn admit(
     shared: &Shared,
     (service, method): (&str, &str),
@@ -203,7 +207,7 @@ fn admit(
     Ok((format, claims))
 }
 
-/// Forgets a revocation, where a test's environment asks for that defect.
+/// Planted bug: strips the token revocation from a command, if the test's environment enables it.
 #[cfg(feature = "planted-bugs")]
 fn without_revocation(mut command: Command) -> Command {
     if let Command::Leave { revoke_before, .. } = &mut command
@@ -214,8 +218,8 @@ fn without_revocation(mut command: Command) -> Command {
     command
 }
 
-/// Id in the log of a call that its caller may repeat, at any node: the log applies an id once, and answers
-/// a repeated one alike. Callers choose only among ids of their own key.
+/// Derives the request id from the idempotency header, so that the log deduplicates retries at any
+/// node. Ids are scoped to the API key.
 fn request_id(headers: &HeaderMap, claims: &Claims, method: &str) -> Option<RequestId> {
     let given = headers.get(REQUEST_ID).filter(|given| !given.is_empty())?;
     let mut hash = Sha256::new();
@@ -228,8 +232,8 @@ fn request_id(headers: &HeaderMap, claims: &Claims, method: &str) -> Option<Requ
     Some(RequestId(u128::from_be_bytes(*id)))
 }
 
-/// Whether the caller wants an error unless two regions have its change.
-fn needs_copy(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiError> {
+/// Whether the durability header requires the change to be replicated to a second region.
+fn needs_replication(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiError> {
     let refuse = |code, why| Err(ApiError::new(code, format!("{DURABILITY}: {why}")));
     match headers.get(DURABILITY) {
         None => Ok(false),
@@ -243,8 +247,8 @@ fn needs_copy(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiError> {
     }
 }
 
-/// Id of a call's second change.
-const fn second(request: RequestId) -> RequestId {
+/// Derives the request id for the second command of an API request that proposes two.
+const fn second_request_id(request: RequestId) -> RequestId {
     RequestId(request.0 ^ 1)
 }
 
@@ -252,7 +256,7 @@ fn is_unavailable(result: &Result<Reply, CommitError>) -> bool {
     matches!(result, Err(CommitError::Unavailable(_)))
 }
 
-/// The state, up to date.
+/// Returns the state after a linearizable read.
 async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
     let state = shared.sessions.remote.read().await;
     state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
@@ -262,10 +266,10 @@ async fn propose(
     shared: &Shared,
     request: RequestId,
     command: Command,
-    needs_copy: bool,
+    needs_replication: bool,
 ) -> Result<Reply, CommitError> {
     match shared.sessions.remote.propose(request, command).await {
-        Ok((_, false)) if needs_copy => Err(CommitError::Unavailable(
+        Ok((_, false)) if needs_replication => Err(CommitError::Unavailable(
             "the change is made, but no second region has confirmed it".to_owned(),
         )),
         Ok((reply, _)) => Ok(reply),
@@ -275,7 +279,7 @@ async fn propose(
 }
 
 async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {
-    // Whoever was told of its join before this call is in this state.
+    // The linearizable read includes every join acknowledged before this call.
     let state = read(shared).await?;
     let Some(room) = state.rooms.get(&send.room) else {
         return Err(ApiError::new(
@@ -316,7 +320,8 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
     hub.distribute(&rpc.room, Arc::new(rpc.message.clone()), Pending::default());
     let left = async {
         shared.group.wait_for(is_absent).await;
-        // An answer can be slower than the departure after it.
+        // The participant may have responded just before leaving, so allow time for that response
+        // to arrive.
         sleep(Duration::from_millis(500)).await;
     };
     tokio::select! {

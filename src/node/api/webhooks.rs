@@ -1,6 +1,7 @@
-//! Posts the outbox's events while this node leads its region, and confirms them in the log.
+//! Delivers queued webhook events while this node is the Raft leader, and confirms them in the log.
 //!
-//! Each receiver with events has a task of its own, which [`Delivery`] steers. See `docs/webhooks.md`.
+//! Each webhook receiver with queued events has its own task, scheduled by [`Delivery`]. See
+//! `docs/webhooks.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,12 +25,13 @@ mod post;
 
 pub use post::Poster;
 
-/// How often a follower looks whether it leads, while events wait. Also the pause after a failed proposal.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Deliveries of this long are confirmed in one entry. A new leader repeats them.
+/// Interval of leadership checks while events are queued. Also the retry delay for proposals.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Batching window for delivery confirmations. A new leader repeats unconfirmed deliveries.
 const CONFIRM_AFTER: Duration = Duration::from_millis(50);
 
-/// Writes this node's webhooks into the log. Returns `false` while an older node keeps the log from taking them.
+/// Commits this node's webhook configuration. Returns `false` if the Raft group rejects it or has
+/// stopped.
 pub async fn configure(node: NodeId, group: &Group, webhooks: &BTreeSet<Webhook>) -> bool {
     while *group
         .state()
@@ -43,17 +45,17 @@ pub async fn configure(node: NodeId, group: &Group, webhooks: &BTreeSet<Webhook>
         let command = Command::Webhook(WebhookCommand::Configure(node, webhooks.clone()));
         match group.propose(new_request(), command).await {
             Err(ProposeError::Stopped | ProposeError::Rejected(_)) => return false,
-            Err(_) => sleep(LOOK_INTERVAL).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
             Ok(_) => {}
         }
     }
     true
 }
 
-/// Runs until the task is dropped.
+/// Delivers queued webhooks until the task is dropped.
 ///
 /// # Errors
-/// A receiver's task has panicked.
+/// Fails if a receiver's task panics.
 pub async fn deliver(group: Group, poster: Arc<Poster>) -> anyhow::Result<()> {
     let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
     loop {
@@ -62,7 +64,7 @@ pub async fn deliver(group: Group, poster: Arc<Poster>) -> anyhow::Result<()> {
             Some(receiver) = tasks.join_next() => { served.remove(&receiver?); }
         }
         if !leads(&group) {
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
         for receiver in group
@@ -86,7 +88,7 @@ fn leads(group: &Group) -> bool {
     status.role == Role::Leader && can_change(&status)
 }
 
-/// Ends when the receiver is owed nothing, or when this node no longer leads.
+/// Delivers one receiver's events until its queue is empty or this node loses leadership.
 async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     let queue = |state: &State| Some(state.outbox.queues.get(receiver)?.events.clone());
     let (mut delivery, mut done) = (Delivery::default(), Vec::new());
@@ -96,7 +98,7 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
         while let Some((number, event)) = delivery.poll(Instant::now()) {
             let is_failing = delivery.is_failing();
             posts.push(async move {
-                let _place = poster.place(receiver, is_failing).await;
+                let _permit = poster.acquire_permit(receiver, is_failing).await;
                 (
                     poster.post(receiver, &event).await,
                     event.room.clone(),
@@ -122,7 +124,7 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     }
 }
 
-/// Returns the numbers that the log may not have.
+/// Confirms deliveries in the log. Returns the event numbers that may remain unconfirmed.
 async fn confirm(group: &Group, receiver: &Receiver, numbers: Vec<u64>) -> Vec<u64> {
     let command = Command::Webhook(WebhookCommand::Confirm(receiver.clone(), numbers.clone()));
     let (confirmed, ()) = tokio::join!(group.propose(new_request(), command), sleep(CONFIRM_AFTER));

@@ -1,40 +1,43 @@
-//! Says which nodes are lost, and has a dead leader replaced.
+//! Declares nodes lost, and starts an election when the leader has died.
 //!
 //! ```text
-//! mesh signs ─ Judge::look ─ suspect? ─ other voters asked ─ Judge::judge ─┬─ leader: NodeLost in the log
-//!                                                                          └─ leader gone: campaign
+//! liveness table ─ suspicion ─ indirect pings ─ decision ─┬─ on the leader: propose NodeLost
+//!                                                         └─ leader is dead: campaign
 //! ```
-//! Runs everywhere and carries out what [`flotilla_control::liveness::detector`] decides.
+//! Every node runs this driver of [`flotilla_control::liveness::detector`].
 
 use std::time::{Duration, Instant};
 
-use flotilla_control::liveness::detector::{ASK_AGAIN, FailureConfig, Judge, Step, View};
-use flotilla_control::liveness::quorum::Case;
+use flotilla_control::liveness::detector::{
+    FailureConfig, FailureDetector, RECHECK_DELAY, Step, View,
+};
+use flotilla_control::liveness::quorum::Suspicion;
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::NodeId;
 use flotilla_raft::{Group, ProposeError};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use crate::mesh::{Looks, Mesh};
+use crate::mesh::{Mesh, Ticker};
 use crate::proposal::new_request;
 use crate::takeover::history::History;
 
-/// The watcher.
-pub struct Watch {
+/// The task that drives the failure detector.
+pub struct DetectorTask {
     group: Group,
     mesh: Mesh,
     takeovers: History,
-    judge: Judge,
-    looks: Looks,
-    /// Cases that witnesses are being asked about.
-    answers: JoinSet<Case>,
-    /// Verdicts on their way into the log, and pauses; each ends with whom it was about.
+    detector: FailureDetector,
+    ticker: Ticker,
+    /// In-flight indirect pings, with one task per suspected node.
+    probes: JoinSet<Suspicion>,
+    /// Tasks that propose `NodeLost` or wait before a recheck. Each returns the suspected node's
+    /// id.
     steps: JoinSet<NodeId>,
 }
 
-impl Watch {
-    /// A watcher for this node.
+impl DetectorTask {
+    /// Creates the detector task for `node`.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -44,110 +47,114 @@ impl Watch {
         config: FailureConfig,
     ) -> Self {
         Self {
-            looks: Looks::new(mesh.signs(), config.bound),
+            ticker: Ticker::new(mesh.liveness(), config.failure_timeout),
             group,
             mesh,
             takeovers,
-            judge: Judge::new(node, config),
-            answers: JoinSet::new(),
+            detector: FailureDetector::new(node, config),
+            probes: JoinSet::new(),
             steps: JoinSet::new(),
         }
     }
 
-    /// Watches until the task is dropped.
+    /// Runs the detector until the task is dropped.
     pub async fn run(mut self) {
-        let signs = self.mesh.signs().clone();
+        let liveness = self.mesh.liveness().clone();
         loop {
             tokio::select! {
-                planned = self.looks.tick() => signs.look(Instant::now(), planned),
-                () = signs.changed() => {}
-                Some(answer) = self.answers.join_next() => {
-                    if let Ok(case) = answer {
-                        let steps = self.decide(|judge, view| judge.judge(view, case));
-                        self.carry_out(steps).await;
+                planned = self.ticker.tick() => liveness.tick(Instant::now(), planned),
+                () = liveness.changed() => {}
+                Some(answer) = self.probes.join_next() => {
+                    if let Ok(suspicion) = answer {
+                        let steps = self.decide(|detector, view| detector.decide(view, suspicion));
+                        self.execute(steps).await;
                     }
                     continue;
                 }
                 Some(step) = self.steps.join_next() => {
                     if let Ok(suspect) = step {
-                        self.judge.settled(suspect);
+                        self.detector.allow_recheck(suspect);
                     }
                     continue;
                 }
             }
-            let steps = self.decide(Judge::look);
-            self.carry_out(steps).await;
+            let steps = self.decide(FailureDetector::tick);
+            self.execute(steps).await;
         }
     }
 
-    fn decide(&mut self, decide: impl FnOnce(&mut Judge, &View<'_>) -> Vec<Step>) -> Vec<Step> {
-        let judge = &mut self.judge;
-        with_view(&self.group, &self.mesh, |view| decide(judge, view))
+    fn decide(
+        &mut self,
+        decide: impl FnOnce(&mut FailureDetector, &View<'_>) -> Vec<Step>,
+    ) -> Vec<Step> {
+        let detector = &mut self.detector;
+        with_view(&self.group, &self.mesh, |view| decide(detector, view))
     }
 
-    async fn carry_out(&mut self, steps: Vec<Step>) {
+    async fn execute(&mut self, steps: Vec<Step>) {
         for step in steps {
             match step {
-                Step::Ask { case, within } => self.ask(case, within),
-                condemn @ Step::Condemn { .. } => self.condemn(condemn),
+                Step::IndirectPing { suspicion, within } => self.ping_indirectly(suspicion, within),
+                step @ Step::DeclareLost { .. } => self.declare_lost(step),
                 Step::Pause(suspect) => {
                     self.steps.spawn(async move {
-                        tokio::time::sleep(ASK_AGAIN).await;
+                        tokio::time::sleep(RECHECK_DELAY).await;
                         suspect
                     });
                 }
                 Step::Campaign(leader) => {
-                    info!(peer = %leader, "the leader's process is gone; standing for election");
+                    info!(peer = %leader, "the leader's process is gone; starting an election");
                     if let Err(error) = self.group.campaign(leader).await {
-                        warn!(%error, "no election");
+                        warn!(%error, "cannot start an election");
                     }
                 }
             }
         }
     }
 
-    fn ask(&mut self, mut case: Case, within: Duration) {
+    fn ping_indirectly(&mut self, mut suspicion: Suspicion, within: Duration) {
         let mesh = self.mesh.clone();
-        self.answers.spawn(async move {
-            let mut questions = JoinSet::new();
-            for witness in case.witnesses() {
-                let (mesh, suspect, boot) = (mesh.clone(), case.suspect, case.epoch.boot);
-                questions.spawn(async move {
-                    let finding = mesh.inquire(witness, suspect, boot, within).await;
+        self.probes.spawn(async move {
+            let mut pings = JoinSet::new();
+            for witness in suspicion.witnesses() {
+                let (mesh, suspect, boot) = (mesh.clone(), suspicion.suspect, suspicion.epoch.boot);
+                pings.spawn(async move {
+                    let finding = mesh.indirect_ping(witness, suspect, boot, within).await;
                     (witness, finding)
                 });
             }
-            while let Some(answer) = questions.join_next().await {
+            while let Some(answer) = pings.join_next().await {
                 if let Ok((witness, Some(finding))) = answer {
-                    case.findings.insert(witness, finding);
+                    suspicion.findings.insert(witness, finding);
                 }
-                if case.is_clear() {
+                if suspicion.is_conclusive() {
                     break;
                 }
             }
-            case
+            suspicion
         });
     }
 
-    fn condemn(&mut self, condemn: Step) {
-        let Step::Condemn {
+    fn declare_lost(&mut self, step: Step) {
+        let Step::DeclareLost {
             suspect,
             epoch,
             cause,
-            heard,
-        } = condemn
+            last_seen,
+        } = step
         else {
             return;
         };
         info!(
             peer = %suspect,
             cause = cause.name(),
-            silent_ms = heard.elapsed().as_millis(),
+            silent_ms = last_seen.elapsed().as_millis(),
             "node is lost; its participants move"
         );
-        self.takeovers.detected(suspect, cause, heard);
+        self.takeovers.detected(suspect, cause, last_seen);
         let group = self.group.clone();
-        // Another leader judges by what it sees itself: what this one saw may be long over by then.
+        // Propose in the current Raft term only: after a leader change, the evidence of the failure
+        // may be stale.
         let term = group.status().term;
         self.steps.spawn(async move {
             let lost = Command::NodeLost {
@@ -165,16 +172,16 @@ impl Watch {
                     decided_ms = begun.elapsed().as_millis(),
                     "a lost node's participants have new homes"
                 ),
-                // It has come back meanwhile.
+                // The suspected node has recovered in the meantime.
                 Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
-                Err(error) => warn!(peer = %suspect, %error, "a lost node's participants wait"),
+                Err(error) => warn!(peer = %suspect, %error, "cannot declare the node lost"),
             }
             suspect
         });
     }
 }
 
-/// Decides by what this node knows of its cluster now.
+/// Calls `decide` with this node's current view of the cluster.
 pub(super) fn with_view<T>(group: &Group, mesh: &Mesh, decide: impl FnOnce(&View<'_>) -> T) -> T {
     let (leader, voters) = group.voters();
     decide(&View {
@@ -182,6 +189,6 @@ pub(super) fn with_view<T>(group: &Group, mesh: &Mesh, decide: impl FnOnce(&View
         leader,
         voters: &voters,
         state: &group.state(),
-        signs: &mesh.signs().book(),
+        liveness: &mesh.liveness().table(),
     })
 }

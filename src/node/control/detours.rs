@@ -1,6 +1,6 @@
-//! Sends packets and connections through a third node while a link is cut.
+//! Routes packets and connections through a third node while a direct link is down.
 //!
-//! [`flotilla_control::detours`] decides.
+//! The decision logic is in [`flotilla_control::detours`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,55 +11,55 @@ use flotilla_control::liveness::table::Finding;
 use flotilla_media::command::Command;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::Group;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use prometheus::IntGauge;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::mesh::{Looks, Mesh, Signs};
+use crate::mesh::{Mesh, SharedLiveness, Ticker};
 use crate::shard::Shards;
 
-/// Keeps ways round bad links to the nodes of `signs`, until the task is dropped. `bound`: silence that makes a node
-/// unreachable.
+/// Maintains detours around failed links until the task is dropped. A node counts as unreachable
+/// after a silence of `bound`.
 pub async fn watch(
     group: Group,
     mesh: Mesh,
     shards: Arc<Shards>,
     count: IntGauge,
-    (signs, bound): (Signs, Duration),
+    (liveness, bound): (SharedLiveness, Duration),
 ) {
     let mut detours = Detours::new(bound);
-    let mut questions = JoinSet::new();
-    let mut look = Looks::new(&signs, bound);
-    let mut tell = beat(CONFIRM_INTERVAL);
+    let mut pings = JoinSet::new();
+    let mut ticker = Ticker::new(&liveness, bound);
+    let mut refresh = aligned_interval(CONFIRM_INTERVAL);
     loop {
         let steps = tokio::select! {
-            _ = look.tick() => {
-                if detours.is_idle() && look.is_calm() {
+            _ = ticker.tick() => {
+                if detours.is_idle() && ticker.is_steady() {
                     continue;
                 }
-                detours.look(Instant::now(), &peers(&group, &mesh, &signs))
+                detours.tick(Instant::now(), &peers(&group, &mesh, &liveness))
             }
-            Some(answer) = questions.join_next() => match answer {
+            Some(answer) = pings.join_next() => match answer {
                 Ok(answer) => {
-                    let (node, hearing): (NodeId, Vec<NodeId>) = answer;
-                    detours.heard(Instant::now(), node, &hearing)
+                    let (node, ping_results): (NodeId, Vec<NodeId>) = answer;
+                    detours.handle_ping_result(Instant::now(), node, &ping_results)
                 }
                 Err(_) => continue,
             },
-            _ = tell.tick() => {
-                let ways = detours.ways();
-                ways.map(|(node, via)| Step::Packets(node, Some(via))).collect()
+            _ = refresh.tick() => {
+                let routes = detours.routes();
+                routes.map(|(node, via)| Step::Packets(node, Some(via))).collect()
             }
         };
         for step in steps {
             match step {
-                Step::Ask(node, others) => {
+                Step::IndirectPing(node, others) => {
                     let Some(boot) = group.state().node(node).map(|node| node.boot) else {
-                        detours.heard(Instant::now(), node, &[]);
+                        detours.handle_ping_result(Instant::now(), node, &[]);
                         continue;
                     };
-                    questions.spawn(ask(mesh.clone(), node, boot, others, bound / 2));
+                    pings.spawn(ping_indirectly(mesh.clone(), node, boot, others, bound / 2));
                 }
                 Step::Packets(node, via) => {
                     for shard in shards.handles() {
@@ -68,28 +68,28 @@ pub async fn watch(
                 }
                 Step::Connections(node, via) => {
                     match via {
-                        Some(via) => info!(peer = %node, %via, "the link is cut; going round it"),
+                        Some(via) => info!(peer = %node, %via, "link is down; using a detour"),
                         None => info!(peer = %node, "the direct link is used again"),
                     }
                     mesh.set_detour(node, via);
                 }
             }
         }
-        count.set(i64::try_from(detours.ways().count()).unwrap_or(i64::MAX));
+        count.set(i64::try_from(detours.routes().count()).unwrap_or(i64::MAX));
     }
 }
 
-fn peers(group: &Group, mesh: &Mesh, signs: &Signs) -> BTreeMap<NodeId, Peer> {
+fn peers(group: &Group, mesh: &Mesh, liveness: &SharedLiveness) -> BTreeMap<NodeId, Peer> {
     let (state, health, now) = (group.state(), mesh.health(), Instant::now());
-    let signs = signs.book();
-    signs
+    let liveness = liveness.table();
+    liveness
         .all()
         .iter()
-        .filter_map(|(node, sign)| {
+        .filter_map(|(node, entry)| {
             state.node(*node)?;
             let peer = Peer {
-                silence: signs.silence(sign, now),
-                is_gone: sign.is_gone(now),
+                silence: liveness.silence(entry, now),
+                is_gone: entry.is_gone(now),
                 round_trip: health
                     .get(node)
                     .and_then(|health| health.round_trip)
@@ -100,21 +100,21 @@ fn peers(group: &Group, mesh: &Mesh, signs: &Signs) -> BTreeMap<NodeId, Peer> {
         .collect()
 }
 
-/// Who of `others` hears this start of a node, in their order.
-async fn ask(
+/// Pings `node` through each of `others`. Returns the nodes that reach it, in the given order.
+async fn ping_indirectly(
     mesh: Mesh,
     node: NodeId,
     boot: BootId,
     others: Vec<NodeId>,
     within: Duration,
 ) -> (NodeId, Vec<NodeId>) {
-    let asked = others.into_iter().map(|other| {
+    let pings = others.into_iter().map(|other| {
         let mesh = mesh.clone();
         async move {
-            let finding = mesh.inquire(other, node, boot, within).await;
+            let finding = mesh.indirect_ping(other, node, boot, within).await;
             (finding == Some(Finding::Heard)).then_some(other)
         }
     });
-    let hearing = futures_util::future::join_all(asked).await;
-    (node, hearing.into_iter().flatten().collect())
+    let ping_results = futures_util::future::join_all(pings).await;
+    (node, ping_results.into_iter().flatten().collect())
 }

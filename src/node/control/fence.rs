@@ -1,15 +1,15 @@
-//! Keeps this node's lease, and brings it back into service after it has lapsed.
+//! Renews this node's lease, and recovers after it has expired.
 //!
-//! Drives [`flotilla_control::liveness::fence::Guard`]: looks at the signs at each answer and by a timer, and once a
-//! lapsed lease has contact again, reads the log, writes this node's record anew if others took it
-//! for lost, waits until sessions that belong elsewhere by now have ended, and only then serves again.
+//! Drives [`flotilla_control::liveness::fence::Guard`] on each ping response and timer tick.
+//! Recovery reads the log, and registers again if the node was declared lost. The node serves again
+//! only after the sessions of moved participants have ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::detector::View;
-use flotilla_control::liveness::fence::{self, Deed, Guard, GuardConfig};
+use flotilla_control::liveness::fence::{self, Action, Guard, GuardConfig};
 use flotilla_control::liveness::lease::Lease;
 use flotilla_model::cluster::Node;
 use flotilla_model::command::Command;
@@ -22,48 +22,49 @@ use super::detector::with_view;
 use super::register;
 use crate::hub::Hub;
 use crate::inbox::Message;
-use crate::mesh::{Ailing, Looks, Mesh};
+use crate::mesh::{LocalHealth, Mesh, Ticker};
 use crate::proposal::new_request;
 use crate::telemetry::Metrics;
 
-/// How long sessions that belong elsewhere may take to end.
-const STRAYS_MAX: Duration = Duration::from_secs(3);
-/// What the fence needs.
+/// Timeout for ending the sessions of participants that have another home.
+const STALE_SESSIONS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Configuration of a [`Fence`].
 pub struct FenceConfig {
-    /// This node's record, as it writes it.
+    /// This node's record, for registering again.
     pub record: Node,
-    /// Silence after which others may condemn this node.
-    pub bound: Duration,
-    /// How long it may be unwell, or out of the leader's reach, before others may.
+    /// Silence after which this node may be declared lost.
+    pub failure_timeout: Duration,
+    /// How long this node may be unhealthy, or unreachable for the leader, before it may be
+    /// declared lost.
     pub lost_after: Duration,
-    /// What it says is wrong with itself.
-    pub ailing: Ailing,
-    /// Whether it takes participants; false once it is being stopped.
+    /// The result of this node's health check.
+    pub local_health: LocalHealth,
+    /// Whether this node accepts participants. False once it is stopping.
     pub open: Arc<AtomicBool>,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// The driver.
+/// The task that renews this node's lease.
 pub struct Fence {
     config: FenceConfig,
     group: Group,
     mesh: Mesh,
     hub: Hub,
     guard: Guard,
-    /// A way back under way.
-    return_under_way: Option<JoinHandle<bool>>,
-    standing: watch::Sender<bool>,
+    /// The running recovery attempt.
+    recovery_task: Option<JoinHandle<bool>>,
+    lease_held: watch::Sender<bool>,
 }
 
 impl Fence {
-    /// Keeps `lease`, which has not begun.
+    /// Creates the fence for a lease that has not started yet.
     #[must_use]
     pub fn new(config: FenceConfig, group: Group, mesh: Mesh, hub: Hub, lease: Lease) -> Self {
         let guarded = GuardConfig {
             node: config.record.id,
             boot: config.record.boot,
-            bound: config.bound,
+            failure_timeout: config.failure_timeout,
             lost_after: config.lost_after,
         };
         Self {
@@ -72,29 +73,30 @@ impl Fence {
             group,
             mesh,
             hub,
-            return_under_way: None,
-            standing: watch::Sender::new(false),
+            recovery_task: None,
+            lease_held: watch::Sender::new(false),
         }
     }
 
-    /// Whether the lease holds, to be told of changes. Shards ask the [`Lease`] itself.
+    /// Returns a watch channel that reports whether the lease is valid. Shards check the [`Lease`]
+    /// directly.
     #[must_use]
-    pub fn standing(&self) -> watch::Receiver<bool> {
-        self.standing.subscribe()
+    pub fn lease_held(&self) -> watch::Receiver<bool> {
+        self.lease_held.subscribe()
     }
 
-    /// Keeps the lease until the task is dropped.
+    /// Renews the lease until the task is dropped.
     pub async fn run(mut self) {
-        let signs = self.mesh.signs().clone();
-        let mut looks = Looks::new(&signs, self.config.bound);
+        let liveness = self.mesh.liveness().clone();
+        let mut ticker = Ticker::new(&liveness, self.config.failure_timeout);
         loop {
-            if !*self.standing.borrow() {
-                looks.run_soon();
+            if !*self.lease_held.borrow() {
+                ticker.run_soon();
             }
             tokio::select! {
-                _ = looks.tick() => self.look(),
-                () = signs.answered() => self.look(),
-                returned = returned(&mut self.return_under_way) => self.return_ended(returned),
+                _ = ticker.tick() => self.tick(),
+                () = liveness.answered() => self.tick(),
+                returned = returned(&mut self.recovery_task) => self.finish_recovery(returned),
             }
         }
     }
@@ -104,58 +106,58 @@ impl Fence {
         with_view(&self.group, &self.mesh, |view| decide(guard, view))
     }
 
-    fn look(&mut self) {
-        let ailment = self.config.ailing.get();
-        match self.decide(|guard, view| guard.look(view, ailment)) {
-            Deed::None => {}
-            Deed::Lapsed(reason) => self.lapsed(reason),
-            Deed::Read => self.go_back(),
-            Deed::LapsedAndRead(reason) => {
-                self.lapsed(reason);
-                self.go_back();
+    fn tick(&mut self) {
+        let health_fault = self.config.local_health.get();
+        match self.decide(|guard, view| guard.tick(view, health_fault)) {
+            Action::None => {}
+            Action::Expired(reason) => self.handle_expiry(reason),
+            Action::Read => self.start_recovery(),
+            Action::ExpiredAndRead(reason) => {
+                self.handle_expiry(reason);
+                self.start_recovery();
             }
-            Deed::SendAway => {
+            Action::RedirectClients => {
                 let count = self.hub.session_count();
                 if count > 0 {
                     warn!(
                         count,
-                        "the lease stays lapsed; clients are asked to resume elsewhere"
+                        "the lease remains expired; clients are asked to resume elsewhere"
                     );
                 }
-                // Who has come since the lease ended has not heard of that.
-                self.hub.broadcast(|| Message::LeaseLapsed);
+                // Broadcast again, to reach the sessions created since the lease expired.
+                self.hub.broadcast(|| Message::LeaseExpired);
                 self.hub.broadcast(|| Message::Drain);
             }
         }
     }
 
-    fn go_back(&mut self) {
-        if self.return_under_way.is_none() {
-            let way_back = WayBack {
+    fn start_recovery(&mut self) {
+        if self.recovery_task.is_none() {
+            let recovery = Recovery {
                 group: self.group.clone(),
                 hub: self.hub.clone(),
                 record: self.config.record.clone(),
                 open: self.config.open.clone(),
             };
-            self.return_under_way = Some(tokio::spawn(way_back.walk()));
+            self.recovery_task = Some(tokio::spawn(recovery.run()));
         }
     }
 
-    fn lapsed(&self, reason: &str) {
-        warn!(reason, "the lease has lapsed; this node sends no media");
-        self.config.metrics.lease_lapses.inc();
+    fn handle_expiry(&self, reason: &str) {
+        warn!(reason, "the lease has expired; this node sends no media");
+        self.config.metrics.lease_expirations.inc();
         self.config.metrics.lease_held.set(0);
-        self.standing.send_replace(false);
-        self.hub.broadcast(|| Message::LeaseLapsed);
+        self.lease_held.send_replace(false);
+        self.hub.broadcast(|| Message::LeaseExpired);
     }
 
-    fn return_ended(&mut self, may_serve: bool) {
-        self.return_under_way = None;
-        if may_serve && self.decide(Guard::returned) {
+    fn finish_recovery(&mut self, may_serve: bool) {
+        self.recovery_task = None;
+        if may_serve && self.decide(Guard::finish_recovery) {
             info!("the lease holds");
             self.config.metrics.lease_held.set(1);
-            self.standing.send_replace(true);
-            self.hub.broadcast(|| Message::LeaseHolds);
+            self.lease_held.send_replace(true);
+            self.hub.broadcast(|| Message::LeaseRenewed);
         }
     }
 }
@@ -167,22 +169,22 @@ async fn returned(under_way: &mut Option<JoinHandle<bool>>) -> bool {
     }
 }
 
-/// The way from contact to serving.
-struct WayBack {
+/// Returns a node to service after its lease has expired.
+struct Recovery {
     group: Group,
     hub: Hub,
     record: Node,
     open: Arc<AtomicBool>,
 }
 
-impl WayBack {
-    /// Whether this node may serve. If not, it takes its time, so that asking again costs little.
-    async fn walk(self) -> bool {
-        /// Pause after a way back that led nowhere.
-        const PAUSE: Duration = Duration::from_millis(100);
+impl Recovery {
+    /// Makes one recovery attempt, and pauses after a failure. Returns whether this node may serve.
+    async fn run(self) -> bool {
+        /// Delay after a failed recovery attempt.
+        const RETRY_DELAY: Duration = Duration::from_millis(100);
         let may_serve = self.attempt().await;
         if !may_serve {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         may_serve
     }
@@ -191,57 +193,56 @@ impl WayBack {
         let state = match self.group.read().await {
             Ok(state) => state,
             Err(error) => {
-                debug!(%error, "the log cannot be read; the lease stays lapsed");
+                debug!(%error, "the log cannot be read; the lease remains expired");
                 return false;
             }
         };
         let is_open = self.open.load(Ordering::Relaxed);
-        match fence::way_back(&state, self.record.id, self.record.boot, is_open) {
-            fence::WayBack::Serve => {
-                if !self.is_still_to_serve().await {
+        match fence::recovery(&state, self.record.id, self.record.boot, is_open) {
+            fence::Recovery::Serve => {
+                if !self.commit_return().await {
                     return false;
                 }
             }
-            fence::WayBack::Wait => return false,
-            fence::WayBack::Register => {
+            fence::Recovery::Wait => return false,
+            fence::Recovery::Register => {
                 if let Err(reason) = register::attempt(&self.group, &self.record).await {
                     debug!(%reason, "this node cannot return yet");
                     return false;
                 }
-                info!("this node was taken for lost; it serves again");
+                info!("this node was declared lost; it serves again");
             }
         }
-        self.await_strays().await;
+        self.await_stale_sessions().await;
         true
     }
 
-    /// Whether no verdict on this node was on its way into the log while it was read. What this node writes now
-    /// comes after such a one, and makes void whatever was found of this node before.
-    async fn is_still_to_serve(&self) -> bool {
+    /// Commits `NodeReturns`, which invalidates earlier suspicions of this node. Returns false if
+    /// it fails, or if a concurrent `NodeLost` committed first.
+    async fn commit_return(&self) -> bool {
         let (node, boot) = (self.record.id, self.record.boot);
         let returns = Command::NodeReturns { node, boot };
         let written = self.group.propose(new_request(), returns).await;
         if let Err(error) = written {
-            debug!(%error, "the return is not in the log; the lease stays lapsed");
+            debug!(%error, "the return is not in the log; the lease remains expired");
             return false;
         }
         let is_open = self.open.load(Ordering::Relaxed);
         let state = self.group.state();
-        fence::way_back(&state, node, boot, is_open) == fence::WayBack::Serve
+        fence::recovery(&state, node, boot, is_open) == fence::Recovery::Serve
     }
 
-    /// Sessions of participants that belong elsewhere by now must not send once the lease holds. Looks at the
-    /// newest state each time: whoever has come back to this node meanwhile is none of them.
-    async fn await_strays(&self) {
-        /// How often they are looked for.
-        const LOOK: Duration = Duration::from_millis(10);
+    /// Waits until the sessions of moved participants have ended, because they must not send under
+    /// the new lease. Each poll rereads the state, since a participant may move back here.
+    async fn await_stale_sessions(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
         let begun = Instant::now();
-        while self.hub.has_strays(&self.group.state()) {
-            if begun.elapsed() > STRAYS_MAX {
+        while self.hub.has_stale_sessions(&self.group.state()) {
+            if begun.elapsed() > STALE_SESSIONS_TIMEOUT {
                 error!("sessions whose participants have another home do not end");
                 return;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

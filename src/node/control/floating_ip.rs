@@ -1,134 +1,133 @@
-//! Adds moving addresses to this host and removes them.
-//!
-//! [`flotilla_control::floating_ip`] decides.
+//! Adds floating IPs to this host and removes them, as [`flotilla_control::floating_ip`] decides.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::floating_ip::{Plan, Wanted};
+use flotilla_control::floating_ip::{Assignment, Plan};
 use flotilla_control::liveness::lease::Lease;
 use flotilla_media::path::Local;
 use flotilla_model::command::Command;
 use flotilla_model::event::Event;
 use flotilla_net::floating_ip::{ADDRESS_LIFETIME, FloatingIpMethod};
 use flotilla_net::udp::Socket;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{FeedError, Group};
 use tracing::{debug, info, warn};
 
 use crate::proposal::new_request;
 use crate::session::Sessions;
-use crate::shard::Order;
+use crate::shard::ShardCommand;
 
-/// How often it is looked whether all is as it should be.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// How often an address that is held is asked for again.
-const KEEP_INTERVAL: Duration = Duration::from_millis(1000);
-/// How often the network is told at first: whoever held the address before may still answer for it.
+/// Interval for comparing this host's floating IPs with their assignment in the replicated state.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval for extending the lifetime of a floating IP on this host.
+const RENEW_INTERVAL: Duration = Duration::from_millis(1000);
+/// Interval between network announcements of a newly acquired floating IP. It is short because the
+/// previous holder may still answer for the address.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(200);
-/// For how long it is told as often.
-const ANNOUNCED_OFTEN: Duration = Duration::from_secs(5);
-/// A lease may be without contact for so long before its addresses are given up: on a busy machine it
-/// comes back at once.
-const LAPSED_MAX: Duration = Duration::from_secs(1);
-/// How long an address whose owner is back is kept after the last client there has found out: its
-/// restart of ICE ends on it.
+/// How long a newly acquired floating IP is announced at [`ANNOUNCE_INTERVAL`].
+const FAST_ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
+/// Delay between lease expiry and releasing the floating IPs. It tolerates late lease renewals on a
+/// busy host.
+const LEASE_EXPIRY_GRACE: Duration = Duration::from_secs(1);
+/// Delay between the last client's resume and returning a floating IP to its owner. That client
+/// uses the address until its ICE restart completes.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// What the driver needs.
-pub struct Keeping {
-    /// Which addresses.
+/// The inputs of the floating IP task.
+pub struct FloatingIpContext {
+    /// Decides which addresses this node holds.
     pub plan: Plan,
-    /// How they come here.
+    /// How addresses are assigned to this host.
     pub method: FloatingIpMethod,
-    /// The region's group.
+    /// The region's Raft group.
     pub group: Group,
-    /// Whom clients are served by.
+    /// This node's sessions.
     pub sessions: Arc<Sessions>,
-    /// This node's right to serve.
+    /// This node's lease.
     pub lease: Lease,
 }
 
-/// An address that is held.
-struct Held {
+/// A floating IP that this node holds.
+struct HeldAddress {
     address: IpAddr,
     since: Instant,
-    kept_at: Instant,
+    renewed_at: Instant,
     announced_at: Instant,
-    /// When nobody was found there who does not know.
+    /// When the address became ready to return to its owner, with no client on it still to resume.
     idle_since: Option<Instant>,
 }
 
-/// Keeps until the task is dropped.
-pub async fn watch(keeping: Keeping) {
+/// Manages this node's floating IPs until the task is dropped.
+pub async fn watch(context: FloatingIpContext) {
     let mut watcher = Watcher {
-        keeping,
+        context,
         held: Vec::new(),
         failed: Vec::new(),
-        lapsed_since: None,
+        expired_since: None,
         first: true,
     };
-    let mut feed = watcher.keeping.group.feed();
-    let mut look = beat(LOOK_INTERVAL);
+    let mut feed = watcher.context.group.feed();
+    let mut interval = aligned_interval(TICK_INTERVAL);
     loop {
         tokio::select! {
             change = feed.next() => match change {
-                // Whom the log gives to this node comes together with the address.
-                Ok(change) if !change.events.iter().any(Event::is_of_nodes) => continue,
+                // Only node events reassign floating IPs, so skip all other changes.
+                Ok(change) if !change.events.iter().any(Event::is_node_event) => continue,
                 Ok(_) => {}
                 Err(FeedError::Lagged(_)) => drop(feed.restart()),
                 Err(FeedError::Stopped) => break,
             },
-            _ = look.tick() => {}
+            _ = interval.tick() => {}
         }
-        watcher.look().await;
+        watcher.tick().await;
     }
 }
 
 struct Watcher {
-    keeping: Keeping,
-    held: Vec<Held>,
-    /// Addresses that could not be taken, and when it is tried again.
+    context: FloatingIpContext,
+    held: Vec<HeldAddress>,
+    /// Addresses that could not be acquired, with their retry times.
     failed: Vec<(IpAddr, Instant)>,
-    lapsed_since: Option<Instant>,
-    /// Nothing has been held yet.
+    expired_since: Option<Instant>,
+    /// True until the first address is acquired.
     first: bool,
 }
 
 impl Watcher {
-    async fn look(&mut self) {
+    async fn tick(&mut self) {
         let now = Instant::now();
-        let state = self.keeping.group.state();
-        let mut wanted = self.keeping.plan.wanted(&state);
-        if self.keeping.lease.holds(now) {
-            self.lapsed_since = None;
+        let state = self.context.group.state();
+        let mut assignment = self.context.plan.assignment(&state);
+        if self.context.lease.holds(now) {
+            self.expired_since = None;
         } else {
-            let since = *self.lapsed_since.get_or_insert(now);
-            let has_lapsed = now.saturating_duration_since(since) >= LAPSED_MAX;
-            if has_lapsed || self.first {
-                wanted = Wanted::default();
+            let since = *self.expired_since.get_or_insert(now);
+            let has_expired = now.saturating_duration_since(since) >= LEASE_EXPIRY_GRACE;
+            if has_expired || self.first {
+                assignment = Assignment::default();
             } else {
-                wanted.held.retain(|address| self.holds(*address));
+                assignment.held.retain(|address| self.holds(*address));
             }
         }
         let gone: Vec<IpAddr> = self
             .held
             .iter()
             .map(|held| held.address)
-            .filter(|address| !wanted.held.contains(address))
+            .filter(|address| !assignment.held.contains(address))
             .collect();
         for address in gone {
-            self.give(address).await;
+            self.remove_address(address).await;
         }
-        for address in &wanted.held {
+        for address in &assignment.held {
             if !self.holds(*address) && self.may_try(*address, now) {
                 self.take(*address).await;
             }
         }
-        self.keep(now).await;
-        self.keeping.sessions.takeover.close_departed(&state).await;
-        self.release(now, &wanted.owed).await;
+        self.renew(now).await;
+        self.context.sessions.takeover.close_departed(&state).await;
+        self.release(now, &assignment.to_release).await;
     }
 
     fn holds(&self, address: IpAddr) -> bool {
@@ -142,26 +141,26 @@ impl Watcher {
 
     async fn take(&mut self, address: IpAddr) {
         let begun = Instant::now();
-        let sessions = self.keeping.sessions.clone();
+        let sessions = self.context.sessions.clone();
         let Some(local) = sessions.takeover.floating_ips.insert(address) else {
             return;
         };
-        let taken = self.keeping.method.take(address, true).await;
+        let taken = self.context.method.take(address, true).await;
         let opened = taken.and_then(|()| self.open(address, local));
         let now = Instant::now();
         match opened {
             Ok(sockets) => {
                 for (index, socket) in sockets.into_iter().enumerate() {
                     sessions.shards.handles()[index]
-                        .send(Order::Open(Box::new(socket)))
+                        .send(ShardCommand::Open(Box::new(socket)))
                         .await;
                 }
                 self.first = false;
                 self.failed.retain(|(known, _)| *known != address);
-                self.held.push(Held {
+                self.held.push(HeldAddress {
                     address,
                     since: now,
-                    kept_at: now,
+                    renewed_at: now,
                     announced_at: now,
                     idle_since: None,
                 });
@@ -169,10 +168,10 @@ impl Watcher {
             Err(error) => {
                 sessions.takeover.floating_ips.remove(address);
                 if !self.failed.iter().any(|(known, _)| *known == address) {
-                    warn!(%address, error = format!("{error:#}"), "an address cannot be taken; trying again");
+                    warn!(%address, error = format!("{error:#}"), "cannot acquire floating IP; retrying");
                 }
                 self.failed.retain(|(known, _)| *known != address);
-                self.failed.push((address, now + LOOK_INTERVAL));
+                self.failed.push((address, now + TICK_INTERVAL));
                 return;
             }
         }
@@ -184,65 +183,67 @@ impl Watcher {
             %address,
             sessions = sessions_found,
             took_us = begun.elapsed().as_micros() as u64,
-            "an address is here"
+            "floating IP acquired"
         );
     }
 
-    /// The same port for each shard as that of its main socket, at another address.
+    /// Binds one socket per shard on `address`, with the shard's usual port.
     fn open(&self, address: IpAddr, local: Local) -> anyhow::Result<Vec<Socket>> {
-        let shards = self.keeping.sessions.shards.handles().iter();
+        let shards = self.context.sessions.shards.handles().iter();
         let bound = shards.map(|shard| {
             Socket::bind_secondary(SocketAddr::new(address, shard.address.port()), local)
         });
         Ok(bound.collect::<std::io::Result<_>>()?)
     }
 
-    async fn give(&mut self, address: IpAddr) {
+    async fn remove_address(&mut self, address: IpAddr) {
         self.held.retain(|held| held.address != address);
-        let sessions = &self.keeping.sessions;
+        let sessions = &self.context.sessions;
         if let Some(local) = sessions.takeover.floating_ips.remove(address) {
             for shard in sessions.shards.handles() {
-                shard.send(Order::Close(local)).await;
+                shard.send(ShardCommand::Close(local)).await;
             }
         }
-        match self.keeping.method.release(address).await {
-            Ok(()) => info!(%address, "an address is given up"),
-            Err(error) => warn!(%address, error = format!("{error:#}"), "an address is still here"),
+        match self.context.method.release(address).await {
+            Ok(()) => info!(%address, "floating IP released"),
+            Err(error) => {
+                warn!(%address, error = format!("{error:#}"), "cannot release floating IP")
+            }
         }
     }
 
-    /// Asks again for what is held, and tells the network.
-    async fn keep(&mut self, now: Instant) {
-        debug_assert!(KEEP_INTERVAL * 2 < ADDRESS_LIFETIME);
-        if self.lapsed_since.is_some() {
+    /// Renews and announces the held addresses.
+    async fn renew(&mut self, now: Instant) {
+        debug_assert!(RENEW_INTERVAL * 2 < ADDRESS_LIFETIME);
+        if self.expired_since.is_some() {
             return;
         }
         for held in &mut self.held {
-            let is_new = now.saturating_duration_since(held.since) < ANNOUNCED_OFTEN;
+            let is_new = now.saturating_duration_since(held.since) < FAST_ANNOUNCE_PERIOD;
             let announced = now.saturating_duration_since(held.announced_at);
             let announces = is_new && announced >= ANNOUNCE_INTERVAL;
-            let is_due = now.saturating_duration_since(held.kept_at) >= KEEP_INTERVAL;
+            let is_due = now.saturating_duration_since(held.renewed_at) >= RENEW_INTERVAL;
             if !announces && !is_due {
                 continue;
             }
-            if self.keeping.method.command.is_some() {
+            if self.context.method.command.is_some() {
                 continue;
             }
-            held.kept_at = now;
+            held.renewed_at = now;
             held.announced_at = now;
-            if let Err(error) = self.keeping.method.take(held.address, true).await {
-                debug!(address = %held.address, error = format!("{error:#}"), "an address was not kept");
+            if let Err(error) = self.context.method.take(held.address, true).await {
+                debug!(address = %held.address, error = format!("{error:#}"), "cannot renew floating IP");
             }
         }
     }
 
-    /// Gives addresses back to owners that have come back.
-    async fn release(&mut self, now: Instant, owed: &[IpAddr]) {
+    /// Returns floating IPs to their recovered owners, once no client needs them on this node.
+    async fn release(&mut self, now: Instant, to_release: &[IpAddr]) {
         let mut due = Vec::new();
         for held in &mut self.held {
-            let is_idle = owed.contains(&held.address)
+            let is_idle = to_release.contains(&held.address)
                 && !self
-                    .keeping
+                    .context
                     .sessions
                     .takeover
                     .is_awaiting_resume_on(held.address);
@@ -259,18 +260,18 @@ impl Watcher {
         if due.is_empty() {
             return;
         }
-        let Plan { node, boot, .. } = self.keeping.plan;
+        let Plan { node, boot, .. } = self.context.plan;
         let command = Command::ReleaseAddresses {
             node,
             boot,
             addresses: due,
         };
         let proposal =
-            self.keeping
+            self.context
                 .group
                 .propose_within(new_request(), command, Duration::from_secs(1));
         if let Err(error) = proposal.await {
-            debug!(%error, "addresses are given back later");
+            debug!(%error, "cannot return floating IPs to their owners; retrying");
         }
     }
 }

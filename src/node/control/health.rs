@@ -1,43 +1,44 @@
-//! Collects the facts about this node's health, and passes the result to the mesh.
+//! Checks this node's health, and passes the result to the mesh.
 //!
-//! [`flotilla_control::liveness::health`] decides.
+//! The decision logic is in [`flotilla_control::liveness::health`].
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::liveness::health::{Checkup, Vitals};
-use flotilla_control::liveness::table::Ailment;
+use flotilla_control::liveness::health::{HealthCheck, HealthSample};
+use flotilla_control::liveness::table::HealthFault;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::{LeaveReason, ParticipantState};
 use flotilla_raft::Group;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use tracing::{info, warn};
 
-use crate::mesh::Ailing;
+use crate::mesh::LocalHealth;
 
-/// How often the node looks at itself.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Joins are judged by those of this time.
+/// Interval between health checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Sliding window for join outcomes.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Outcomes kept.
+/// Maximum number of stored join outcomes.
 const OUTCOMES_MAX: usize = 4096;
 
-/// How joins at this node came out lately. Cheap to clone.
+/// Whether recent joins on this node connected. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Outcomes {
-    /// Written by the feed task, read by the checkup.
+pub struct JoinOutcomes {
+    /// The time of each outcome and whether the client connected. Written by the feed task, read by
+    /// the health check.
     recent: Arc<Mutex<VecDeque<(Instant, bool)>>>,
 }
 
-impl Outcomes {
+impl JoinOutcomes {
     fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, bool)>> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes whose joins came out by a change.
-    pub fn note(&self, now: Instant, node: NodeId, events: &[Event]) {
+    /// Records the successful and failed joins on `node` among `events`.
+    pub fn record(&self, now: Instant, node: NodeId, events: &[Event]) {
         for event in events {
             let Event::Room { change, .. } = event else {
                 continue;
@@ -70,7 +71,7 @@ impl Outcomes {
         recent.push_back((now, connected));
     }
 
-    /// Joins of the window, and how many of them never connected.
+    /// Returns the number of joins within [`WINDOW`], and how many of them never connected.
     fn count(&self, now: Instant) -> (usize, usize) {
         let mut recent = self.lock();
         while recent
@@ -84,27 +85,27 @@ impl Outcomes {
     }
 }
 
-/// Looks at this node until the task is dropped.
-pub async fn watch(group: Group, outcomes: Outcomes, ailing: Ailing) {
-    let mut checkup = Checkup::default();
-    let mut look = beat(LOOK_INTERVAL);
+/// Checks this node's health periodically until the task is dropped.
+pub async fn watch(group: Group, outcomes: JoinOutcomes, local_health: LocalHealth) {
+    let mut check = HealthCheck::default();
+    let mut interval = aligned_interval(CHECK_INTERVAL);
     loop {
-        look.tick().await;
+        interval.tick().await;
         let now = Instant::now();
         let status = group.status();
-        let vitals = Vitals {
+        let sample = HealthSample {
             writing: group.health().pending,
             committed: status.committed.map(|committed| committed.index),
             applied: status.applied.map(|applied| applied.index),
             joins: outcomes.count(now),
         };
-        let ailment = checkup.judge(now, vitals);
-        if ailment != ailing.get() {
-            match ailment {
-                Ailment::None => info!("this node works again"),
-                ailment => warn!(?ailment, ?vitals, "this node is unwell"),
+        let health_fault = check.evaluate(now, sample);
+        if health_fault != local_health.get() {
+            match health_fault {
+                HealthFault::None => info!("this node is healthy again"),
+                health_fault => warn!(?health_fault, ?sample, "this node is unhealthy"),
             }
-            ailing.set(ailment);
+            local_health.set(health_fault);
         }
     }
 }
@@ -116,15 +117,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_are_judged_by_outcome() {
-        let outcomes = Outcomes::default();
+    fn node_is_unhealthy_when_most_recent_joins_fail() {
+        let outcomes = JoinOutcomes::default();
         let start = Instant::now();
-        let mut checkup = Checkup::default();
-        let mut judge = |now: Instant| {
+        let mut check = HealthCheck::default();
+        let mut evaluate = |now: Instant| {
             let joins = outcomes.count(now);
-            checkup.judge(
+            check.evaluate(
                 now,
-                Vitals {
+                HealthSample {
                     joins,
                     writing: None,
                     committed: None,
@@ -134,17 +135,21 @@ mod tests {
         };
         for count in 1..JOINS_MIN {
             outcomes.push(start, false);
-            assert_eq!(judge(start), Ailment::None, "{count} say nothing");
+            assert_eq!(
+                evaluate(start),
+                HealthFault::None,
+                "{count} joins are too few"
+            );
         }
         outcomes.push(start, false);
-        assert_eq!(judge(start), Ailment::Sessions);
+        assert_eq!(evaluate(start), HealthFault::Sessions);
         for _ in 0..JOINS_MIN {
             outcomes.push(start, true);
         }
-        assert_eq!(judge(start), Ailment::None, "half of them connect");
+        assert_eq!(evaluate(start), HealthFault::None, "half of them connect");
         outcomes.push(start + WINDOW, false);
-        assert_eq!(judge(start + WINDOW), Ailment::Sessions);
-        assert_eq!(judge(start + WINDOW * 2), Ailment::None);
+        assert_eq!(evaluate(start + WINDOW), HealthFault::Sessions);
+        assert_eq!(evaluate(start + WINDOW * 2), HealthFault::None);
         for _ in 0..OUTCOMES_MAX * 2 {
             outcomes.push(start, true);
         }

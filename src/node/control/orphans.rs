@@ -1,6 +1,7 @@
-//! Removes participants that have had no session on this node for too long.
+//! Removes orphans: participants whose home is this node, but that have had no session for too
+//! long.
 //!
-//! [`flotilla_control::orphans`] decides.
+//! The decision logic is in [`flotilla_control::orphans`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,32 +11,34 @@ use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::Group;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use tracing::{debug, info, warn};
 
 use crate::hub::Hub;
 use crate::proposal::new_request;
 use crate::telemetry::Metrics;
 
-/// How often the participants at home here are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Orphans that leave after one look; the others at the next.
+/// Interval between scans for orphaned participants.
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of orphans removed per scan.
 const LEAVES_MAX: usize = 256;
 
-/// Watches until the task is dropped.
+/// Removes local participants that have had no session for `timeout`. Runs until the task is
+/// dropped.
 pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metrics: Arc<Metrics>) {
     let mut orphans = Orphans::new(node, timeout);
-    let mut look = beat(LOOK_INTERVAL);
+    let mut interval = aligned_interval(TICK_INTERVAL);
     let mut seen = None;
     loop {
-        look.tick().await;
-        // Only a change of the state or the end of a session makes an orphan.
+        interval.tick().await;
+        // Skip needless scans: a participant is orphaned only when the state changes or a session
+        // ends.
         let state = group.state();
         let present = (state.revision, hub.sessions_ended());
         if seen.replace(present) == Some(present) && orphans.count() == 0 {
             continue;
         }
-        let mut due = orphans.look(Instant::now(), &state, |room, sid| {
+        let mut due = orphans.tick(Instant::now(), &state, |room, sid| {
             hub.has_session(room, sid)
         });
         let count = i64::try_from(orphans.count()).unwrap_or(i64::MAX);
@@ -44,7 +47,7 @@ pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metr
             continue;
         }
         due.truncate(LEAVES_MAX);
-        // What is old here may be decided otherwise by now: somebody else may have adopted them.
+        // The local state may be stale: another node may have adopted these participants.
         let state = match group.read().await {
             Ok(state) => state,
             Err(error) => {
@@ -53,7 +56,7 @@ pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metr
             }
         };
         for orphan in due {
-            if orphan.is_still(&state, node) && !hub.has_session(&orphan.room, &orphan.sid) {
+            if orphan.is_unchanged(&state, node) && !hub.has_session(&orphan.room, &orphan.sid) {
                 leave(&group, orphan).await;
             }
         }
@@ -74,8 +77,10 @@ async fn leave(group: &Group, orphan: Orphan) {
             room = %orphan.room,
             participant = %orphan.sid,
             epoch = orphan.epoch.0,
-            "nobody resumed this session; the participant left"
+            "session was not resumed; the participant left"
         ),
-        Err(error) => warn!(participant = %orphan.sid, %error, "an orphan remains"),
+        Err(error) => {
+            warn!(participant = %orphan.sid, %error, "cannot remove orphaned participant")
+        }
     }
 }

@@ -1,20 +1,20 @@
-//! Asks clients of an overloaded node to resume.
+//! Asks clients of an overloaded node to resume on other nodes.
 //!
-//! [`flotilla_control::rebalance`] decides.
+//! The decision logic is in [`flotilla_control::rebalance`].
 
 use std::time::Instant;
 
 use flotilla_control::rebalance::{Plan, STEP};
 use flotilla_raft::Group;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use tracing::info;
 
 use crate::hub::Hub;
 use crate::inbox::Message;
 
-/// Asks clients of this node while it serves too many, until the task is dropped.
+/// Asks clients to resume elsewhere while this node is overloaded. Runs until the task is dropped.
 pub async fn watch(mut plan: Plan, group: Group, hub: Hub) {
-    let mut step = beat(STEP);
+    let mut step = aligned_interval(STEP);
     loop {
         step.tick().await;
         let chosen = plan.pick(Instant::now(), &group.state());

@@ -1,8 +1,8 @@
-//! Compares the relays that the log wants with what the engines were told, and closes the gap.
+//! Reconciles the engines' relays with the routes in the replicated state, without I/O.
 //!
-//! Pure: state in, orders out. The feed task calls it for each change, before sessions hear of it,
-//! so that an engine knows of a relayed track before anybody subscribes to it. A start, a lag and an
-//! engine's restart all go through [`Reconciler::everything`]: there is no special path.
+//! The feed task calls it before sessions see a change, so an engine knows a relayed track before
+//! its first subscription. Startup, feed gaps and engine restarts all use
+//! [`Reconciler::reconcile_all`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,34 +16,36 @@ use flotilla_model::id::{BootId, Epoch, NodeId, RoomName, TrackSid, fnv1a};
 use flotilla_model::participant::FORWARDED_HOME;
 use flotilla_model::track::Track;
 
-/// An order and the shard that it is for.
+/// An engine command for one shard.
 #[derive(Clone, Debug)]
-pub struct ShardOrder {
-    /// Shard.
+pub struct ReconcileAction {
+    /// The shard's index.
     pub shard: usize,
-    /// The room that it is about; `None`: it is about another node.
+    /// The affected room, or `None` for a command about a node.
     pub room: Option<RoomName>,
-    /// Order.
+    /// The engine command.
     pub command: Command,
 }
 
-/// What the engines were told.
+/// Tracks the links and relays configured on each engine.
 pub struct Reconciler {
     node: NodeId,
-    /// This start of the node. The log names the start before until this one is registered.
+    /// This process's boot id. The replicated state has the previous boot id until the node
+    /// registers.
     boot: BootId,
-    /// Where each shard is bound.
+    /// The UDP address of each shard.
     shards: Vec<SocketAddr>,
     links: Vec<BTreeMap<NodeId, (BootId, SocketAddr)>>,
     /// Nodes that the shards know to be lost.
     lost: BTreeSet<NodeId>,
-    /// By room and shard. A room's forwarded tracks are on the shards of other rooms too.
-    rooms: HashMap<RoomName, BTreeMap<usize, Told>>,
+    /// Configured relays by room and shard index. A track forwarded to another room also has relays
+    /// on that room's shard.
+    rooms: HashMap<RoomName, BTreeMap<usize, ShardRelays>>,
 }
 
-/// What a room's shard was told of its relays.
+/// One room's relays on one shard.
 #[derive(Default)]
-struct Told {
+struct ShardRelays {
     outgoing: BTreeSet<(TrackSid, NodeId)>,
     incoming: BTreeMap<TrackSid, Incoming>,
 }
@@ -56,8 +58,8 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// The same relay of the same description; whether it is muted is told apart.
-    fn is_like(&self, other: &Self) -> bool {
+    /// Compares source, epoch and track description, but not the mute flag.
+    fn is_same_relay(&self, other: &Self) -> bool {
         self.from == other.from
             && self.epoch == other.epoch
             && (Arc::ptr_eq(&self.track, &other.track)
@@ -68,14 +70,14 @@ impl Incoming {
 }
 
 impl Reconciler {
-    /// Nothing told yet.
+    /// Creates a reconciler for engines without links or relays.
     #[must_use]
     pub fn new(node: NodeId, shards: usize) -> Self {
         let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); shards];
         Self::with_addresses(node, BootId::default(), addresses)
     }
 
-    /// The same for shards that relay to each other: they run in this start of the node, at these addresses.
+    /// Creates a reconciler whose shards can relay to each other at these addresses.
     #[must_use]
     pub fn with_addresses(node: NodeId, boot: BootId, mut shards: Vec<SocketAddr>) -> Self {
         for address in shards
@@ -98,17 +100,17 @@ impl Reconciler {
         (fnv1a(room.as_str().as_bytes()) % self.shards.len() as u64) as usize
     }
 
-    /// Orders that follow from a change's events.
-    pub fn change(&mut self, events: &[Event], state: &State) -> Vec<ShardOrder> {
-        let mut orders = Vec::new();
+    /// Returns the actions that a change's events require.
+    pub fn change(&mut self, events: &[Event], state: &State) -> Vec<ReconcileAction> {
+        let mut actions = Vec::new();
         let mut rooms = BTreeSet::new();
         for event in events {
             match event {
-                // Gateways follow the nodes.
+                // A node change can change the gateways between regions.
                 Event::NodeChanged(_) | Event::NodeRemoved(_) if state.regions.own.is_some() => {
-                    return self.everything(state);
+                    return self.reconcile_all(state);
                 }
-                Event::NodeChanged(_) | Event::NodeRemoved(_) => self.links(state, &mut orders),
+                Event::NodeChanged(_) | Event::NodeRemoved(_) => self.links(state, &mut actions),
                 Event::Room { room, change, .. } => match change {
                     RoomEvent::RoutesChanged
                     | RoomEvent::Closed(_)
@@ -128,15 +130,15 @@ impl Reconciler {
             }
         }
         for room in rooms {
-            self.room(room, state, &mut orders);
+            self.room(room, state, &mut actions);
         }
-        orders
+        actions
     }
 
-    /// Orders that bring every engine to where the state wants it.
-    pub fn everything(&mut self, state: &State) -> Vec<ShardOrder> {
-        let mut orders = Vec::new();
-        self.links(state, &mut orders);
+    /// Returns the actions that make every engine match the state.
+    pub fn reconcile_all(&mut self, state: &State) -> Vec<ReconcileAction> {
+        let mut actions = Vec::new();
+        self.links(state, &mut actions);
         let mut rooms: BTreeSet<RoomName> = self.rooms.keys().cloned().collect();
         rooms.extend(
             state
@@ -146,34 +148,35 @@ impl Reconciler {
                 .flat_map(|(name, _)| sources(state, name).chain([name]).cloned()),
         );
         for room in &rooms {
-            self.room(room, state, &mut orders);
+            self.room(room, state, &mut actions);
         }
-        orders
+        actions
     }
 
-    /// Whether an order ends a relay of a track that is still there, only no longer wanted at this node.
-    /// Sessions that have just moved from here may still be on it for a moment.
+    /// Whether an action ends the relay of a track that still exists. Sessions that have just moved
+    /// away may still use it briefly.
     #[must_use]
-    pub fn may_wait(order: &ShardOrder, state: &State) -> bool {
-        let Command::Unpublish { track } = &order.command else {
+    pub fn may_delay(action: &ReconcileAction, state: &State) -> bool {
+        let Command::Unpublish { track } = &action.command else {
             return false;
         };
-        let room = order.room.as_ref().and_then(|room| state.rooms.get(room));
+        let room = action.room.as_ref().and_then(|room| state.rooms.get(room));
         room.is_some_and(|room| room.track(track).is_some())
     }
 
-    /// Whether a relay that ended is wanted after all, or its track is published here by now.
+    /// Whether a delayed unpublish is obsolete, because the track is relayed again or published
+    /// locally.
     #[must_use]
-    pub fn is_wanted_again(&self, order: &ShardOrder, state: &State) -> bool {
-        let (Command::Unpublish { track }, Some(name)) = (&order.command, &order.room) else {
+    pub fn is_wanted_again(&self, action: &ReconcileAction, state: &State) -> bool {
+        let (Command::Unpublish { track }, Some(name)) = (&action.command, &action.room) else {
             return false;
         };
-        let told = self.rooms.get(name).and_then(|all| all.get(&order.shard));
-        told.is_some_and(|told| told.incoming.contains_key(track))
-            || self.is_published_here((name, order.shard), track, state)
+        let applied = self.rooms.get(name).and_then(|all| all.get(&action.shard));
+        applied.is_some_and(|applied| applied.incoming.contains_key(track))
+            || self.is_published_here((name, action.shard), track, state)
     }
 
-    /// A track whose publisher moved here is the publisher's session's from then on.
+    /// Whether the track's publisher is local, in which case its session owns the track.
     fn is_published_here(
         &self,
         (name, shard): (&RoomName, usize),
@@ -188,26 +191,26 @@ impl Reconciler {
             .is_some_and(|(publisher, _)| publisher.home == self.node)
     }
 
-    /// Forgets what a shard was told: its engine is a new one.
+    /// Clears a shard's links and relays after its engine has restarted.
     pub fn forget_shard(&mut self, shard: usize) {
         if let Some(links) = self.links.get_mut(shard) {
             links.clear();
         }
-        for told in self.rooms.values_mut() {
-            told.remove(&shard);
+        for applied in self.rooms.values_mut() {
+            applied.remove(&shard);
         }
     }
 
-    fn links(&mut self, state: &State, orders: &mut Vec<ShardOrder>) {
+    fn links(&mut self, state: &State, actions: &mut Vec<ReconcileAction>) {
         let lost = state.all_nodes().filter(|node| node.state.is_lost());
         let known = std::mem::replace(&mut self.lost, lost.map(|node| node.id).collect());
         for shard in 0..self.shards.len() {
-            orders.extend(self.lost.difference(&known).map(|node| ShardOrder {
+            actions.extend(self.lost.difference(&known).map(|node| ReconcileAction {
                 shard,
                 room: None,
                 command: Command::NodeLost { node: *node },
             }));
-            let wanted: BTreeMap<_, _> = state
+            let desired: BTreeMap<_, _> = state
                 .all_nodes()
                 .filter(|node| node.id != self.node)
                 .filter_map(|node| {
@@ -215,96 +218,103 @@ impl Reconciler {
                     Some((node.id, (node.boot, address)))
                 })
                 .collect();
-            let told = &mut self.links[shard];
-            for node in told.keys().filter(|node| !wanted.contains_key(node)) {
+            let applied = &mut self.links[shard];
+            for node in applied.keys().filter(|node| !desired.contains_key(node)) {
                 let command = Command::RemoveLink { node: *node };
-                orders.push(ShardOrder {
+                actions.push(ReconcileAction {
                     shard,
                     room: None,
                     command,
                 });
             }
-            for (node, (boot, address)) in &wanted {
-                if told.get(node) != Some(&(*boot, *address)) {
+            for (node, (boot, address)) in &desired {
+                if applied.get(node) != Some(&(*boot, *address)) {
                     let command = Command::SetLink {
                         node: *node,
                         boot: *boot,
                         address: *address,
                     };
-                    orders.push(ShardOrder {
+                    actions.push(ReconcileAction {
                         shard,
                         room: None,
                         command,
                     });
                 }
             }
-            *told = wanted;
+            *applied = desired;
         }
     }
 
-    fn room(&mut self, name: &RoomName, state: &State, orders: &mut Vec<ShardOrder>) {
-        let wanted = self.wanted(name, state);
-        let (told, nothing) = (self.rooms.remove(name).unwrap_or_default(), Told::default());
-        for shard in told.keys().chain(wanted.keys()).collect::<BTreeSet<_>>() {
-            let relays = [&told, &wanted].map(|all| all.get(shard).unwrap_or(&nothing));
-            self.compare((name, *shard), relays, state, orders);
+    fn room(&mut self, name: &RoomName, state: &State, actions: &mut Vec<ReconcileAction>) {
+        let desired = self.desired(name, state);
+        let (applied, nothing) = (
+            self.rooms.remove(name).unwrap_or_default(),
+            ShardRelays::default(),
+        );
+        for shard in applied
+            .keys()
+            .chain(desired.keys())
+            .collect::<BTreeSet<_>>()
+        {
+            let relays = [&applied, &desired].map(|all| all.get(shard).unwrap_or(&nothing));
+            self.compare((name, *shard), relays, state, actions);
         }
-        if !wanted.is_empty() {
-            self.rooms.insert(name.clone(), wanted);
+        if !desired.is_empty() {
+            self.rooms.insert(name.clone(), desired);
         }
     }
 
     fn compare(
         &self,
         (name, shard): (&RoomName, usize),
-        [told, wanted]: [&Told; 2],
+        [applied, desired]: [&ShardRelays; 2],
         state: &State,
-        orders: &mut Vec<ShardOrder>,
+        actions: &mut Vec<ReconcileAction>,
     ) {
-        let mut order = |command| {
-            orders.push(ShardOrder {
+        let mut action = |command| {
+            actions.push(ReconcileAction {
                 shard,
                 room: Some(name.clone()),
                 command,
             });
         };
-        for node in wanted.siblings().difference(&told.siblings()).copied() {
+        for node in desired.siblings().difference(&applied.siblings()).copied() {
             let address = (0..)
                 .zip(&self.shards)
                 .find(|(shard, _)| sibling(*shard) == node);
             if let Some((_, address)) = address {
-                order(Command::SetLink {
+                action(Command::SetLink {
                     node,
                     boot: self.boot,
                     address: *address,
                 });
             }
         }
-        for (track, node) in told.outgoing.difference(&wanted.outgoing) {
-            order(Command::StopRelayTo {
+        for (track, node) in applied.outgoing.difference(&desired.outgoing) {
+            action(Command::StopRelayTo {
                 track: track.clone(),
                 node: *node,
             });
         }
-        for track in told.incoming.keys() {
-            if !wanted.incoming.contains_key(track)
+        for track in applied.incoming.keys() {
+            if !desired.incoming.contains_key(track)
                 && !self.is_published_here((name, shard), track, state)
             {
-                order(Command::Unpublish {
+                action(Command::Unpublish {
                     track: track.clone(),
                 });
             }
         }
-        for (track, node) in wanted.outgoing.difference(&told.outgoing) {
-            order(Command::RelayTo {
+        for (track, node) in desired.outgoing.difference(&applied.outgoing) {
+            action(Command::RelayTo {
                 track: track.clone(),
                 node: *node,
             });
         }
-        for (track, incoming) in &wanted.incoming {
-            let before = told.incoming.get(track);
-            if !before.is_some_and(|before| before.is_like(incoming)) {
-                order(Command::RelayFrom {
+        for (track, incoming) in &desired.incoming {
+            let before = applied.incoming.get(track);
+            if !before.is_some_and(|before| before.is_same_relay(incoming)) {
+                action(Command::RelayFrom {
                     track: Box::new((*incoming.track).clone()),
                     node: incoming.from,
                     epoch: incoming.epoch,
@@ -313,7 +323,7 @@ impl Reconciler {
             if before.map_or(incoming.track.muted, |before| {
                 before.track.muted != incoming.track.muted
             }) {
-                order(Command::SetMuted {
+                action(Command::SetMuted {
                     track: track.clone(),
                     muted: incoming.track.muted,
                 });
@@ -321,10 +331,10 @@ impl Reconciler {
         }
     }
 
-    fn wanted(&self, name: &RoomName, state: &State) -> BTreeMap<usize, Told> {
-        let (mut wanted, own) = (BTreeMap::<_, Told>::new(), self.shard_of(name));
+    fn desired(&self, name: &RoomName, state: &State) -> BTreeMap<usize, ShardRelays> {
+        let (mut desired, own) = (BTreeMap::<_, ShardRelays>::new(), self.shard_of(name));
         let Some(room) = state.rooms.get(name) else {
-            return wanted;
+            return desired;
         };
         for (publisher, track) in room.tracks() {
             let incoming = |from, epoch| Incoming {
@@ -335,13 +345,13 @@ impl Reconciler {
             let sid = || track.sid.clone();
             for route in state.relays(room, &track.sid).iter() {
                 if route.from == self.node {
-                    wanted
+                    desired
                         .entry(own)
                         .or_default()
                         .outgoing
                         .insert((sid(), route.to));
                 } else if route.to == self.node {
-                    wanted
+                    desired
                         .entry(own)
                         .or_default()
                         .incoming
@@ -355,24 +365,24 @@ impl Reconciler {
                 .map(|(room, _)| self.shard_of(room))
                 .filter(|other| *other != own)
             {
-                wanted
+                desired
                     .entry(own)
                     .or_default()
                     .outgoing
                     .insert((sid(), sibling(other as u16)));
-                wanted
+                desired
                     .entry(other)
                     .or_default()
                     .incoming
                     .insert(sid(), incoming(sibling(own as u16), publisher.epoch));
             }
         }
-        wanted
+        desired
     }
 }
 
-impl Told {
-    /// The other shards of this node that it relays with.
+impl ShardRelays {
+    /// Returns the other local shards at the far end of these relays.
     fn siblings(&self) -> BTreeSet<NodeId> {
         let nodes = self
             .outgoing
@@ -383,7 +393,8 @@ impl Told {
     }
 }
 
-/// The rooms whose participants are forwarded to a room. Their relays serve its subscribers.
+/// Returns the rooms that forward participants into room `name`, whose subscribers depend on those
+/// rooms' relays.
 fn sources<'a>(state: &'a State, name: &RoomName) -> impl Iterator<Item = &'a RoomName> + use<'a> {
     let room = state
         .rooms

@@ -1,7 +1,9 @@
-//! What the leader of a region does about the others: it imports their feeds, and reports on them.
+//! A region leader's tasks: it imports the other regions' change feeds and reports their
+//! reachability.
 //!
-//! [`flotilla_control::mirror`] and [`flotilla_control::regions`] decide. Commands go only into the log
-//! of the term in which they were made, so that a former leader writes nothing stale.
+//! The decision logic is in [`flotilla_control::mirror`] and [`flotilla_control::regions`].
+//! Commands commit only in the Raft term that created them, so a former leader writes nothing
+//! stale.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use flotilla_control::mirror::{BatchError, Mirror};
-use flotilla_control::regions::{Observations, RegionJudge};
+use flotilla_control::regions::{Observations, RegionDetector};
 use flotilla_model::State;
 use flotilla_model::encoding::decode_batch;
 use flotilla_model::id::Region;
 use flotilla_model::region::{Bootstrap, RegionCommand, RegionStatus, Report};
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Lane, ProposeError, Role};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
@@ -28,45 +30,45 @@ use crate::regions::service::HEARTBEAT;
 use crate::regions::{Remote, client};
 use crate::telemetry::Metrics;
 
-/// How often a node looks whether it leads, and a leader at the regions.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Time without a message after which a feed is opened at another node.
-const FEED_SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(4);
-/// Pause before that.
-const REOPEN: Duration = Duration::from_millis(100);
-/// Pause after a fault that an operator has to mend.
-const REOPEN_REFUSED: Duration = Duration::from_secs(3);
-/// Messages of a feed that are taken together, when this region's log is slower than the feed.
+/// Interval for checking Raft leadership and running the failure detector for regions.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// Time without a message after which another region's feed is reopened at a different node.
+const FEED_TIMEOUT: Duration = HEARTBEAT.saturating_mul(4);
+/// Delay before reopening a feed.
+const REOPEN_DELAY: Duration = Duration::from_millis(100);
+/// Delay before reopening a feed after an error that needs an operator.
+const REOPEN_DELAY_AFTER_REFUSAL: Duration = Duration::from_secs(3);
+/// Maximum number of messages from another region's feed that are batched into one import.
 const PARTS_MAX: usize = 64;
 
-/// The task that runs on every node of a cluster with regions.
+/// Imports and monitors the other regions whenever this node is the leader.
 #[derive(Clone)]
-pub struct Lead {
-    /// The group, and the way to the other regions.
+pub struct RegionLeader {
+    /// The local group and the links to other regions.
     pub remote: Remote,
-    /// Time without a batch after which a region is silent.
+    /// Time without a feed batch after which another region counts as unreachable.
     pub detection: Duration,
     /// This region's URL and networks.
     pub profile: Report,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// The import of one region. It ends when this is dropped.
+/// Handle of the task that imports another region's state. Dropping it stops the task.
 struct Importer {
     bootstrap: Bootstrap,
-    heard: watch::Receiver<Option<Instant>>,
+    last_batch: watch::Receiver<Option<Instant>>,
     _task: JoinSet<()>,
 }
 
-impl Lead {
+impl RegionLeader {
     /// Runs until the task is dropped.
     pub async fn run(self) {
-        let mut look = beat(LOOK_INTERVAL);
+        let mut interval = aligned_interval(TICK_INTERVAL);
         loop {
-            look.tick().await;
+            interval.tick().await;
             if let Some(term) = self.leading_term() {
-                self.lead(term).await;
+                self.run_term(term).await;
             }
         }
     }
@@ -76,18 +78,20 @@ impl Lead {
         (status.role == Role::Leader).then_some(status.term)
     }
 
-    async fn lead(&self, term: u64) {
-        // Imports of the former leader must be applied before records are compared with the state.
+    async fn run_term(&self, term: u64) {
+        // Wait until the previous leader's imports are applied, because new imports are diffs
+        // against the local state.
         if self.remote.group.read().await.is_err() {
             return;
         }
-        let mut judge = RegionJudge::new(Instant::now(), self.detection, self.profile.clone());
+        let mut detector =
+            RegionDetector::new(Instant::now(), self.detection, self.profile.clone());
         let mut importers: BTreeMap<Region, Importer> = BTreeMap::new();
-        let mut look = beat(LOOK_INTERVAL);
+        let mut interval = aligned_interval(TICK_INTERVAL);
         while self.leading_term() == Some(term) {
             let state = self.remote.group.state();
             importers.retain(|name, importer| {
-                let is_running = importer.heard.has_changed().is_ok();
+                let is_running = importer.last_batch.has_changed().is_ok();
                 is_running
                     && state
                         .region(name)
@@ -97,20 +101,20 @@ impl Lead {
                 let start = || self.start_import(term, name, &record.bootstrap);
                 importers.entry(name.clone()).or_insert_with(start);
             }
-            let heard = importers
-                .iter()
-                .filter_map(|(name, importer)| Some((name.clone(), (*importer.heard.borrow())?)));
+            let last_batch = importers.iter().filter_map(|(name, importer)| {
+                Some((name.clone(), (*importer.last_batch.borrow())?))
+            });
             let seen = Observations {
-                heard: heard.collect(),
+                last_batch_at: last_batch.collect(),
                 round_trips: self.round_trips(&state),
             };
-            for command in judge.look(Instant::now(), &state, &seen) {
+            for command in detector.tick(Instant::now(), &state, &seen) {
                 match self.propose(term, command.clone()).await {
                     Ok(()) => log(&command),
                     Err(error) => debug!(%error, "a decision about regions is not in the log"),
                 }
             }
-            look.tick().await;
+            interval.tick().await;
         }
     }
 
@@ -141,19 +145,19 @@ impl Lead {
     }
 
     fn start_import(&self, term: u64, region: &Region, bootstrap: &Bootstrap) -> Importer {
-        let (note_heard, heard) = watch::channel(None);
+        let (last_batch_sender, last_batch) = watch::channel(None);
         let feed = Feed {
-            lead: self.clone(),
+            leader: self.clone(),
             term,
             region: region.clone(),
             mirror: Mirror::new(region.clone(), bootstrap.clone()),
-            heard: note_heard,
+            last_batch: last_batch_sender,
         };
         let mut task = JoinSet::new();
         task.spawn(feed.run(bootstrap.address.clone()));
         Importer {
             bootstrap: bootstrap.clone(),
-            heard,
+            last_batch,
             _task: task,
         }
     }
@@ -179,30 +183,31 @@ fn log(command: &RegionCommand) {
     }
 }
 
-/// Follows one region.
+/// Imports one other region's feed.
 struct Feed {
-    lead: Lead,
+    leader: RegionLeader,
     term: u64,
     region: Region,
     mirror: Mirror,
-    heard: watch::Sender<Option<Instant>>,
+    last_batch: watch::Sender<Option<Instant>>,
 }
 
 impl Feed {
-    async fn run(mut self, founder: String) {
+    async fn run(mut self, bootstrap_address: String) {
         for attempt in 0_usize.. {
-            let remote = &self.lead.remote;
+            let remote = &self.leader.remote;
             let state = remote.group.state();
-            // What is known here of the region's nodes may be old: every other attempt ignores it.
-            let answering = remote
-                .answering(&state, &self.region)
+            // The remote region's liveness data may be stale, so alternate attempts pick a random
+            // node.
+            let reachable_addresses = remote
+                .reachable_addresses(&state, &self.region)
                 .pop()
                 .filter(|_| attempt % 2 == 0);
-            let address = answering.unwrap_or_else(|| {
+            let address = reachable_addresses.unwrap_or_else(|| {
                 let nodes = state
                     .nodes_in(&self.region)
                     .map(|node| &node.cluster_address);
-                let all: Vec<_> = nodes.chain([&founder]).collect();
+                let all: Vec<_> = nodes.chain([&bootstrap_address]).collect();
                 all[rand::random_range(..all.len())].clone()
             });
             drop(state);
@@ -210,27 +215,27 @@ impl Feed {
             let region = &self.region;
             if error.is::<BatchError>() {
                 error!(%region, address, %error, "a region's feed is refused");
-                self.lead.metrics.region_feeds_refused.inc();
-                sleep(REOPEN_REFUSED).await;
+                self.leader.metrics.region_feeds_refused.inc();
+                sleep(REOPEN_DELAY_AFTER_REFUSAL).await;
             } else {
                 debug!(%region, address, %error, "a region's feed has ended");
-                sleep(REOPEN).await;
+                sleep(REOPEN_DELAY).await;
             }
         }
     }
 
     async fn follow(&mut self, address: &str) -> anyhow::Result<std::convert::Infallible> {
-        let Remote { group, mesh } = self.lead.remote.clone();
+        let Remote { group, mesh } = self.leader.remote.clone();
         let request = proto::FeedRequest {
             cluster_id: mesh.cluster_id().to_owned(),
             after: self.mirror.revision().0,
         };
         let mut client = client(mesh.channels(), address, Lane::Bulk)?;
-        let stream = timeout(FEED_SILENCE_MAX, client.feed(request)).await??;
+        let stream = timeout(FEED_TIMEOUT, client.feed(request)).await??;
         let mut stream = stream.into_inner().ready_chunks(PARTS_MAX);
         let mut bytes = Vec::new();
         loop {
-            let parts = timeout(FEED_SILENCE_MAX, stream.next()).await?;
+            let parts = timeout(FEED_TIMEOUT, stream.next()).await?;
             let mut ended = Ok(());
             for part in parts.context("closed by the other node")? {
                 match part {
@@ -240,38 +245,39 @@ impl Feed {
                             let batch = decode_batch(&std::mem::take(&mut bytes))?;
                             self.mirror.take(Instant::now(), batch, &group.state())?;
                         }
-                        self.heard.send_replace(Some(Instant::now()));
+                        self.last_batch.send_replace(Some(Instant::now()));
                     }
                     Err(status) => ended = Err(status),
                 }
             }
-            // Also the last words of a region that has just died.
+            // Import the received batches even if the stream has failed.
             self.import().await?;
             ended?;
         }
     }
 
     async fn import(&mut self) -> Result<(), ProposeError> {
-        let group = &self.lead.remote.group;
+        let group = &self.leader.remote.group;
         while let Some(import) = self.mirror.next_import(group.time(), &group.state()) {
             let records = import.records.len() + import.withdrawn.len();
             if let Err(error) = self
-                .lead
+                .leader
                 .propose(self.term, RegionCommand::Import(import))
                 .await
             {
-                // It may still take effect. The next comparison has to see that.
+                // The failed import may still commit. Commit a no-op as a barrier, so that the next
+                // diff against the state sees the outcome.
                 while group
                     .propose(new_request(), flotilla_model::command::Command::Noop)
                     .await
                     .is_err()
                 {
-                    sleep(REOPEN).await;
+                    sleep(REOPEN_DELAY).await;
                 }
                 self.mirror.compare_all(&group.state());
                 return Err(error);
             }
-            self.lead
+            self.leader
                 .metrics
                 .region_records_imported
                 .inc_by(records as u64);

@@ -1,5 +1,5 @@
-//! Writes this node's record at its start. Whom its previous start served stays at home here, under a
-//! new epoch, and waits for its client ([`super::orphans`]).
+//! Registers this node in the log at startup. Participants of its previous boot get a new epoch and
+//! wait here for a resume ([`super::orphans`]).
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use tracing::{info, warn};
 
 use crate::proposal::new_request;
 
-/// Pause before trying again while the group has no leader.
-const RETRY: Duration = Duration::from_millis(200);
+/// Delay between registration attempts while the Raft group has no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Registers, trying until the group takes it.
+/// Registers this node, retrying until the record commits.
 ///
 /// # Errors
-/// The group will never take it: this program is too old for the cluster, or a setting is out of range.
+/// Fails if this version is too old for the cluster, or a setting is out of range.
 pub async fn register(group: &Group, record: Node) -> anyhow::Result<()> {
     loop {
         match attempt(group, &record).await {
@@ -30,16 +30,13 @@ pub async fn register(group: &Group, record: Node) -> anyhow::Result<()> {
             }
             Err(reason) => {
                 warn!(%reason, "registering will be tried again");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Writes the record once.
-///
-/// # Errors
-/// Why the group did not take it.
+/// Proposes the node's record once.
 pub(super) async fn attempt(group: &Group, record: &Node) -> Result<(), ProposeError> {
     let command = Command::PutNode(record.clone());
     group.propose(new_request(), command).await.map(drop)

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use flotilla_model::id::Identity;
 use tokio::sync::oneshot;
 
-type Waiting = HashMap<Identity, oneshot::Sender<Bytes>>;
+type PendingCalls = HashMap<Identity, oneshot::Sender<Bytes>>;
 
-/// Pending calls by caller identity, which only the called participant learns. Shared by API
-/// handlers and sessions.
+/// Pending `PerformRpc` calls, keyed by a caller identity that only the called participant learns.
+/// Shared by API handlers and sessions.
 #[derive(Default)]
-pub struct Calls(Mutex<Waiting>);
+pub struct Calls(Mutex<PendingCalls>);
 
 impl Calls {
     /// Registers a call and returns a receiver for its response packet. Dropping the receiver
@@ -30,7 +30,7 @@ impl Calls {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, PendingCalls> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,7 +14,7 @@ use flotilla_model::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, Revision, RoomName, TrackSid, UnixMillis,
 };
 use flotilla_raft::Change;
-use flotilla_signal::data::{Cache, DataOut, Nonces, Sent, nonce};
+use flotilla_signal::data::{Cache, CachedMessage, DataOut, Nonces, nonce};
 use flotilla_signal::media::Channel;
 use tokio::sync::oneshot;
 
@@ -32,10 +32,10 @@ mod replay_requests;
 use backpressure::{PausedBy, RemoteSender};
 use convert::from_proto;
 pub(super) use convert::to_proto;
-use deferred::{Ahead, Waiting};
+use deferred::{Deferred, DeferredQueue};
 use recipients::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use replay::{Origin, age, boot_of};
-use replay_requests::Questions;
+use replay_requests::ReplayRequests;
 
 /// A mesh message to send to another node.
 #[derive(Debug)]
@@ -48,19 +48,22 @@ pub struct Outgoing {
     pub body: Body,
     /// Whether the message needs reliable, ordered delivery.
     pub reliable: bool,
-    /// Receipt to hold until the destination acknowledges the message.
+    /// Guard that delays the acknowledgement to the sending client until the destination node has
+    /// the message.
     pub receipt: Option<Receipt>,
-    /// Share of the sender's backlog, held while the link is congested.
+    /// Backpressure guard that counts the message against its sender's backlog while the link is
+    /// congested.
     pub share: Option<Share>,
 }
 
 impl Outgoing {
-    /// Addresses a message to the boot of `to` that `state` records.
+    /// Creates a message for node `to`, addressed to that node's boot id in `state`.
     fn new(state: &State, to: NodeId, mut body: Body, reliable: bool) -> Self {
-        // Other regions do not import every revision, so use that of the last local change.
+        // For a node in another region, send the revision of this region's last own change. That
+        // node may never import a later revision.
         if state.regions.nodes.contains_key(&to)
             && let Body::Data(proto::Data { revision, .. })
-            | Body::Wanted(proto::Wanted { revision, .. }) = &mut body
+            | Body::ReplayRequest(proto::ReplayRequest { revision, .. }) = &mut body
         {
             *revision = state.regions.changed.0;
         }
@@ -89,13 +92,13 @@ pub struct Rooms {
     /// The room of each locally published track.
     tracks: BTreeMap<TrackSid, RoomName>,
     /// Messages from each node, deferred until this node reaches the sender's revision.
-    ahead: BTreeMap<NodeId, Ahead>,
+    deferred: BTreeMap<NodeId, DeferredQueue>,
     /// Id of the last replay request sent.
-    last_question: u64,
+    last_request_id: u64,
     outgoing: Vec<Outgoing>,
     malformed: u64,
-    /// Drop counts since the last call of [`Rooms::take_missed`].
-    missed: Missed,
+    /// Drop counts since the last call of [`Rooms::take_drop_counts`].
+    missed: DropCounts,
     /// Senders on other nodes that this node has paused.
     paused_remote: BTreeSet<(RoomName, ParticipantSid)>,
     /// Local senders that other nodes have paused.
@@ -104,7 +107,7 @@ pub struct Rooms {
 
 /// Counts of data messages dropped because a session's inbox was too full.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Missed {
+pub struct DropCounts {
     /// Number of dropped reliable messages.
     pub reliable: u64,
     /// Number of dropped lossy messages.
@@ -117,18 +120,18 @@ struct LocalRoom {
     cache: Cache,
     /// Recent messages by originating node, replayed to participants that change home.
     moves: BTreeMap<Origin, Cache>,
-    /// Messages replayed to local participants, by replaying node. Cached in case that node fails
-    /// before they are needed again.
-    again: BTreeMap<Origin, Cache>,
+    /// Messages that other nodes replayed to local participants, by replaying node. They are cached
+    /// for a further move, since the replaying node may fail.
+    replayed: BTreeMap<Origin, Cache>,
     /// Participants that recently changed home, with the time of the move.
     moved: BTreeMap<Identity, (ParticipantSid, Instant)>,
-    /// Time of each recent rejoin, in which a new client inherits a sid. Older messages were for
-    /// the previous client.
+    /// Time of each recent rejoin, in which a new client inherits a participant's sid. Messages
+    /// from before that time are not replayed to the new client.
     rejoined: BTreeMap<ParticipantSid, Instant>,
     /// Highest sequence number dispatched here, for each sender of reliable messages.
-    passed: BTreeMap<ParticipantSid, u32>,
+    dispatched: BTreeMap<ParticipantSid, u32>,
     /// Highest sequence number that this node cached as a standby, for each sender.
-    kept: BTreeMap<ParticipantSid, u32>,
+    standby_sequences: BTreeMap<ParticipantSid, u32>,
     /// Senders on other nodes, each with its backlog at local receivers.
     remote_senders: BTreeMap<ParticipantSid, RemoteSender>,
     /// Nonces of the API messages that this node has sent.
@@ -144,11 +147,11 @@ impl Default for LocalRoom {
             sessions: BTreeMap::new(),
             cache: Cache::for_joins(),
             moves: BTreeMap::new(),
-            again: BTreeMap::new(),
+            replayed: BTreeMap::new(),
             moved: BTreeMap::new(),
             rejoined: BTreeMap::new(),
-            passed: BTreeMap::new(),
-            kept: BTreeMap::new(),
+            dispatched: BTreeMap::new(),
+            standby_sequences: BTreeMap::new(),
             remote_senders: BTreeMap::new(),
             nonces: Nonces::default(),
             delivered: Nonces::default(),
@@ -158,41 +161,41 @@ impl Default for LocalRoom {
 
 impl LocalRoom {
     /// Records the nonce of an API message. Returns false if that message was already delivered.
-    fn is_news(&mut self, message: &DataOut) -> bool {
+    fn is_first_delivery(&mut self, message: &DataOut) -> bool {
         let is_of_api = message.from_identity.as_str().is_empty();
         !is_of_api || self.delivered.insert(nonce(&message.payload))
     }
 
     /// Records a dispatched message's sequence number and caches the message for replay.
-    fn note(&mut self, from: Origin, sent: Sent) {
+    fn record(&mut self, from: Origin, sent: CachedMessage) {
         let message = &sent.message;
-        if !message.is_numbered() {
+        if !message.is_replayable() {
             return;
         }
-        raise(&mut self.passed, message);
-        keep(&mut self.moves, from, sent);
+        record_sequence(&mut self.dispatched, message);
+        cache_message(&mut self.moves, from, sent);
     }
 
-    fn forget_old(&mut self, now: Instant) {
+    fn evict_expired(&mut self, now: Instant) {
         self.moves.retain(|_, cache| !cache.is_empty_by(now));
-        self.again.retain(|_, cache| !cache.is_empty_by(now));
+        self.replayed.retain(|_, cache| !cache.is_empty_by(now));
         self.cache.is_empty_by(now);
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < Cache::MOVE_AGE_MAX;
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < Cache::TAKEOVER_AGE_MAX;
         self.moved.retain(|_, (_, at)| is_recent(at));
         self.rejoined.retain(|_, at| is_recent(at));
     }
 }
 
 /// Updates the highest sequence number recorded for the message's sender.
-fn raise(numbers: &mut BTreeMap<ParticipantSid, u32>, message: &DataOut) {
+fn record_sequence(numbers: &mut BTreeMap<ParticipantSid, u32>, message: &DataOut) {
     let highest = numbers.entry(message.from.clone()).or_default();
     *highest = message.sequence.max(*highest);
 }
 
 /// Adds a message to the replay cache of its originating node.
-fn keep(caches: &mut BTreeMap<Origin, Cache>, from: Origin, sent: Sent) {
+fn cache_message(caches: &mut BTreeMap<Origin, Cache>, from: Origin, sent: CachedMessage) {
     let cache = caches.entry(from);
-    cache.or_insert_with(Cache::for_moves).push(sent);
+    cache.or_insert_with(Cache::for_takeovers).push(sent);
 }
 
 struct LocalSession {
@@ -203,19 +206,20 @@ struct LocalSession {
     /// Revision at which this node became the participant's home. Senders replay, in order, any
     /// messages that they routed at an older revision.
     since: Revision,
-    /// Time of the takeover from another node, if any. The client may resume from then on.
+    /// When this node took the session over from another node. `None` if the participant joined
+    /// here.
     adopted: Option<Instant>,
     /// Nodes that apply backpressure to this session's client.
     paused_by: PausedBy,
     /// Replay requests for this session that other nodes have not completed.
-    questions: Questions,
+    replay_requests: ReplayRequests,
 }
 
 impl LocalSession {
     /// Returns whether the takeover is recent enough that missed messages are still replayed.
-    fn has_just_come(&self, now: Instant) -> bool {
+    fn is_recently_adopted(&self, now: Instant) -> bool {
         self.adopted
-            .is_some_and(|adopted| now.saturating_duration_since(adopted) < Cache::MOVE_AGE_MAX)
+            .is_some_and(|adopted| now.saturating_duration_since(adopted) < Cache::TAKEOVER_AGE_MAX)
     }
 }
 
@@ -230,11 +234,11 @@ impl Rooms {
             log_time: UnixMillis(0),
             rooms: BTreeMap::new(),
             tracks: BTreeMap::new(),
-            ahead: BTreeMap::new(),
-            last_question: 0,
+            deferred: BTreeMap::new(),
+            last_request_id: 0,
             outgoing: Vec::new(),
             malformed: 0,
-            missed: Missed::default(),
+            missed: DropCounts::default(),
             paused_remote: BTreeSet::new(),
             paused_local: BTreeSet::new(),
         }
@@ -251,7 +255,7 @@ impl Rooms {
     }
 
     /// Returns and resets the counts of dropped data messages.
-    pub fn take_missed(&mut self) -> Missed {
+    pub fn take_drop_counts(&mut self) -> DropCounts {
         std::mem::take(&mut self.missed)
     }
 
@@ -262,19 +266,19 @@ impl Rooms {
     }
 
     /// Notifies the local session that another node serves its participant from `epoch`. The
-    /// session signals `gone` when it ends. Returns false if there is no such session.
-    pub fn let_go(
+    /// session signals `done` when it ends. Returns false if there is no such session.
+    pub fn release(
         &mut self,
         name: &RoomName,
         sid: &ParticipantSid,
         epoch: Epoch,
-        gone: oneshot::Sender<()>,
+        done: oneshot::Sender<()>,
     ) -> bool {
         let local = self.rooms.get(name);
         let Some(session) = local.and_then(|local| local.sessions.get(sid)) else {
             return false;
         };
-        session.inbox.deliver(Message::LetGo(epoch, gone));
+        session.inbox.deliver(Message::Release(epoch, done));
         true
     }
 
@@ -309,7 +313,7 @@ impl Rooms {
 
     /// Returns whether any local session was taken over from another node less than `within` ago.
     #[must_use]
-    pub fn has_newcomers(&self, now: Instant, within: Duration) -> bool {
+    pub fn has_recent_takeovers(&self, now: Instant, within: Duration) -> bool {
         let sessions = self.rooms.values().flat_map(|room| room.sessions.values());
         let mut adopted = sessions.filter_map(|session| session.adopted);
         adopted.any(|at| now.saturating_duration_since(at) < within)
@@ -339,7 +343,7 @@ impl Rooms {
                 since: Revision::default(),
                 adopted,
                 paused_by: PausedBy::default(),
-                questions: Questions::new(),
+                replay_requests: ReplayRequests::new(),
             },
         );
     }
@@ -382,7 +386,7 @@ impl Rooms {
 
     /// Returns whether a local session's participant has another home in `state`, or has left.
     #[must_use]
-    pub fn has_strays(&self, state: &State) -> bool {
+    pub fn has_stale_sessions(&self, state: &State) -> bool {
         self.rooms.iter().any(|(name, local)| {
             let present = state.rooms.get(name).map(|room| &room.participants);
             local.sessions.iter().any(|(sid, session)| {
@@ -405,7 +409,7 @@ impl Rooms {
 
     /// Dispatches a committed change to the local sessions. Must be called in log order. `wall` is
     /// the wall-clock time at `now`.
-    pub fn pass_on(&mut self, now: Instant, wall: UnixMillis, change: &Arc<Change>) {
+    pub fn dispatch_change(&mut self, now: Instant, wall: UnixMillis, change: &Arc<Change>) {
         self.state = change.state.clone();
         self.revision = change.revision;
         self.log_time = change.at;
@@ -414,7 +418,7 @@ impl Rooms {
             let (name, event) = match event {
                 Event::Room { room, change, .. } => (room, change),
                 Event::NodeChanged(node) | Event::NodeRemoved(node) => {
-                    self.replay_forgotten(now, *node, before);
+                    self.replay_for_failed_node(now, *node, before);
                     continue;
                 }
             };
@@ -426,15 +430,15 @@ impl Rooms {
                     });
                 }
             }
-            self.note((now, wall), name, event, before);
+            self.handle_room_event((now, wall), name, event, before);
         }
-        if change.events.iter().any(Event::is_of_nodes) {
-            self.close_void_questions();
+        if change.events.iter().any(Event::is_node_event) {
+            self.cancel_stale_replay_requests();
         }
-        self.catch_up(now);
+        self.process_deferred(now);
     }
 
-    fn note(
+    fn handle_room_event(
         &mut self,
         (now, wall): (Instant, UnixMillis),
         name: &RoomName,
@@ -445,10 +449,11 @@ impl Rooms {
         | RoomEvent::ParticipantMoved { participant, .. } = event
             && participant.home == self.node
         {
-            self.begin_again(name, before);
+            self.reset_if_vacant(name, before);
         }
         match event {
-            // A forwarded participant shares its track sids with the original and has no client.
+            // Ignore participants forwarded from another room: they have no client, and their track
+            // sids belong to the original participant.
             RoomEvent::ParticipantJoined(one)
             | RoomEvent::ParticipantLeft {
                 participant: one, ..
@@ -460,7 +465,8 @@ impl Rooms {
             }
             RoomEvent::ParticipantMoved { participant, .. } => {
                 let is_here = participant.home == self.node;
-                // If the sender later moved back here, its cached messages would have a gap.
+                // Drop the moved participant's cached messages. If it moved back, the cache would
+                // lack the messages that it sent elsewhere.
                 if let Some(local) = self.rooms.get_mut(name) {
                     local.cache.forget(&participant.sid);
                 }
@@ -493,8 +499,8 @@ impl Rooms {
                     self.tracks.remove(track);
                 }
                 if let Some(local) = self.rooms.get_mut(name) {
-                    local.passed.remove(&participant.sid);
-                    local.kept.remove(&participant.sid);
+                    local.dispatched.remove(&participant.sid);
+                    local.standby_sequences.remove(&participant.sid);
                     local.remote_senders.remove(&participant.sid);
                 }
             }
@@ -512,16 +518,16 @@ impl Rooms {
 
     /// Resets the dispatched sequence numbers if the room had no local participant in `before`.
     /// This node received no messages then, so the numbers are stale.
-    fn begin_again(&mut self, name: &RoomName, before: &State) {
+    fn reset_if_vacant(&mut self, name: &RoomName, before: &State) {
         let room = before.rooms.get(name);
         let was_here = room.is_some_and(|room| room.homes.contains_key(&self.node));
         if let Some(local) = self.rooms.get_mut(name).filter(|_| !was_here) {
-            local.passed.clear();
+            local.dispatched.clear();
         }
     }
 
-    /// Resets to `state` at the start of the change feed or after a gap. Each session receives the
-    /// snapshot to resynchronize.
+    /// Resets to `state` at startup or after the change feed skipped changes. Each session receives
+    /// `state` to resynchronize.
     pub fn restart(&mut self, now: Instant, wall: UnixMillis, state: Arc<State>) {
         self.tracks.clear();
         for (name, room) in state.rooms.iter() {
@@ -549,25 +555,25 @@ impl Rooms {
             .retain(|name, local| !local.sessions.is_empty() || state.rooms.contains_key(name));
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
         for name in &names {
-            self.begin_again(name, &before);
+            self.reset_if_vacant(name, &before);
         }
         self.replay_missed(now, wall, &before);
         for node in before.all_nodes() {
-            self.replay_forgotten(now, node.id, &before);
+            self.replay_for_failed_node(now, node.id, &before);
         }
-        self.close_void_questions();
-        self.catch_up(now);
+        self.cancel_stale_replay_requests();
+        self.process_deferred(now);
     }
 
     /// Defers a message until this node has applied the revision at which it was sent.
-    fn wait(&mut self, now: Instant, from: NodeId, waiting: Waiting) {
-        self.ahead.entry(from).or_default().push(now, waiting);
-        self.catch_up(now);
+    fn defer(&mut self, now: Instant, from: NodeId, waiting: Deferred) {
+        self.deferred.entry(from).or_default().push(now, waiting);
+        self.process_deferred(now);
     }
 
     /// Handles the deferred messages whose revision this node has reached.
-    fn catch_up(&mut self, now: Instant) {
-        let nodes: Vec<NodeId> = self.ahead.keys().copied().collect();
+    fn process_deferred(&mut self, now: Instant) {
+        let nodes: Vec<NodeId> = self.deferred.keys().copied().collect();
         for from in nodes {
             let (revision, now_if_remote) = if self.is_remote(from) {
                 (self.imported_of(from), Some(now))
@@ -575,25 +581,27 @@ impl Rooms {
                 (self.revision, None)
             };
             while let Some(due) = self
-                .ahead
+                .deferred
                 .get_mut(&from)
                 .and_then(|a| a.pop(revision.0, now_if_remote))
             {
                 match due {
-                    Waiting::Data(data) => self.take_data(now, from, data),
-                    Waiting::Wanted(wanted) => self.answer(now, from, wanted),
-                    Waiting::Answered(boot, answered) => self.close_question(from, boot, answered),
+                    Deferred::Data(data) => self.handle_data(now, from, data),
+                    Deferred::ReplayRequest(request) => {
+                        self.handle_replay_request(now, from, request)
+                    }
+                    Deferred::ReplayEnd(boot, end) => self.complete_replay_request(from, boot, end),
                 }
             }
         }
-        self.ahead.retain(|_, ahead| !ahead.is_empty());
+        self.deferred.retain(|_, deferred| !deferred.is_empty());
     }
 
     fn is_remote(&self, node: NodeId) -> bool {
         self.state.regions.own.is_some() && !self.state.nodes.contains_key(&node)
     }
 
-    /// Returns the last revision of a remote node's region that was dispatched to local sessions.
+    /// Returns the last revision imported from `node`'s region and dispatched to local sessions.
     fn imported_of(&self, node: NodeId) -> Revision {
         let node = self
             .state
@@ -604,17 +612,17 @@ impl Rooms {
         })
     }
 
-    fn take_data(&mut self, now: Instant, from: NodeId, data: proto::Data) {
+    fn handle_data(&mut self, now: Instant, from: NodeId, data: proto::Data) {
         let is_remote = self.is_remote(from);
         let origin = self.origin(from);
         let record = self.state.node(from);
         let is_lost = record.is_some_and(|record| record.state.is_lost());
         let name = RoomName(data.room.clone());
-        // Cache messages even before a local participant has a session, since it may move again. A
-        // message addressed to its own sender is a standby copy, which is also cached.
-        let is_kept = data.only == data.from && !data.from.is_empty();
+        // Cache messages even for a local participant without a session yet, since that participant
+        // may move again. Also cache standby copies, which are addressed to their own sender.
+        let is_standby_copy = data.only == data.from && !data.from.is_empty();
         let room = self.state.rooms.get(&name);
-        if room.is_some_and(|room| is_kept || room.homes.contains_key(&self.node)) {
+        if room.is_some_and(|room| is_standby_copy || room.homes.contains_key(&self.node)) {
             self.rooms.entry(name.clone()).or_default();
         }
         let Some(local) = self.rooms.get_mut(&name) else {
@@ -634,15 +642,15 @@ impl Rooms {
             return;
         };
         let message = Arc::new(message);
-        let sent = Sent {
+        let sent = CachedMessage {
             at,
             log_time,
             message: Arc::clone(&message),
         };
         match only {
-            None if local.is_news(&message) => {
-                let late = (is_lost && message.is_numbered()).then(|| sent.clone());
-                local.note(origin, sent);
+            None if local.is_first_delivery(&message) => {
+                let late = (is_lost && message.is_replayable()).then(|| sent.clone());
+                local.record(origin, sent);
                 let sender = local.remote_senders.entry(message.from.clone());
                 let share = sender
                     .or_insert_with(|| RemoteSender::new(from))
@@ -653,20 +661,20 @@ impl Rooms {
                     sent_at,
                     Some(&share),
                 );
-                self.pace_sender(now, &name, &message.from);
+                self.update_backpressure(now, &name, &message.from);
                 if let Some(sent) = late {
                     self.replay_late(now, &name, &sent);
                 }
             }
             None => {}
             Some(sid) => {
-                let caches = if is_kept {
-                    raise(&mut local.kept, &message);
+                let caches = if is_standby_copy {
+                    record_sequence(&mut local.standby_sequences, &message);
                     &mut local.moves
                 } else {
-                    &mut local.again
+                    &mut local.replayed
                 };
-                keep(caches, origin, sent);
+                cache_message(caches, origin, sent);
                 if let Some(session) = local.sessions.get(&sid) {
                     let taken = session.inbox.pass(Message::Data(message, None));
                     self.missed.reliable += u64::from(!taken);
@@ -685,8 +693,8 @@ impl Rooms {
     ) {
         let room = self.state.rooms.get(name).map(Arc::as_ref);
         let elsewhere = nodes_of_audience(&self.state, name, self.node, &message);
-        let keeper = if elsewhere.iter().all(|node| self.is_remote(*node)) {
-            self.keeper(name, &message)
+        let standby = if elsewhere.iter().all(|node| self.is_remote(*node)) {
+            self.standby(name, &message)
         } else {
             None
         };
@@ -698,15 +706,15 @@ impl Rooms {
         {
             sender.paused_by.note_backlog(share);
         }
-        let sent = Sent {
+        let sent = CachedMessage {
             at: now,
             log_time: self.log_time,
             message: Arc::clone(&message),
         };
-        if local.is_news(&message) {
+        if local.is_first_delivery(&message) {
             self.missed += deliver((local, room), &message, revision, share.as_ref());
             local.cache.push(sent.clone());
-            local.note(origin, sent.clone());
+            local.record(origin, sent.clone());
         }
         let reliable = message.channel == Channel::Reliable;
         for node in elsewhere {
@@ -717,36 +725,36 @@ impl Rooms {
                 ..Outgoing::new(&self.state, node, Body::Data(data), reliable)
             });
         }
-        if let Some(keeper) = keeper {
+        if let Some(standby) = standby {
             // Addressing the copy to its own sender makes the standby cache it without delivery.
             let data = to_proto(now, name, &sent, Some(&message.from), revision);
             self.outgoing.push(Outgoing {
                 receipt,
                 share,
-                ..Outgoing::new(&self.state, keeper, Body::Data(data), true)
+                ..Outgoing::new(&self.state, standby, Body::Data(data), true)
             });
         }
     }
 
     /// Evicts expired entries from the replay caches. Call every few seconds.
-    pub fn forget_old(&mut self, now: Instant) {
-        self.catch_up(now);
+    pub fn evict_expired(&mut self, now: Instant) {
+        self.process_deferred(now);
         for local in self.rooms.values_mut() {
-            local.forget_old(now);
+            local.evict_expired(now);
         }
     }
 
     /// Returns the sender's standby, which caches messages that have only local recipients. It
     /// replays them if this node fails.
-    fn keeper(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
-        if !message.is_numbered() {
+    fn standby(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
+        if !message.is_replayable() {
             return None;
         }
         let room = self.state.rooms.get(name)?;
         let sender = room.participants.get(&message.from_identity)?;
         let has_others = room.participants.len() > 1;
-        let keeper = self.state.successor(sender);
-        keeper.filter(|node| has_others && *node != self.node)
+        let standby = self.state.successor(sender);
+        standby.filter(|node| has_others && *node != self.node)
     }
 
     /// Records the nonce of a `SendData` API call. Returns false for a duplicate.
@@ -760,7 +768,7 @@ impl Rooms {
     }
 
     /// Distributes the audio levels of locally published tracks.
-    pub fn speak(&mut self, levels: &[(TrackSid, f32)]) {
+    pub fn distribute_levels(&mut self, levels: &[(TrackSid, f32)]) {
         let mut by_room: BTreeMap<&RoomName, Vec<(TrackSid, f32)>> = BTreeMap::new();
         for (track, level) in levels {
             let own = self.tracks.get(track);
@@ -804,12 +812,10 @@ impl Rooms {
         match inbound.body {
             // The caller passes checkpoints to the takeover store.
             Body::Checkpoint(_) | Body::CheckpointAck(_) => {}
-            Body::Data(data) => self.wait(now, from, Waiting::Data(data)),
-            Body::Wanted(wanted) => self.wait(now, from, Waiting::Wanted(wanted)),
-            Body::Answered(answered) => {
-                self.wait(now, from, Waiting::Answered(inbound.boot, answered))
-            }
-            Body::Pace(pace) => self.take_pace(now, from, pace),
+            Body::Data(data) => self.defer(now, from, Deferred::Data(data)),
+            Body::ReplayRequest(request) => self.defer(now, from, Deferred::ReplayRequest(request)),
+            Body::ReplayEnd(end) => self.defer(now, from, Deferred::ReplayEnd(inbound.boot, end)),
+            Body::Backpressure(update) => self.handle_backpressure(now, from, update),
             Body::Speakers(speakers) => {
                 if let Some(local) = self.rooms.get(&RoomName(speakers.room)) {
                     let levels = speakers
@@ -823,7 +829,8 @@ impl Rooms {
         }
     }
 
-    /// The hub's part of a claim reply: the participant's reliable messages that this node has.
+    /// Starts the reply to a takeover claim, with the highest sequence numbers of the participant's
+    /// reliable messages on this node.
     #[must_use]
     pub fn claim_reply(
         &self,
@@ -837,18 +844,23 @@ impl Rooms {
             let sessions = sessions.into_iter().flatten();
             sessions.filter(|(other, _)| *other != sid)
         };
-        let passed = local.and_then(|local| local.passed.get(sid).copied());
-        let kept = local.and_then(|local| local.kept.get(sid).copied());
-        // Sessions that were just taken over do not show which messages were delivered earlier.
-        let in_room = if passed.is_some() {
+        let dispatched = local.and_then(|local| local.dispatched.get(sid).copied());
+        let cached = local.and_then(|local| local.standby_sequences.get(sid).copied());
+        // If no message of this sender was dispatched here, ignore sessions that were just taken
+        // over. They were on another node while it was sending.
+        let in_room = if dispatched.is_some() {
             others().next().is_some()
         } else {
-            others().any(|(_, other)| !other.has_just_come(now))
+            others().any(|(_, other)| !other.is_recently_adopted(now))
         };
         proto::ClaimReply {
             in_room,
-            last_sequence: passed.unwrap_or_default(),
-            reached: passed.into_iter().chain(kept).max().unwrap_or_default(),
+            last_sequence: dispatched.unwrap_or_default(),
+            reached: dispatched
+                .into_iter()
+                .chain(cached)
+                .max()
+                .unwrap_or_default(),
             ..proto::ClaimReply::default()
         }
     }

@@ -10,13 +10,13 @@ use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Identity, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::{Channels, ChannelsConfig};
-use flotilla_signal::data::{Cache, Sent};
+use flotilla_signal::data::{Cache, CachedMessage};
 use flotilla_signal::media::Channel;
 
 use super::rooms::to_proto;
 use super::*;
-use crate::inbox::Outlet;
-use crate::mesh::{Body, Own};
+use crate::inbox::InboxReceiver;
+use crate::mesh::{Body, LocalNode};
 
 mod backpressure;
 mod joins;
@@ -35,7 +35,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let metrics = Metrics::new(NodeId(1)).expect("metric names are unique");
-        let own = Own {
+        let own = LocalNode {
             node: NodeId(1),
             boot: BootId(1),
             cluster_id: String::new(),
@@ -54,7 +54,7 @@ impl World {
         world
     }
 
-    /// Registers a boot of a node in the log.
+    /// Registers node `id` in the log with boot id `boot`.
     fn start(&mut self, id: u64, boot: u64) -> Arc<Change> {
         self.apply(Command::PutNode(Node {
             boot: BootId(boot),
@@ -81,7 +81,7 @@ impl World {
             before,
             state: Arc::new(self.state.clone()),
         });
-        self.hub.pass_on(&change);
+        self.hub.dispatch_change(&change);
         change
     }
 
@@ -97,13 +97,13 @@ impl World {
         &self.state.rooms[&RoomName::from("r")].participants[&Identity::from(identity)]
     }
 
-    fn join(&mut self, identity: &str) -> Outlet {
-        let (inbox, outlet) = Inbox::new();
+    fn join(&mut self, identity: &str) -> InboxReceiver {
+        let (inbox, receiver) = Inbox::new();
         let sid = ParticipantSid(format!("PA_{identity}"));
         self.hub
             .register(&"r".into(), &sid, &identity.into(), &inbox);
         self.apply(fixture::join("r", identity, 1));
-        outlet
+        receiver
     }
 
     fn to(&self, identity: &str, home: u64) -> Rehome {
@@ -117,10 +117,11 @@ impl World {
         }
     }
 
-    /// Delivers to `rooms` the replay request of a participant's new home, which has no messages.
+    /// Delivers to `rooms` a replay request from the participant's new home, asking for all
+    /// messages.
     fn request_replay(&self, rooms: &mut Rooms, now: Instant, identity: &str, previous_home: u64) {
         let participant = self.participant(identity);
-        let request = crate::mesh::proto::Wanted {
+        let request = crate::mesh::proto::ReplayRequest {
             room: "r".into(),
             sid: participant.sid.to_string(),
             identity: identity.into(),
@@ -128,7 +129,7 @@ impl World {
             revision: self.state.revision.0,
             ..Default::default()
         };
-        let (from, body) = (participant.home, Body::Wanted(request));
+        let (from, body) = (participant.home, Body::ReplayRequest(request));
         let boot = self.state.nodes[&from].boot;
         rooms.receive(now, Inbound { from, boot, body });
     }
@@ -151,8 +152,8 @@ fn message(from: &str, sequence: u32, to: &[&str]) -> Arc<DataOut> {
     })
 }
 
-fn sent_now(message: &Arc<DataOut>) -> Sent {
-    Sent {
+fn sent_now(message: &Arc<DataOut>) -> CachedMessage {
+    CachedMessage {
         at: Instant::now(),
         log_time: UnixMillis(0),
         message: Arc::clone(message),
@@ -160,10 +161,10 @@ fn sent_now(message: &Arc<DataOut>) -> Sent {
 }
 
 /// Drains a session's inbox and returns the sequence numbers of its data messages.
-async fn data(outlet: &mut Outlet) -> Vec<u32> {
+async fn data(receiver: &mut InboxReceiver) -> Vec<u32> {
     let mut numbers = Vec::new();
     let wait = std::time::Duration::from_millis(20);
-    while let Ok(Some(message)) = tokio::time::timeout(wait, outlet.receive()).await {
+    while let Ok(Some(message)) = tokio::time::timeout(wait, receiver.receive()).await {
         if let Message::Data(data, _) = message {
             numbers.push(data.sequence);
         }
@@ -217,27 +218,32 @@ async fn join_replay_skips_senders_that_have_left() {
 async fn claim_reply_ignores_sessions_that_were_just_taken_over() {
     let world = World::new();
     let sender = ParticipantSid("PA_x".into());
-    let says = |world: &World| {
-        let held = world.hub.claim_reply(&"r".into(), &sender);
-        held.in_room.then_some(held.last_sequence)
+    let last_sequence = |world: &World| {
+        let reply = world.hub.claim_reply(&"r".into(), &sender);
+        reply.in_room.then_some(reply.last_sequence)
     };
-    assert_eq!(says(&world), None, "no local sessions");
-    let (inbox, _outlet) = Inbox::new();
+    assert_eq!(last_sequence(&world), None, "no local sessions");
+    let (inbox, _receiver) = Inbox::new();
     let taken = ParticipantSid("PA_y".into());
     assert!(
         world
             .hub
             .register_adopting(&"r".into(), &taken, &"y".into(), &inbox)
     );
-    assert_eq!(says(&world), None, "a moved session relies on replay");
+    assert_eq!(
+        last_sequence(&world),
+        None,
+        "a moved session relies on replay"
+    );
     world.send("x", 3, &[]);
-    assert_eq!(says(&world), Some(3));
+    assert_eq!(last_sequence(&world), Some(3));
     let mut world = World::new();
     let _anna = world.join("anna");
-    assert_eq!(says(&world), Some(0), "anna has received nothing");
+    assert_eq!(last_sequence(&world), Some(0), "anna has received nothing");
 }
 
-/// Two changes share an entry of the log; a message is sent between them.
+/// One log entry contains two changes. A data message is sent after the first is dispatched, but
+/// before the second.
 #[tokio::test]
 async fn data_carries_the_last_dispatched_revision_within_a_log_entry() {
     let mut rooms = Rooms::new(NodeId(1));
@@ -285,15 +291,15 @@ async fn data_carries_the_last_dispatched_revision_within_a_log_entry() {
         });
         data.collect()
     };
-    rooms.pass_on(now, WALL, &change(revision, first.events));
-    say(&mut rooms, now, message("anna", 5, &[]));
+    rooms.dispatch_change(now, WALL, &change(revision, first.events));
+    send_data(&mut rooms, now, message("anna", 5, &[]));
     // The older revision shows the receiver that this message precedes the replay for bert's move.
     assert_eq!(
         sent(&mut rooms),
         [(NodeId(3), 5, revision.0, String::new())]
     );
     let last = world.state.revision;
-    rooms.pass_on(now, WALL, &change(last, second.events));
+    rooms.dispatch_change(now, WALL, &change(last, second.events));
     world.request_replay(&mut rooms, now, "bert", 2);
     assert_eq!(
         sent(&mut rooms),
@@ -303,24 +309,24 @@ async fn data_carries_the_last_dispatched_revision_within_a_log_entry() {
 
 /// All participants move to another node, then one moves back.
 #[tokio::test]
-async fn last_sequence_resets_after_all_participants_moved_away() {
+async fn last_sequence_number_resets_after_all_participants_moved_away() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
     world.send("anna", 3, &[]);
-    let says = |world: &World| {
-        let held = world
+    let last_sequence = |world: &World| {
+        let reply = world
             .hub
             .claim_reply(&"r".into(), &ParticipantSid("PA_anna".into()));
-        held.in_room.then_some(held.last_sequence)
+        reply.in_room.then_some(reply.last_sequence)
     };
-    assert_eq!(says(&world), Some(3));
+    assert_eq!(last_sequence(&world), Some(3));
     let moves = vec![world.to("anna", 2), world.to("bert", 2)];
     world.apply(Command::Rehome { moves });
     for gone in ["PA_anna", "PA_bert"] {
         world.hub.unregister(&"r".into(), &gone.into());
     }
-    let (inbox, _outlet) = Inbox::new();
+    let (inbox, _receiver) = Inbox::new();
     let bert = ParticipantSid("PA_bert".into());
     assert!(
         world
@@ -330,14 +336,14 @@ async fn last_sequence_resets_after_all_participants_moved_away() {
     let moves = vec![world.to("bert", 1)];
     world.apply(Command::Rehome { moves });
     assert_eq!(
-        says(&world),
+        last_sequence(&world),
         None,
         "this node missed anna's later messages"
     );
     // While one participant stays here, this node receives every message.
     world.send("anna", 9, &[]);
     let _carl = world.join("carl");
-    assert_eq!(says(&world), Some(9));
+    assert_eq!(last_sequence(&world), Some(9));
 }
 
 /// Node 3 applies ben's move before this node does, and sends him a message.
@@ -352,7 +358,7 @@ async fn data_is_deferred_until_the_senders_revision_is_applied() {
     world.hub.unregister(&"r".into(), &"PA_x".into());
     let sid = ParticipantSid("PA_ben".into());
     world.hub.unregister(&"r".into(), &sid);
-    let (inbox, mut outlet) = Inbox::new();
+    let (inbox, mut receiver) = Inbox::new();
     let name = "r".into();
     assert!(
         world
@@ -382,17 +388,17 @@ async fn data_is_deferred_until_the_senders_revision_is_applied() {
     let now = world.state.revision.0;
     receive(&world, 1, now);
     receive(&world, 2, now + 1);
-    assert_eq!(data(&mut outlet).await, [0; 0]);
+    assert_eq!(data(&mut receiver).await, [0; 0]);
     world.apply(Command::Rehome {
         moves: vec![world.to("ben", 1)],
     });
-    let after = data(&mut outlet).await;
+    let after = data(&mut receiver).await;
     assert_eq!(after, [1, 2], "cached, then deferred");
     receive(&world, 4, now + 1);
-    assert_eq!(data(&mut outlet).await, [4]);
+    assert_eq!(data(&mut receiver).await, [4]);
     // Node 3 sent this before applying the move, so it will replay the message in order.
     receive(&world, 6, now);
-    assert_eq!(data(&mut outlet).await, [0; 0]);
+    assert_eq!(data(&mut receiver).await, [0; 0]);
 }
 
 /// The sender's home restarts and loses its caches, but this node still has the message.
@@ -431,7 +437,7 @@ async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
         if before {
             world.start(3, 33);
         }
-        let (inbox, mut outlet) = Inbox::new();
+        let (inbox, mut receiver) = Inbox::new();
         assert!(
             world
                 .hub
@@ -445,9 +451,9 @@ async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
             world.start(3, 33);
         }
         // Duplicates are harmless: sessions deduplicate by sequence number.
-        let got = BTreeSet::from_iter(data(&mut outlet).await);
+        let received = BTreeSet::from_iter(data(&mut receiver).await);
         let what = format!("restarts before: {before}, after: {after}");
-        assert_eq!(got, BTreeSet::from([1]), "{what}");
+        assert_eq!(received, BTreeSet::from([1]), "{what}");
     }
 }
 
@@ -455,11 +461,11 @@ async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
 async fn session_receives_no_data_before_its_join() {
     let mut world = World::new();
     let _anna = world.join("anna");
-    let (inbox, mut outlet) = Inbox::new();
+    let (inbox, mut receiver) = Inbox::new();
     let sid = ParticipantSid("PA_x".into());
     world.hub.register(&"r".into(), &sid, &"x".into(), &inbox);
     world.send("anna", 1, &[]);
-    assert_eq!(data(&mut outlet).await, [0; 0]);
+    assert_eq!(data(&mut receiver).await, [0; 0]);
     assert!(
         world
             .hub
@@ -469,7 +475,7 @@ async fn session_receives_no_data_before_its_join() {
 }
 
 #[tokio::test]
-async fn find_requires_a_matching_identity_and_sid() {
+async fn session_lookup_requires_a_matching_identity_and_sid() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let find = |identity: &str, sid: Option<&str>| {
@@ -508,7 +514,7 @@ async fn deleted_room_is_dropped_with_its_last_session() {
 }
 
 #[tokio::test]
-async fn send_data_nonces_are_deduplicated_per_room() {
+async fn api_data_nonces_are_deduplicated_per_room() {
     let world = World::new();
     let nonce = Some([1; 16]);
     assert!(world.hub.is_new_nonce(&"r".into(), nonce));
@@ -520,23 +526,23 @@ async fn send_data_nonces_are_deduplicated_per_room() {
 #[tokio::test]
 async fn session_is_stale_only_while_its_participant_has_another_home() {
     let mut world = World::new();
-    let _outlet = world.join("alice");
+    let _receiver = world.join("alice");
     let away = world.to("alice", 2);
     world.apply(Command::Rehome { moves: vec![away] });
     let older = world.state.clone();
-    assert!(world.hub.has_strays(&older));
+    assert!(world.hub.has_stale_sessions(&older));
     let back = world.to("alice", 1);
     world.apply(Command::Rehome { moves: vec![back] });
-    assert!(!world.hub.has_strays(&world.state));
-    assert!(world.hub.has_strays(&older));
+    assert!(!world.hub.has_stale_sessions(&world.state));
+    assert!(world.hub.has_stale_sessions(&older));
 }
 
 #[tokio::test]
-async fn session_is_stale_after_leave_but_not_before_join() {
+async fn session_counts_as_stale_after_leaving_but_not_while_joining() {
     let mut world = World::new();
-    let _outlet = world.join("alice");
+    let _receiver = world.join("alice");
     let present = world.state.clone();
-    assert!(!world.hub.has_strays(&present));
+    assert!(!world.hub.has_stale_sessions(&present));
     world.apply(Command::Leave {
         room: "r".into(),
         identity: "alice".into(),
@@ -545,21 +551,21 @@ async fn session_is_stale_after_leave_but_not_before_join() {
         revoke_before: None,
         epoch: None,
     });
-    assert!(world.hub.has_strays(&world.state));
+    assert!(world.hub.has_stale_sessions(&world.state));
     world.hub.unregister(&"r".into(), &"PA_alice".into());
-    assert!(!world.hub.has_strays(&world.state));
-    let (inbox, _outlet) = Inbox::new();
+    assert!(!world.hub.has_stale_sessions(&world.state));
+    let (inbox, _receiver) = Inbox::new();
     world
         .hub
         .register(&"r".into(), &"PA_bob".into(), &"bob".into(), &inbox);
     assert!(
-        !world.hub.has_strays(&world.state),
+        !world.hub.has_stale_sessions(&world.state),
         "the join is not committed yet"
     );
 }
 
-/// Sends a message from a participant whose home owns `rooms`.
-fn say(rooms: &mut Rooms, now: Instant, message: Arc<DataOut>) {
+/// Distributes a data message from a local participant through `rooms`.
+fn send_data(rooms: &mut Rooms, now: Instant, message: Arc<DataOut>) {
     rooms.distribute(now, &"r".into(), message, Pending::default());
 }
 
@@ -581,7 +587,7 @@ fn inbound(from: u64, body: Body) -> Inbound {
 
 /// Delivers a node's outgoing messages that match the filter to `others`. Returns all their
 /// destinations, including nodes absent from `others`.
-fn hand_over(
+fn deliver_outgoing(
     from: u64,
     sender: &mut Rooms,
     others: &mut [(u64, &mut Rooms)],
@@ -601,8 +607,14 @@ fn hand_over(
 }
 
 /// Delivers a node's replay requests and returns their destinations.
-fn ask(from: u64, asks: &mut Rooms, asked: &mut [(u64, &mut Rooms)]) -> Vec<NodeId> {
-    hand_over(from, asks, asked, |body| matches!(body, Body::Wanted(_)))
+fn deliver_requests(
+    from: u64,
+    requester: &mut Rooms,
+    destinations: &mut [(u64, &mut Rooms)],
+) -> Vec<NodeId> {
+    deliver_outgoing(from, requester, destinations, |body| {
+        matches!(body, Body::ReplayRequest(_))
+    })
 }
 
 /// Joins anna, ben and cleo on node 1, applies `moved`, and returns each node's routing state.
@@ -623,7 +635,7 @@ fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2
     let moves = vec![world.to("ben", home)];
     let moved = world.apply(Command::Rehome { moves });
     for rooms in seen_by {
-        rooms.pass_on(now, WALL, &moved);
+        rooms.dispatch_change(now, WALL, &moved);
     }
 }
 
@@ -631,14 +643,14 @@ fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2
 #[tokio::test]
 async fn new_home_requests_replay_of_missing_messages_only() {
     let now = Instant::now();
-    for (is_ahead, goes_on) in [(false, false), (true, false), (false, true)] {
+    for (is_ahead, moves_again) in [(false, false), (true, false), (false, true)] {
         let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3), ("cleo", 2)]);
         for number in 1..=5 {
             let to: &[&str] = if number == 3 { &["ben"] } else { &[] };
-            say(&mut one, now, message("anna", number, to));
+            send_data(&mut one, now, message("anna", number, to));
         }
         // The last message is still in flight.
-        hand_over(
+        deliver_outgoing(
             1,
             &mut one,
             &mut [(2, &mut two), (3, &mut three)],
@@ -646,33 +658,29 @@ async fn new_home_requests_replay_of_missing_messages_only() {
         );
         let moves = vec![world.to("ben", 2)];
         let moved = world.apply(Command::Rehome { moves });
-        two.pass_on(now, WALL, &moved);
-        three.pass_on(now, WALL, &moved);
+        two.dispatch_change(now, WALL, &moved);
+        three.dispatch_change(now, WALL, &moved);
         if !is_ahead {
-            one.pass_on(now, WALL, &moved);
+            one.dispatch_change(now, WALL, &moved);
             assert_eq!(data_sent(&mut one), [], "no replay request yet");
         }
-        if goes_on {
+        if moves_again {
             let moves = vec![world.to("ben", 3)];
-            one.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+            one.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
         }
-        let asked = ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
-        assert_eq!(asked, [NodeId(1), NodeId(3)]);
+        let destinations = deliver_requests(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+        assert_eq!(destinations, [NodeId(1), NodeId(3)]);
         if is_ahead {
-            assert_eq!(
-                data_sent(&mut one),
-                [],
-                "node 1 has not applied the move"
-            );
-            one.pass_on(now, WALL, &moved);
+            assert_eq!(data_sent(&mut one), [], "node 1 has not applied the move");
+            one.dispatch_change(now, WALL, &moved);
         }
         let to_ben = |number| (NodeId(2), number, "PA_ben".to_owned());
-        let expected = if goes_on {
+        let expected = if moves_again {
             vec![]
         } else {
             vec![to_ben(3), to_ben(5)]
         };
-        assert_eq!(data_sent(&mut one), expected, "{is_ahead} {goes_on}");
+        assert_eq!(data_sent(&mut one), expected, "{is_ahead} {moves_again}");
         // The previous home replays too, since it cannot know whether anna's home is alive.
         assert_eq!(data_sent(&mut three), [to_ben(3)]);
     }
@@ -683,12 +691,12 @@ async fn new_home_requests_replay_of_missing_messages_only() {
 async fn replay_is_requested_again_when_the_senders_home_is_lost() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
-    say(&mut one, now, message("anna", 1, &[]));
-    hand_over(1, &mut one, &mut [(2, &mut two)], |_| true);
+    send_data(&mut one, now, message("anna", 1, &[]));
+    deliver_outgoing(1, &mut one, &mut [(2, &mut two)], |_| true);
     ben_moves(&mut world, now, 3, [&mut two, &mut three]);
     // Anna's home is also ben's previous home, so node 2 must replay her message.
-    let asked = ask(3, &mut three, &mut [(2, &mut two)]);
-    assert_eq!(asked, [NodeId(1), NodeId(2)]);
+    let destinations = deliver_requests(3, &mut three, &mut [(2, &mut two)]);
+    assert_eq!(destinations, [NodeId(1), NodeId(2)]);
     assert_eq!(data_sent(&mut two), [(NodeId(3), 1, "PA_ben".to_owned())]);
     let lost = world.apply(Command::node_lost(
         NodeId(1),
@@ -696,13 +704,13 @@ async fn replay_is_requested_again_when_the_senders_home_is_lost() {
         LossCause::Unreachable,
     ));
     for rooms in [&mut two, &mut three] {
-        rooms.pass_on(now, WALL, &lost);
+        rooms.dispatch_change(now, WALL, &lost);
     }
     assert_eq!(data_sent(&mut two), []);
-    let asked = ask(3, &mut three, &mut [(2, &mut two)]);
-    let asked = BTreeSet::from_iter(asked);
+    let destinations = deliver_requests(3, &mut three, &mut [(2, &mut two)]);
+    let destinations = BTreeSet::from_iter(destinations);
     assert_eq!(
-        asked,
+        destinations,
         BTreeSet::from([NodeId(2)]),
         "a lost node is not asked"
     );
@@ -716,12 +724,12 @@ async fn replay_is_requested_again_when_the_senders_home_is_lost() {
 async fn previous_home_replays_messages_from_other_nodes() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 2), ("cleo", 3)]);
-    say(&mut one, now, message("anna", 1, &[]));
-    hand_over(1, &mut one, &mut [(2, &mut two), (3, &mut three)], |_| true);
-    say(&mut one, now, message("anna", 2, &[]));
-    hand_over(1, &mut one, &mut [(2, &mut two)], |_| true);
+    send_data(&mut one, now, message("anna", 1, &[]));
+    deliver_outgoing(1, &mut one, &mut [(2, &mut two), (3, &mut three)], |_| true);
+    send_data(&mut one, now, message("anna", 2, &[]));
+    deliver_outgoing(1, &mut one, &mut [(2, &mut two)], |_| true);
     ben_moves(&mut world, now, 3, [&mut two, &mut three]);
-    let asked = ask(3, &mut three, &mut [(2, &mut two)]);
-    assert_eq!(asked, [NodeId(1), NodeId(2)]);
+    let destinations = deliver_requests(3, &mut three, &mut [(2, &mut two)]);
+    assert_eq!(destinations, [NodeId(1), NodeId(2)]);
     assert_eq!(data_sent(&mut two), [(NodeId(3), 2, "PA_ben".to_owned())]);
 }

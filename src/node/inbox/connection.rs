@@ -27,30 +27,31 @@ use crate::telemetry::Metrics;
 const OUTGOING_MAX: usize = 1024;
 /// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after a request during which the session handles pings, so that no pong overtakes the
-/// response.
-const QUIET: Duration = Duration::from_secs(1);
+/// Time after a signalling request during which pings still pass through the session, so that no
+/// pong overtakes the request's response.
+const PING_BYPASS_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for one write to a slow client. [`flotilla_net::tcp::stream::Stream`] disconnects a
 /// client sooner if it stops reading entirely.
-const WRITE_MAX: Duration = Duration::from_secs(60);
-/// A write that blocks this long and then completes proves that the client is alive.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Duration from which a write counts as slow. Completing a slow write proves that the client is
+/// still reading.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 /// Bytes that each client may have queued even when the shared memory budget is exhausted.
-const FAIR_SHARE: usize = 64 * 1024;
+const GUARANTEED_BYTES: usize = 64 * 1024;
 /// Timeout for one write while the shared memory budget is exhausted.
-const HURRY: Duration = Duration::from_secs(3);
+const WRITE_TIMEOUT_LOW_MEMORY: Duration = Duration::from_secs(3);
 /// Timeout for flushing the last responses before the socket closes.
-const FLUSH_MAX: Duration = Duration::from_millis(250);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for the client's response to our close frame.
-const CLOSE_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const NORMAL: u16 = 1000;
 const TOO_LARGE: u16 = 1009;
 
 /// An item in a socket's send queue.
 #[derive(Debug)]
 enum Outgoing {
-    Response(Box<SignalResponse>, Waiting),
-    /// Flush, then close with 1000.
+    Response(Box<SignalResponse>, Reservation),
+    /// Flushes the socket, then closes it with WebSocket close code 1000.
     Close,
 }
 
@@ -73,18 +74,18 @@ struct Unread {
     /// Start of the current write in milliseconds since `begun`, or 0 if there is none.
     writing: AtomicU64,
     /// Signals the connection task to disconnect the client.
-    cut: Notify,
+    disconnect: Notify,
 }
 
 /// The bytes reserved in [`Unread`] for one queued response. Released on drop.
 #[derive(Debug)]
-struct Waiting {
+struct Reservation {
     unread: Arc<Unread>,
     bytes: usize,
     _memory: Share,
 }
 
-impl Drop for Waiting {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.unread.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -98,23 +99,23 @@ impl Unread {
             memory: config.unread_memory.clone(),
             begun: Instant::now(),
             writing: AtomicU64::new(0),
-            cut: Notify::new(),
+            disconnect: Notify::new(),
         })
     }
 
     /// Reserves queue space for a response. Returns `None` if the client exceeds its limit.
-    fn wait(self: &Arc<Self>, bytes: usize) -> Option<Waiting> {
+    fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let before = self.bytes.load(Ordering::Relaxed);
         // An empty queue accepts a response of any size.
         if before > 0 && before.saturating_add(bytes) > self.bytes_max {
             return None;
         }
         let mut memory = self.memory.share();
-        if !memory.grow(bytes) && before > FAIR_SHARE && self.is_slow() {
+        if !memory.grow(bytes) && before > GUARANTEED_BYTES && self.is_slow() {
             return None;
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(Waiting {
+        Some(Reservation {
             unread: self.clone(),
             bytes,
             _memory: memory,
@@ -124,7 +125,7 @@ impl Unread {
     fn is_slow(&self) -> bool {
         match self.writing.load(Ordering::Relaxed) {
             0 => false,
-            since => self.now().saturating_sub(since) > HURRY.as_millis() as u64,
+            since => self.now().saturating_sub(since) > WRITE_TIMEOUT_LOW_MEMORY.as_millis() as u64,
         }
     }
 
@@ -146,13 +147,13 @@ impl Connection {
     /// closed.
     #[must_use]
     pub fn send(&self, response: Box<SignalResponse>) -> bool {
-        let waiting = self.unread.wait(response.encoded_len());
-        let sent = waiting.is_some_and(|waiting| {
-            let outgoing = Outgoing::Response(response, waiting);
+        let reservation = self.unread.reserve(response.encoded_len());
+        let sent = reservation.is_some_and(|reservation| {
+            let outgoing = Outgoing::Response(response, reservation);
             self.outgoing.try_send(outgoing).is_ok()
         });
         if !sent {
-            self.unread.cut.notify_one();
+            self.unread.disconnect.notify_one();
         }
         sent
     }
@@ -197,23 +198,23 @@ impl ConnectionIds {
         let (outgoing, responses) = mpsc::channel(OUTGOING_MAX);
         let unread = Unread::new(&config);
         let of_pump = unread.clone();
-        let mut pump = Pump {
+        let mut pump = ConnectionTask {
             id,
             socket,
             codec: Codec::new(config.message_bytes_max),
             inbox,
             config,
             unread: unread.clone(),
-            quiet_from: None,
+            ping_bypass_from: None,
         };
         tokio::spawn(async move {
             let ended = tokio::select! {
                 reason = pump.run(responses) => Some(reason),
-                () = of_pump.cut.notified() => None,
+                () = of_pump.disconnect.notified() => None,
             };
             let reason = match ended {
                 Some(reason) => reason,
-                None => pump.last_words().await,
+                None => pump.drain_after_error().await,
             };
             debug!(connection = id, reason, "signal connection ended");
             pump.inbox
@@ -231,48 +232,48 @@ impl ConnectionIds {
 /// Sends one response on a socket that gets no session, then closes it.
 pub async fn send_and_close(mut socket: WebSocket, response: &SignalResponse, bytes_max: usize) {
     let frame = encode(&Codec::new(bytes_max), response);
-    let _ = tokio::time::timeout(WRITE_MAX, socket.send(frame)).await;
+    let _ = tokio::time::timeout(WRITE_TIMEOUT, socket.send(frame)).await;
     close(&mut socket, NORMAL, "").await;
 }
 
-struct Pump {
+struct ConnectionTask {
     id: u64,
     socket: WebSocket,
     codec: Codec,
     inbox: Inbox,
     config: SocketConfig,
     unread: Arc<Unread>,
-    /// Time from which this task responds to pings itself. `None` before the session's first
-    /// response and while closing.
-    quiet_from: Option<Instant>,
+    /// Time from which the connection task answers pings without waking the session. `None` before
+    /// the session's first response and while closing.
+    ping_bypass_from: Option<Instant>,
 }
 
-impl Pump {
+impl ConnectionTask {
     async fn run(&mut self, mut responses: mpsc::Receiver<Outgoing>) -> &'static str {
-        let mut heard = Instant::now();
-        let mut pinged = heard;
+        let mut last_active = Instant::now();
+        let mut pinged = last_active;
         loop {
             tokio::select! {
                 frame = self.socket.recv() => {
                     match frame {
-                        Some(Ok(frame)) => if let Some(end) = self.take(frame).await {
+                        Some(Ok(frame)) => if let Some(end) = self.handle_frame(frame).await {
                             return end;
                         },
                         Some(Err(error)) => return self.failed(&error).await,
                         None => return "closed by the client",
                     }
-                    heard = Instant::now();
+                    last_active = Instant::now();
                 }
                 response = responses.recv() => match response {
-                    Some(Outgoing::Response(response, waiting)) => {
-                        drop(waiting);
+                    Some(Outgoing::Response(response, reservation)) => {
+                        drop(reservation);
                         let begun = Instant::now();
-                        self.quiet_from.get_or_insert(begun + QUIET);
+                        self.ping_bypass_from.get_or_insert(begun + PING_BYPASS_DELAY);
                         if !self.write(&response).await {
-                            return self.last_words().await;
+                            return self.drain_after_error().await;
                         }
                         if begun.elapsed() > SLOW_WRITE {
-                            heard = Instant::now();
+                            last_active = Instant::now();
                         }
                     }
                     Some(Outgoing::Close) => {
@@ -284,9 +285,9 @@ impl Pump {
                         return "dropped by the session";
                     }
                 },
-                () = tokio::time::sleep_until(heard.max(pinged) + PING_INTERVAL) => {
+                () = tokio::time::sleep_until(last_active.max(pinged) + PING_INTERVAL) => {
                     pinged = Instant::now();
-                    if heard.elapsed() > self.config.silence_max {
+                    if last_active.elapsed() > self.config.silence_max {
                         self.config
                             .metrics
                             .connections_closed
@@ -296,8 +297,8 @@ impl Pump {
                         return "silent";
                     }
                     let ping = self.socket.send(Frame::Ping(Default::default()));
-                    if !matches!(tokio::time::timeout(WRITE_MAX, ping).await, Ok(Ok(()))) {
-                        return self.last_words().await;
+                    if !matches!(tokio::time::timeout(WRITE_TIMEOUT, ping).await, Ok(Ok(()))) {
+                        return self.drain_after_error().await;
                     }
                 }
             }
@@ -309,24 +310,28 @@ impl Pump {
     /// A client that closes its socket with unread data resets the connection, possibly just after
     /// a `Leave`. Missing that request would keep the participant in the room until the resume
     /// timeout.
-    async fn last_words(&mut self) -> &'static str {
-        self.hear_out(FLUSH_MAX).await
+    async fn drain_after_error(&mut self) -> &'static str {
+        self.drain_requests(FLUSH_TIMEOUT).await
     }
 
     /// Closes with code 1000, then keeps reading briefly because a `Leave` may be in flight.
     async fn close(&mut self) {
         let closing = self.socket.send(close_frame(NORMAL, ""));
-        let sent = tokio::time::timeout(FLUSH_MAX, closing).await;
+        let sent = tokio::time::timeout(FLUSH_TIMEOUT, closing).await;
         let is_sent = matches!(sent, Ok(Ok(())));
-        self.hear_out(if is_sent { CLOSE_MAX } else { FLUSH_MAX })
-            .await;
+        self.drain_requests(if is_sent {
+            CLOSE_TIMEOUT
+        } else {
+            FLUSH_TIMEOUT
+        })
+        .await;
     }
 
-    async fn hear_out(&mut self, longest: Duration) -> &'static str {
-        self.quiet_from = None;
+    async fn drain_requests(&mut self, longest: Duration) -> &'static str {
+        self.ping_bypass_from = None;
         let reading = async {
             while let Some(Ok(frame)) = self.socket.recv().await {
-                if let Some(end) = self.take(frame).await {
+                if let Some(end) = self.handle_frame(frame).await {
                     return end;
                 }
             }
@@ -338,14 +343,14 @@ impl Pump {
     }
 
     /// Handles a frame. Returns the reason if the connection must end.
-    async fn take(&mut self, frame: Frame) -> Option<&'static str> {
+    async fn handle_frame(&mut self, frame: Frame) -> Option<&'static str> {
         let request = match frame {
             Frame::Binary(bytes) => self.codec.decode_binary(&bytes),
             Frame::Text(text) => self.codec.decode_text(text.as_bytes()),
             Frame::Close(_) => return Some("closed by the client"),
             Frame::Ping(_) => {
                 // Flush now, so that pongs cannot accumulate for a client that does not read.
-                let answered = tokio::time::timeout(WRITE_MAX, self.socket.flush()).await;
+                let answered = tokio::time::timeout(WRITE_TIMEOUT, self.socket.flush()).await;
                 return (!matches!(answered, Ok(Ok(())))).then_some("the client does not read");
             }
             Frame::Pong(_) => return None,
@@ -358,7 +363,9 @@ impl Pump {
                 {
                     return None;
                 }
-                self.quiet_from = self.quiet_from.map(|_| Instant::now() + QUIET);
+                self.ping_bypass_from = self
+                    .ping_bypass_from
+                    .map(|_| Instant::now() + PING_BYPASS_DELAY);
                 let message = Message::Request {
                     connection: self.id,
                     request: Box::new(request),
@@ -377,10 +384,10 @@ impl Pump {
         }
     }
 
-    /// Returns the pong for a ping that need not wake the session. A lagging session handles pings
-    /// itself, so that its client times out and resumes.
+    /// Returns a pong if `request` is a ping and the session is idle. Otherwise the session must
+    /// answer, so that the client of a stuck session times out and resumes.
     fn pong_for(&self, request: &SignalRequest) -> Option<SignalResponse> {
-        if self.quiet_from? > Instant::now() || !self.inbox.keeps_up() {
+        if self.ping_bypass_from? > Instant::now() || !self.inbox.is_idle() {
             return None;
         }
         let message = Some(wire::pong_for(request, UnixMillis(wall_clock_ms()))?);
@@ -397,7 +404,7 @@ impl Pump {
                 .with_label_values(&[label])
                 .inc();
             let frame = close_frame(TOO_LARGE, "message too large");
-            let _ = tokio::time::timeout(WRITE_MAX, self.socket.send(frame)).await;
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, self.socket.send(frame)).await;
             return "refused message";
         }
         "connection broke"
@@ -407,7 +414,7 @@ impl Pump {
         let frame = encode(&self.codec, response);
         let writing = &self.unread.writing;
         writing.store(self.unread.now(), Ordering::Relaxed);
-        let written = tokio::time::timeout(WRITE_MAX, self.socket.send(frame)).await;
+        let written = tokio::time::timeout(WRITE_TIMEOUT, self.socket.send(frame)).await;
         writing.store(0, Ordering::Relaxed);
         matches!(written, Ok(Ok(())))
     }
@@ -435,9 +442,9 @@ fn close_frame(code: u16, reason: &str) -> Frame {
 /// Sends a close frame and briefly awaits the client's response, so that it reads all earlier
 /// frames.
 pub async fn close(socket: &mut WebSocket, code: u16, reason: &str) {
-    let sent = tokio::time::timeout(FLUSH_MAX, socket.send(close_frame(code, reason))).await;
+    let sent = tokio::time::timeout(FLUSH_TIMEOUT, socket.send(close_frame(code, reason))).await;
     if matches!(sent, Ok(Ok(()))) {
-        let _ = tokio::time::timeout(CLOSE_MAX, async {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, async {
             while let Some(Ok(frame)) = socket.recv().await {
                 if matches!(frame, Frame::Close(_)) {
                     break;

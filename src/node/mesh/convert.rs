@@ -1,32 +1,32 @@
 //! Converts health faults and indirect ping results to and from protobuf.
 
-use flotilla_control::liveness::table::{Ailment, Finding};
+use flotilla_control::liveness::table::{Finding, HealthFault};
 
-use super::proto::{self, inquire_reply};
+use super::proto::{self, indirect_ping_reply};
 
-impl From<Ailment> for proto::Ailment {
-    fn from(value: Ailment) -> Self {
+impl From<HealthFault> for proto::HealthFault {
+    fn from(value: HealthFault) -> Self {
         match value {
-            Ailment::None => Self::None,
-            Ailment::Disk => Self::Disk,
-            Ailment::Log => Self::Log,
-            Ailment::Sessions => Self::Sessions,
+            HealthFault::None => Self::None,
+            HealthFault::Disk => Self::Disk,
+            HealthFault::Log => Self::Log,
+            HealthFault::Sessions => Self::Sessions,
         }
     }
 }
 
-impl From<proto::Ailment> for Ailment {
-    fn from(value: proto::Ailment) -> Self {
+impl From<proto::HealthFault> for HealthFault {
+    fn from(value: proto::HealthFault) -> Self {
         match value {
-            proto::Ailment::None => Self::None,
-            proto::Ailment::Disk => Self::Disk,
-            proto::Ailment::Log => Self::Log,
-            proto::Ailment::Sessions => Self::Sessions,
+            proto::HealthFault::None => Self::None,
+            proto::HealthFault::Disk => Self::Disk,
+            proto::HealthFault::Log => Self::Log,
+            proto::HealthFault::Sessions => Self::Sessions,
         }
     }
 }
 
-impl From<Finding> for inquire_reply::Finding {
+impl From<Finding> for indirect_ping_reply::Finding {
     fn from(value: Finding) -> Self {
         match value {
             Finding::Unknown => Self::Unknown,
@@ -37,13 +37,13 @@ impl From<Finding> for inquire_reply::Finding {
     }
 }
 
-impl From<inquire_reply::Finding> for Finding {
-    fn from(value: inquire_reply::Finding) -> Self {
+impl From<indirect_ping_reply::Finding> for Finding {
+    fn from(value: indirect_ping_reply::Finding) -> Self {
         match value {
-            inquire_reply::Finding::Unknown => Self::Unknown,
-            inquire_reply::Finding::Heard => Self::Heard,
-            inquire_reply::Finding::Silent => Self::Silent,
-            inquire_reply::Finding::Gone => Self::Gone,
+            indirect_ping_reply::Finding::Unknown => Self::Unknown,
+            indirect_ping_reply::Finding::Heard => Self::Heard,
+            indirect_ping_reply::Finding::Silent => Self::Silent,
+            indirect_ping_reply::Finding::Gone => Self::Gone,
         }
     }
 }

@@ -18,10 +18,10 @@ use super::{Mesh, VERSION};
 use crate::clock::wall_clock_ms;
 use crate::secret;
 
-/// Silence after which a node's id may be enrolled from another address.
-const SILENT_MAX: Duration = Duration::from_secs(2);
+/// Time without a response from a node after which its id may enroll from another address.
+const NODE_ID_REUSE_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for a seed's response.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason for rejecting an enrollment. The text is shown to the operator.
 #[derive(Debug, Error)]
@@ -41,23 +41,23 @@ pub enum Refusal {
     },
     /// The cluster names differ.
     #[error(
-        "the cluster here is called `{here}`, not `{asked}`: check cluster.name and the address"
+        "the cluster here is called `{here}`, not `{requested}`: check cluster.name and the address"
     )]
     OtherName {
         /// This cluster's name.
         here: String,
         /// The name in the request.
-        asked: String,
+        requested: String,
     },
     /// The caller's data folder belongs to another cluster.
     #[error(
-        "your data folder belongs to another cluster (id {asked}, here {here}): use another cluster.data_dir, or empty it if its data may go"
+        "your data folder belongs to another cluster (id {requested}, here {here}): use another cluster.data_dir, or empty it if its data may go"
     )]
     OtherCluster {
         /// This cluster's id.
         here: String,
         /// The cluster id in the request.
-        asked: String,
+        requested: String,
     },
     /// A live node already has the requested id.
     #[error(
@@ -108,7 +108,7 @@ pub enum Refusal {
 }
 
 /// Validates enrollment requests from other nodes.
-pub struct Doorkeeper {
+pub struct Enrollment {
     /// This node's id.
     pub node: NodeId,
     /// This process's boot id.
@@ -133,7 +133,7 @@ pub struct Doorkeeper {
     pub mesh: Mesh,
 }
 
-impl Doorkeeper {
+impl Enrollment {
     /// Validates an enrollment request and builds the response.
     ///
     /// # Errors
@@ -144,17 +144,18 @@ impl Doorkeeper {
         if request.cluster != self.cluster {
             return Err(Refusal::OtherName {
                 here: self.cluster.clone(),
-                asked: request.cluster,
+                requested: request.cluster,
             });
         }
         if !request.cluster_id.is_empty() && request.cluster_id != self.cluster_id {
             return Err(Refusal::OtherCluster {
                 here: self.cluster_id.clone(),
-                asked: request.cluster_id,
+                requested: request.cluster_id,
             });
         }
         check_clock(request.wall_clock_ms, now, self.clock_skew_max)?;
-        // Only new nodes must match, so that a rolling restart can change the settings.
+        // Only new nodes must match the configuration hash, so that a rolling restart can change
+        // the settings.
         if request.cluster_id.is_empty() && request.config_hash[..] != self.config_hash {
             return Err(Refusal::Settings);
         }
@@ -168,7 +169,7 @@ impl Doorkeeper {
                 region: known.region.clone(),
             });
         }
-        self.check_number(&request, &state)?;
+        self.check_node_id(&request, &state)?;
         let mut members: Vec<_> = state
             .nodes_in(&region)
             .map(|node| node.cluster_address.clone())
@@ -189,7 +190,7 @@ impl Doorkeeper {
         })
     }
 
-    fn check_number(&self, request: &EnrollRequest, state: &State) -> Result<(), Refusal> {
+    fn check_node_id(&self, request: &EnrollRequest, state: &State) -> Result<(), Refusal> {
         let node = NodeId(request.node);
         if node == self.node {
             return Err(Refusal::Duplicate {
@@ -201,7 +202,7 @@ impl Doorkeeper {
         if let Some(known) = state.node(node)
             && known.cluster_address != request.address
             && known.boot != BootId(request.boot)
-            && self.mesh.is_alive(node, SILENT_MAX)
+            && self.mesh.is_alive(node, NODE_ID_REUSE_AFTER)
         {
             return Err(Refusal::Duplicate {
                 node,
@@ -315,7 +316,7 @@ pub async fn enroll(
         let mut request = request.clone();
         request.wall_clock_ms = wall_clock_ms();
         let mut client = MeshClient::new(channel);
-        match tokio::time::timeout(ANSWER_MAX, client.enroll(request)).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, client.enroll(request)).await {
             Err(_) => tried.push(format!("{seed}: no answer")),
             Ok(Err(status)) if unreachable(&status) => {
                 tried.push(format!("{seed}: {}", status.message()));

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Lane};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
@@ -18,102 +18,106 @@ use tracing::{debug, info};
 
 use super::proto::mesh_client::MeshClient;
 use super::proto::{Frame, Heartbeat, Hello, LinkReply, LinkRequest, link_reply, link_request};
-use super::queue::{Posted, Waiting};
-use super::{Body, Health, Own, Signs, lock};
-use crate::receipt::Leg;
+use super::queue::{QueueReceiver, Queued};
+use super::{Body, Health, LocalNode, SharedLiveness, lock};
+use crate::receipt::Delivery;
 use crate::telemetry::Metrics;
 
 /// Maximum number of unacknowledged frames. At this limit the task stops reading its queue.
-const KEPT_MAX: usize = 8192;
+const UNACKED_MAX: usize = 8192;
 /// Maximum bytes of unacknowledged frames.
-const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+const UNACKED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Capacity of the channel that feeds the gRPC stream.
 const STREAM_QUEUE: usize = 256;
 /// Heartbeat interval. Smaller values detect failed nodes sooner.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
 /// Minimum heartbeat interval while all nodes respond to pings, which already prove liveness.
-const HEARTBEAT_CALM: Duration = Duration::from_millis(900);
+const HEARTBEAT_STEADY: Duration = Duration::from_millis(900);
 /// Time without any response after which the stream is reopened.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the `Welcome` response to `Hello`.
-const WELCOME_MAX: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Shared state to which a link task reports.
-pub(super) struct Notes {
+pub(super) struct LinkContext {
     pub(super) health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
-    pub(super) signs: Signs,
-    /// Heartbeats slow down while every node's last ping response is younger than this.
-    pub(super) calm_within: Duration,
+    pub(super) liveness: SharedLiveness,
+    /// Age limit for ping responses. Link heartbeats slow down while every node has responded
+    /// within it.
+    pub(super) steady_within: Duration,
     pub(super) metrics: Arc<Metrics>,
 }
 
 pub(super) struct LinkTask {
-    own: Own,
+    own: LocalNode,
     node: NodeId,
     address: String,
     channels: Channels,
-    queue: Waiting,
-    hurry: Arc<Notify>,
-    notes: Notes,
-    kept: Kept,
+    queue: QueueReceiver,
+    reconnect: Arc<Notify>,
+    context: LinkContext,
+    buffer: SendBuffer,
     boot: Option<BootId>,
 }
 
-struct KeptFrame {
+struct BufferedFrame {
     frame: Frame,
     /// Boot id of the destination, or `None` for any boot.
     boot: Option<BootId>,
-    leg: Option<Leg>,
+    delivery: Option<Delivery>,
 }
 
-impl KeptFrame {
-    fn end(self) {
-        if let Some(leg) = self.leg {
-            leg.end();
+impl BufferedFrame {
+    fn complete(self) {
+        if let Some(delivery) = self.delivery {
+            delivery.complete();
         }
     }
 }
 
 /// Reliable frames that the other end has not acknowledged, in order.
 #[derive(Default)]
-struct Kept {
-    frames: VecDeque<KeptFrame>,
+struct SendBuffer {
+    frames: VecDeque<BufferedFrame>,
     bytes: usize,
     /// Number of buffered frames already sent on the current stream.
     sent: usize,
     last_sequence: u64,
 }
 
-impl Kept {
-    fn has_room(&self) -> bool {
-        self.frames.len() < KEPT_MAX && self.bytes < KEPT_BYTES_MAX
+impl SendBuffer {
+    fn has_capacity(&self) -> bool {
+        self.frames.len() < UNACKED_MAX && self.bytes < UNACKED_BYTES_MAX
     }
 
-    fn push(&mut self, boot: Option<BootId>, leg: Option<Leg>, body: Body) {
+    fn push(&mut self, boot: Option<BootId>, delivery: Option<Delivery>, body: Body) {
         self.last_sequence += 1;
         let frame = Frame {
             sequence: self.last_sequence,
             body: Some(body),
         };
         self.bytes += frame.encoded_len();
-        self.frames.push_back(KeptFrame { frame, boot, leg });
+        self.frames.push_back(BufferedFrame {
+            frame,
+            boot,
+            delivery,
+        });
     }
 
-    /// Renumbers the buffered frames to follow `sequence`, which the peer reported in the first
-    /// handshake. It is nonzero if an earlier link existed, before the node was re-added or changed
-    /// its address.
-    fn go_on_from(&mut self, sequence: u64) {
-        for (number, kept) in (sequence + 1..).zip(&mut self.frames) {
-            kept.frame.sequence = number;
+    /// Renumbers the buffered frames to follow `sequence`, the last sequence number that the peer
+    /// has received. That number is nonzero if this link replaces an earlier link to the peer.
+    fn renumber_after(&mut self, sequence: u64) {
+        for (number, entry) in (sequence + 1..).zip(&mut self.frames) {
+            entry.frame.sequence = number;
         }
         self.last_sequence = sequence + self.frames.len() as u64;
         self.bytes = self.frames_len();
     }
 
     fn frames_len(&self) -> usize {
-        let sizes = self.frames.iter().map(|kept| kept.frame.encoded_len());
+        let sizes = self.frames.iter().map(|entry| entry.frame.encoded_len());
         sizes.sum()
     }
 
@@ -127,23 +131,23 @@ impl Kept {
         while self
             .frames
             .front()
-            .is_some_and(|kept| kept.frame.sequence <= sequence)
+            .is_some_and(|entry| entry.frame.sequence <= sequence)
         {
-            if let Some(kept) = self.frames.pop_front() {
-                self.bytes -= kept.frame.encoded_len();
+            if let Some(entry) = self.frames.pop_front() {
+                self.bytes -= entry.frame.encoded_len();
                 self.sent = self.sent.saturating_sub(1);
-                kept.end();
+                entry.complete();
             }
         }
     }
 
-    /// Discards the frames addressed to boot `gone` after the peer restarted. All other frames are
-    /// retransmitted.
-    fn begin_again(&mut self, gone: BootId) {
-        let is_gone = |kept: &KeptFrame| kept.boot == Some(gone);
+    /// Discards the frames addressed to the restarted peer's previous boot id, `gone`. All other
+    /// frames are retransmitted.
+    fn handle_restart(&mut self, gone: BootId) {
+        let is_gone = |entry: &BufferedFrame| entry.boot == Some(gone);
         let (over, left): (VecDeque<_>, _) = self.frames.drain(..).partition(is_gone);
         self.frames = left;
-        over.into_iter().for_each(KeptFrame::end);
+        over.into_iter().for_each(BufferedFrame::complete);
         self.bytes = self.frames_len();
         self.sent = 0;
     }
@@ -151,13 +155,13 @@ impl Kept {
 
 impl LinkTask {
     pub(super) fn new(
-        own: Own,
+        own: LocalNode,
         node: NodeId,
         address: String,
         channels: Channels,
-        queue: Waiting,
-        hurry: Arc<Notify>,
-        notes: Notes,
+        queue: QueueReceiver,
+        reconnect: Arc<Notify>,
+        context: LinkContext,
     ) -> Self {
         Self {
             own,
@@ -165,9 +169,9 @@ impl LinkTask {
             address,
             channels,
             queue,
-            hurry,
-            notes,
-            kept: Kept::default(),
+            reconnect,
+            context,
+            buffer: SendBuffer::default(),
             boot: None,
         }
     }
@@ -182,7 +186,7 @@ impl LinkTask {
                     self.queue.set_up(true);
                     let ended = self.pump(requests, replies).await;
                     self.queue.set_up(false);
-                    self.note(|health| health.connected = false);
+                    self.update_health(|health| health.connected = false);
                     info!(peer = %self.node, reason = ended, "mesh link is down");
                 }
                 Err(reason) => debug!(peer = %self.node, %reason, "mesh link cannot be opened"),
@@ -190,7 +194,7 @@ impl LinkTask {
             let pause = retry.mul_f64(0.5 + rand::random::<f64>() / 2.0);
             tokio::select! {
                 () = tokio::time::sleep(pause) => retry = (retry * 2).min(RETRY_MAX),
-                () = self.hurry.notified() => retry = RETRY_MIN,
+                () = self.reconnect.notified() => retry = RETRY_MIN,
             }
         }
     }
@@ -229,7 +233,7 @@ impl LinkTask {
                 .map_err(|status| status.message().to_owned())?;
             Ok::<_, String>((first, replies))
         };
-        let (first, replies) = tokio::time::timeout(WELCOME_MAX, opening)
+        let (first, replies) = tokio::time::timeout(HANDSHAKE_TIMEOUT, opening)
             .await
             .map_err(|_| "no answer".to_owned())??;
         let Some(link_reply::Message::Welcome(welcome)) = first.and_then(|reply| reply.message)
@@ -242,21 +246,21 @@ impl LinkTask {
                 welcome.node, self.address, self.node
             ));
         }
-        self.welcomed(BootId(welcome.boot), welcome.sequence);
+        self.handle_welcome(BootId(welcome.boot), welcome.sequence);
         Ok((requests, replies))
     }
 
-    fn welcomed(&mut self, boot: BootId, sequence: u64) {
+    fn handle_welcome(&mut self, boot: BootId, sequence: u64) {
         match self.boot.replace(boot) {
-            None => self.kept.go_on_from(sequence),
-            Some(known) if known != boot => self.kept.begin_again(known),
+            None => self.buffer.renumber_after(sequence),
+            Some(known) if known != boot => self.buffer.handle_restart(known),
             Some(_) => {}
         }
-        self.kept.acknowledge(sequence);
-        self.kept.sent = 0;
-        self.note(|health| {
+        self.buffer.acknowledge(sequence);
+        self.buffer.sent = 0;
+        self.update_health(|health| {
             health.connected = true;
-            health.heard = Some(Instant::now());
+            health.last_response = Some(Instant::now());
             health.boot = Some(boot);
         });
     }
@@ -267,15 +271,15 @@ impl LinkTask {
         mut replies: Streaming<LinkReply>,
     ) -> &'static str {
         let started = Instant::now();
-        let mut heard = Instant::now();
-        let mut heartbeat = beat(HEARTBEAT);
-        let mut rests_until = started;
+        let mut last_response = Instant::now();
+        let mut heartbeat = aligned_interval(HEARTBEAT);
+        let mut skip_until = started;
         loop {
-            let has_unsent = self.kept.sent < self.kept.frames.len();
+            let has_unsent = self.buffer.sent < self.buffer.frames.len();
             tokio::select! {
                 reply = replies.message() => match reply {
                     Ok(Some(reply)) => {
-                        heard = Instant::now();
+                        last_response = Instant::now();
                         self.handle(reply, started);
                     }
                     Ok(None) => return "closed by the other node",
@@ -283,31 +287,31 @@ impl LinkTask {
                 },
                 slot = requests.reserve(), if has_unsent => match slot {
                     Ok(slot) => {
-                        if let Some(frame) = self.kept.next() {
+                        if let Some(frame) = self.buffer.next() {
                             slot.send(request(frame));
                         }
                     }
                     Err(_) => return "stream ended",
                 },
-                next = self.queue.next(), if self.kept.has_room() => match next {
-                    Some(Posted { body, boot, leg, reliable: true }) => self.kept.push(boot, leg, body),
-                    Some(Posted { body, reliable: false, .. }) => {
+                next = self.queue.next(), if self.buffer.has_capacity() => match next {
+                    Some(Queued { body, boot, delivery, reliable: true }) => self.buffer.push(boot, delivery, body),
+                    Some(Queued { body, reliable: false, .. }) => {
                         let frame = Frame { sequence: 0, body: Some(body) };
                         if requests.try_send(request(frame)).is_err() {
-                            self.notes.metrics.mesh_dropped.inc();
+                            self.context.metrics.mesh_dropped.inc();
                         }
                     }
                     None => return "link removed",
                 },
                 _ = heartbeat.tick() => {
-                    if heard.elapsed() > SILENCE_MAX {
+                    if last_response.elapsed() > IDLE_TIMEOUT {
                         return "no answer";
                     }
                     let now = Instant::now();
-                    if now < rests_until && self.notes.signs.is_calm(self.notes.calm_within) {
+                    if now < skip_until && self.context.liveness.is_steady(self.context.steady_within) {
                         continue;
                     }
-                    rests_until = now + HEARTBEAT_CALM;
+                    skip_until = now + HEARTBEAT_STEADY;
                     let token = u64::try_from(started.elapsed().as_micros()).unwrap_or_default();
                     let beat = LinkRequest {
                         message: Some(link_request::Message::Heartbeat(Heartbeat { token })),
@@ -322,17 +326,17 @@ impl LinkTask {
     fn handle(&mut self, reply: LinkReply, started: Instant) {
         match reply.message {
             Some(link_reply::Message::Acknowledgement(acknowledgement)) => {
-                self.kept.acknowledge(acknowledgement.sequence);
-                self.note(|health| health.heard = Some(Instant::now()));
+                self.buffer.acknowledge(acknowledgement.sequence);
+                self.update_health(|health| health.last_response = Some(Instant::now()));
             }
             Some(link_reply::Message::Heartbeat(beat)) => {
                 let sent = started + Duration::from_micros(beat.token);
                 let took = sent.elapsed();
                 if let Some(boot) = self.boot {
-                    self.notes.signs.echoed(self.node, boot, sent);
+                    self.context.liveness.echoed(self.node, boot, sent);
                 }
-                self.note(|health| {
-                    health.heard = Some(Instant::now());
+                self.update_health(|health| {
+                    health.last_response = Some(Instant::now());
                     health.round_trip = Some(took);
                 });
             }
@@ -340,8 +344,8 @@ impl LinkTask {
         }
     }
 
-    fn note(&self, change: impl FnOnce(&mut Health)) {
-        if let Some(health) = lock(&self.notes.health).get_mut(&self.node) {
+    fn update_health(&self, change: impl FnOnce(&mut Health)) {
+        if let Some(health) = lock(&self.context.health).get_mut(&self.node) {
             change(health);
         }
     }
@@ -369,69 +373,69 @@ mod tests {
 
     #[test]
     fn unacknowledged_frames_are_retransmitted() {
-        let mut kept = Kept::default();
+        let mut buffer = SendBuffer::default();
         for room in ["a", "b", "c"] {
-            kept.push(None, None, body(room));
+            buffer.push(None, None, body(room));
         }
-        assert_eq!(kept.next().map(|f| f.sequence), Some(1));
-        assert_eq!(kept.next().map(|f| f.sequence), Some(2));
-        kept.acknowledge(1);
-        assert_eq!(kept.next().map(|f| f.sequence), Some(3));
-        assert!(kept.next().is_none());
-        kept.sent = 0;
-        assert_eq!(kept.next().map(|f| f.sequence), Some(2));
-        kept.acknowledge(3);
-        assert_eq!((kept.frames.len(), kept.bytes, kept.sent), (0, 0, 0));
+        assert_eq!(buffer.next().map(|f| f.sequence), Some(1));
+        assert_eq!(buffer.next().map(|f| f.sequence), Some(2));
+        buffer.acknowledge(1);
+        assert_eq!(buffer.next().map(|f| f.sequence), Some(3));
+        assert!(buffer.next().is_none());
+        buffer.sent = 0;
+        assert_eq!(buffer.next().map(|f| f.sequence), Some(2));
+        buffer.acknowledge(3);
+        assert_eq!((buffer.frames.len(), buffer.bytes, buffer.sent), (0, 0, 0));
     }
 
     #[test]
     fn peer_restart_discards_only_frames_for_the_previous_boot() {
-        let mut kept = Kept::default();
+        let mut buffer = SendBuffer::default();
         let (first, second) = (BootId(7), BootId(8));
-        let let_go = Arc::new(AtomicBool::new(false));
-        let told = let_go.clone();
-        let receipt = Receipt::new(move || told.store(true, Ordering::Relaxed));
+        let confirmed = Arc::new(AtomicBool::new(false));
+        let flag = confirmed.clone();
+        let receipt = Receipt::new(move || flag.store(true, Ordering::Relaxed));
         for (boot, room) in [
             (Some(first), "a"),
             (None, "b"),
             (Some(second), "c"),
             (Some(first), "d"),
         ] {
-            kept.push(boot, Some(receipt.leg()), body(room));
+            buffer.push(boot, Some(receipt.delivery()), body(room));
         }
-        while kept.next().is_some() {}
-        kept.begin_again(first);
+        while buffer.next().is_some() {}
+        buffer.handle_restart(first);
         let mut left = Vec::new();
-        while let Some(frame) = kept.next() {
+        while let Some(frame) = buffer.next() {
             left.push(frame.sequence);
         }
         assert_eq!(left, [2, 3]);
         drop(receipt);
-        assert!(!let_go.load(Ordering::Relaxed), "two are in flight");
-        kept.acknowledge(3);
-        assert_eq!((kept.frames.len(), kept.bytes), (0, 0));
-        assert!(let_go.load(Ordering::Relaxed));
+        assert!(!confirmed.load(Ordering::Relaxed), "two are in flight");
+        buffer.acknowledge(3);
+        assert_eq!((buffer.frames.len(), buffer.bytes), (0, 0));
+        assert!(confirmed.load(Ordering::Relaxed));
     }
 
     #[test]
     fn dropping_unacknowledged_frames_does_not_confirm_their_receipt() {
-        let mut kept = Kept::default();
+        let mut buffer = SendBuffer::default();
         let is_safe = Arc::new(AtomicBool::new(false));
-        let told = is_safe.clone();
-        let receipt = Receipt::new(move || told.store(true, Ordering::Relaxed));
-        kept.push(None, Some(receipt.leg()), body("r"));
+        let flag = is_safe.clone();
+        let receipt = Receipt::new(move || flag.store(true, Ordering::Relaxed));
+        buffer.push(None, Some(receipt.delivery()), body("r"));
         drop(receipt);
-        drop(kept);
+        drop(buffer);
         assert!(!is_safe.load(Ordering::Relaxed));
     }
 
     #[test]
     fn send_buffer_is_full_at_the_frame_limit() {
-        let mut kept = Kept::default();
-        for _ in 0..KEPT_MAX {
-            assert!(kept.has_room());
-            kept.push(None, None, body("r"));
+        let mut buffer = SendBuffer::default();
+        for _ in 0..UNACKED_MAX {
+            assert!(buffer.has_capacity());
+            buffer.push(None, None, body("r"));
         }
-        assert!(!kept.has_room());
+        assert!(!buffer.has_capacity());
     }
 }

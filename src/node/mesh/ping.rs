@@ -15,9 +15,11 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use flotilla_control::liveness::table::{Ailment, Finding, Question, Sign, SignBook, has_turn};
+use flotilla_control::liveness::table::{
+    Finding, HealthFault, IndirectPing, Liveness, LivenessTable, has_turn,
+};
 use flotilla_model::id::{BootId, NodeId};
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Lane, wall};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
@@ -26,46 +28,47 @@ use tonic::Streaming;
 use tracing::debug;
 
 use super::proto::mesh_client::MeshClient;
-use super::proto::{self, InquireRequest, PulseReply, PulseRequest};
-use super::{Mesh, Own, lock};
+use super::proto::{self, IndirectPingRequest, PingReply, PingRequest};
+use super::{LocalNode, Mesh, lock};
 
 /// Pings per failure timeout. One or two may be lost or late before a node is suspected.
-pub(super) const PINGS_PER_BOUND: u32 = 5;
+pub(super) const PINGS_PER_TIMEOUT: u32 = 5;
 /// Capacity of the channel that feeds the ping stream. Excess pings are dropped.
 const STREAM_QUEUE: usize = 4;
 /// Initial backoff between connect probes. A lower value detects a crash sooner but opens more
 /// connections.
-const KNOCK_FIRST: Duration = Duration::from_millis(10);
+const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Maximum backoff between connect probes.
-const KNOCK_LAST: Duration = Duration::from_millis(100);
+const PROBE_BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// Timeout for one connect probe.
-const KNOCK_MAX: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A shared handle to the liveness table. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Signs {
-    /// Written by ping tasks, the mesh service and the failure detector. Read by the control tasks.
-    book: Arc<Mutex<SignBook>>,
+pub struct SharedLiveness {
+    /// The liveness table. Written by ping tasks, the mesh service and the failure detector; read
+    /// by the control tasks.
+    table: Arc<Mutex<LivenessTable>>,
     changed: Arc<Notify>,
     answered: Arc<Notify>,
 }
 
-impl Signs {
+impl SharedLiveness {
     /// Returns a copy of the liveness table.
     #[must_use]
-    pub fn book(&self) -> SignBook {
-        lock(&self.book).clone()
+    pub fn table(&self) -> LivenessTable {
+        lock(&self.table).clone()
     }
 
     /// Returns the liveness record of `node`.
     #[must_use]
-    pub fn of(&self, node: NodeId) -> Option<Sign> {
-        lock(&self.book).of(node).copied()
+    pub fn of(&self, node: NodeId) -> Option<Liveness> {
+        lock(&self.table).of(node).copied()
     }
 
-    /// Records a tick that was due `expected` after the last one. Any lateness is a local stall and
-    /// does not count as silence of other nodes.
-    pub fn look(&self, now: Instant, expected: Duration) {
-        lock(&self.book).look(now, expected);
+    /// Records a timer tick that was scheduled `expected` after the previous tick. Any extra delay
+    /// is a local stall and does not count as silence of other nodes.
+    pub fn tick(&self, now: Instant, expected: Duration) {
+        lock(&self.table).tick(now, expected);
     }
 
     /// Resolves when a node's process is detected as exited, or as running again.
@@ -79,113 +82,115 @@ impl Signs {
         self.answered.notified().await;
     }
 
-    /// See [`SignBook::set_idle`].
+    /// See [`LivenessTable::set_idle`].
     pub fn set_idle(&self, is_idle: bool) {
-        lock(&self.book).set_idle(is_idle);
+        lock(&self.table).set_idle(is_idle);
     }
 
-    /// See [`SignBook::keep_former_promises`].
-    pub fn keep_former_promises(&self) {
-        lock(&self.book).keep_former_promises();
+    /// See [`LivenessTable::honor_previous_grace`].
+    pub fn honor_previous_grace(&self) {
+        lock(&self.table).honor_previous_grace();
     }
 
-    /// See [`SignBook::is_calm`].
-    pub(super) fn is_calm(&self, within: Duration) -> bool {
-        lock(&self.book).is_calm(Instant::now(), within)
+    /// See [`LivenessTable::is_steady`].
+    pub(super) fn is_steady(&self, within: Duration) -> bool {
+        lock(&self.table).is_steady(Instant::now(), within)
     }
 
     /// Records a link heartbeat from `node`, which may have arrived over a detour.
     pub(super) fn reached(&self, node: NodeId, boot: BootId) {
-        lock(&self.book).reached(node, boot, None, Instant::now());
+        lock(&self.table).record_link_message(node, boot, None, Instant::now());
     }
 
     /// Records the response to a link heartbeat sent at `sent`, which may have used a detour.
     pub(super) fn echoed(&self, node: NodeId, boot: BootId, sent: Instant) {
-        lock(&self.book).reached(node, boot, Some(sent), Instant::now());
+        lock(&self.table).record_link_message(node, boot, Some(sent), Instant::now());
     }
 
     pub(super) fn insert(&self, node: NodeId) {
-        lock(&self.book).insert(node, Instant::now());
+        lock(&self.table).insert(node, Instant::now());
     }
 
     pub(super) fn remove(&self, node: NodeId) {
-        lock(&self.book).remove(node);
+        lock(&self.table).remove(node);
     }
 
-    fn note(&self, node: NodeId, change: impl FnOnce(&mut SignBook, Instant)) {
+    fn update(&self, node: NodeId, change: impl FnOnce(&mut LivenessTable, Instant)) {
         let now = Instant::now();
-        let mut book = lock(&self.book);
-        let is_gone = |book: &SignBook| book.of(node).map(|sign| sign.is_gone(now));
-        let before = is_gone(&book);
-        change(&mut book, now);
-        if is_gone(&book) != before {
-            drop(book);
+        let mut table = lock(&self.table);
+        let is_gone = |table: &LivenessTable| table.of(node).map(|peer| peer.is_gone(now));
+        let before = is_gone(&table);
+        change(&mut table, now);
+        if is_gone(&table) != before {
+            drop(table);
             self.changed.notify_waiters();
         }
     }
 
-    /// Returns this node's view of whether a boot of `node` is alive. Waits up to `within` for a
-    /// conclusive result.
+    /// Returns whether this node sees `node` alive with the given boot id. Waits up to `within` for
+    /// a conclusive result.
     pub async fn find(
         &self,
         node: NodeId,
         boot: BootId,
-        bound: Duration,
+        failure_timeout: Duration,
         within: Duration,
     ) -> Finding {
         /// Interval for polling the liveness table.
-        const LOOK: Duration = Duration::from_millis(10);
-        let question = Question {
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
+        let request = IndirectPing {
             node,
             boot,
-            bound,
+            failure_timeout,
             within,
-            asked: Instant::now(),
+            received_at: Instant::now(),
         };
-        lock(&self.book).end_rest(node);
+        lock(&self.table).end_grace(node);
         loop {
-            let finding = lock(&self.book).find(&question, Instant::now());
+            let finding = lock(&self.table).find(&request, Instant::now());
             if let Some(finding) = finding {
                 return finding;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// The health fault that this node reports in its ping responses. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Ailing {
-    ailment: Arc<AtomicI32>,
+pub struct LocalHealth {
+    health_fault: Arc<AtomicI32>,
 }
 
-impl Ailing {
+impl LocalHealth {
     /// Returns the current health fault.
     #[must_use]
-    pub fn get(&self) -> Ailment {
-        proto::Ailment::try_from(self.ailment.load(Ordering::Relaxed))
-            .map_or(Ailment::None, Ailment::from)
+    pub fn get(&self) -> HealthFault {
+        proto::HealthFault::try_from(self.health_fault.load(Ordering::Relaxed))
+            .map_or(HealthFault::None, HealthFault::from)
     }
 
     /// Sets the health fault to report.
-    pub fn set(&self, ailment: Ailment) {
-        self.ailment
-            .store(proto::Ailment::from(ailment).into(), Ordering::Relaxed);
+    pub fn set(&self, health_fault: HealthFault) {
+        self.health_fault.store(
+            proto::HealthFault::from(health_fault).into(),
+            Ordering::Relaxed,
+        );
     }
 }
 
 /// Sends an indirect ping request to the node at `address`. Returns `None` on failure or timeout.
-pub(super) async fn inquire(
+pub(super) async fn indirect_ping(
     channels: &Channels,
     address: &str,
-    request: InquireRequest,
+    request: IndirectPingRequest,
 ) -> Option<Finding> {
-    let channel = channels.get(address, Lane::Pulse).ok()?;
+    let channel = channels.get(address, Lane::Ping).ok()?;
     // Allow 50% more than the callee's deadline for the round trip.
-    let patience = Duration::from_millis(u64::from(request.within_ms) * 3 / 2 + 50);
+    let timeout = Duration::from_millis(u64::from(request.within_ms) * 3 / 2 + 50);
     let mut client = MeshClient::new(channel);
-    let call = client.inquire(request);
-    let reply = tokio::time::timeout(patience, call).await.ok()?.ok()?;
+    let call = client.indirect_ping(request);
+    let reply = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
     Some(reply.into_inner().finding().into())
 }
 
@@ -197,113 +202,117 @@ fn token(started: Instant) -> u64 {
 /// The receiving end of one stream of pings.
 pub(super) struct Responder {
     mesh: Mesh,
-    ailing: Ailing,
+    local_health: LocalHealth,
     started: Instant,
 }
 
 impl Responder {
-    pub(super) fn new(mesh: Mesh, ailing: Ailing) -> Self {
+    pub(super) fn new(mesh: Mesh, local_health: LocalHealth) -> Self {
         Self {
             mesh,
-            ailing,
+            local_health,
             started: Instant::now(),
         }
     }
 
-    /// Records a ping or a confirmation in the liveness table. Returns a reply only for a ping.
-    pub(super) fn respond(&self, request: &PulseRequest) -> Option<PulseReply> {
+    /// Records an incoming ping, or the confirmation of a ping reply, in the liveness table.
+    /// Returns a reply only for a ping.
+    pub(super) fn respond(&self, request: &PingRequest) -> Option<PingReply> {
         let (node, boot) = (NodeId(request.node), BootId(request.boot));
-        let (signs, own) = (self.mesh.signs_of(node), &self.mesh.shared.own);
+        let (liveness, own) = (self.mesh.liveness_of(node), &self.mesh.shared.own);
         if let Some(token) = request.confirms {
             let sent = self.started.checked_add(Duration::from_micros(token))?;
-            let interval = self.mesh.bound_of(node) / PINGS_PER_BOUND;
-            lock(&signs.book).confirmed(node, boot, sent, interval, Instant::now());
-            signs.answered.notify_one();
+            let interval = self.mesh.failure_timeout_of(node) / PINGS_PER_TIMEOUT;
+            lock(&liveness.table).record_confirmation(node, boot, sent, interval, Instant::now());
+            liveness.answered.notify_one();
             return None;
         }
-        let (mut book, now) = (lock(&signs.book), Instant::now());
-        book.heard(node, boot, now);
-        let rest = if request.is_idle {
-            book.promise(node, boot, now)
+        let (mut table, now) = (lock(&liveness.table), Instant::now());
+        table.record_ping(node, boot, now);
+        let grace = if request.is_idle {
+            table.grant_grace(node, boot, now)
         } else {
             None
         };
-        Some(PulseReply {
+        Some(PingReply {
             token: request.token,
             node: own.node.0,
             boot: own.boot.0,
-            ailment: proto::Ailment::from(self.ailing.get()).into(),
-            own_token: (request.has_turn && rest.is_none()).then(|| token(self.started)),
-            rest_ms: rest.and_then(|length| length.as_millis().try_into().ok()),
+            health_fault: proto::HealthFault::from(self.local_health.get()).into(),
+            own_token: (request.has_turn && grace.is_none()).then(|| token(self.started)),
+            grace_ms: grace.and_then(|length| length.as_millis().try_into().ok()),
         })
     }
 }
 
 /// The task that pings one node.
-pub(super) struct PulseTask {
-    pub(super) own: Own,
+pub(super) struct PingTask {
+    pub(super) own: LocalNode,
     pub(super) node: NodeId,
     pub(super) address: String,
     pub(super) channels: Channels,
-    pub(super) signs: Signs,
+    pub(super) liveness: SharedLiveness,
     /// Failure timeout: the node is unreachable after this much silence.
-    pub(super) bound: Duration,
+    pub(super) failure_timeout: Duration,
 }
 
-impl PulseTask {
+impl PingTask {
     pub(super) async fn run(self) {
-        let mut pause = KNOCK_FIRST;
+        let mut backoff = PROBE_BACKOFF_MIN;
         loop {
-            if self.knock().await {
+            if self.connect_probe().await {
                 match self.open().await {
                     Ok((requests, replies, started)) => {
-                        pause = KNOCK_FIRST;
+                        backoff = PROBE_BACKOFF_MIN;
                         self.pump(requests, replies, started).await;
-                        self.signs
-                            .note(self.node, |book, now| book.broke(self.node, now));
+                        self.liveness.update(self.node, |table, now| {
+                            table.record_broken_stream(self.node, now)
+                        });
                         continue;
                     }
                     Err(reason) => debug!(peer = %self.node, %reason, "cannot open ping stream"),
                 }
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(KNOCK_LAST);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(PROBE_BACKOFF_MAX);
         }
     }
 
     /// Probes the node's port with a TCP connect. Returns false only if the connection is refused.
-    async fn knock(&self) -> bool {
-        let connected = tokio::time::timeout(KNOCK_MAX, TcpStream::connect(&self.address)).await;
+    async fn connect_probe(&self) -> bool {
+        let connected =
+            tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&self.address)).await;
         let refused = matches!(
             &connected,
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused
         );
-        self.signs
-            .note(self.node, |book, now| book.knocked(self.node, refused, now));
+        self.liveness.update(self.node, |table, now| {
+            table.record_probe(self.node, refused, now)
+        });
         !refused
     }
 
     async fn open(
         &self,
-    ) -> Result<(mpsc::Sender<PulseRequest>, Streaming<PulseReply>, Instant), String> {
+    ) -> Result<(mpsc::Sender<PingRequest>, Streaming<PingReply>, Instant), String> {
         let channel = self
             .channels
-            .get(&self.address, Lane::Pulse)
+            .get(&self.address, Lane::Ping)
             .map_err(|error| error.to_string())?;
         let (requests, outgoing) = mpsc::channel(STREAM_QUEUE);
         let started = Instant::now();
         let mut client = MeshClient::new(channel);
         let _ = requests.try_send(self.ping(started));
-        let opening = client.pulse(ReceiverStream::new(outgoing));
-        let replies = tokio::time::timeout(self.bound, opening)
+        let opening = client.ping(ReceiverStream::new(outgoing));
+        let replies = tokio::time::timeout(self.failure_timeout, opening)
             .await
             .map_err(|_| "no answer".to_owned())?
             .map_err(|status| status.message().to_owned())?;
         Ok((requests, replies.into_inner(), started))
     }
 
-    fn ping(&self, started: Instant) -> PulseRequest {
-        PulseRequest {
+    fn ping(&self, started: Instant) -> PingRequest {
+        PingRequest {
             node: self.own.node.0,
             boot: self.own.boot.0,
             cluster_id: self.own.cluster_id.clone(),
@@ -318,20 +327,20 @@ impl PulseTask {
     /// that the process exited.
     async fn pump(
         &self,
-        requests: mpsc::Sender<PulseRequest>,
-        mut replies: Streaming<PulseReply>,
+        requests: mpsc::Sender<PingRequest>,
+        mut replies: Streaming<PingReply>,
         started: Instant,
     ) {
-        let interval = self.bound / PINGS_PER_BOUND;
-        let mut due = beat(interval);
+        let interval = self.failure_timeout / PINGS_PER_TIMEOUT;
+        let mut due = aligned_interval(interval);
         loop {
             let request = tokio::select! {
                 biased;
                 reply = replies.message() => match reply {
-                    Ok(Some(reply)) if reply.node == self.node.0 => self.take(&reply, started),
+                    Ok(Some(reply)) if reply.node == self.node.0 => self.handle_reply(&reply, started),
                     _ => return,
                 },
-                _ = due.tick() => self.ping_of_beat(interval, started),
+                _ = due.tick() => self.ping_if_due(interval, started),
             };
             if let Some(request) = request {
                 // A full queue means that pings are already pending.
@@ -340,34 +349,34 @@ impl PulseTask {
         }
     }
 
-    fn ping_of_beat(&self, interval: Duration, started: Instant) -> Option<PulseRequest> {
-        let (mut book, now) = (lock(&self.signs.book), Instant::now());
-        if book.rest(self.node, now) {
-            self.signs.answered.notify_one();
+    fn ping_if_due(&self, interval: Duration, started: Instant) -> Option<PingRequest> {
+        let (mut table, now) = (lock(&self.liveness.table), Instant::now());
+        if table.use_grace(self.node, now) {
+            self.liveness.answered.notify_one();
             return None;
         }
         let has_turn = has_turn(self.own.node, self.node, interval, wall());
-        let may_skip = |sign: &Sign| sign.may_skip_ping(interval, now);
-        (has_turn || !book.of(self.node).is_some_and(may_skip)).then(|| PulseRequest {
+        let may_skip = |peer: &Liveness| peer.may_skip_ping(interval, now);
+        (has_turn || !table.of(self.node).is_some_and(may_skip)).then(|| PingRequest {
             has_turn,
-            is_idle: book.wants_rest(interval),
+            is_idle: table.wants_grace(interval),
             ..self.ping(started)
         })
     }
 
-    /// Records a reply and returns the confirmation, if requested. Recording must come first,
-    /// because the confirmation renews the other node's lease.
-    fn take(&self, reply: &PulseReply, started: Instant) -> Option<PulseRequest> {
+    /// Records a ping reply, and returns a confirmation message if the reply requests one.
+    /// Recording must come first, because the confirmation renews the other node's lease.
+    fn handle_reply(&self, reply: &PingReply, started: Instant) -> Option<PingRequest> {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);
-        self.signs.note(self.node, |book, now| {
-            book.answered(self.node, boot, sent, reply.ailment().into(), now);
-            if let Some(length) = reply.rest_ms {
-                book.begin_rest(self.node, sent, Duration::from_millis(length.into()));
+        self.liveness.update(self.node, |table, now| {
+            table.record_reply(self.node, boot, sent, reply.health_fault().into(), now);
+            if let Some(length) = reply.grace_ms {
+                table.begin_grace(self.node, sent, Duration::from_millis(length.into()));
             }
         });
-        self.signs.answered.notify_one();
-        reply.own_token.map(|token| PulseRequest {
+        self.liveness.answered.notify_one();
+        reply.own_token.map(|token| PingRequest {
             confirms: Some(token),
             ..self.ping(started)
         })

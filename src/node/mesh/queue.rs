@@ -11,35 +11,35 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 
 use super::{Body, lock};
-use crate::receipt::Leg;
+use crate::receipt::Delivery;
 
 /// Maximum queued bytes. Above it, new messages are dropped and counted.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Queued bytes above which replayed messages are dropped. This leaves space for new messages when
 /// many participants move at once.
-const BYTES_AGAIN_MAX: usize = BYTES_MAX / 2;
+const BYTES_REPLAY_MAX: usize = BYTES_MAX / 2;
 /// Queued bytes above which lossy messages are dropped.
 const BYTES_LOSSY_MAX: usize = 1024 * 1024;
 /// Queued bytes above which the link is congested and applies backpressure to senders.
-const BYTES_BUSY: usize = 1024 * 1024;
+const BYTES_CONGESTED: usize = 1024 * 1024;
 /// Memory overhead per message in bytes.
-const BYTES_EACH: usize = 256;
+const BYTES_OVERHEAD: usize = 256;
 
 /// A message in a link's send queue.
-pub(super) struct Posted {
+pub(super) struct Queued {
     pub(super) body: Body,
     pub(super) reliable: bool,
     /// Boot id of the destination, or `None` for any boot.
     pub(super) boot: Option<BootId>,
-    pub(super) leg: Option<Leg>,
+    pub(super) delivery: Option<Delivery>,
 }
 
-impl Posted {
+impl Queued {
     /// Returns the queue size in bytes above which this message is dropped.
-    fn bound(&self) -> usize {
+    fn limit(&self) -> usize {
         match &self.body {
             _ if !self.reliable => BYTES_LOSSY_MAX,
-            Body::Data(data) if !data.only.is_empty() => BYTES_AGAIN_MAX,
+            Body::Data(data) if !data.only.is_empty() => BYTES_REPLAY_MAX,
             _ => BYTES_MAX,
         }
     }
@@ -49,18 +49,18 @@ impl Posted {
             Body::Data(data) => data.encoded_len(),
             Body::Speakers(speakers) => speakers.encoded_len(),
             Body::Checkpoint(checkpoint) => checkpoint.encoded_len(),
-            Body::Wanted(wanted) => wanted.encoded_len(),
-            Body::Answered(answered) => answered.encoded_len(),
+            Body::ReplayRequest(request) => request.encoded_len(),
+            Body::ReplayEnd(end) => end.encoded_len(),
             Body::CheckpointAck(ack) => ack.encoded_len(),
-            Body::Pace(pace) => pace.encoded_len(),
+            Body::Backpressure(update) => update.encoded_len(),
         };
-        body + BYTES_EACH
+        body + BYTES_OVERHEAD
     }
 }
 
 /// The sending half of a link's queue.
 pub(super) struct Queue {
-    sender: mpsc::UnboundedSender<(usize, Posted)>,
+    sender: mpsc::UnboundedSender<(usize, Queued)>,
     load: Arc<Load>,
 }
 
@@ -70,23 +70,23 @@ struct Load {
     bytes: AtomicUsize,
     /// Whether the link is connected. A disconnected link applies no backpressure.
     is_up: AtomicBool,
-    /// Backlog shares held for backpressure. The sending half adds them and the receiving half
-    /// drops them.
+    /// Backpressure guards of the messages queued during congestion. The sending half adds them and
+    /// the receiving half drops them.
     shares: Mutex<Vec<Share>>,
 }
 
 /// The receiving half of a link's queue.
-pub(super) struct Waiting {
-    receiver: mpsc::UnboundedReceiver<(usize, Posted)>,
+pub(super) struct QueueReceiver {
+    receiver: mpsc::UnboundedReceiver<(usize, Queued)>,
     load: Arc<Load>,
 }
 
 impl Queue {
     /// Creates an empty queue and returns both halves.
-    pub(super) fn new() -> (Self, Waiting) {
+    pub(super) fn new() -> (Self, QueueReceiver) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let load = Arc::<Load>::default();
-        let waiting = Waiting {
+        let waiting = QueueReceiver {
             receiver,
             load: load.clone(),
         };
@@ -94,41 +94,42 @@ impl Queue {
     }
 
     /// Queues a message. Returns false if the queue is full or closed.
-    pub(super) fn push(&self, posted: Posted) -> bool {
-        if self.load.bytes.load(Ordering::Relaxed) > posted.bound() {
+    pub(super) fn push(&self, queued: Queued) -> bool {
+        if self.load.bytes.load(Ordering::Relaxed) > queued.limit() {
             return false;
         }
-        let len = posted.len();
+        let len = queued.len();
         self.load.bytes.fetch_add(len, Ordering::Relaxed);
-        self.sender.send((len, posted)).is_ok()
+        self.sender.send((len, queued)).is_ok()
     }
 
-    /// Holds the last queued message's backlog share while the link is congested.
-    pub(super) fn keep_while_busy(&self, share: Share) {
+    /// Keeps the last queued message counted against its sender's backlog while the link is
+    /// congested.
+    pub(super) fn hold_while_congested(&self, share: Share) {
         let mut shares = lock(&self.load.shares);
         // Check under the lock, so that the receiving half cannot clear the shares between this
         // check and the push.
-        if self.load.is_busy() && self.load.is_up.load(Ordering::Relaxed) {
+        if self.load.is_congested() && self.load.is_up.load(Ordering::Relaxed) {
             shares.push(share);
         }
     }
 }
 
 impl Load {
-    fn is_busy(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > BYTES_BUSY
+    fn is_congested(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) > BYTES_CONGESTED
     }
 }
 
-impl Waiting {
+impl QueueReceiver {
     /// Receives the next message. Returns `None` once the queue is closed and empty. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Posted> {
-        let (len, posted) = self.receiver.recv().await?;
+    pub(super) async fn next(&mut self) -> Option<Queued> {
+        let (len, queued) = self.receiver.recv().await?;
         let before = self.load.bytes.fetch_sub(len, Ordering::Relaxed);
-        if before > BYTES_BUSY && !self.load.is_busy() {
+        if before > BYTES_CONGESTED && !self.load.is_congested() {
             lock(&self.load.shares).clear();
         }
-        Some(posted)
+        Some(queued)
     }
 
     /// Records whether the link is connected. Disconnecting releases all backpressure.
@@ -146,39 +147,39 @@ mod tests {
     use super::*;
     use crate::mesh::proto;
 
-    fn data(only: &str, reliable: bool) -> Posted {
+    fn data(only: &str, reliable: bool) -> Queued {
         let data = proto::Data {
             only: only.into(),
             payload: vec![0; 100_000].into(),
             ..proto::Data::default()
         };
-        Posted {
+        Queued {
             body: Body::Data(data),
             reliable,
             boot: None,
-            leg: None,
+            delivery: None,
         }
     }
 
     #[tokio::test]
     async fn replayed_messages_leave_capacity_for_new_ones() {
         let (queue, mut waiting) = Queue::new();
-        let again = (0..1000).take_while(|_| queue.push(data("PA_a", true)));
-        let again = again.count();
-        assert!((300..1000).contains(&again), "{again} messages");
+        let replayed = (0..1000).take_while(|_| queue.push(data("PA_a", true)));
+        let replayed = replayed.count();
+        assert!((300..1000).contains(&replayed), "{replayed} messages");
         assert!(!queue.push(data("", false)), "may be lost");
         let new = (0..1000).take_while(|_| queue.push(data("", true))).count();
         assert!((300..1000).contains(&new), "{new} messages");
         // Messages are dequeued in order, which frees their capacity.
-        for _ in 0..again {
-            let posted = waiting.next().await.expect("waits");
-            assert!(matches!(posted.body, Body::Data(data) if data.only == "PA_a"));
+        for _ in 0..replayed {
+            let queued = waiting.next().await.expect("waits");
+            assert!(matches!(queued.body, Body::Data(data) if data.only == "PA_a"));
         }
         assert!(queue.push(data("", true)));
         drop(queue);
         for _ in 0..=new {
-            let posted = waiting.next().await.expect("waits");
-            assert!(matches!(posted.body, Body::Data(data) if data.only.is_empty()));
+            let queued = waiting.next().await.expect("waits");
+            assert!(matches!(queued.body, Body::Data(data) if data.only.is_empty()));
         }
         assert!(waiting.next().await.is_none());
     }
@@ -188,22 +189,22 @@ mod tests {
         let backlog = flotilla_media::backlog::Backlog::default();
         let (queue, mut waiting) = Queue::new();
         waiting.set_up(true);
-        queue.keep_while_busy(backlog.add(1));
+        queue.hold_while_congested(backlog.add(1));
         assert_eq!(backlog.bytes(), 0, "nothing waits");
-        let posted = (0..20).filter(|_| queue.push(data("", true))).count();
-        queue.keep_while_busy(backlog.add(1));
+        let queued = (0..20).filter(|_| queue.push(data("", true))).count();
+        queue.hold_while_congested(backlog.add(1));
         assert!(backlog.bytes() > 0);
-        for _ in 0..posted {
+        for _ in 0..queued {
             assert!(waiting.next().await.is_some());
         }
         assert_eq!(backlog.bytes(), 0);
         for _ in 0..20 {
             assert!(queue.push(data("", true)));
         }
-        queue.keep_while_busy(backlog.add(1));
+        queue.hold_while_congested(backlog.add(1));
         assert!(backlog.bytes() > 0);
         waiting.set_up(false);
-        queue.keep_while_busy(backlog.add(1));
+        queue.hold_while_congested(backlog.add(1));
         assert_eq!(backlog.bytes(), 0);
     }
 

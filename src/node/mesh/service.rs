@@ -13,29 +13,29 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::enroll::{Doorkeeper, check_mesh_version};
+use super::enroll::{Enrollment, check_mesh_version};
 use super::ping::Responder;
-use super::proto::inquire_reply::Finding;
+use super::proto::indirect_ping_reply::Finding;
 use super::proto::mesh_server::Mesh;
 use super::proto::{
     Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
-    EnrollRequest, Frame, HeartbeatReply, Hello, InquireReply, InquireRequest, LinkReply,
-    LinkRequest, PulseReply, PulseRequest, TunnelPart, Welcome, link_reply, link_request,
+    EnrollRequest, Frame, HeartbeatReply, Hello, IndirectPingReply, IndirectPingRequest, LinkReply,
+    LinkRequest, PingReply, PingRequest, TunnelChunk, Welcome, link_reply, link_request,
 };
-use super::{Ailing, Body, Inbound, Own, lock, tunnel};
+use super::{Body, Inbound, LocalHealth, LocalNode, lock, tunnel};
 use crate::telemetry::Metrics;
 
 /// Capacity of the channel that feeds a response stream.
 const REPLIES_MAX: usize = 64;
 /// Maximum number of frames between acknowledgements.
 const ACKNOWLEDGE_EVERY: u64 = 64;
-/// Acknowledgement delay for data frames. It is short because the acknowledgement to the client
-/// waits for it.
+/// Delay before acknowledging a data frame. It is short because the sending node acknowledges its
+/// client's message only afterwards.
 const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(1);
 /// Maximum acknowledgement delay for any frame.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
 /// Upper limit for the timeout that a caller requests for an indirect ping.
-const INQUIRY_MAX: Duration = Duration::from_secs(5);
+const INDIRECT_PING_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent tunnels. Each partitioned pair of nodes needs three.
 const TUNNELS_MAX: usize = 1024;
 /// Maximum number of sending nodes tracked.
@@ -44,18 +44,18 @@ const NODES_MAX: usize = 4096;
 /// Dependencies of [`MeshService`].
 pub struct ServiceConfig {
     /// This node's identity.
-    pub own: Own,
+    pub own: LocalNode,
     /// Queue for received messages.
     pub inbound: mpsc::Sender<Inbound>,
     /// Validates enrollment requests.
-    pub doorkeeper: Doorkeeper,
-    /// Releases sessions that other nodes claim.
+    pub enrollment: Enrollment,
+    /// Handles takeover claims from other nodes.
     pub claims: Arc<dyn Claims>,
     /// The sending side of the mesh, which has the node addresses and liveness tables.
     pub mesh: super::Mesh,
     /// The health fault that this node reports.
-    pub ailing: Ailing,
-    /// Whether `Crash` is allowed.
+    pub local_health: LocalHealth,
+    /// Whether the `Crash` RPC, which kills this process, is allowed.
     pub may_crash: bool,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
@@ -184,7 +184,7 @@ impl Shared {
                     if is_data && !std::mem::replace(&mut is_soon, true) {
                         due.reset_after(ACKNOWLEDGE_DATA_AFTER);
                     }
-                    match self.take(node, &sender, stream, frame).await {
+                    match self.handle_frame(node, &sender, stream, frame).await {
                         Some(sequence) => handled = handled.max(sequence),
                         None => return Ok(()),
                     }
@@ -195,8 +195,8 @@ impl Shared {
                     }
                 }
                 Some(link_request::Message::Heartbeat(beat)) => {
-                    let signs = self.config.mesh.signs_of(node);
-                    signs.reached(node, BootId(hello.boot));
+                    let liveness = self.config.mesh.liveness_of(node);
+                    liveness.reached(node, BootId(hello.boot));
                     let beat = HeartbeatReply { token: beat.token };
                     reply(&replies, link_reply::Message::Heartbeat(beat)).await?;
                 }
@@ -210,7 +210,7 @@ impl Shared {
 
     /// Delivers a frame unless it is a duplicate, and returns the sequence number to acknowledge.
     /// Returns `None` if the stream was replaced or the node is stopping.
-    async fn take(
+    async fn handle_frame(
         &self,
         from: NodeId,
         sender: &AsyncMutex<Sender>,
@@ -237,7 +237,8 @@ impl Shared {
                     self.config.metrics.mesh_dropped.inc();
                 }
             } else {
-                // Reserve first: the sequence number may advance only once delivery is certain.
+                // Reserve queue capacity first: the sequence number may advance only once delivery
+                // is certain.
                 self.config.inbound.reserve().await.ok()?.send(inbound);
             }
         }
@@ -279,7 +280,7 @@ impl Mesh for MeshService {
     ) -> Result<Response<EnrollReply>, Status> {
         let request = request.into_inner();
         let node = request.node;
-        match self.shared.config.doorkeeper.enroll(request) {
+        match self.shared.config.enrollment.enroll(request) {
             Ok(reply) => Ok(Response::new(reply)),
             Err(refusal) => {
                 warn!(peer = node, %refusal, "enrollment rejected");
@@ -318,19 +319,19 @@ impl Mesh for MeshService {
     }
 
     type TunnelStream =
-        Pin<Box<dyn tokio_stream::Stream<Item = Result<TunnelPart, Status>> + Send>>;
-    type PulseStream =
-        Pin<Box<dyn tokio_stream::Stream<Item = Result<PulseReply, Status>> + Send + 'static>>;
+        Pin<Box<dyn tokio_stream::Stream<Item = Result<TunnelChunk, Status>> + Send>>;
+    type PingStream =
+        Pin<Box<dyn tokio_stream::Stream<Item = Result<PingReply, Status>> + Send + 'static>>;
 
-    async fn pulse(
+    async fn ping(
         &self,
-        request: Request<Streaming<PulseRequest>>,
-    ) -> Result<Response<Self::PulseStream>, Status> {
+        request: Request<Streaming<PingRequest>>,
+    ) -> Result<Response<Self::PingStream>, Status> {
         let shared = self.shared.clone();
         let config = &shared.config;
-        let responder = Responder::new(config.mesh.clone(), config.ailing.clone());
+        let responder = Responder::new(config.mesh.clone(), config.local_health.clone());
         // An error ends the stream; the caller opens it again.
-        let is_ours = move |ping: &PulseRequest| ping.cluster_id == shared.config.own.cluster_id;
+        let is_ours = move |ping: &PingRequest| ping.cluster_id == shared.config.own.cluster_id;
         let replies = request
             .into_inner()
             .map_while(move |request| request.ok().filter(&is_ours))
@@ -338,37 +339,42 @@ impl Mesh for MeshService {
         Ok(Response::new(Box::pin(replies)))
     }
 
-    async fn inquire(
+    async fn indirect_ping(
         &self,
-        request: Request<InquireRequest>,
-    ) -> Result<Response<InquireReply>, Status> {
+        request: Request<IndirectPingRequest>,
+    ) -> Result<Response<IndirectPingReply>, Status> {
         let request = request.into_inner();
         let millis = |count: u32| Duration::from_millis(count.into());
-        let finding = self.shared.config.mesh.signs_of(NodeId(request.node)).find(
-            NodeId(request.node),
-            BootId(request.boot),
-            millis(request.bound_ms),
-            millis(request.within_ms).min(INQUIRY_MAX),
-        );
-        Ok(Response::new(InquireReply {
+        let finding = self
+            .shared
+            .config
+            .mesh
+            .liveness_of(NodeId(request.node))
+            .find(
+                NodeId(request.node),
+                BootId(request.boot),
+                millis(request.failure_timeout_ms),
+                millis(request.within_ms).min(INDIRECT_PING_TIMEOUT_MAX),
+            );
+        Ok(Response::new(IndirectPingReply {
             finding: Finding::from(finding.await).into(),
         }))
     }
 
     async fn tunnel(
         &self,
-        request: Request<Streaming<TunnelPart>>,
+        request: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::TunnelStream>, Status> {
         let permit = self.shared.tunnels.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Status::resource_exhausted("too many tunnels"))?;
-        let mut parts = request.into_inner();
-        let first = parts.message().await?;
+        let mut chunks = request.into_inner();
+        let first = chunks.message().await?;
         let first = first.ok_or_else(|| Status::invalid_argument("missing tunnel target"))?;
         let node = NodeId(first.node);
         let address = self.shared.config.mesh.address(node);
         let address = address.ok_or_else(|| Status::not_found(format!("no node {node}")))?;
         let (replies, outgoing) = mpsc::channel(REPLIES_MAX);
-        tunnel::carry(parts, &address, replies, permit).await?;
+        tunnel::forward(chunks, &address, replies, permit).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
 
@@ -382,10 +388,7 @@ impl Mesh for MeshService {
 }
 
 /// Kills this process with SIGKILL. No destructor runs and no peer is notified.
-#[expect(
-    unsafe_code,
-    reason = "sending SIGKILL needs libc"
-)]
+#[expect(unsafe_code, reason = "sending SIGKILL needs libc")]
 pub fn crash() -> ! {
     // SAFETY: no memory is involved; the call ends this process.
     unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };

@@ -3,39 +3,39 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::liveness::table::{Ailment, REST};
+use flotilla_control::liveness::table::{HealthFault, IDLE_GRACE};
 use flotilla_model::State;
 use flotilla_raft::ChannelsConfig;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use super::enroll::{self, Doorkeeper, EnrollError};
+use super::enroll::{self, EnrollError, Enrollment};
 use super::proto::mesh_client::MeshClient;
 use super::proto::mesh_server::MeshServer;
-use super::proto::{Data, EnrollRequest, InquireRequest};
+use super::proto::{Data, EnrollRequest, IndirectPingRequest};
 use super::*;
 use crate::secret;
 
 const SECRET: &str = "a secret for tests";
 const SKEW: Duration = Duration::from_secs(5);
 
-/// A claim handler that has no sessions.
-struct Nothing;
+/// A handler for takeover claims that has no sessions to release.
+struct NoClaims;
 
 #[tonic::async_trait]
-impl Claims for Nothing {
+impl Claims for NoClaims {
     async fn claim(&self, _: proto::ClaimRequest) -> proto::ClaimReply {
         proto::ClaimReply::default()
     }
 }
 
-struct Side {
+struct TestNode {
     service: MeshService,
     channels: Channels,
     inbound: mpsc::Receiver<Inbound>,
     address: String,
     mesh: Mesh,
-    ailing: Ailing,
+    local_health: LocalHealth,
     server: Option<tokio::runtime::Runtime>,
 }
 
@@ -43,8 +43,8 @@ fn channels(secret: &str) -> Channels {
     Channels::new(ChannelsConfig::new(secret))
 }
 
-fn own(node: u64) -> Own {
-    Own {
+fn own(node: u64) -> LocalNode {
+    LocalNode {
         node: NodeId(node),
         boot: BootId(node * 100),
         cluster_id: "C_1".into(),
@@ -56,24 +56,24 @@ fn metrics() -> Arc<Metrics> {
     Metrics::new(NodeId(1)).expect("metric names are unique")
 }
 
-impl Drop for Side {
+impl Drop for TestNode {
     fn drop(&mut self) {
         self.cut();
     }
 }
 
-impl Side {
+impl TestNode {
     async fn new(node: u64) -> Self {
         let (inbound_in, inbound) = mpsc::channel(INBOUND_MAX);
         let channels = channels(SECRET);
         let mesh = Mesh::new(own(node), channels.clone(), metrics());
         let own_mesh = mesh.clone();
-        let ailing = Ailing::default();
+        let local_health = LocalHealth::default();
         let mut side = Self {
             service: MeshService::new(ServiceConfig {
                 own: own(node),
                 inbound: inbound_in,
-                doorkeeper: Doorkeeper {
+                enrollment: Enrollment {
                     node: NodeId(node),
                     boot: BootId(node * 100),
                     address: "here:1".into(),
@@ -86,14 +86,14 @@ impl Side {
                     state: Box::new(|| Arc::new(State::default())),
                     mesh,
                 },
-                claims: Arc::new(Nothing),
+                claims: Arc::new(NoClaims),
                 mesh: own_mesh.clone(),
-                ailing: ailing.clone(),
+                local_health: local_health.clone(),
                 may_crash: false,
                 metrics: metrics(),
             }),
             mesh: own_mesh,
-            ailing,
+            local_health,
             channels,
             inbound,
             address: "127.0.0.1:0".into(),
@@ -159,7 +159,7 @@ fn data(number: u32) -> Body {
 
 #[tokio::test]
 async fn reliable_frames_arrive_once_and_in_order_across_reconnects() {
-    let mut receiver = Side::new(2).await;
+    let mut receiver = TestNode::new(2).await;
     let sender = Mesh::new(own(1), channels(SECRET), metrics());
     sender.set_nodes(&BTreeMap::from([(NodeId(2), receiver.address.clone())]));
     let mut expected = 0;
@@ -187,10 +187,10 @@ async fn reliable_frames_arrive_once_and_in_order_across_reconnects() {
 
 #[tokio::test]
 async fn no_frames_are_lost_after_a_node_is_removed_and_added_again() {
-    let mut receiver = Side::new(2).await;
+    let mut receiver = TestNode::new(2).await;
     let sender = Mesh::new(own(1), channels(SECRET), metrics());
     let nodes = BTreeMap::from([(NodeId(2), receiver.address.clone())]);
-    // A node that replays the log from the start sees such removals and additions.
+    // Add and remove the peer repeatedly, as can happen when a node replays its Raft log.
     for round in 0..3_u32 {
         sender.set_nodes(&nodes);
         let numbers = round * 100..(round + 1) * 100;
@@ -206,8 +206,8 @@ async fn no_frames_are_lost_after_a_node_is_removed_and_added_again() {
 
 #[tokio::test]
 async fn detour_reaches_a_node_through_a_third_node() {
-    let mut receiver = Side::new(2).await;
-    let carrier = Side::new(3).await;
+    let mut receiver = TestNode::new(2).await;
+    let carrier = TestNode::new(3).await;
     let pool = channels(SECRET);
     let sender = Mesh::new(own(1), pool.clone(), metrics());
     // The sender has a closed port as node 2's address. Node 3 has the real address.
@@ -225,18 +225,18 @@ async fn detour_reaches_a_node_through_a_third_node() {
     assert!(sender.send(NodeId(2), data(7), true));
     sender.set_detour(NodeId(2), Some(NodeId(3)));
     assert_eq!(receiver.next().await.sequence, 7);
-    let sign = || sender.signs().of(NodeId(2)).expect("known");
-    eventually("a heartbeat is answered", || sign().echoed.is_some()).await;
-    assert_eq!(sign().contact(), None, "pings stay direct");
+    let peer = || sender.liveness().of(NodeId(2)).expect("known");
+    eventually("a heartbeat is answered", || peer().echoed.is_some()).await;
+    assert_eq!(peer().contact(), None, "pings stay direct");
     // The receiver also records heartbeats that arrive over the detour.
-    let signs = receiver.mesh.signs();
+    let liveness = receiver.mesh.liveness();
     receiver
         .mesh
         .set_nodes(&BTreeMap::from([(NodeId(1), address)]));
     eventually("it is reached", || {
-        signs
+        liveness
             .of(NodeId(1))
-            .is_some_and(|sign| sign.reached.is_some())
+            .is_some_and(|peer| peer.reached.is_some())
     })
     .await;
 
@@ -253,7 +253,7 @@ async fn detour_reaches_a_node_through_a_third_node() {
 
 #[tokio::test]
 async fn tunnel_to_an_unknown_node_is_refused() {
-    let carrier = Side::new(3).await;
+    let carrier = TestNode::new(3).await;
     let pool = channels(SECRET);
     let sender = Mesh::new(own(1), pool.clone(), metrics());
     let nodes = [(NodeId(2), "127.0.0.1:1"), (NodeId(3), &carrier.address)];
@@ -262,14 +262,14 @@ async fn tunnel_to_an_unknown_node_is_refused() {
     sender.set_detour(NodeId(2), Some(NodeId(3)));
     let channel = pool.get("127.0.0.1:1", flotilla_raft::Lane::Consensus);
     let mut client = MeshClient::new(channel.expect("an address"));
-    let refused = client.inquire(InquireRequest::default()).await;
+    let refused = client.indirect_ping(IndirectPingRequest::default()).await;
     let status = refused.expect_err("node 3 does not know node 2");
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
 }
 
 #[tokio::test]
-async fn silent_nodes_are_not_alive() {
-    let mut receiver = Side::new(2).await;
+async fn node_that_stops_responding_is_not_reported_alive() {
+    let mut receiver = TestNode::new(2).await;
     let sender = Mesh::new(own(1), channels(SECRET), metrics());
     sender.set_nodes(&BTreeMap::from([(NodeId(2), receiver.address.clone())]));
     sender.send(NodeId(2), data(0), true);
@@ -293,47 +293,58 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn process_exit_is_detected_promptly_and_cleared_on_restart() {
-    let mut other = Side::new(2).await;
+async fn liveness_table_promptly_reflects_a_process_exit_and_restart() {
+    let mut other = TestNode::new(2).await;
     let watcher = Mesh::new(own(1), channels(SECRET), metrics());
     watcher.set_nodes(&BTreeMap::from([(NodeId(2), other.address.clone())]));
-    let sign = || watcher.signs().of(NodeId(2)).expect("the node is tracked");
-    eventually("it answers", || sign().contact().is_some()).await;
-    assert_eq!(sign().boot, Some(BootId(200)));
-    assert!(!sign().is_gone(Instant::now()));
-    assert_eq!(sign().ailment, None);
-    other.ailing.set(Ailment::Disk);
+    let peer = || {
+        watcher
+            .liveness()
+            .of(NodeId(2))
+            .expect("the node is tracked")
+    };
+    eventually("it answers", || peer().contact().is_some()).await;
+    assert_eq!(peer().boot, Some(BootId(200)));
+    assert!(!peer().is_gone(Instant::now()));
+    assert_eq!(peer().health_fault, None);
+    other.local_health.set(HealthFault::Disk);
     eventually("the health fault is reported", || {
-        sign()
-            .ailment
-            .is_some_and(|(ailment, _)| ailment == Ailment::Disk)
+        peer()
+            .health_fault
+            .is_some_and(|(health_fault, _)| health_fault == HealthFault::Disk)
     })
     .await;
 
     let cut = Instant::now();
     other.cut();
-    eventually("it is gone", || sign().is_gone(Instant::now())).await;
+    eventually("it is gone", || peer().is_gone(Instant::now())).await;
     let took = cut.elapsed();
     // Refused connections reveal the exit before the failure timeout.
     assert!(took < Duration::from_millis(400), "took {took:?}");
-    let find = watcher.signs().find(NodeId(2), BootId(200), BOUND, BOUND);
+    let find = watcher
+        .liveness()
+        .find(NodeId(2), BootId(200), FAILURE_TIMEOUT, FAILURE_TIMEOUT);
     assert_eq!(find.await, Finding::Gone);
 
     other.serve().await;
     eventually("it is heard again", || {
-        !sign().is_gone(Instant::now()) && sign().contact().is_some_and(|at| at > cut)
+        !peer().is_gone(Instant::now()) && peer().contact().is_some_and(|at| at > cut)
     })
     .await;
-    let find = watcher.signs().find(NodeId(2), BootId(200), BOUND, BOUND);
+    let find = watcher
+        .liveness()
+        .find(NodeId(2), BootId(200), FAILURE_TIMEOUT, FAILURE_TIMEOUT);
     assert_eq!(find.await, Finding::Heard);
-    let find = watcher.signs().find(NodeId(2), BootId(100), BOUND, BOUND);
+    let find = watcher
+        .liveness()
+        .find(NodeId(2), BootId(100), FAILURE_TIMEOUT, FAILURE_TIMEOUT);
     assert_eq!(find.await, Finding::Gone, "another boot responds");
 }
 
 /// Nodes 1 and 2, which ping each other.
-async fn pair() -> [Side; 2] {
-    let sides = [Side::new(1).await, Side::new(2).await];
-    let address = |side: &Side| (side.mesh.shared.own.node, side.address.clone());
+async fn pair() -> [TestNode; 2] {
+    let sides = [TestNode::new(1).await, TestNode::new(2).await];
+    let address = |side: &TestNode| (side.mesh.shared.own.node, side.address.clone());
     let nodes = sides.iter().map(address).collect();
     for side in &sides {
         side.mesh.set_nodes(&nodes);
@@ -344,39 +355,50 @@ async fn pair() -> [Side; 2] {
 #[tokio::test]
 async fn idle_nodes_pause_pings_until_one_has_a_participant() {
     let sides = pair().await;
-    let sign = || sides[0].mesh.signs().of(NodeId(2)).expect("the node is tracked");
+    let peer = || {
+        sides[0]
+            .mesh
+            .liveness()
+            .of(NodeId(2))
+            .expect("the node is tracked")
+    };
     for side in &sides {
-        side.mesh.signs().set_idle(true);
+        side.mesh.liveness().set_idle(true);
     }
-    let rests = || sign().contact() > Some(sign().last() + BOUND);
-    eventually("a grace period replaces pings", rests).await;
+    let in_grace = || peer().contact() > Some(peer().last() + FAILURE_TIMEOUT);
+    eventually("a grace period replaces pings", in_grace).await;
 
-    sides[1].mesh.signs().set_idle(false);
+    sides[1].mesh.liveness().set_idle(false);
     let busy = Instant::now();
     eventually("the other node stops requesting grace periods", || {
-        sign().last() > busy + REST * 2 && sign().silent_from() == sign().last()
+        peer().last() > busy + IDLE_GRACE * 2 && peer().silent_from() == peer().last()
     })
     .await;
-    assert!(!rests(), "a busy node grants no grace period");
+    assert!(!in_grace(), "a busy node grants no grace period");
 }
 
 #[tokio::test]
 async fn two_nodes_alternate_their_pings() {
     let sides = pair().await;
-    let interval = BOUND / ping::PINGS_PER_BOUND;
+    let interval = FAILURE_TIMEOUT / ping::PINGS_PER_TIMEOUT;
     for (side, other) in sides.iter().zip([2, 1]) {
-        let sign = || side.mesh.signs().of(NodeId(other)).expect("the node is tracked");
-        let may_skip = || sign().may_skip_ping(interval, Instant::now());
+        let peer = || {
+            side.mesh
+                .liveness()
+                .of(NodeId(other))
+                .expect("the node is tracked")
+        };
+        let may_skip = || peer().may_skip_ping(interval, Instant::now());
         eventually("the other node confirms replies", may_skip).await;
     }
 }
 
 #[tokio::test]
-async fn ping_reply_requests_confirmation_only_if_the_caller_offers_it() {
+async fn ping_reply_needs_confirmation_only_on_the_callers_turn() {
     let mesh = Mesh::new(own(2), channels(SECRET), metrics());
-    let responder = ping::Responder::new(mesh, Ailing::default());
+    let responder = ping::Responder::new(mesh, LocalHealth::default());
     let asks = |has_turn, confirms| {
-        let reply = responder.respond(&proto::PulseRequest {
+        let reply = responder.respond(&proto::PingRequest {
             has_turn,
             confirms,
             ..Default::default()
@@ -394,15 +416,18 @@ async fn frozen_process_is_reported_as_silent_not_exited() {
     // Simulate a frozen process: the kernel accepts connections, but nothing responds.
     let frozen = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = frozen.local_addr().expect("bound").to_string();
-    let side = Side::new(2).await;
+    let side = TestNode::new(2).await;
     side.mesh.set_nodes(&BTreeMap::from([(NodeId(3), address)]));
-    let bound = Duration::from_millis(100);
-    let find = side.mesh.signs().find(NodeId(3), BootId(300), bound, BOUND);
+    let failure_timeout = Duration::from_millis(100);
+    let find = side
+        .mesh
+        .liveness()
+        .find(NodeId(3), BootId(300), failure_timeout, FAILURE_TIMEOUT);
     assert_eq!(find.await, Finding::Silent);
     assert!(
         !side
             .mesh
-            .signs()
+            .liveness()
             .of(NodeId(3))
             .expect("known")
             .is_gone(Instant::now())
@@ -412,13 +437,17 @@ async fn frozen_process_is_reported_as_silent_not_exited() {
     let asker = Mesh::new(own(1), channels(SECRET), metrics());
     asker.set_nodes(&BTreeMap::from([(NodeId(2), side.address.clone())]));
     let found = asker
-        .inquire(NodeId(2), NodeId(3), BootId(300), BOUND)
+        .indirect_ping(NodeId(2), NodeId(3), BootId(300), FAILURE_TIMEOUT)
         .await;
     assert_eq!(found, Some(Finding::Silent));
-    let found = asker.inquire(NodeId(2), NodeId(9), BootId(1), BOUND).await;
+    let found = asker
+        .indirect_ping(NodeId(2), NodeId(9), BootId(1), FAILURE_TIMEOUT)
+        .await;
     assert_eq!(found, Some(Finding::Unknown));
     assert_eq!(
-        asker.inquire(NodeId(7), NodeId(3), BootId(1), BOUND).await,
+        asker
+            .indirect_ping(NodeId(7), NodeId(3), BootId(1), FAILURE_TIMEOUT)
+            .await,
         None
     );
     drop(frozen);
@@ -441,7 +470,7 @@ fn request() -> EnrollRequest {
 
 #[tokio::test]
 async fn enrollment_returns_the_certificate_to_a_compatible_node() {
-    let side = Side::new(2).await;
+    let side = TestNode::new(2).await;
     let seeds = ["127.0.0.1:1".to_owned(), side.address.clone()];
     let enrolled = enroll::enroll(&channels(SECRET), SECRET, &seeds, &request())
         .await
@@ -452,7 +481,7 @@ async fn enrollment_returns_the_certificate_to_a_compatible_node() {
 
 #[tokio::test]
 async fn enrollment_rejects_incompatible_nodes_with_a_reason() {
-    let side = Side::new(2).await;
+    let side = TestNode::new(2).await;
     let seeds = [side.address.clone()];
     let refused = async |request: EnrollRequest, secret: &'static str| {
         enroll::enroll(&channels(secret), secret, &seeds, &request)
@@ -489,7 +518,7 @@ async fn enrollment_error_lists_the_unreachable_seeds() {
 
 #[tokio::test]
 async fn node_of_an_older_mesh_version_can_neither_enroll_nor_link() {
-    let side = Side::new(2).await;
+    let side = TestNode::new(2).await;
     let expected = format!("mesh version 6 or older, the cluster has {VERSION}: run the same");
     let (channels, seeds) = (channels(SECRET), [side.address.clone()]);
     let old = EnrollRequest {

@@ -5,60 +5,61 @@
 
 use std::time::Duration;
 
-use flotilla_raft::beat::next_beat;
+use flotilla_raft::interval::next_aligned_tick;
 use tokio::time::{Instant, sleep_until};
 
-use super::Signs;
-use super::ping::PINGS_PER_BOUND;
+use super::SharedLiveness;
+use super::ping::PINGS_PER_TIMEOUT;
 
 /// Tick interval after a missing response or a local stall. It bounds the added delay of failure
 /// detection and detours.
-const ALERT: Duration = Duration::from_millis(25);
+const INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// Maximum tick interval.
-const CALM_MAX: Duration = Duration::from_millis(100);
+const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// An adaptive timer for one control task.
-pub struct Looks {
-    signs: Signs,
+pub struct Ticker {
+    liveness: SharedLiveness,
     ping_interval: Duration,
     last: Instant,
     due: Instant,
 }
 
-impl Looks {
-    /// Creates a ticker whose first tick is due immediately. `bound` is the failure timeout.
+impl Ticker {
+    /// Creates a ticker whose first tick is due immediately.
     #[must_use]
-    pub fn new(signs: &Signs, bound: Duration) -> Self {
+    pub fn new(liveness: &SharedLiveness, failure_timeout: Duration) -> Self {
         let now = Instant::now();
         Self {
-            signs: signs.clone(),
-            ping_interval: bound / PINGS_PER_BOUND,
+            liveness: liveness.clone(),
+            ping_interval: failure_timeout / PINGS_PER_TIMEOUT,
             last: now,
             due: now,
         }
     }
 
-    /// Schedules the next tick within the short interval.
+    /// Schedules the next tick within the minimum tick interval.
     pub fn run_soon(&mut self) {
-        self.due = self.due.min(next_beat(ALERT));
+        self.due = self.due.min(next_aligned_tick(INTERVAL_MIN));
     }
 
     /// Returns whether all nodes respond to pings and this process has not stalled.
     #[must_use]
-    pub fn is_calm(&self) -> bool {
-        self.signs.is_calm(self.ping_interval * 3 / 2)
+    pub fn is_steady(&self) -> bool {
+        self.liveness.is_steady(self.ping_interval * 3 / 2)
     }
 
     /// Waits for the next tick and returns its scheduled interval. Cancel safe.
     pub async fn tick(&mut self) -> Duration {
-        // Tick before half the failure timeout has passed, when a node becomes suspect.
-        if !self.is_calm() {
+        // Tick sooner if a ping response is late: a node becomes suspect after half the failure
+        // timeout.
+        if !self.is_steady() {
             self.run_soon();
         }
         sleep_until(self.due).await;
         let planned = self.due - self.last;
         self.last = Instant::now();
-        self.due = next_beat(self.ping_interval.clamp(ALERT, CALM_MAX));
+        self.due = next_aligned_tick(self.ping_interval.clamp(INTERVAL_MIN, INTERVAL_MAX));
         planned
     }
 }
@@ -71,12 +72,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_node_shortens_the_tick_interval() {
-        let signs = Signs::default();
-        let mut looks = Looks::new(&signs, Duration::from_millis(500));
-        looks.due += CALM_MAX;
-        assert_eq!(looks.tick().await, CALM_MAX);
-        looks.due = looks.last + CALM_MAX;
-        signs.insert(NodeId(2));
-        assert!(looks.tick().await <= ALERT);
+        let liveness = SharedLiveness::default();
+        let mut ticker = Ticker::new(&liveness, Duration::from_millis(500));
+        ticker.due += INTERVAL_MAX;
+        assert_eq!(ticker.tick().await, INTERVAL_MAX);
+        ticker.due = ticker.last + INTERVAL_MAX;
+        liveness.insert(NodeId(2));
+        assert!(ticker.tick().await <= INTERVAL_MIN);
     }
 }

@@ -21,41 +21,41 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::proto::TunnelPart;
+use super::proto::TunnelChunk;
 use super::proto::mesh_client::MeshClient;
 
 /// Maximum chunk size in bytes.
-const PART_MAX: usize = 16 * 1024;
+const CHUNK_BYTES_MAX: usize = 16 * 1024;
 /// Capacity, in chunks, of the channel that feeds the gRPC stream.
-const PARTS_AHEAD: usize = 16;
+const STREAM_QUEUE: usize = 16;
 /// Buffer size at the caller's end, in bytes.
 const BUFFER: usize = 64 * 1024;
 /// Timeout for opening each hop of a tunnel.
-const OPEN_MAX: Duration = Duration::from_millis(500);
+const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for writing one chunk out of the tunnel.
-const WRITE_MAX: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A tunnel to `target` through the node at address `via`.
-pub(super) struct Through {
+pub(super) struct MeshTunnel {
     pub(super) channels: Channels,
     pub(super) via: String,
     pub(super) target: NodeId,
 }
 
-impl Tunnel for Through {
+impl Tunnel for MeshTunnel {
     fn open(&self) -> Pin<Box<dyn Future<Output = io::Result<DuplexStream>> + Send>> {
         let (channels, via, target) = (self.channels.clone(), self.via.clone(), self.target);
         Box::pin(async move {
             let channel = channels.get(&via, Lane::Mesh).map_err(io::Error::other)?;
-            let (parts, outgoing) = mpsc::channel(PARTS_AHEAD);
-            let first = TunnelPart {
+            let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
+            let first = TunnelChunk {
                 node: target.0,
                 data: Bytes::new(),
             };
-            let _ = parts.try_send(first);
+            let _ = chunks.try_send(first);
             let mut client = MeshClient::new(channel);
             let opening = client.tunnel(ReceiverStream::new(outgoing));
-            let incoming = tokio::time::timeout(OPEN_MAX, opening)
+            let incoming = tokio::time::timeout(OPEN_TIMEOUT, opening)
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
                 .map_err(|status| io::Error::other(status.message().to_owned()))?
@@ -65,7 +65,7 @@ impl Tunnel for Through {
                 let (read, mut write) = tokio::io::split(far);
                 // Closing either direction closes both, since no user of a tunnel needs half-close.
                 tokio::select! {
-                    () = send(read, |part| send_part(&parts, part)) => {}
+                    () = send(read, |chunk| send_chunk(&chunks, chunk)) => {}
                     () = receive(incoming, &mut write) => {}
                 }
             });
@@ -74,36 +74,39 @@ impl Tunnel for Through {
     }
 }
 
-async fn send_part(parts: &mpsc::Sender<TunnelPart>, part: TunnelPart) -> bool {
-    parts.send(part).await.is_ok()
+async fn send_chunk(chunks: &mpsc::Sender<TunnelChunk>, chunk: TunnelChunk) -> bool {
+    chunks.send(chunk).await.is_ok()
 }
 
-async fn reply_part(parts: &mpsc::Sender<Result<TunnelPart, Status>>, part: TunnelPart) -> bool {
-    parts.send(Ok(part)).await.is_ok()
+async fn reply_chunk(
+    chunks: &mpsc::Sender<Result<TunnelChunk, Status>>,
+    chunk: TunnelChunk,
+) -> bool {
+    chunks.send(Ok(chunk)).await.is_ok()
 }
 
 /// Reads bytes and sends them as chunks until either side closes.
-async fn send<R, T>(mut from: R, mut hand_on: impl FnMut(TunnelPart) -> T)
+async fn send<R, T>(mut from: R, mut emit: impl FnMut(TunnelChunk) -> T)
 where
     R: AsyncRead + Unpin,
     T: Future<Output = bool>,
 {
-    let mut buffer = vec![0; PART_MAX];
+    let mut buffer = vec![0; CHUNK_BYTES_MAX];
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
-        let part = TunnelPart {
+        let chunk = TunnelChunk {
             node: 0,
             data: Bytes::copy_from_slice(&buffer[..len]),
         };
-        if !hand_on(part).await {
+        if !emit(chunk).await {
             return;
         }
     }
 }
 
 /// Writes received chunks to `to` until the stream ends or a write fails.
-async fn receive<W: AsyncWrite + Unpin>(mut parts: Streaming<TunnelPart>, to: &mut W) {
-    while let Ok(Some(part)) = parts.message().await {
-        let writing = tokio::time::timeout(WRITE_MAX, to.write_all(&part.data));
+async fn receive<W: AsyncWrite + Unpin>(mut chunks: Streaming<TunnelChunk>, to: &mut W) {
+    while let Ok(Some(chunk)) = chunks.message().await {
+        let writing = tokio::time::timeout(WRITE_TIMEOUT, to.write_all(&chunk.data));
         if !matches!(writing.await, Ok(Ok(()))) {
             return;
         }
@@ -114,13 +117,13 @@ async fn receive<W: AsyncWrite + Unpin>(mut parts: Streaming<TunnelPart>, to: &m
 ///
 /// # Errors
 /// `Unavailable` if the target cannot be reached.
-pub(super) async fn carry(
-    parts: Streaming<TunnelPart>,
+pub(super) async fn forward(
+    chunks: Streaming<TunnelChunk>,
     address: &str,
-    replies: mpsc::Sender<Result<TunnelPart, Status>>,
+    replies: mpsc::Sender<Result<TunnelChunk, Status>>,
     permit: OwnedSemaphorePermit,
 ) -> Result<(), Status> {
-    let stream = tokio::time::timeout(OPEN_MAX, TcpStream::connect(address))
+    let stream = tokio::time::timeout(OPEN_TIMEOUT, TcpStream::connect(address))
         .await
         .map_err(|_| Status::unavailable("the node does not answer"))?
         .map_err(|error| Status::unavailable(format!("the node cannot be reached: {error}")))?;
@@ -129,8 +132,8 @@ pub(super) async fn carry(
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {
-            () = send(read, |part| reply_part(&replies, part)) => {}
-            () = receive(parts, &mut write) => {}
+            () = send(read, |chunk| reply_chunk(&replies, chunk)) => {}
+            () = receive(chunks, &mut write) => {}
         }
     });
     Ok(())

@@ -10,14 +10,14 @@ use flotilla_model::encoding::{decode_entry, encode_batch, encode_reply};
 use flotilla_model::id::{NodeId, Region, Revision};
 use flotilla_model::region::RegionCommand;
 use flotilla_raft::ProposeError;
-use flotilla_raft::beat::next_beat;
+use flotilla_raft::interval::next_aligned_tick;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use super::{PATIENCE, Remote, encode};
+use super::{CALL_TIMEOUT, Remote, encode};
 use crate::mesh::proto;
 use crate::mesh::proto::regions_server::Regions;
 use crate::proposal::{can_change, new_request};
@@ -63,15 +63,16 @@ impl RegionService {
         ))
     }
 
-    /// Returns whether the log has the current boot of every live node, or the wait has timed out.
-    /// After a region restarts, an earlier export would include stale participants.
+    /// Returns whether the log has the current boot id of every live node, or [`SETTLE_MAX`] has
+    /// passed. Until then, a restarted region would export stale participants.
     fn is_settled(&self, state: &State) -> bool {
         let mut alive = state.nodes.values().filter(|node| !node.state.is_lost());
         self.started.elapsed() > SETTLE_MAX
             || alive.all(|node| self.remote.mesh.boot_of(node.id) == Some(node.boot))
     }
 
-    /// Sends batches until the caller is gone or this node loses its leader.
+    /// Streams this region's changes in batches until the caller disconnects or this node has no
+    /// Raft leader.
     async fn export(&self, mut sent: Arc<State>, parts: &Parts) -> Result<(), Status> {
         let group = &self.remote.group;
         while can_change(&group.status()) {
@@ -102,7 +103,7 @@ impl RegionService {
             }
             sleep(BATCH_INTERVAL).await;
             let changed = group.wait_for(|state| state.revision > sent.revision);
-            let _ = timeout_at(next_beat(HEARTBEAT), changed).await;
+            let _ = timeout_at(next_aligned_tick(HEARTBEAT), changed).await;
         }
         Err(unavailable("this node has no leader with a majority"))
     }
@@ -142,7 +143,7 @@ impl Regions for RegionService {
         let (group, caller) = (&self.remote.group, Region(request.region));
         let imported =
             group.wait_for(|state| state.regions.imported(&caller).0 >= request.revision);
-        timeout(PATIENCE, imported).await.map_err(unavailable)?;
+        timeout(CALL_TIMEOUT, imported).await.map_err(unavailable)?;
         let state = group.read().await.map_err(unavailable)?;
         let status = group.status();
         Ok(Response::new(proto::SynchronizeReply {
@@ -163,11 +164,12 @@ impl Regions for RegionService {
         let entry = entry.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let group = &self.remote.group;
         let result = if matches!(entry.command, Command::Region(_)) {
-            // Skip cross-region replication: seats are not exported, and a join is waiting.
+            // Skip cross-region replication: room capacity reservations are not exported, and a
+            // join is waiting.
             group.propose(entry.request, entry.command).await
         } else {
-            let spread = self.remote.propose_here(entry.request, entry.command);
-            spread.await.map(|(reply, _)| reply)
+            let proposal = self.remote.propose_here(entry.request, entry.command);
+            proposal.await.map(|(reply, _)| reply)
         };
         let result = match result {
             Ok(reply) => Ok(reply),

@@ -1,5 +1,5 @@
-//! Where a node is reached: by clients, by other nodes, by whoever runs it. Made once at the start, from the
-//! configuration, the ports that are open and the host.
+//! Derives the node's advertised addresses from the configuration, the bound ports and the host's
+//! interfaces.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -9,7 +9,7 @@ use flotilla_config::Config;
 use super::Ports;
 use super::ports::covers;
 
-/// Where a node is reached, from the configuration and the host.
+/// The addresses that a node advertises to clients, other nodes and operators.
 #[derive(Clone, Debug)]
 pub(super) struct Addresses {
     pub(super) cluster: String,
@@ -18,7 +18,7 @@ pub(super) struct Addresses {
     pub(super) region_url: String,
     pub(super) relay_ip: IpAddr,
     pub(super) candidates: Vec<IpAddr>,
-    /// Those of them that never move to another node.
+    /// The ICE candidate addresses that are not floating IPs.
     pub(super) fixed: Vec<IpAddr>,
     pub(super) ice_tcp_port: Option<u16>,
 }
@@ -67,7 +67,8 @@ impl Addresses {
         };
         if let Some(floating) = &config.floating {
             candidates.retain(|candidate| *candidate != floating.address);
-            // The best for clients, which need not know when it moves; not for other nodes.
+            // List the floating IP first, so that clients prefer it: it survives a failover.
+            // Traffic between nodes must not use it.
             candidates.insert(0, floating.address);
         }
         let client_url = config

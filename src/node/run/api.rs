@@ -1,4 +1,4 @@
-//! Last step of a start: the ports for clients, metrics and operators.
+//! Last startup step: serves the client, metrics and admin ports.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::shard::Shards;
 use crate::shard::paths::PathService;
 use crate::shard::turn::{TurnServer, TurnSettings};
 
-/// What the ports serve.
+/// The components behind the client, metrics and admin ports.
 pub(super) struct Api<'a> {
     pub(super) start: &'a Start,
     pub(super) region: &'a Region,
@@ -116,7 +116,7 @@ impl Api<'_> {
         })
     }
 
-    /// Serves operators, until the returned sender is used or dropped.
+    /// Serves the admin port until the returned sender is used or dropped.
     pub(super) fn serve_admin(
         &self,
         listener: TcpListener,

@@ -1,4 +1,5 @@
-//! The ports for clients besides UDP media. Keys that name the same TCP port share one listener.
+//! The client ports other than UDP media. Configuration keys that name the same TCP port share one
+//! listener.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use flotilla_net::udp;
 use tokio::net::TcpListener;
 use tracing::warn;
 
-use super::ports::{covers, further_addresses, taken};
+use super::ports::{covers, secondary_addresses, taken};
 use crate::api;
 use crate::api::listeners::Services;
 use crate::api::listeners::tls::Certificates;
 
-/// Open, and not served yet.
+/// Client ports that are bound but not served yet.
 pub(super) struct ClientPorts {
-    /// The first is the node's own HTTP port.
+    /// The TCP listeners with their addresses and protocols. The first is the node's own HTTP port.
     pub(super) tcp: Vec<(SocketAddr, TcpListener, Services)>,
     pub(super) turn_udp: Vec<UdpSocket>,
     /// The port of ICE over TCP.
@@ -69,7 +70,8 @@ impl ClientPorts {
         Ok(ports)
     }
 
-    /// Adds a service to a port on each address. Returns the port, which the system chooses for 0.
+    /// Enables a protocol on a TCP port at each bind address. Returns the port number, which the OS
+    /// chooses if 0 is given.
     fn offer(
         &mut self,
         key: &str,
@@ -136,11 +138,11 @@ impl ClientPorts {
         if turn.udp_port == 0 {
             return Ok(());
         }
-        let further = further_addresses(ips);
+        let further = secondary_addresses(ips);
         for ip in ips[..1].iter().chain(&further) {
             let address = SocketAddr::new(*ip, turn.udp_port);
             let socket = udp::raw_socket(address)?;
-            // The first one fails if another process has the port.
+            // The first socket binds without `SO_REUSEADDR`, to detect another process on the port.
             socket.set_reuse_address(!self.turn_udp.is_empty())?;
             socket
                 .bind(&address.into())

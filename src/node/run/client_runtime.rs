@@ -1,7 +1,7 @@
-//! The threads on which everything runs whose amount clients choose.
+//! A separate tokio runtime for client-driven work.
 //!
-//! Consensus, leases and the links between nodes have the runtime that the node is started on. A
-//! flood of requests fills these threads only, so that heartbeats leave in time.
+//! Consensus, leases and the mesh stay on the main runtime, so a flood of requests cannot delay
+//! heartbeats.
 
 use std::future::Future;
 
@@ -10,17 +10,15 @@ use flotilla_net::priority::{niceness, set_niceness};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 
-/// Steps of niceness by which these threads stand behind the node's other threads, and behind
-/// processes of normal priority. Where processors are scarce, consensus and media go first.
-const STAND_BACK: i32 = 3;
+/// Niceness added to client threads, so that consensus and media get the CPU first.
+const NICE_INCREMENT: i32 = 3;
 
-/// A runtime for HTTP, sessions and the data that other nodes send to them. It ends when this is
-/// dropped.
+/// The tokio runtime for HTTP, sessions and data messages from other nodes. It shuts down on drop.
 pub(super) struct ClientRuntime(Option<Runtime>);
 
 impl ClientRuntime {
     pub(super) fn start() -> anyhow::Result<Self> {
-        let behind = niceness().max(0) + STAND_BACK;
+        let behind = niceness().max(0) + NICE_INCREMENT;
         let runtime = Builder::new_multi_thread()
             .enable_all()
             .thread_name("clients")
@@ -30,7 +28,7 @@ impl ClientRuntime {
         Ok(Self(Some(runtime)))
     }
 
-    /// Runs a part of the node here.
+    /// Spawns one of the node's tasks on this runtime.
     pub(super) fn spawn(
         &self,
         tasks: &mut JoinSet<anyhow::Result<()>>,
@@ -48,7 +46,7 @@ impl ClientRuntime {
 impl Drop for ClientRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            // A runtime may not be waited for on another one's threads.
+            // A blocking shutdown is not allowed inside another runtime.
             runtime.shutdown_background();
         }
     }
@@ -63,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn clients_stand_behind_a_node_that_starts_with_a_low_priority() {
+    async fn client_thread_niceness_is_relative_to_the_process_niceness() {
         let started = std::thread::spawn(|| {
             set_niceness(16);
             ClientRuntime::start()
@@ -74,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_that_fill_their_threads_leave_the_others_free() {
+    async fn saturated_client_runtime_does_not_block_the_main_runtime() {
         let clients = ClientRuntime::start().expect("threads");
         let threads = clients.handle().metrics().num_workers();
         let (busy, is_over) = (
@@ -95,7 +93,7 @@ mod tests {
         while busy.load(Ordering::Relaxed) < threads {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        // What the node itself does still gets its turn.
+        // Tasks on the main runtime still run.
         let own = tokio::spawn(async { 1 });
         assert_eq!(own.await.expect("it ran"), 1);
         is_over.store(true, Ordering::Relaxed);

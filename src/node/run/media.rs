@@ -1,4 +1,4 @@
-//! Second step of a start: the lease and the shards.
+//! Second startup step: the lease and the shards.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use tokio::sync::mpsc;
 
 use super::{Member, Start};
 use crate::secret;
-use crate::shard::{Order, ShardEvent, Shards};
+use crate::shard::{ShardCommand, ShardEvent, Shards};
 
-/// How long a client is not told that a reliable message arrived, at most, while a node that is to have it has not
-/// got it. Well below the 400 ms after which clients send again. Not while nobody may hear this node.
-const SAFE_MAX: Duration = Duration::from_millis(100);
-/// How often a connection says where it stands if its address may move: so much of what it has sent need
-/// not be known to whoever goes on with it.
-const MOVING_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time to withhold the SCTP acknowledgement of a client's reliable message until other
+/// nodes have it. The limit is well below clients' 400 ms retransmission timeout, and is lifted
+/// while this node may be isolated.
+const ACK_HOLD_MAX: Duration = Duration::from_millis(100);
+/// Checkpoint interval with a floating IP. It bounds how stale a restored connection's send state
+/// is.
+const FLOATING_IP_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The running shards.
 pub(super) struct Media {
@@ -33,12 +34,13 @@ impl Media {
         start: &Start,
         member: &Member,
         sockets: Vec<(Socket, Waker)>,
-        beside: Vec<(usize, Socket)>,
+        secondary: Vec<(usize, Socket)>,
     ) -> anyhow::Result<Self> {
         let Start {
             config, addresses, ..
         } = start;
-        // Shards ask it before they send; it begins once the fence has read the log.
+        // Shards check the lease before sending. The lease becomes valid once the fence task has
+        // read the log.
         let lease = Lease::new(Instant::now());
         #[cfg(feature = "planted-bugs")]
         let lease = {
@@ -73,15 +75,15 @@ impl Media {
         engine.packets_per_second = config.limit.packets_per_second;
         engine.data.messages_per_second = config.limit.data_messages_per_second;
         engine.data.slow_below_bps = config.slow_data_bps;
-        engine.data.hold_max = SAFE_MAX;
-        engine.data.reach = Some(lease.reach().clone());
+        engine.data.hold_max = ACK_HOLD_MAX;
+        engine.data.reachability = Some(lease.reachability().clone());
         if config.floating.is_some() {
-            engine.moves = true;
-            engine.checkpoint_interval = MOVING_CHECKPOINT_INTERVAL;
+            engine.has_floating_ip = true;
+            engine.checkpoint_interval = FLOATING_IP_CHECKPOINT_INTERVAL;
         }
         let (shards, events) = Shards::start(sockets, &engine, &lease, &start.metrics)?;
-        for (shard, socket) in beside {
-            shards.handles()[shard].offer(Order::Open(Box::new(socket)));
+        for (shard, socket) in secondary {
+            shards.handles()[shard].offer(ShardCommand::Open(Box::new(socket)));
         }
         member.paths.start(&addresses.fixed, shards.handles());
         let shards = Arc::new(shards);

@@ -1,4 +1,4 @@
-//! First step of a start: data folder, Raft group, certificate, mesh and cluster port.
+//! First startup step: data folder, Raft group, certificate, mesh and cluster port.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use super::membership::Membership;
 use super::{BootstrapMode, Start, Tasks, channels, halted, start_group};
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
-use crate::mesh::enroll::Doorkeeper;
+use crate::mesh::enroll::Enrollment;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
-use crate::mesh::{Ailing, INBOUND_MAX, Inbound, Mesh, MeshService, Own, ServiceConfig};
+use crate::mesh::{INBOUND_MAX, Inbound, LocalHealth, LocalNode, Mesh, MeshService, ServiceConfig};
 use crate::regions::Remote;
 use crate::regions::service::RegionService;
 use crate::secret;
@@ -26,26 +26,26 @@ use crate::shard::paths::PathService;
 use crate::takeover::Takeover;
 use crate::takeover::history::History;
 
-/// Longest frame that other nodes may send on the mesh.
+/// Maximum size of an incoming mesh message, in bytes.
 const MESH_MESSAGE_MAX: usize = 4 * 1024 * 1024;
 
-/// A node that is in its region's group.
+/// The components of a node that has joined its region's Raft group.
 pub(super) struct Member {
     pub(super) group: Group,
     pub(super) mesh: Mesh,
     pub(super) hub: Hub,
     pub(super) takeover: Arc<Takeover>,
     pub(super) paths: PathService,
-    pub(super) ailing: Ailing,
+    pub(super) local_health: LocalHealth,
     pub(super) secret: String,
     pub(super) certificate: Arc<Certificate>,
-    /// For the log of a region that this node has founded.
+    /// The command that lists the existing regions, if this node bootstrapped a new region.
     pub(super) introduction: Option<Command>,
     pub(super) stop_cluster_port: oneshot::Sender<()>,
 }
 
 impl Member {
-    /// Founds, joins or reopens the group. Also returns the messages from other nodes.
+    /// Bootstraps, joins or reopens the group. Also returns the receiver of mesh messages.
     pub(super) async fn join(
         start: &Start,
         bootstrap: BootstrapMode,
@@ -77,24 +77,24 @@ impl Member {
         let certificate = Certificate::from_pem(&joined.certificate)
             .context("the cluster's DTLS certificate (dtls.pem in the data folder)")?;
 
-        let own = Own {
+        let own = LocalNode {
             node: id,
             boot,
             cluster_id: joined.cluster_id.clone(),
             config_hash: config.cluster.hash(),
         };
-        let mesh = Mesh::bounded(
+        let mesh = Mesh::with_timeout(
             own.clone(),
             channels.clone(),
             metrics.clone(),
             config.cluster.failure_detection,
         );
-        let ailing = Ailing::default();
+        let local_health = LocalHealth::default();
         let hub = Hub::new(id, mesh.clone(), metrics.clone());
         let history = History::new(id, metrics.clone());
         let takeover = Takeover::new(id, group.clone(), hub.clone(), secret.clone(), history);
         let (inbound, arriving) = mpsc::channel(INBOUND_MAX);
-        let doorkeeper = Doorkeeper {
+        let enrollment = Enrollment {
             node: id,
             boot,
             address: addresses.cluster.clone(),
@@ -113,10 +113,10 @@ impl Member {
         let service = MeshService::new(ServiceConfig {
             own,
             inbound,
-            doorkeeper,
+            enrollment,
             claims: takeover.clone(),
             mesh: mesh.clone(),
-            ailing: ailing.clone(),
+            local_health: local_health.clone(),
             may_crash: config.demo_kill,
             metrics: metrics.clone(),
         });
@@ -139,7 +139,7 @@ impl Member {
             hub,
             takeover,
             paths,
-            ailing,
+            local_health,
             secret,
             certificate,
             introduction: data.introduction()?.map(|entry| entry.command),

@@ -1,5 +1,5 @@
-//! How a starting node becomes, or goes on being, a member of its cluster: founds it, finds it at the
-//! seeds, or is in it already. Called by [`super::Node::start`] around the opening of the cluster port.
+//! Cluster membership at startup: bootstrap, join through seeds, or restart as a member.
+//! [`super::Node::start`] uses it before and after serving the cluster port.
 
 use std::slice;
 use std::time::{Duration, Instant};
@@ -13,17 +13,17 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tracing::{debug, info};
 
-use super::{BootstrapMode, SEEDS_MAX, SEEDS_RETRY};
+use super::{BootstrapMode, SEED_RETRY_DELAY, SEED_TIMEOUT};
 use crate::data_dir::DataDir;
 use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;
 use crate::mesh::software_version;
 
-/// How long a member that starts again waits for others to say that it still fits. Rises: a node that
-/// does not is told at once more often; falls: the cluster is back earlier after all its nodes stopped.
-const ANSWER_SOON: Duration = Duration::from_millis(500);
+/// How long a restarting member waits for its compatibility check. A longer timeout reports more
+/// mismatches at startup, but slows a full cluster restart.
+const REENROLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How a node becomes, or goes on being, a member.
+/// The inputs for establishing this node's membership.
 pub(super) struct Membership<'a> {
     pub(super) config: &'a Config,
     pub(super) boot: BootId,
@@ -34,24 +34,24 @@ pub(super) struct Membership<'a> {
     pub(super) group: &'a Group,
 }
 
-/// What a member has.
+/// The cluster's identity, and the seeds for a pending join.
 pub(super) struct Joined {
     pub(super) cluster_id: String,
     pub(super) certificate: String,
-    /// Whom to ask to be added; empty: nobody needs to be asked.
+    /// Seeds for the join request. Empty if this node is a member already.
     seeds: Vec<String>,
 }
 
 impl Membership<'_> {
-    /// Founds a cluster, or finds the one to join, or recognises that it is in one.
+    /// Bootstraps a cluster, enrolls at a seed, or restarts as a member.
     pub(super) async fn prepare(&self, bootstrap: BootstrapMode) -> anyhow::Result<Joined> {
         let certificate = self.data.certificate()?;
         if !self.group.is_initialized() && bootstrap == BootstrapMode::IfNew {
             self.group.bootstrap().await?;
-            info!("founded a cluster");
+            info!("bootstrapped a cluster");
         }
         if self.group.is_member() {
-            return self.go_on(certificate).await;
+            return self.restart_as_member(certificate).await;
         }
         let mut seeds = self.config.seeds.clone();
         for seed in self.data.seeds() {
@@ -60,19 +60,20 @@ impl Membership<'_> {
             }
         }
         if seeds.is_empty() {
-            // It stopped before it heard that a majority had agreed to it; who is a member names others.
+            // The node's previous run stopped before its join was seen to commit. Its Raft log
+            // already lists the other members.
             if self.group.is_initialized() {
-                return self.go_on(certificate).await;
+                return self.restart_as_member(certificate).await;
             }
             bail!(
-                "this node is in no cluster. Found one with `flotilla cluster init`, or join one with \
+                "this node is in no cluster. Create one with `flotilla cluster init`, or join one with \
                  `flotilla cluster join --peer HOST:PORT` (or set cluster.seeds)"
             );
         }
-        let enrolled = self.enroll_patiently(&seeds).await?;
+        let enrolled = self.enroll_with_retry(&seeds).await?;
         let Some(seeds) = seeds_in_region(self.config, &enrolled, seeds) else {
             bail!(
-                "the cluster has no region `{}`: correct cluster.region, or found the region with \
+                "the cluster has no region `{}`: correct cluster.region, or create the region with \
                  `flotilla cluster join --peer HOST:PORT`",
                 self.config.region
             );
@@ -86,22 +87,22 @@ impl Membership<'_> {
         })
     }
 
-    /// Nodes are often started together: the seeds may take a moment.
-    async fn enroll_patiently(&self, seeds: &[String]) -> anyhow::Result<Enrolled> {
+    /// Enrolls, retrying while the seeds are unreachable, because nodes often start together.
+    async fn enroll_with_retry(&self, seeds: &[String]) -> anyhow::Result<Enrolled> {
         let begun = Instant::now();
         loop {
             match enroll_at(self, seeds, String::new()).await {
-                Err(error) if !is_refusal(&error) && begun.elapsed() < SEEDS_MAX => {
+                Err(error) if !is_refusal(&error) && begun.elapsed() < SEED_TIMEOUT => {
                     info!(%error, "waiting for a seed");
-                    tokio::time::sleep(SEEDS_RETRY).await;
+                    tokio::time::sleep(SEED_RETRY_DELAY).await;
                 }
                 result => return result,
             }
         }
     }
 
-    /// A member starts again.
-    async fn go_on(&self, certificate: Option<String>) -> anyhow::Result<Joined> {
+    /// Checks compatibility with the other members, and restores a missing certificate.
+    async fn restart_as_member(&self, certificate: Option<String>) -> anyhow::Result<Joined> {
         let cluster_id = self.group.cluster_id().unwrap_or_default();
         let others: Vec<String> = self
             .group
@@ -141,26 +142,26 @@ impl Membership<'_> {
         Ok(self.member(cluster_id, pem))
     }
 
-    /// Asks everybody at once, since after a loss of power they all wait for each other. Who has what it
-    /// needs to start does so without an answer; it is refused later then, if it is to be refused.
+    /// Enrolls at all members concurrently. A node that has the certificate gives up after
+    /// [`REENROLL_TIMEOUT`], so that nodes restarting together do not wait for each other.
     async fn enroll_again(
         &self,
         others: &[String],
         cluster_id: &str,
-        is_complete: bool,
+        has_certificate: bool,
     ) -> anyhow::Result<Enrolled> {
-        let asked = others.iter().map(|other| {
+        let requests = others.iter().map(|other| {
             Box::pin(enroll_at(
                 self,
                 slice::from_ref(other),
                 cluster_id.to_owned(),
             ))
         });
-        let answered = first_answer(asked.collect());
-        if !is_complete {
+        let answered = first_response(requests.collect());
+        if !has_certificate {
             return answered.await;
         }
-        let within = tokio::time::timeout(ANSWER_SOON, answered).await;
+        let within = tokio::time::timeout(REENROLL_TIMEOUT, answered).await;
         within.unwrap_or_else(|_| {
             let tried = format!("{}: no answer yet", others.join(", "));
             Err(EnrollError::Unreachable { tried }.into())
@@ -175,7 +176,7 @@ impl Membership<'_> {
         }
     }
 
-    /// Asks to be added, if that is needed. The cluster port must be served by now.
+    /// Joins the Raft group unless this node is a member. The cluster port must already be served.
     pub(super) async fn join(&self, joined: &Joined) -> anyhow::Result<()> {
         if joined.seeds.is_empty() {
             return Ok(());
@@ -187,19 +188,20 @@ impl Membership<'_> {
     }
 }
 
-/// The first answer, yes or no; that nobody can be reached only if that holds for all.
-async fn first_answer<T>(
-    asked: FuturesUnordered<impl Future<Output = anyhow::Result<T>>>,
+/// Returns the first response that accepts or refuses the enrollment. Reports unreachability only
+/// if all nodes are unreachable.
+async fn first_response<T>(
+    requests: FuturesUnordered<impl Future<Output = anyhow::Result<T>>>,
 ) -> anyhow::Result<T> {
-    let mut asked = asked;
+    let mut requests = requests;
     let mut unreachable = None;
-    while let Some(answer) = asked.next().await {
+    while let Some(answer) = requests.next().await {
         match answer {
             Err(error) if !is_refusal(&error) => unreachable = Some(error),
             answer => return answer,
         }
     }
-    Err(unreachable.unwrap_or_else(|| anyhow!("nobody was asked")))
+    Err(unreachable.unwrap_or_else(|| anyhow!("no node to contact")))
 }
 
 fn is_refusal(error: &anyhow::Error) -> bool {
@@ -226,7 +228,7 @@ pub(super) fn pem(enrolled: &Enrolled) -> anyhow::Result<String> {
     String::from_utf8(enrolled.certificate.clone()).context("the cluster's certificate")
 }
 
-/// Where this node joins its region's group; `None` if the region has to be founded.
+/// Returns the seeds of this node's region, or `None` if the region must be bootstrapped.
 pub(super) fn seeds_in_region(
     config: &Config,
     enrolled: &Enrolled,
@@ -258,39 +260,39 @@ mod tests {
 
     use super::*;
 
-    type Asked = Pin<Box<dyn Future<Output = anyhow::Result<u8>>>>;
+    type PendingResponse = Pin<Box<dyn Future<Output = anyhow::Result<u8>>>>;
 
-    fn silent() -> Asked {
+    fn silent() -> PendingResponse {
         Box::pin(pending())
     }
 
-    fn says(answer: anyhow::Result<u8>) -> Asked {
+    fn responds(answer: anyhow::Result<u8>) -> PendingResponse {
         Box::pin(ready(answer))
     }
 
-    fn unreachable() -> Asked {
+    fn unreachable() -> PendingResponse {
         let tried = "there: refused".to_owned();
-        says(Err(EnrollError::Unreachable { tried }.into()))
+        responds(Err(EnrollError::Unreachable { tried }.into()))
     }
 
-    async fn first(asked: Vec<Asked>) -> Result<u8, String> {
-        let answer = first_answer(asked.into_iter().collect()).await;
+    async fn first(requests: Vec<PendingResponse>) -> Result<u8, String> {
+        let answer = first_response(requests.into_iter().collect()).await;
         answer.map_err(|error| error.to_string())
     }
 
     #[tokio::test]
-    async fn whoever_answers_first_decides() {
+    async fn enrollment_skips_unresponsive_and_unreachable_nodes() {
         assert_eq!(
-            first(vec![silent(), unreachable(), says(Ok(3))]).await,
+            first(vec![silent(), unreachable(), responds(Ok(3))]).await,
             Ok(3)
         );
         let refused = EnrollError::Refused {
             seed: "there".to_owned(),
             reason: "too old".to_owned(),
         };
-        let refused = first(vec![silent(), says(Err(refused.into()))]).await;
+        let refused = first(vec![silent(), responds(Err(refused.into()))]).await;
         assert_eq!(refused, Err("there: too old".to_owned()));
-        let nobody = first(vec![unreachable(), unreachable()]).await;
-        assert!(nobody.is_err_and(|text| text.contains("there: refused")));
+        let all_unreachable = first(vec![unreachable(), unreachable()]).await;
+        assert!(all_unreachable.is_err_and(|text| text.contains("there: refused")));
     }
 }

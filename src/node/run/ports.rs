@@ -1,5 +1,4 @@
-//! The node's ports: opened first, so that a taken one is found before anything is written, and served with the
-//! bounds of [`flotilla_net::tcp`].
+//! Binds the node's ports, and applies the connection limits of [`flotilla_net::tcp`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,15 +18,15 @@ use super::client_ports::ClientPorts;
 use crate::api;
 use crate::telemetry::Metrics;
 
-/// Every port of the node, open and not served yet.
+/// All of the node's ports, bound but not yet served.
 pub(super) struct Ports {
     pub(super) clients: ClientPorts,
     pub(super) metrics: Option<TcpListener>,
     pub(super) cluster: TcpListener,
     pub(super) admin: TcpListener,
     pub(super) media: Vec<(Socket, Waker)>,
-    /// Further sockets, each with the number of its shard.
-    pub(super) beside: Vec<(usize, Socket)>,
+    /// UDP sockets on secondary addresses, each with its shard's index.
+    pub(super) secondary: Vec<(usize, Socket)>,
 }
 
 impl Ports {
@@ -36,8 +35,8 @@ impl Ports {
             api::listen(address, false).with_context(|| taken("TCP", key, address))
         };
         let clients = ClientPorts::open(config)?;
-        let further = further_addresses(&config.media_ips);
-        let (mut media, mut beside) = (Vec::new(), Vec::new());
+        let further = secondary_addresses(&config.media_ips);
+        let (mut media, mut secondary) = (Vec::new(), Vec::new());
         for (shard, address) in config.media_bind().into_iter().enumerate() {
             let (socket, waker) =
                 Socket::bind(address).with_context(|| taken("UDP", "rtc.udp_port", address))?;
@@ -47,7 +46,7 @@ impl Ports {
             for (ip, local) in further.iter().zip(FIXED) {
                 let address = SocketAddr::new(*ip, socket.local_address()?.port());
                 let further = Socket::bind_secondary(address, local);
-                beside.push((
+                secondary.push((
                     shard,
                     further.with_context(|| taken("UDP", "rtc.udp_port", address))?,
                 ));
@@ -63,7 +62,7 @@ impl Ports {
         };
         Ok(Self {
             clients,
-            beside,
+            secondary,
             metrics,
             cluster: tcp("cluster.bind", config.cluster_bind)?,
             admin: tcp("admin.bind", config.admin_bind)?,
@@ -72,14 +71,14 @@ impl Ports {
     }
 }
 
-/// The addresses that need a UDP socket beside that of the first bind address. A wildcard socket answers
-/// from the address that the route prefers, which is wrong if the host has several of that family.
-pub(super) fn further_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
+/// Returns the addresses that need their own UDP socket besides the first bind address. On a host
+/// with several addresses of one family, a wildcard socket may reply from the wrong one.
+pub(super) fn secondary_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
     let own = flotilla_net::interfaces::addresses();
     let is_ambiguous = |ip: &&IpAddr| {
         bind.iter().any(|bound| covers(*bound, **ip))
             && own.iter().any(|other| other != *ip && other.is_ipv6() == ip.is_ipv6())
-            // A new IPv6 address cannot be bound until the kernel has checked it.
+            // A new IPv6 address cannot be bound until duplicate address detection has finished.
             && std::net::UdpSocket::bind((**ip, 0)).is_ok()
     };
     bind[1..]
@@ -90,7 +89,7 @@ pub(super) fn further_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Whether a wildcard address takes what is sent to `ip`.
+/// Whether `bound` is a wildcard address that includes `ip`.
 pub(super) const fn covers(bound: IpAddr, ip: IpAddr) -> bool {
     bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
 }
@@ -102,19 +101,19 @@ pub(super) fn taken(kind: &str, key: &str, address: SocketAddr) -> String {
     )
 }
 
-/// How many clients get in at each TCP port.
+/// Connection and memory limits of the TCP ports.
 pub(super) struct Admission {
-    /// For requests that are being received.
+    /// Memory budget for requests being received.
     pub(super) memory: Budget,
     limits: NodeLimits,
     quotas: PortQuotas,
-    /// Shared by all ports for clients.
+    /// The connection limiter shared by all client ports.
     pub(super) limiter: ConnectionLimiter,
     metrics: Arc<PortMetrics>,
 }
 
 impl Admission {
-    /// Raises the process's limit of open files and divides it.
+    /// Raises the file descriptor limit and divides it among the ports.
     pub(super) fn new(config: &Config, metrics: &Arc<Metrics>) -> Self {
         let limits = config.limit.clone();
         let Connectivity { proxies, turn, .. } = &config.connectivity;
@@ -125,7 +124,7 @@ impl Admission {
             cluster = quotas.cluster,
             admin = quotas.admin,
             metrics = quotas.metrics,
-            "most TCP connections"
+            "TCP connection limits"
         );
         Self {
             memory: Budget::new(limits.max_request_memory),

@@ -1,4 +1,4 @@
-//! Third step of a start: sessions, and the tasks that follow the region's log.
+//! Third startup step: sessions, and the tasks that follow the region's log.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use flotilla_model::id::NodeId;
 use flotilla_model::region::Report;
 use flotilla_model::room::RoomOptions;
 use flotilla_raft::Group;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_signal::config::{SessionConfig, SessionLimits};
 use flotilla_signal::token::Keys;
 use tokio::sync::{mpsc, oneshot};
@@ -23,27 +23,27 @@ use super::{ClientRuntime, Media, Member, Start, Tasks, halted};
 use crate::api::webhooks;
 use crate::budget::{WriteRate, WriteRates};
 use crate::control::fence::{Fence, FenceConfig};
-use crate::control::health::{self, Outcomes};
-use crate::control::regions::Lead;
+use crate::control::health::{self, JoinOutcomes};
+use crate::control::regions::RegionLeader;
 use crate::control::{
     Follower, detector, detours, drain, floating_ip, orphans, rebalance, register,
 };
-use crate::mesh::{FORMATS, REMOTE_BOUND};
+use crate::mesh::{FORMATS, REMOTE_FAILURE_TIMEOUT};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 use crate::session::Sessions;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
-/// How often the group's state is copied into the metrics.
+/// Interval for copying the Raft group's status into the metrics.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a node of the only region looks whether another was added.
+/// Interval at which a single-region cluster checks for a second region.
 const REGIONS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A node that is registered in its region and can take participants.
+/// The components of a node that is registered in its region and can accept participants.
 pub(super) struct Region {
     pub(super) sessions: Arc<Sessions>,
-    /// Cleared when the node stops.
+    /// Whether the node accepts new participants. Cleared at shutdown.
     pub(super) open: Arc<AtomicBool>,
 }
 
@@ -66,7 +66,7 @@ impl Region {
             member.takeover.clone(),
             metrics.clone(),
         );
-        let outcomes = Outcomes::default();
+        let outcomes = JoinOutcomes::default();
         let follower = Follower {
             node: start.id,
             boot: start.boot,
@@ -90,15 +90,15 @@ impl Region {
         if let Some(introduction) = &member.introduction
             && group.state().regions.own.is_none()
         {
-            let told = group.propose(new_request(), introduction.clone()).await;
-            told.context("telling the new region of the others")?;
+            let proposed = group.propose(new_request(), introduction.clone()).await;
+            proposed.context("cannot record the other regions in the new region's log")?;
         }
         tasks.spawn({
             let group = group.clone();
             async move { Err(halted(&group.stopped().await)) }
         });
-        let checkup = health::watch(group.clone(), outcomes, member.ailing.clone());
-        tasks.spawn(without_end(checkup));
+        let health_check = health::watch(group.clone(), outcomes, member.local_health.clone());
+        tasks.spawn(infallible(health_check));
         let open = Arc::new(AtomicBool::new(true));
         let region = Self { sessions, open };
         region.watch_nodes(start, member, record, tasks);
@@ -106,9 +106,9 @@ impl Region {
         Ok(region)
     }
 
-    /// Starts the tasks that deal with other regions; they wait while there is none. Returns when this
-    /// node knows which of its former participants those regions have taken over.
-    pub(super) async fn follow_others(
+    /// Starts the cross-region tasks, which stay idle in a single-region cluster. Returns once this
+    /// node knows which of its former participants other regions have taken over.
+    pub(super) async fn follow_other_regions(
         &self,
         start: &Start,
         clients: &ClientRuntime,
@@ -116,7 +116,7 @@ impl Region {
     ) {
         let remote = self.sessions.remote.clone();
         let settings = &start.config.regions;
-        let lead = Lead {
+        let leader = RegionLeader {
             remote: remote.clone(),
             detection: settings.failure_detection,
             profile: Report {
@@ -129,27 +129,36 @@ impl Region {
         let Remote { group, mesh } = remote.clone();
         let (shards, count) = (
             self.sessions.shards.clone(),
-            start.metrics.region_links_round.clone(),
+            start.metrics.region_links_detoured.clone(),
         );
         let (begin, begun) = oneshot::channel();
-        tasks.spawn(without_end(async move {
-            let mut look = beat(REGIONS_INTERVAL);
+        tasks.spawn(infallible(async move {
+            let mut interval = aligned_interval(REGIONS_INTERVAL);
             while group.state().regions.own.is_none() {
-                look.tick().await;
+                interval.tick().await;
             }
             let _ = begin.send(());
-            let signs = mesh.remote_signs().clone();
-            detours::watch(group, mesh, shards, count, (signs, REMOTE_BOUND)).await;
+            let liveness = mesh.remote_liveness().clone();
+            detours::watch(
+                group,
+                mesh,
+                shards,
+                count,
+                (liveness, REMOTE_FAILURE_TIMEOUT),
+            )
+            .await;
         }));
-        // Clients of the other regions choose how much there is to import.
+        // Importing other regions' changes costs CPU in proportion to client activity, so it runs
+        // on the client runtime.
         clients.spawn(tasks, async move {
             begun.await?;
-            without_end(lead.run()).await
+            infallible(leader.run()).await
         });
         remote.catch_up().await;
     }
 
-    /// Starts the delivery of webhooks. Returns when the log has this node's URLs, so its first room has events.
+    /// Starts webhook delivery. Returns once this node's webhook URLs are committed, so that no
+    /// event of its first room is missed.
     pub(super) async fn start_webhooks(
         &self,
         start: &Start,
@@ -163,7 +172,7 @@ impl Region {
         );
         let poster = webhooks::Poster::new(self.sessions.clone(), &config, &start.addresses.fixed);
         if !webhooks::configure(id, &group, &config.all).await {
-            tracing::warn!("webhooks begin when all nodes have this version");
+            tracing::warn!("cannot configure webhooks; retrying");
         }
         clients.spawn(tasks, async move {
             while !webhooks::configure(id, &group, &config.all).await {
@@ -173,36 +182,48 @@ impl Region {
         });
     }
 
-    /// Starts the fence, the detours and the detection of failures.
+    /// Starts lease renewal, detour routing and failure detection.
     fn watch_nodes(&self, start: &Start, member: &Member, record: NodeRecord, tasks: &mut Tasks) {
         let Member {
             group, mesh, hub, ..
         } = member;
         let (cluster, shards) = (&start.config.cluster, &self.sessions.shards);
-        let (bound, patience) = (cluster.failure_detection, cluster.node_lost_after);
+        let (failure_timeout, lost_after) = (cluster.failure_detection, cluster.node_lost_after);
         let fence = FenceConfig {
             record,
-            bound,
-            lost_after: patience,
-            ailing: member.ailing.clone(),
+            failure_timeout,
+            lost_after,
+            local_health: member.local_health.clone(),
             open: self.open.clone(),
             metrics: start.metrics.clone(),
         };
         let lease = shards.lease().clone();
         let fence = Fence::new(fence, group.clone(), mesh.clone(), hub.clone(), lease);
-        let (signs, count) = (mesh.signs().clone(), start.metrics.links_round.clone());
+        let (liveness, count) = (
+            mesh.liveness().clone(),
+            start.metrics.links_detoured.clone(),
+        );
         let detours = detours::watch(
             group.clone(),
             mesh.clone(),
             shards.clone(),
             count,
-            (signs, bound),
+            (liveness, failure_timeout),
         );
         let takeovers = self.sessions.takeover.history.clone();
-        let detection = flotilla_control::liveness::detector::FailureConfig { bound, patience };
-        let watch =
-            detector::Watch::new(start.id, group.clone(), mesh.clone(), takeovers, detection);
-        // One task, because all three look at the signs at the same moments: an idle node wakes up for them once.
+        let detection = flotilla_control::liveness::detector::FailureConfig {
+            failure_timeout,
+            lost_after,
+        };
+        let watch = detector::DetectorTask::new(
+            start.id,
+            group.clone(),
+            mesh.clone(),
+            takeovers,
+            detection,
+        );
+        // The fence, detours and failure detector poll on the same ticks, so sharing one task saves
+        // wakeups on an idle node.
         tasks.spawn(async {
             tokio::join!(fence.run(), detours, watch.run());
             Ok(())
@@ -214,7 +235,7 @@ impl Region {
         let (id, config, sessions) = (start.id, &start.config, &self.sessions);
         let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
         if let Some(floating) = &config.floating {
-            let keeping = floating_ip::Keeping {
+            let context = floating_ip::FloatingIpContext {
                 plan: flotilla_control::floating_ip::Plan {
                     node: id,
                     boot: start.boot,
@@ -225,32 +246,32 @@ impl Region {
                 sessions: sessions.clone(),
                 lease: sessions.shards.lease().clone(),
             };
-            tasks.spawn(without_end(floating_ip::watch(keeping)));
+            tasks.spawn(infallible(floating_ip::watch(context)));
         }
-        let (moves, moving) = mpsc::channel(drain::MOVES_WAITING_MAX);
+        let (moves, move_queue) = mpsc::channel(drain::MOVE_QUEUE_MAX);
         let plan =
             flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
-        tasks.spawn(without_end(drain::watch(plan, group(), moves)));
-        tasks.spawn(without_end(drain::carry_out(id, group(), hub(), moving)));
+        tasks.spawn(infallible(drain::watch(plan, group(), moves)));
+        tasks.spawn(infallible(drain::execute(id, group(), hub(), move_queue)));
         let (per_second, after) = (config.rebalance_per_second, config.rebalance_after);
         let plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
-        tasks.spawn(without_end(rebalance::watch(plan, group(), hub())));
+        tasks.spawn(infallible(rebalance::watch(plan, group(), hub())));
         let timeout = sessions.config.resume_timeout;
         let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
-        tasks.spawn(without_end(orphans));
+        tasks.spawn(infallible(orphans));
     }
 }
 
-/// What this node writes into the log about itself.
+/// Builds this node's record for the log.
 fn record(start: &Start, shards: &Shards) -> NodeRecord {
     let Start {
         config, addresses, ..
     } = start;
     let ports = shards.handles().iter().map(|shard| {
-        let told = config
+        let advertised = config
             .relay_port
             .map(|first| first.saturating_add(shard.index as u16));
-        told.unwrap_or(shard.address.port())
+        advertised.unwrap_or(shard.address.port())
     });
     NodeRecord {
         id: start.id,
@@ -275,8 +296,8 @@ fn record(start: &Start, shards: &Shards) -> NodeRecord {
     }
 }
 
-/// A part of the node that ends only with it.
-async fn without_end(part: impl Future<Output = ()>) -> anyhow::Result<()> {
+/// Wraps a task that cannot fail, for the node's task set.
+async fn infallible(part: impl Future<Output = ()>) -> anyhow::Result<()> {
     part.await;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! How a node stops: its participants move to other nodes, it leaves the log, then its parts end.
+//! Graceful shutdown: drains participants, marks the node as stopped in the log, and ends its
+//! tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,39 +16,42 @@ use crate::inbox::Message;
 use crate::proposal;
 use crate::proposal::new_request;
 
-/// How long clients that were asked to move may take before whoever is left moves at once.
-const STRAGGLERS_MAX: Duration = Duration::from_secs(3);
-/// How long a stopping node passes on what clients send that have just moved away.
+/// Extra time for clients to resume elsewhere before the remaining participants are moved in the
+/// log.
+const DRAIN_GRACE: Duration = Duration::from_secs(3);
+/// Maximum time that a stopping node proxies the paths of moved clients.
 const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
-/// A drain is given up after so long without a leader: the other nodes are stopping as well.
-const UNLED_MAX: Duration = Duration::from_secs(2);
-/// Longest wait for sessions to take leave when the node stops.
-const LEAVE_MAX: Duration = Duration::from_secs(3);
-/// How long clients get to come back elsewhere before what they left behind here is removed.
-const REJOIN_MAX: Duration = Duration::from_millis(1500);
+/// Time without a Raft leader after which a drain is abandoned, because the other nodes are
+/// presumably stopping too.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for sessions to end at shutdown.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long clients get to reconnect elsewhere before this node declares itself lost.
+const REJOIN_GRACE: Duration = Duration::from_millis(1500);
 
 impl Node {
-    /// Stops gracefully: clients are sent elsewhere, the group's lead is handed over.
+    /// Stops gracefully: moves clients to other nodes and transfers Raft leadership.
     pub async fn stop(mut self) {
         info!(node = %self.id, "stopping");
         self.open.store(false, Ordering::Relaxed);
         self.drain().await;
         let begun = Instant::now();
-        // Whom the log has moved is let go by the session itself, as soon as it hears of it.
+        // Sessions of moved participants end by themselves when they see the move.
         while self.hub.session_count() > 0
             && drain::is_empty(&self.group.state(), self.id)
-            && begun.elapsed() < LEAVE_MAX
+            && begun.elapsed() < LEAVE_TIMEOUT
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.hub.broadcast(|| Message::Shutdown);
         let begun = Instant::now();
-        while self.hub.session_count() > 0 && begun.elapsed() < LEAVE_MAX {
+        while self.hub.session_count() > 0 && begun.elapsed() < LEAVE_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.wait_for_proxied_paths().await;
-        self.leave_nobody_behind().await;
-        // Other nodes now ask the clients of this node's TURN allocations to resume.
+        self.hand_over_remaining().await;
+        // Clients that use this node's TURN server are now asked by their homes to resume. Keep
+        // forwarding their packets meanwhile.
         self.wait_for_proxied_paths().await;
         self.group.shutdown().await;
         self.mesh.stop();
@@ -64,7 +68,7 @@ impl Node {
         info!(node = %self.id, name = self.config.cluster.name, "stopped");
     }
 
-    /// Moves everybody to other nodes at the configured rate, if there are any.
+    /// Moves all participants to other nodes at the configured rate, if other nodes exist.
     async fn drain(&self) {
         let is_empty = || drain::is_empty(&self.group.state(), self.id);
         if is_empty() || self.is_alone() {
@@ -82,33 +86,32 @@ impl Node {
             warn!(%error, "this node stops without moving its participants");
             return;
         }
-        // Clients that are there move when they are asked; others would be waited for in vain.
+        // Only connected clients react to a drain, so size the timeout by the session count.
         let moving = self.hub.session_count() as f64 / f64::from(self.config.drain_per_second);
-        let mut patience =
-            self.config.drain_notice + Duration::from_secs_f64(moving) + STRAGGLERS_MAX;
-        if self.hub.has_newcomers(RESUME_SETTLE) {
-            patience += RESUME_SETTLE;
+        let mut timeout = self.config.drain_notice + Duration::from_secs_f64(moving) + DRAIN_GRACE;
+        if self.hub.has_recent_takeovers(RESUME_SETTLE) {
+            timeout += RESUME_SETTLE;
         }
-        let patience = patience.min(self.config.drain_timeout);
-        // When this node last knew a leader with a majority: without one nobody moves.
-        let mut led = Instant::now();
+        let timeout = timeout.min(self.config.drain_timeout);
+        // Moving participants needs a Raft leader with a quorum, so track when one was last seen.
+        let mut leader_seen_at = Instant::now();
         while !is_empty() {
             if proposal::can_change(&self.group.status()) {
-                led = Instant::now();
+                leader_seen_at = Instant::now();
             }
-            if self.is_alone() || led.elapsed() > UNLED_MAX {
+            if self.is_alone() || leader_seen_at.elapsed() > LEADERLESS_TIMEOUT {
                 warn!("no other node can take participants any more");
                 return;
             }
-            if begun.elapsed() > patience {
-                warn!("not everybody moved in time");
+            if begun.elapsed() > timeout {
+                warn!("drain timed out");
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         info!(
             took_ms = begun.elapsed().as_millis(),
-            "everybody moved to other nodes"
+            "all participants moved to other nodes"
         );
     }
 
@@ -118,7 +121,7 @@ impl Node {
         !drain::has_successor(&state, self.id) && !state.regions.has_alternative()
     }
 
-    /// Clients that have just moved still send by this node, until they have restarted ICE.
+    /// Waits for proxied paths to close. Moved clients use them until their ICE restart.
     async fn wait_for_proxied_paths(&self) {
         let begun = Instant::now();
         while begun.elapsed() < PROXY_WAIT_MAX {
@@ -134,17 +137,17 @@ impl Node {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        info!("clients still use paths by this node");
+        info!("stopping while paths are still proxied");
     }
 
-    /// Whom this node still serves after a moment moves to other nodes and waits there for its client.
-    /// If there is no other node, it stays and waits for this one.
-    async fn leave_nobody_behind(&self) {
+    /// Declares this node lost after a short wait, which moves its remaining participants. If no
+    /// other node can serve them, they stay assigned to this node.
+    async fn hand_over_remaining(&self) {
         if !drain::has_successor(&self.group.state(), self.id) {
             return;
         }
         let begun = Instant::now();
-        while !drain::is_empty(&self.group.state(), self.id) && begun.elapsed() < REJOIN_MAX {
+        while !drain::is_empty(&self.group.state(), self.id) && begun.elapsed() < REJOIN_GRACE {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let lost = Command::node_lost(self.id, self.boot, LossCause::Stopped);

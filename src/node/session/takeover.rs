@@ -15,41 +15,45 @@ use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, m
 use rand::RngCore as _;
 use tracing::info;
 
-use super::{CONNECT_MAX, PendingClaim, Sessions, Task};
+use super::{PendingClaim, Sessions, Task, UPGRADE_TIMEOUT};
 use crate::clock::{wait_until, wall_clock_ms};
-use crate::inbox::{Inbox, Message, Outlet};
+use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::receipt::Pending;
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
-/// How long the log's newest state is waited for when the session is not known here: longer than an election, and not
-/// as long as the 5 s after which SDKs on native code give the answer up. Who has waited in vain joins anew.
-const READ_MAX: Duration = Duration::from_secs(3);
+/// Timeout for the linearizable read that looks up a resuming client's unknown session. It exceeds
+/// a Raft election, and is below the native SDKs' 5 s resume timeout.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a session has to end after the log has moved its participant away.
-const HAND_OVER_MAX: Duration = Duration::from_millis(500);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Sessions {
-    /// The participant whose session this client wants back, if the log has it and the client may.
+    /// Returns the participant that this client resumes, if it is in the log and the token permits
+    /// it.
     pub async fn find_elsewhere(&self, connect: &Connect) -> Option<Arc<Participant>> {
         let known = self.find_in(&self.group.state(), connect);
         if known.is_some() {
             return known;
         }
-        // It may have joined elsewhere a moment ago. Without quorum there is no saying.
-        let read = tokio::time::timeout(READ_MAX, self.group.read());
+        // The join may be too recent for the local state. Without a quorum, the lookup fails.
+        let read = tokio::time::timeout(READ_TIMEOUT, self.group.read());
         let (read, ()) = tokio::join!(read, self.remote.catch_up());
         read.ok()?.ok()?;
         self.find_in(&self.group.state(), connect)
     }
 
-    /// Holds a resume while this region may have missed that the client was in another one. After a cut,
-    /// clients can be back before the feeds are. They must not get the session that they left behind.
+    /// Delays a resume while this region may have missed the client's move to another region. After
+    /// a partition, a client can reconnect before replication catches up, and must not resume a
+    /// stale session.
     pub async fn await_other_regions(&self, connect: &Connect) {
         let state = self.group.state();
         let was_lost = state.is_own_region_lost();
-        // A client whose node is gone has no media, so its takeover does not wait on an island.
-        let has_no_node = participant_of(&state, connect).is_some_and(|(_, me)| self.is_gone(me));
-        let may_be_behind = was_lost || self.remote.is_alone(&state) && !has_no_node;
+        // A client whose node is gone has no media, so its takeover proceeds even in an isolated
+        // region.
+        let has_no_node =
+            participant_of(&state, connect).is_some_and(|(_, me)| self.has_lost_its_home(me));
+        let may_be_behind = was_lost || self.remote.is_isolated(&state) && !has_no_node;
         if !may_be_behind {
             return;
         }
@@ -59,16 +63,16 @@ impl Sessions {
             && !state.nodes.contains_key(&me.home)
         {
             let has_ended = || self.hub.find(room, &me.identity, Some(&me.sid)).is_none();
-            wait_until(HAND_OVER_MAX, has_ended).await;
+            wait_until(HANDOVER_TIMEOUT, has_ended).await;
         }
     }
 
-    fn is_gone(&self, participant: &Participant) -> bool {
+    fn has_lost_its_home(&self, participant: &Participant) -> bool {
         participant.presence.awaits_client || self.hub.mesh().is_unreachable(participant.home)
     }
 
-    /// The sid that a join takes over, because the node of the identity's session is gone. The hub then
-    /// has the new session under that sid.
+    /// Registers the new session under the participant's existing sid, if that participant has lost
+    /// its home node. Returns the reused sid.
     pub(super) fn register_rejoin(
         &self,
         connect: &Connect,
@@ -76,7 +80,7 @@ impl Sessions {
     ) -> Option<ParticipantSid> {
         let state = self.group.state();
         let (room, former) = participant_of(&state, connect)?;
-        let is_taken = self.is_gone(former)
+        let is_taken = self.has_lost_its_home(former)
             && may_rejoin(&connect.claims, former)
             && self
                 .hub
@@ -94,14 +98,14 @@ impl Sessions {
             .then(|| participant.clone())
     }
 
-    /// Takes a participant's session over from another node. Returns where the client's socket goes;
-    /// `None` if a session of it has appeared here meanwhile.
+    /// Takes over a session from another node. Returns its inbox, or `None` if the participant
+    /// already has a local session.
     pub fn adopt(
         self: &Arc<Self>,
         connect: Connect,
         participant: Arc<Participant>,
     ) -> Option<Inbox> {
-        let (inbox, outlet) = Inbox::new();
+        let (inbox, receiver) = Inbox::new();
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);
         let single = participant.client.single_peer_connection;
@@ -130,13 +134,13 @@ impl Sessions {
         let mut task = self.task(session, single, inbox.clone());
         task.key = restored.unwrap_or(task.key);
         task.former = (former, former_epoch);
-        task.connect_by = Some(now + CONNECT_MAX);
-        task.spawn(outlet);
+        task.upgrade_deadline = Some(now + UPGRADE_TIMEOUT);
+        task.spawn(receiver);
         Some(inbox)
     }
 }
 
-/// The participant that has a token's identity in the token's room.
+/// Looks up the participant by the room and identity in the client's token.
 fn participant_of<'a>(
     state: &'a State,
     connect: &Connect,
@@ -160,7 +164,7 @@ impl Task {
         }
     }
 
-    /// Starts to claim the session from the other nodes.
+    /// Starts the takeover claim, which collects the session's state from the other nodes.
     pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> PendingClaim {
         self.adopted = Some(epoch);
         self.attach().await;
@@ -175,7 +179,7 @@ impl Task {
     }
 
     /// Records the first media packet after a takeover, in either direction.
-    pub(super) fn note_first_packet(&mut self, event: &media::Event) {
+    pub(super) fn record_first_packet(&mut self, event: &media::Event) {
         use media::Event::{SubscriptionStarted, TrackStarted};
         if matches!(event, TrackStarted { .. } | SubscriptionStarted { .. })
             && let Some(epoch) = self.adopted.take()
@@ -206,28 +210,28 @@ impl Task {
     }
 
     /// If the participant has a new home, closes its connections and proxies their paths.
-    pub(super) async fn start_proxy(&mut self, outlet: &mut Outlet) {
+    pub(super) async fn start_proxy(&mut self, receiver: &mut InboxReceiver) {
         let Some(epoch) = self.session.last_epoch().filter(|_| self.attached) else {
             return;
         };
         let (session, takeover) = (self.session_ref(epoch), self.node.takeover.clone());
         if let Some(new_home) = takeover.new_home(&session) {
             let snapshots = proxy::start(&session, new_home).await;
-            self.flush_reliable(outlet);
+            self.flush_reliable(receiver);
             takeover.offer_proxy(&session, new_home, &snapshots);
         }
     }
 
     /// Distributes the client's last reliable messages, which the engine has already acknowledged.
-    fn flush_reliable(&mut self, outlet: &mut Outlet) {
-        while let Some(message) = outlet.try_receive() {
+    fn flush_reliable(&mut self, receiver: &mut InboxReceiver) {
+        while let Some(message) = receiver.try_receive() {
             if let Message::Sent {
                 channel: Channel::Reliable,
                 payload,
                 ..
             } = message
             {
-                self.session.take_last_data(&payload);
+                self.session.forward_acknowledged_data(&payload);
             }
         }
         while let Some(output) = self.session.poll() {

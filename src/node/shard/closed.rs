@@ -10,32 +10,32 @@ use crate::telemetry::Metrics;
 /// Why a connection has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Closed {
-    /// The client has closed or reset it.
+    /// The client closed or reset the connection.
     ByClient,
-    /// The client has not said in time what it wants, or has fallen silent.
+    /// The handshake or idle timeout expired.
     Silent,
     /// The client neither reads nor acknowledges.
     NotReading,
-    /// The port does not speak this protocol.
+    /// The client uses a protocol that the port does not serve.
     UnknownProtocol,
     /// A frame is longer than a datagram.
     FrameTooLong,
-    /// It belongs to no peer connection of this node.
+    /// The connection belongs to no peer of this node.
     UnknownPeer,
-    /// Its TURN allocation was deleted or not refreshed.
+    /// The TURN allocation was deleted or expired.
     AllocationEnded,
-    /// The handshake has failed, or a record is damaged.
+    /// The TLS handshake failed, or a record is invalid.
     Tls,
-    /// No certificate has the name that the client asks for.
+    /// No certificate matches the requested server name (SNI).
     UnknownName,
-    /// A trusted proxy has sent no valid header.
+    /// A trusted proxy sent no valid PROXY protocol header.
     ProxyHeader,
-    /// The limits of the port have ended it, and have counted that.
+    /// The port's connection limiter closed the connection, and has already updated the metrics.
     ByLimit,
 }
 
 impl Closed {
-    /// Counts it, if the node has ended the connection.
+    /// Increments the metric for connections that this node closed.
     pub fn count(self, metrics: &Metrics) {
         let reason = match self {
             Self::ByClient | Self::ByLimit => return,

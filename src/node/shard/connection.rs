@@ -1,7 +1,7 @@
-//! One client's ICE-TCP connection or TURN allocation, from its first datagram on.
+//! One client's ICE-TCP connection or TURN allocation.
 //!
-//! [`crate::api::listeners`] accepts it and hands it to the shard's thread, which then reads and writes it
-//! without ever waiting. What the socket does not take waits in an [`Outbox`].
+//! [`crate::api::listeners`] accepts it and transfers it to a shard thread, which uses non-blocking
+//! I/O. Data that the socket cannot accept is queued in an [`Outbox`].
 
 use std::io::{self, ErrorKind, Read as _, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -21,44 +21,45 @@ use super::closed::Closed;
 use super::paths::ShardAddress;
 use super::turn::{TurnClient, TurnStep};
 
-/// Silence after which an ICE-TCP connection closes. libwebrtc checks a spare path every 25 s.
-const SILENCE_MAX: Duration = Duration::from_secs(40);
-/// How long an ICE-TCP connection stays open before its first valid check, and after its peer has given
-/// it up. Longer than a path is lent.
-const UNOWNED_MAX: Duration = Duration::from_secs(20);
-/// How long the kernel waits for a client to acknowledge or to read anything.
-const STUCK_MAX: Duration = Duration::from_secs(15);
-/// Bytes that may wait unsent in the kernel, where they cannot be dropped.
+/// Idle timeout of an ICE-TCP connection. It exceeds the 25 s between libwebrtc's connectivity
+/// checks on a backup path.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
+/// Timeout for an ICE-TCP connection that no peer uses: before its first valid connectivity check,
+/// or after its release. It exceeds the time for which a takeover proxies a path.
+const UNOWNED_TIMEOUT: Duration = Duration::from_secs(20);
+/// `TCP_USER_TIMEOUT`: how long the kernel waits for a client to acknowledge or read data.
+const USER_TIMEOUT: Duration = Duration::from_secs(15);
+/// `TCP_NOTSENT_LOWAT`: limits unsent bytes in the kernel, where stale packets cannot be dropped.
 const UNSENT_BYTES_MAX: u32 = 8 * 1024;
 
-/// Takes a client's datagram: its path, the other node that it is for, and its bytes.
+/// Callback for a client's datagram: its path, its destination node if not local, and its bytes.
 pub(super) type Receive<'a> = dyn FnMut(Path, Option<NodeId>, &mut [u8]) + 'a;
 
-/// What a connection speaks.
+/// The protocol of a connection.
 pub enum Protocol {
     /// ICE over TCP, on this path.
     Ice(Path),
-    /// TURN.
+    /// TURN, with the client's allocation state.
     Turn(Box<TurnClient>),
 }
 
-/// What a connection runs over.
+/// The transport underneath a connection.
 pub enum Transport {
-    /// A socket of its own.
+    /// A dedicated TCP socket.
     Tcp {
         /// The socket.
         socket: TcpStream,
-        /// TLS on it, after the handshake.
+        /// TLS state after the handshake, if the connection uses TLS.
         tls: Option<Box<ServerConnection>>,
-        /// Holds its place among the node's connections.
+        /// Holds the connection's permit from the node's connection limiter.
         activity: Arc<Activity>,
     },
     /// The node's TURN port, and the client's address.
     Udp(Arc<UdpSocket>, SocketAddr),
 }
 
-/// Whether an ICE-TCP connection is one of a peer's few paths. It cannot become one twice, so a client
-/// cannot keep many connections open by checking them in turn.
+/// Whether a peer uses an ICE-TCP connection as a path. A released connection is never owned again,
+/// so a client cannot keep many open by sending ICE checks on each in turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ownership {
     Unchecked { until: Instant },
@@ -67,19 +68,19 @@ enum Ownership {
 }
 
 impl Ownership {
-    /// `None`: the connection is to close.
+    /// Returns the next state, or `None` if the connection must close.
     fn next(self, now: Instant, has_peer: bool) -> Option<Self> {
         match self {
             Self::Unchecked { .. } | Self::Owned if has_peer => Some(Self::Owned),
             Self::Owned => Some(Self::Released {
-                until: now + UNOWNED_MAX,
+                until: now + UNOWNED_TIMEOUT,
             }),
             Self::Unchecked { until } | Self::Released { until } => (now < until).then_some(self),
         }
     }
 }
 
-/// See the module's documentation.
+/// A client's ICE-TCP connection or TURN allocation, owned by a shard.
 pub struct Connection {
     pub(super) id: ConnectionId,
     pub(super) outbox: Outbox,
@@ -87,16 +88,16 @@ pub struct Connection {
     protocol: Protocol,
     /// Received bytes that have not been handled: the start of a frame.
     unread: Vec<u8>,
-    heard_at: Instant,
+    last_active: Instant,
     ownership: Ownership,
-    /// The client has sent its last byte. No further event will tell that.
+    /// The client closed its write half. Polling is edge-triggered and will not report this again.
     pub(super) is_ending: bool,
-    /// It is in the shard's list of connections to read.
+    /// Whether the connection is in the shard's list of readable connections.
     pub(super) is_listed: bool,
 }
 
 impl Connection {
-    /// A connection whose first bytes or datagram have been received already.
+    /// Creates a connection. `unread` holds the bytes or datagram already received.
     #[must_use]
     pub fn new(
         id: ConnectionId,
@@ -105,9 +106,10 @@ impl Connection {
         unread: Vec<u8>,
     ) -> Box<Self> {
         if let Transport::Tcp { socket, .. } = &transport {
-            // Without these, old video waits longer and a dead client is found later.
+            // Ignore errors: without these socket options, stale video only queues longer and a
+            // dead client is detected later.
             let _ = SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-            let _ = SockRef::from(socket).set_tcp_user_timeout(Some(STUCK_MAX));
+            let _ = SockRef::from(socket).set_tcp_user_timeout(Some(USER_TIMEOUT));
         }
         Box::new(Self {
             id,
@@ -115,9 +117,9 @@ impl Connection {
             transport,
             protocol,
             unread,
-            heard_at: Instant::now(),
+            last_active: Instant::now(),
             ownership: Ownership::Unchecked {
-                until: Instant::now() + UNOWNED_MAX,
+                until: Instant::now() + UNOWNED_TIMEOUT,
             },
             is_ending: false,
             is_listed: false,
@@ -140,7 +142,7 @@ impl Connection {
 
     pub(super) fn check_time(&mut self, now: Instant, engine: &Engine) -> Result<(), Closed> {
         match &self.protocol {
-            Protocol::Ice(_) if self.heard_at + SILENCE_MAX <= now => Err(Closed::Silent),
+            Protocol::Ice(_) if self.last_active + IDLE_TIMEOUT <= now => Err(Closed::Silent),
             Protocol::Ice(path) => {
                 let next = self.ownership.next(now, engine.peer_at(*path).is_some());
                 self.ownership = next.ok_or(Closed::UnknownPeer)?;
@@ -151,7 +153,7 @@ impl Connection {
         }
     }
 
-    /// Reads the socket once. Returns whether it may have more.
+    /// Reads the socket once. Returns whether more data may be available.
     pub(super) fn fill(&mut self, buffer: &mut [u8]) -> Result<bool, Closed> {
         let Transport::Tcp { socket, tls, .. } = &mut self.transport else {
             return Ok(false);
@@ -199,7 +201,7 @@ impl Connection {
         bytes: &mut [u8],
         receive: &mut Receive<'_>,
     ) -> Result<(), Closed> {
-        self.heard_at = now;
+        self.last_active = now;
         let step = match &mut self.protocol {
             // RFC 4571 §2 allows empty frames.
             Protocol::Ice(_) if bytes.is_empty() => TurnStep::Discard,
@@ -217,7 +219,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Queues a datagram. On UDP, [`Self::flush`] has to follow each one.
+    /// Queues a datagram. On UDP, the caller must call [`Self::flush`] after every datagram.
     pub(super) fn push(&mut self, now: Instant, to: Path, datagram: &[u8], is_video: bool) {
         let video = VideoPart::of(datagram).filter(|_| is_video);
         self.outbox
@@ -229,7 +231,7 @@ impl Connection {
             });
     }
 
-    /// Writes as much as the socket takes.
+    /// Writes queued data until the socket would block.
     pub(super) fn flush(&mut self) -> Result<(), Closed> {
         match self.write() {
             Err(error) if error.kind() == ErrorKind::WouldBlock => self.outbox.block(),
@@ -288,7 +290,8 @@ fn decrypt(
     }
 }
 
-/// Writes that the kernel does not append to the write before. It would do so beyond [`UNSENT_BYTES_MAX`].
+/// A writer that sets `MSG_EOR`. Otherwise the kernel appends to the previous segment, even beyond
+/// [`UNSENT_BYTES_MAX`].
 struct Unmerged<'a>(&'a TcpStream);
 
 impl Write for Unmerged<'_> {
@@ -306,14 +309,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_without_a_peer_ends_and_cannot_come_back() {
+    fn unchecked_or_released_ice_tcp_connection_expires() {
         let start = Instant::now();
-        let until = start + UNOWNED_MAX;
+        let until = start + UNOWNED_TIMEOUT;
         let unchecked = Ownership::Unchecked { until };
         assert_eq!(unchecked.next(until, false), None);
         assert_eq!(unchecked.next(start, true), Some(Ownership::Owned));
         assert_eq!(Ownership::Owned.next(until, true), Some(Ownership::Owned));
-        let released = Ownership::Owned.next(start, false).expect("may be lent");
+        let released = Ownership::Owned
+            .next(start, false)
+            .expect("may still be proxied");
         assert_eq!(released.next(start, true), Some(released));
         assert_eq!(released.next(until, true), None);
     }

@@ -1,7 +1,7 @@
-//! The connections of one shard: which can be read or written, and which have ended.
+//! Readiness polling and timeouts for a shard's ICE-TCP and TURN connections.
 //!
-//! One poll watches all their sockets, and the shard's wait watches that poll. A shard without
-//! connections makes no system call for them.
+//! One `mio::Poll` watches all their sockets, and the shard's event loop watches its descriptor. A
+//! shard without connections makes no system call for them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,11 +23,11 @@ use super::connection::{Connection, Receive};
 use super::paths::ShardAddress;
 use crate::telemetry::Metrics;
 
-/// How often queues and lifetimes are checked.
+/// Interval for checking the connections' send queues and timeouts.
 const TICK: Duration = Duration::from_millis(100);
-/// Bytes read from one connection before the others have their turn.
+/// Maximum bytes per read from one connection, for fairness.
 const READ_BYTES: usize = 16 * 1024;
-/// Reads before the UDP socket has its turn.
+/// Maximum number of reads between polls of the UDP socket.
 const READS_MAX: usize = 64;
 
 pub(super) struct Connections {
@@ -37,9 +37,9 @@ pub(super) struct Connections {
     events: Events,
     /// Connections that may have something to read.
     listed: VecDeque<ConnectionId>,
-    /// What the TURN port has received for connections here.
+    /// Datagrams that the TURN port received for this shard's connections.
     datagrams: mpsc::Receiver<(ConnectionId, Vec<u8>)>,
-    /// Sockets and that port take turns.
+    /// Alternates reads between the TCP sockets and the TURN datagram queue.
     prefers_datagram: bool,
     buffer: Box<[u8]>,
     tick_at: Option<Instant>,
@@ -66,7 +66,8 @@ impl Connections {
         })
     }
 
-    /// Readable when [`Self::poll`] has something to do. `None` without connections, which makes each wait cheaper.
+    /// Returns a file descriptor that is readable when [`Self::poll`] has events. Returns `None` if
+    /// there are no connections, so that the event loop need not watch it.
     pub(super) fn descriptor(&self) -> Option<RawFd> {
         (!self.all.is_empty()).then(|| self.poll.as_raw_fd())
     }
@@ -88,7 +89,7 @@ impl Connections {
         self.close_if_failed(id, registered.map_err(Closed::from));
     }
 
-    /// After a panic their state may be half changed.
+    /// Closes all connections, whose state may be inconsistent after a panic.
     pub(super) fn close_all(&mut self) {
         self.all.clear();
     }
@@ -100,9 +101,9 @@ impl Connections {
         }
     }
 
-    /// Lists the sockets that can be read, and writes to those that have room again.
+    /// Collects the readable sockets and flushes the sockets that became writable.
     pub(super) fn poll(&mut self) {
-        // An interrupted call has no events, and the next wait ends at once.
+        // Ignore an interrupted poll: its events stay pending and wake the event loop again.
         let _ = self.poll.poll(&mut self.events, Some(Duration::ZERO));
         for event in &self.events {
             let id = ConnectionId(event.token().0 as u32);
@@ -110,7 +111,7 @@ impl Connections {
                 continue;
             };
             let has_room = event.is_writable() && connection.outbox.is_blocked();
-            // The next read tells why a write has failed.
+            // After a failed write, schedule a read, which reports the reason for closing.
             let has_failed = has_room && connection.flush().is_err() || event.is_error();
             connection.is_ending |= event.is_read_closed() || has_failed;
             if (event.is_readable() || connection.is_ending) && !connection.is_listed {
@@ -120,7 +121,7 @@ impl Connections {
         }
     }
 
-    /// How often to call [`Self::read_next`] in this turn.
+    /// Returns how many times to call [`Self::read_next`] in this iteration.
     pub(super) fn readable(&self) -> usize {
         if self.all.is_empty() {
             return 0;
@@ -148,7 +149,8 @@ impl Connections {
         }
     }
 
-    /// As [`flotilla_net::udp::Socket::send_while`]. Neighbours in the queue with one path leave in one write.
+    /// Like [`flotilla_net::udp::Socket::send_while`]. Consecutive datagrams for one TCP path share
+    /// a write.
     pub(super) fn send_while(
         &mut self,
         now: Instant,
@@ -191,7 +193,7 @@ impl Connections {
         (self.readable() > 0).then_some(now).or(self.tick_at)
     }
 
-    /// Drops old packets, tells the engine of congestion, and closes connections whose time is over.
+    /// Drops stale packets, reports congestion to the engine, and closes expired connections.
     pub(super) fn handle_timeout(&mut self, now: Instant, engine: &mut Engine) {
         if self.tick_at.is_none_or(|at| now < at) {
             return;

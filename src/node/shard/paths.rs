@@ -1,6 +1,7 @@
-//! What nodes ask each other about paths: their media addresses for TURN, and the paths in use for operators.
+//! RPCs for other nodes' media addresses (used by TURN) and client paths (used by the admin API).
 //!
-//! Neither is in the log. Addresses hold for one start of a node, and a path can change with every check.
+//! Neither is in the log. Addresses are valid for one boot, and a path can change with every ICE
+//! check.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use flotilla_config::TurnConfig;
 use flotilla_model::State;
 use flotilla_model::cluster::Node;
 use flotilla_model::id::NodeId;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Group, Lane, PeerChannel};
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -24,26 +25,27 @@ use crate::mesh::proto::paths_server::Paths;
 use crate::mesh::proto::{AddressesReply, AddressesRequest, InUseReply, InUseRequest, PathInUse};
 use crate::shard::ShardHandle;
 
-/// How long another node has to answer, and how often the list of nodes is looked at.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// RPC timeout, also used as the interval for polling the node table.
+const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A node, and the number of one of its shards.
+/// A node id and a shard index on that node.
 pub type ShardAddress = (NodeId, usize);
 
 /// The shard behind each address and port that TURN clients may reach.
 pub type MediaAddresses = BTreeMap<(IpAddr, u16), ShardAddress>;
 
-/// Asks and answers. Cheap to clone.
+/// Client and server of the `Paths` gRPC service. Cheap to clone.
 #[derive(Clone)]
 pub struct PathService {
     node: NodeId,
     mesh: Mesh,
-    /// Set when the shards run, which is after the cluster port opens.
+    /// This node's media addresses and shard handles. Unset until the shards start, which is after
+    /// the cluster port opens.
     media: Arc<OnceLock<(AddressesReply, Vec<ShardHandle>)>>,
 }
 
 impl PathService {
-    /// For a node whose shards do not run yet.
+    /// Creates the service, which is unavailable until [`Self::start`].
     #[must_use]
     pub fn new(node: NodeId, mesh: Mesh) -> Self {
         Self {
@@ -53,7 +55,7 @@ impl PathService {
         }
     }
 
-    /// The shards run, and clients reach them at these addresses.
+    /// Publishes the running shards and the IP addresses at which clients reach them.
     pub fn start(&self, ips: &[IpAddr], shards: &[ShardHandle]) {
         let ips = ips.iter().map(ToString::to_string).collect();
         let ports = shards
@@ -81,28 +83,32 @@ impl PathService {
             .map(PathsClient::new)
     }
 
-    /// The paths of participants, given by their nodes. Nodes that do not answer are left out.
+    /// Queries each home node for its participants' paths. Skips nodes that do not respond.
     pub async fn paths_of(
         &self,
         state: &State,
         sids: BTreeMap<NodeId, Vec<String>>,
     ) -> Vec<PathInUse> {
-        let asked = sids.into_iter().map(async |(home, sids)| {
+        let requests = sids.into_iter().map(async |(home, sids)| {
             let request = Request::new(InUseRequest { sids });
             if home == self.node {
                 return self.in_use(request).await.ok();
             }
-            timeout(PATIENCE, self.client(state.node(home)?)?.in_use(request))
+            timeout(RPC_TIMEOUT, self.client(state.node(home)?)?.in_use(request))
                 .await
                 .ok()?
                 .ok()
         });
-        let replies = join_all(asked).await.into_iter().flatten();
+        let replies = join_all(requests).await.into_iter().flatten();
         replies.flat_map(|reply| reply.into_inner().paths).collect()
     }
 
     async fn addresses_of(&self, node: Arc<Node>) -> Option<(Arc<Node>, AddressesReply)> {
-        let reply = timeout(PATIENCE, self.client(&node)?.addresses(AddressesRequest {})).await;
+        let reply = timeout(
+            RPC_TIMEOUT,
+            self.client(&node)?.addresses(AddressesRequest {}),
+        )
+        .await;
         Some((node, reply.ok()?.ok()?.into_inner()))
     }
 
@@ -115,18 +121,19 @@ impl PathService {
     ) -> anyhow::Result<()> {
         let (own, shards) = self.media()?;
         let mut known: BTreeMap<NodeId, (Arc<Node>, AddressesReply)> = BTreeMap::new();
-        let mut look = beat(PATIENCE);
+        let mut ticker = aligned_interval(RPC_TIMEOUT);
         loop {
             let state = group.state();
             known.retain(|id, _| state.node(*id).is_some());
             let mut all = MediaAddresses::new();
-            // This node comes last and wins: every node has its own loopback address.
+            // Insert this node last, so that an address shared by all nodes, such as loopback, maps
+            // to it.
             for (id, reply) in known
                 .iter()
                 .map(|(id, (_, reply))| (*id, reply))
                 .chain([(self.node, own)])
             {
-                let moving = state
+                let floating = state
                     .node(id)
                     .into_iter()
                     .flat_map(|node| node.floating_ips.iter().copied());
@@ -134,27 +141,27 @@ impl PathService {
                     .ips
                     .iter()
                     .filter_map(|ip| ip.parse().ok())
-                    .chain(moving);
+                    .chain(floating);
                 for ip in ips.filter(|ip| config.permits(*ip)) {
                     let ports = reply.ports.iter().zip(0..shards.len());
                     all.extend(ports.map(|(port, shard)| ((ip, *port as u16), (id, shard))));
                 }
             }
             addresses.send_replace(all);
-            let mut asked = Vec::new();
+            let mut requests = Vec::new();
             for node in state.all_nodes().filter(|node| node.id != self.node) {
                 if known
                     .get(&node.id)
-                    .is_none_or(|(asked, _)| asked.boot != node.boot)
+                    .is_none_or(|(cached, _)| cached.boot != node.boot)
                 {
-                    asked.push(self.addresses_of(node.clone()));
+                    requests.push(self.addresses_of(node.clone()));
                 }
             }
-            let news: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-            if news.is_empty() {
-                look.tick().await;
+            let replies: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+            if replies.is_empty() {
+                ticker.tick().await;
             }
-            known.extend(news.into_iter().map(|one| (one.0.id, one)));
+            known.extend(replies.into_iter().map(|one| (one.0.id, one)));
         }
     }
 }

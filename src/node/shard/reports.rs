@@ -1,7 +1,8 @@
-//! Receiver reports wait in a socket of their own, and the shard reads them in batches.
+//! Diverts RTCP receiver reports to a separate socket, which the shard reads in batches.
 //!
-//! Each viewer sends several a second, and waking up for one costs far more than reading it. The kernel
-//! sends most requests for repairs to the main socket. One that comes here ends all waiting for a while.
+//! Each subscriber sends several reports per second, and a wakeup costs far more than a read. Most
+//! NACKs and keyframe requests reach the main socket. If one arrives on the report socket, batching
+//! is suspended temporarily.
 
 use std::io;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,39 +10,44 @@ use std::time::{Duration, Instant, SystemTime};
 use flotilla_media::path::{Path, PathKind};
 use flotilla_net::udp::Socket;
 
-/// The pause between reads while few reports come. A shard that forwards media reads with each of its engine's ticks.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// After this time any wake-up reads. An engine with tracks ticks every 50 ms, so a report waits for 125 ms at most.
+/// Maximum interval between reads of RTCP receiver reports. A shard that forwards media also reads
+/// them on each engine tick.
+const INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// Time since the last read after which any wakeup reads RTCP receiver reports. The next engine
+/// tick is at most 50 ms later, so a report waits at most 125 ms.
 const OVERDUE: Duration = Duration::from_millis(75);
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Reports in one read that halve the pause. The kernel's default buffer holds some hundreds.
-const MANY: usize = 64;
-/// Reports in one read below which the pause doubles.
-const FEW: usize = 16;
-/// For how long no report waits, after something urgent has waited.
-const HASTE: Duration = Duration::from_secs(60);
-/// A report that seems to have waited longer was stamped before the wall clock was set.
+const INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// Number of receiver reports in one read at which the read interval halves. The kernel's default
+/// socket buffer holds a few hundred.
+const BATCH_LARGE: usize = 64;
+/// Number of receiver reports in one read below which the read interval doubles.
+const BATCH_SMALL: usize = 16;
+/// How long RTCP batching stays suspended after it delayed a NACK or keyframe request.
+const URGENT_PERIOD: Duration = Duration::from_secs(60);
+/// Maximum plausible queuing delay. A longer one means that the wall clock was stepped.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The socket, and when it is read.
+/// The receiver report socket and its read schedule.
 pub(super) struct Reports {
     pub(super) socket: Socket,
-    pub(super) pace: Pace,
+    pub(super) schedule: ReadSchedule,
 }
 
 impl Reports {
-    /// `None` where the system cannot sort datagrams: reports then arrive at the main socket.
+    /// Opens the report socket. Returns `None` if the OS cannot steer datagrams, which leaves
+    /// reports on the main socket.
     pub(super) fn open(main: &Socket) -> Option<Self> {
         let socket = main.divert_reports().inspect_err(|error| {
-            tracing::info!(%error, "receiver reports have no socket of their own");
+            tracing::info!(%error, "cannot open a separate socket for receiver reports");
         });
         Some(Self {
             socket: socket.ok()?,
-            pace: Pace::new(Instant::now()),
+            schedule: ReadSchedule::new(Instant::now()),
         })
     }
 
-    /// Hands over a batch, each with its time of arrival, until `handle` has enough (`false`). Returns how many.
+    /// Passes each queued report and its arrival time to `handle` until it returns false. Returns
+    /// the number read.
     pub(super) fn read(
         &mut self,
         now: Instant,
@@ -55,55 +61,61 @@ impl Reports {
             let arrived = waited.and_then(|waited| begun.checked_sub(waited));
             handle(Path::new(from, kind), arrived.unwrap_or(now), bytes)
         })?;
-        self.pace.note_read(now, count);
+        self.schedule.record_read(now, count);
         Ok(count)
     }
 }
 
-/// When reports are read.
-pub(super) struct Pace {
+/// The adaptive schedule for reading receiver reports.
+pub(super) struct ReadSchedule {
     read_at: Instant,
-    pause: Duration,
-    haste_until: Instant,
+    interval: Duration,
+    urgent_until: Instant,
 }
 
-impl Pace {
+impl ReadSchedule {
     fn new(now: Instant) -> Self {
         Self {
             read_at: now,
-            pause: PAUSE_MAX,
-            haste_until: now,
+            interval: INTERVAL_MAX,
+            urgent_until: now,
         }
     }
 
-    /// Whether each report is to wake the shard.
-    pub(super) fn is_in_haste(&self, now: Instant) -> bool {
-        now < self.haste_until
+    /// Returns whether batching is suspended, so that each report wakes the shard.
+    pub(super) fn is_urgent(&self, now: Instant) -> bool {
+        now < self.urgent_until
     }
 
-    /// Whether a shard that is awake reads now. With a timer, that is from half of the pause on, to spare the timer.
+    /// Returns whether an already awake shard should read receiver reports now. If a read timer is
+    /// set, it reads up to half an interval early to save the timer's wakeup.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         let has_timer = self.deadline().is_some();
-        now >= self.read_at + if has_timer { self.pause / 2 } else { OVERDUE }
+        now >= self.read_at
+            + if has_timer {
+                self.interval / 2
+            } else {
+                OVERDUE
+            }
     }
 
-    /// When the shard has to wake up for a read; `None`: it reads when it next wakes up.
+    /// Returns when the shard must wake for a read, or `None` if its regular wakeups suffice.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        (self.pause < PAUSE_MAX).then(|| self.read_at + self.pause)
+        (self.interval < INTERVAL_MAX).then(|| self.read_at + self.interval)
     }
 
-    fn note_read(&mut self, now: Instant, count: usize) {
+    fn record_read(&mut self, now: Instant, count: usize) {
         self.read_at = now;
-        if count >= MANY {
-            self.pause = (self.pause / 2).max(PAUSE_MIN);
-        } else if count < FEW {
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+        if count >= BATCH_LARGE {
+            self.interval = (self.interval / 2).max(INTERVAL_MIN);
+        } else if count < BATCH_SMALL {
+            self.interval = (self.interval * 2).min(INTERVAL_MAX);
         }
     }
 
-    /// Something has waited that should not have.
-    pub(super) fn hasten(&mut self, now: Instant) {
-        self.haste_until = now + HASTE;
+    /// Suspends RTCP batching because it delayed a NACK or keyframe request.
+    pub(super) fn mark_urgent(&mut self, now: Instant) {
+        self.urgent_until = now + URGENT_PERIOD;
     }
 }
 
@@ -112,53 +124,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_stay_small_at_any_rate_and_a_calm_socket_sets_no_timer() {
+    fn rtcp_read_interval_adapts_to_the_report_rate() {
         let mut now = Instant::now();
-        let mut pace = Pace::new(now);
+        let mut schedule = ReadSchedule::new(now);
         for per_second in [100, 5_000, 50_000, 100] {
             let mut count = 0;
             for _ in 0..10 {
-                let next = pace.deadline().unwrap_or(now + OVERDUE);
+                let next = schedule.deadline().unwrap_or(now + OVERDUE);
                 count = ((next - now) * per_second).as_secs() as usize;
                 now = next;
-                assert!(pace.is_due(now));
-                pace.note_read(now, count);
-                assert!(!pace.is_due(now));
+                assert!(schedule.is_due(now));
+                schedule.record_read(now, count);
+                assert!(!schedule.is_due(now));
             }
-            assert!(count < MANY, "{count} at {per_second} a second");
-            assert_eq!(pace.deadline().is_none(), per_second == 100);
+            assert!(count < BATCH_LARGE, "{count} at {per_second} a second");
+            assert_eq!(schedule.deadline().is_none(), per_second == 100);
         }
     }
 
     #[test]
-    fn a_request_behind_a_report_ends_the_waiting_for_a_while() {
+    fn urgent_rtcp_feedback_suspends_batching_temporarily() {
         let now = Instant::now();
-        let mut pace = Pace::new(now);
-        assert!(!pace.is_in_haste(now));
-        pace.hasten(now);
-        pace.note_read(now + HASTE / 2, 1);
-        assert!(pace.is_in_haste(now + HASTE / 2));
-        assert!(!pace.is_in_haste(now + HASTE));
+        let mut schedule = ReadSchedule::new(now);
+        assert!(!schedule.is_urgent(now));
+        schedule.mark_urgent(now);
+        schedule.record_read(now + URGENT_PERIOD / 2, 1);
+        assert!(schedule.is_urgent(now + URGENT_PERIOD / 2));
+        assert!(!schedule.is_urgent(now + URGENT_PERIOD));
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_report_that_has_waited_keeps_its_time_of_arrival() {
+    fn queued_receiver_report_keeps_its_arrival_time() {
         let (main, _) = Socket::bind(([127, 0, 0, 1], 0).into()).expect("a socket");
         let mut reports = Reports::open(&main).expect("a second one");
         let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
-        // The kernel begins to stamp a moment after the first socket has asked for it.
+        // Retry, because the kernel enables timestamping asynchronously.
         let is_stamped = (0..100).any(|_| {
             let to = main.local_address().expect("bound");
             let report = [&[0x80, 201, 0, 1][..], &[0; 4 + 20]].concat();
             client.send_to(&report, to).expect("sent");
-            std::thread::sleep(PAUSE_MAX);
+            std::thread::sleep(INTERVAL_MAX);
             let (now, mut waited) = (Instant::now(), Duration::ZERO);
             let read = reports.read(now, |_, arrived, _| {
                 waited = now.saturating_duration_since(arrived);
                 true
             });
-            read.expect("reads") == 1 && waited > PAUSE_MAX / 2
+            read.expect("reads") == 1 && waited > INTERVAL_MAX / 2
         });
         assert!(is_stamped);
     }

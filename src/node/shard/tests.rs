@@ -1,12 +1,12 @@
-//! A shard's thread on a real socket.
+//! Tests of the shard thread and of fencing.
 
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::BootId;
 
-use super::fenced::{LATE_MAX, WAKING};
+use super::fenced::{LEASE_GRACE, RECOVERY_PERIOD};
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
     let metrics = Metrics::new(NodeId(1)).expect("metrics");
@@ -20,27 +20,27 @@ fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
 }
 
 #[tokio::test]
-async fn after_a_panic_every_session_hears_of_it_and_a_new_engine_answers() {
+async fn engine_panic_notifies_sessions_and_restarts_the_engine() {
     let (shards, mut events, metrics) = start();
     let shard = &shards.handles()[0];
-    let mut outlets = Vec::new();
+    let mut receivers = Vec::new();
     for key in [1, 2] {
-        let (inbox, outlet) = Inbox::new();
+        let (inbox, receiver) = Inbox::new();
         shard
-            .send(Order::Attach(SessionKey(key), "PA_1".into(), inbox))
+            .send(ShardCommand::Attach(SessionKey(key), "PA_1".into(), inbox))
             .await;
-        outlets.push(outlet);
+        receivers.push(receiver);
     }
-    shard.send(Order::Panic).await;
-    for outlet in &mut outlets {
-        let heard = tokio::time::timeout(PATIENCE, outlet.receive()).await;
-        let heard = heard.expect("in time");
+    shard.send(ShardCommand::Panic).await;
+    for receiver in &mut receivers {
+        let received = tokio::time::timeout(TIMEOUT, receiver.receive()).await;
+        let received = received.expect("in time");
         assert!(
-            matches!(heard, Some(Message::EngineLost { is_cause: false })),
-            "{heard:?}"
+            matches!(received, Some(Message::EngineLost { is_cause: false })),
+            "{received:?}"
         );
     }
-    let event = tokio::time::timeout(PATIENCE, events.recv()).await;
+    let event = tokio::time::timeout(TIMEOUT, events.recv()).await;
     assert!(matches!(
         event,
         Ok(Some(ShardEvent::Restarted { shard: 0 }))
@@ -51,91 +51,106 @@ async fn after_a_panic_every_session_hears_of_it_and_a_new_engine_answers() {
 }
 
 #[test]
-fn what_waited_while_the_process_was_stopped_is_no_sign_of_life() {
+fn fenced_shard_ignores_packets_queued_during_a_stall() {
     let start = Instant::now();
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
-    let mut lapsed = Lapsed::new(start);
-    lapsed.turn(start, Duration::from_secs(1));
-    // Reading what had come takes its time.
-    let late = start + WAKING * 3;
-    lapsed.hear(late, client);
-    assert!(!lapsed.serves(late, client));
-    lapsed.drained();
-    lapsed.hear(late, client);
-    assert!(lapsed.serves(late, client));
-    // Stopped once more, and it is in doubt again.
-    lapsed.turn(late, Duration::from_secs(1));
-    assert!(!lapsed.serves(late, client));
-    lapsed.hear(late + WAKING * 3, client);
-    assert!(!lapsed.serves(late + WAKING * 3, client));
-    // Even if all was read at once, what came just then may have been on its way for long.
-    lapsed.drained();
-    lapsed.hear(late + WAKING, client);
-    assert!(!lapsed.serves(late + WAKING, client));
+    let mut fenced = Fenced::new(start);
+    fenced.record_delay(start, Duration::from_secs(1));
+    // Packets queued during the stall are still being read after the recovery period has passed.
+    let late = start + RECOVERY_PERIOD * 3;
+    fenced.record_packet(late, client);
+    assert!(!fenced.may_send_to(late, client));
+    fenced.mark_drained();
+    fenced.record_packet(late, client);
+    assert!(fenced.may_send_to(late, client));
+    // After a second stall, the shard again stops sending to the client.
+    fenced.record_delay(late, Duration::from_secs(1));
+    assert!(!fenced.may_send_to(late, client));
+    fenced.record_packet(late + RECOVERY_PERIOD * 3, client);
+    assert!(!fenced.may_send_to(late + RECOVERY_PERIOD * 3, client));
+    // Packets in the recovery period may be stale even if the sockets were drained at once.
+    fenced.mark_drained();
+    fenced.record_packet(late + RECOVERY_PERIOD, client);
+    assert!(!fenced.may_send_to(late + RECOVERY_PERIOD, client));
 }
 
-/// Its sessions would read too late that a client has gone to another node.
+/// A throttled process would learn too late that a client has moved to another node.
 #[test]
-fn a_process_with_a_few_milliseconds_of_each_period_serves_nobody_without_a_lease() {
-    // Of the kernel's quota, of which 2 % are 2 ms.
+fn fenced_shard_sends_nothing_while_cpu_throttled() {
+    // The kernel's CPU quota period. A 2% quota allows 2 ms per period.
     const PERIOD: Duration = Duration::from_millis(100);
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
     let mut now = Instant::now();
-    let mut lapsed = Lapsed::new(now);
+    let mut fenced = Fenced::new(now);
     for _ in 0..30 {
-        let turned = now;
+        let iteration_start = now;
         now += PERIOD;
-        lapsed.turn(now, lateness(turned, Some(Duration::from_millis(20)), now));
-        lapsed.drained();
-        lapsed.hear(now, client);
-        assert!(!lapsed.serves(now, client));
+        fenced.record_delay(
+            now,
+            lateness(iteration_start, Some(Duration::from_millis(20)), now),
+        );
+        fenced.mark_drained();
+        fenced.record_packet(now, client);
+        assert!(!fenced.may_send_to(now, client));
     }
-    // It has its share again.
-    now += WAKING;
-    lapsed.hear(now, client);
-    assert!(!lapsed.serves(now, client), "not for long enough");
+    // Throttling ends.
+    now += RECOVERY_PERIOD;
+    fenced.record_packet(now, client);
+    assert!(!fenced.may_send_to(now, client), "not for long enough");
     now += Duration::from_millis(1);
-    lapsed.turn(now, Duration::from_millis(1));
-    lapsed.hear(now, client);
-    assert!(lapsed.serves(now, client));
+    fenced.record_delay(now, Duration::from_millis(1));
+    fenced.record_packet(now, client);
+    assert!(fenced.may_send_to(now, client));
 }
 
-/// A client that hears nothing leaves after 3 s at the earliest: its pings have to time out.
+/// A client fails over only after its pings time out, which takes at least 3 s.
 #[test]
-fn a_client_that_may_have_left_meanwhile_is_not_served() {
+fn fenced_shard_stops_sending_before_a_silent_client_can_fail_over() {
     const PING_TIMEOUT: Duration = Duration::from_secs(3);
-    // Of libwebrtc, for a path that carries nothing else.
+    // libwebrtc's ICE check interval on an idle path.
     const CHECK_INTERVAL: Duration = Duration::from_millis(2500);
     let start = Instant::now();
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
-    let mut lapsed = Lapsed::new(start);
-    let heard = start + LATE_MAX;
-    lapsed.hear(heard, client);
-    assert!(lapsed.serves(heard + CHECK_INTERVAL, client));
-    let gone = heard + PING_TIMEOUT + Duration::from_millis(1);
-    assert!(!lapsed.serves(gone, client));
-    // It comes back to this node, because it found nobody else.
-    lapsed.hear(gone, client);
-    assert!(lapsed.serves(gone, client));
+    let mut fenced = Fenced::new(start);
+    let received = start + LEASE_GRACE;
+    fenced.record_packet(received, client);
+    assert!(fenced.may_send_to(received + CHECK_INTERVAL, client));
+    let gone = received + PING_TIMEOUT + Duration::from_millis(1);
+    assert!(!fenced.may_send_to(gone, client));
+    // The client finds no other node and returns to this one.
+    fenced.record_packet(gone, client);
+    assert!(fenced.may_send_to(gone, client));
 }
 
 #[test]
-fn a_thread_that_was_stopped_anywhere_in_its_turn_is_late() {
-    let turned = Instant::now();
+fn scheduling_delay_includes_stalls_anywhere_in_the_event_loop() {
+    let iteration_start = Instant::now();
     let (wait, stopped) = (Duration::from_millis(20), Duration::from_secs(1));
-    // While it waited, and on its way there: then the engine's deadline had passed, and it asked for none.
+    // Two cases: the process stalls while polling, or stalls before polling and then polls with a
+    // zero timeout.
     assert_eq!(
-        lateness(turned, Some(wait), turned + wait + stopped),
+        lateness(
+            iteration_start,
+            Some(wait),
+            iteration_start + wait + stopped
+        ),
         stopped
     );
     assert_eq!(
-        lateness(turned, Some(Duration::ZERO), turned + stopped),
+        lateness(
+            iteration_start,
+            Some(Duration::ZERO),
+            iteration_start + stopped
+        ),
         stopped
     );
     assert_eq!(
-        lateness(turned, Some(wait), turned + wait / 2),
+        lateness(iteration_start, Some(wait), iteration_start + wait / 2),
         Duration::ZERO
     );
-    // Nothing was to wake it: whether it was stopped cannot be told, so it is taken to have been.
-    assert_eq!(lateness(turned, None, turned + stopped), stopped);
+    // Without a timeout, idling is indistinguishable from a stall and counts as one.
+    assert_eq!(
+        lateness(iteration_start, None, iteration_start + stopped),
+        stopped
+    );
 }

@@ -1,7 +1,7 @@
-//! What all TURN clients of a node share: credentials, quotas, and the media addresses of the cluster.
+//! State shared by a node's TURN clients: credentials, quotas and the cluster's media addresses.
 //!
-//! [`flotilla_media::turn`] decides. A [`TurnClient`] begins on the threads for clients and moves to a shard,
-//! so the tables here have locks.
+//! The protocol logic is in [`flotilla_media::turn`]. A [`TurnClient`] starts in a listener task
+//! and moves to a shard thread, so these tables need locks.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,34 +24,36 @@ use super::paths::{MediaAddresses, ShardAddress};
 use crate::clock::wall_clock_ms;
 use crate::telemetry::Metrics;
 
-/// Ports of relayed addresses. No socket has them. Browsers refuse some lower ones.
+/// Virtual ports for relayed addresses; no socket is bound to them. Browsers refuse some lower
+/// ports.
 const RELAYED_PORTS: RangeInclusive<u16> = 16_384..=u16::MAX;
-/// How long a nonce can begin a session.
+/// Period in which a nonce is valid for starting a TURN session.
 const NONCE_PERIOD_MS: u64 = 3_600_000;
-/// Seconds of silence after which an allocation is taken as left behind. libwebrtc checks a spare path every 25 s.
-const SILENT_AFTER_S: u64 = 40;
-/// With its silent allocations, a participant may have this many times its quota.
-const SILENT_FACTOR: usize = 4;
+/// Idle seconds after which a TURN allocation counts as abandoned. It exceeds the 25 s between
+/// libwebrtc's connectivity checks on a backup path.
+const ABANDONED_AFTER_S: u64 = 40;
+/// Limit on a participant's allocations including abandoned ones, as a multiple of its quota.
+const ABANDONED_QUOTA_FACTOR: usize = 4;
 
-/// What a TURN server is made from.
+/// Configuration of a [`TurnServer`].
 pub struct TurnSettings {
     /// The API keys.
     pub keys: Keys,
     /// The node's addresses as clients see them.
     pub own: Vec<IpAddr>,
-    /// What clients may reach.
+    /// The media addresses that clients may relay to.
     pub peers: watch::Receiver<MediaAddresses>,
-    /// Allocations of one participant; 0: no limit.
+    /// Maximum allocations per participant, or 0 for no limit.
     pub per_participant: usize,
-    /// An allocation over UDP takes a place, as a connection does.
+    /// The connection limiter. A UDP allocation takes a permit, as a TCP connection does.
     pub limiter: ConnectionLimiter,
-    /// Cleared when the node stops. It grants no allocation then.
+    /// Whether new TURN allocations are accepted. Cleared at shutdown.
     pub open: Arc<AtomicBool>,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// See the module's documentation.
+/// State shared by all TURN clients of a node.
 pub struct TurnServer {
     settings: TurnSettings,
     nonce_key: hmac::Key,
@@ -62,59 +64,64 @@ pub struct TurnServer {
 #[derive(Default)]
 struct Allocations {
     ports: HashSet<u16>,
-    /// Ports are given in turn, because other nodes remember a path for a while.
+    /// The last relayed port assigned. Ports are assigned in rotation to delay reuse, because other
+    /// nodes cache paths by relayed address.
     last_port: u16,
-    by_participant: HashMap<ParticipantSid, Vec<HeardAt>>,
+    by_participant: HashMap<ParticipantSid, Vec<LastActive>>,
 }
 
 /// Seconds from the server's start to the last message of an allocation.
-type HeardAt = Arc<AtomicU64>;
+type LastActive = Arc<AtomicU64>;
 
-/// A client that changes its network cannot delete its allocations, so silent ones count less.
-fn is_quota_reached(allocations: &[HeardAt], quota: usize, now_s: u64) -> bool {
+/// Returns whether a participant has used up its quota. Idle allocations have a looser limit,
+/// because a client that changes networks cannot delete them.
+fn is_quota_reached(allocations: &[LastActive], quota: usize, now_s: u64) -> bool {
     let live = allocations
         .iter()
-        .filter(|at| now_s < at.load(Ordering::Relaxed) + SILENT_AFTER_S);
-    quota > 0 && (allocations.len() >= quota * SILENT_FACTOR || live.count() >= quota)
+        .filter(|at| now_s < at.load(Ordering::Relaxed) + ABANDONED_AFTER_S);
+    quota > 0 && (allocations.len() >= quota * ABANDONED_QUOTA_FACTOR || live.count() >= quota)
 }
 
-/// An allocation's share of the quotas. It is free again when this is dropped.
+/// Reserves a TURN allocation's relayed port and counts it against the participant's quota until
+/// dropped.
 pub(crate) struct Reservation {
     server: Arc<TurnServer>,
     sid: ParticipantSid,
     port: u16,
-    heard_at: HeardAt,
+    last_active: LastActive,
     _permit: Option<Permit>,
 }
 
-/// One client of the server.
+/// The state of one TURN client.
 pub struct TurnClient {
-    /// Its state.
+    /// The TURN protocol state.
     pub session: TurnSession,
     account: Account,
-    /// The shard of its first datagram. A peer connection has the same on every node.
+    /// The shard index that the client's first datagram addressed. It stays fixed, because a peer
+    /// connection uses the same shard index on every node.
     shard: Option<usize>,
 }
 
 struct Account {
     server: Arc<TurnServer>,
-    /// The client's address, unless its TCP connection has a place already.
+    /// The client's IP address, for acquiring a permit from the connection limiter. `None` if its
+    /// TCP connection already holds one.
     needs_permit: Option<IpAddr>,
     reservation: Option<Arc<Reservation>>,
 }
 
-/// What to do for a client's message.
+/// The action to take for a client's TURN message.
 pub enum TurnStep {
-    /// Answer it.
+    /// Send this response.
     Reply(Vec<u8>),
-    /// Hand this part of it to a shard, as a datagram on this path.
+    /// Deliver this byte range of the message to a shard, as a datagram from this path.
     Data(Path, ShardAddress, Range<usize>),
-    /// Nothing. It has been counted.
+    /// Drop the message. The metrics have already been updated.
     Discard,
 }
 
 impl TurnServer {
-    /// A server without allocations.
+    /// Creates a server with no allocations.
     #[must_use]
     pub fn new(settings: TurnSettings) -> Arc<Self> {
         let last_port = rand::random_range(RELAYED_PORTS);
@@ -129,7 +136,8 @@ impl TurnServer {
         })
     }
 
-    /// A client without an allocation. Its nonce follows from its address, so nothing need be kept of it.
+    /// Creates a client with no allocation. The nonce derives from its address, so the challenge is
+    /// stateless.
     pub(crate) fn client(
         self: &Arc<Self>,
         id: ConnectionId,
@@ -188,17 +196,17 @@ impl TurnServer {
             .find(|port| all.ports.insert(*port))
             .ok_or(TurnError::NoCapacity)?;
         all.last_port = port;
-        let heard_at = HeardAt::new(now_s.into());
+        let last_active = LastActive::new(now_s.into());
         all.by_participant
             .entry(sid.clone())
             .or_default()
-            .push(heard_at.clone());
+            .push(last_active.clone());
         self.settings.metrics.turn_allocations.inc();
         Ok(Reservation {
             server: self.clone(),
             sid,
             port,
-            heard_at,
+            last_active,
             _permit: permit,
         })
     }
@@ -217,7 +225,7 @@ impl Drop for Reservation {
         if let Some((sid, mut own)) = all.by_participant.remove_entry(&self.sid)
             && own.len() > 1
         {
-            own.retain(|other| !Arc::ptr_eq(other, &self.heard_at));
+            own.retain(|other| !Arc::ptr_eq(other, &self.last_active));
             all.by_participant.insert(sid, own);
         }
         self.server.settings.metrics.turn_allocations.dec();
@@ -237,7 +245,7 @@ impl TurnPolicy for Account {
         let TurnSettings {
             keys, own, limiter, ..
         } = &self.server.settings;
-        // Browsers never ask for IPv6, so a node without IPv4 gives it unasked.
+        // Browsers never request an IPv6 allocation, so a node without IPv4 uses IPv6 by default.
         let fitting = own
             .iter()
             .filter(|ip| is_ipv6.is_none_or(|wanted| wanted == ip.is_ipv6()));
@@ -263,12 +271,12 @@ impl TurnPolicy for Account {
 }
 
 impl TurnClient {
-    /// Takes one message, and counts it if it is refused.
+    /// Handles one TURN message. Refused messages are counted in the metrics.
     pub fn handle(&mut self, now: Instant, message: &[u8]) -> TurnStep {
         let output = self.session.handle(now, message, &mut self.account);
         let server = &self.account.server;
         if let Some(reservation) = &self.account.reservation {
-            reservation.heard_at.store(
+            reservation.last_active.store(
                 now.duration_since(server.started).as_secs(),
                 Ordering::Relaxed,
             );
@@ -291,7 +299,7 @@ impl TurnClient {
         step
     }
 
-    /// Whether it has no allocation at present.
+    /// Returns whether the client has no live allocation.
     #[must_use]
     pub fn has_ended(&self, now: Instant) -> bool {
         self.session
@@ -299,7 +307,7 @@ impl TurnClient {
             .is_none_or(|deadline| deadline <= now)
     }
 
-    /// Lives as long as this client.
+    /// Returns a weak reference to the reservation, which is dropped with this client.
     pub(crate) fn reservation(&self) -> Weak<Reservation> {
         self.account
             .reservation
@@ -314,12 +322,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_allocations_make_room_up_to_a_bound() {
-        let heard_at_0 = |count| vec![HeardAt::default(); count];
-        assert!(!is_quota_reached(&heard_at_0(1), 2, 0));
-        assert!(is_quota_reached(&heard_at_0(2), 2, 39));
-        assert!(!is_quota_reached(&heard_at_0(7), 2, 40));
-        assert!(is_quota_reached(&heard_at_0(8), 2, 40));
-        assert!(!is_quota_reached(&heard_at_0(8), 0, 0));
+    fn idle_turn_allocations_have_a_higher_quota() {
+        let active_at_0 = |count| vec![LastActive::default(); count];
+        assert!(!is_quota_reached(&active_at_0(1), 2, 0));
+        assert!(is_quota_reached(&active_at_0(2), 2, 39));
+        assert!(!is_quota_reached(&active_at_0(7), 2, 40));
+        assert!(is_quota_reached(&active_at_0(8), 2, 40));
+        assert!(!is_quota_reached(&active_at_0(8), 0, 0));
     }
 }

@@ -1,7 +1,8 @@
-//! Seals a session's snapshots, stores them on this node, and sends them to its standbys.
+//! Encrypts a session's snapshots, stores them on this node, and sends them to its standbys.
 //!
-//! A checkpoint has only the parts that changed. A new or restarted standby receives all parts.
-//! On a floating IP, the successor's acknowledgement releases the checkpoint's SRTP send credit.
+//! A checkpoint has only the snapshots that changed. A new or restarted standby receives all of
+//! them. A connection on a floating IP may use further SRTP indexes (send credit) only after its
+//! successor node acknowledges the checkpoint.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,12 +20,13 @@ use tracing::debug;
 use super::{SessionRef, TARGETS, Takeover};
 use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, proto};
-use crate::shard::Order;
+use crate::shard::ShardCommand;
 
 /// Sends the checkpoints of one session.
 pub(crate) struct CheckpointSender {
     takeover: Arc<Takeover>,
-    /// The standby processes that were sent every part.
+    /// The node and boot ids of the standbys that were sent a full checkpoint, and so need only
+    /// changes.
     synced: Vec<(NodeId, Option<BootId>)>,
 }
 
@@ -53,7 +55,8 @@ impl CheckpointSender {
         });
         let successor = snapshot.path.as_ref().and_then(|path| path.successor);
         let (cipher, sid, wall) = (&self.takeover.cipher, &session.sid, wall_clock_ms());
-        // Descriptions are large and rarely change. Sealed separately, they outlive the next snapshot.
+        // SDP descriptions are large and rarely change. Encrypt them separately, so that later
+        // snapshots can omit them.
         let descriptions = snapshot.descriptions.take();
         let descriptions = descriptions.map(|changed| cipher.seal(sid, &changed, wall));
         let sealed = (
@@ -109,7 +112,8 @@ impl CheckpointSender {
         self.send(&self.takeover.group.state(), session, &checkpoint, &[]);
     }
 
-    /// Numbers the parts as the session's next checkpoint, and stores them on this node.
+    /// Assigns the session's next checkpoint number to `parts`, and stores the checkpoint on this
+    /// node.
     fn store(&self, session: &SessionRef, parts: proto::Checkpoint) -> proto::Checkpoint {
         let checkpoint = proto::Checkpoint {
             sid: session.sid.0.clone(),
@@ -154,7 +158,8 @@ impl CheckpointSender {
     }
 }
 
-/// The withheld send credit of one local connection.
+/// One connection's SRTP send credit, withheld until the successor node acknowledges the matching
+/// checkpoint.
 pub(super) struct Credits {
     session: SessionRef,
     tracker: CreditTracker<SendCredit>,
@@ -164,11 +169,12 @@ impl Credits {
     fn grant(&mut self, target: Target) {
         if let Some(credit) = self.tracker.poll() {
             let peer = self.session.key.peer(target);
-            // If the shard's queue is full, the next checkpoint's credit replaces this one.
+            // If the shard's queue is full, drop this grant: the next checkpoint's send credit
+            // supersedes it.
             let _ = self
                 .session
                 .shard
-                .offer(Order::Engine(Command::GrantCredit { peer, credit }));
+                .offer(ShardCommand::Engine(Command::GrantCredit { peer, credit }));
         }
     }
 }
@@ -177,8 +183,9 @@ impl Takeover {
     /// Stores another node's checkpoint, and acknowledges it on request.
     pub fn handle_checkpoint(&self, from: NodeId, mut checkpoint: proto::Checkpoint) {
         let ack = checkpoint.ack.take();
-        // A restore reads the state and then the store. The opposite order here ensures that it
-        // either sees this checkpoint, or prevents the acknowledgement.
+        // Store the checkpoint before reading the replicated state; a restore uses the opposite
+        // order. A concurrent restore then either sees this checkpoint or prevents its
+        // acknowledgement.
         if self.store.put(Instant::now(), checkpoint)
             && let Some(ack) = ack.filter(|ack| is_from_current_home(&self.group.state(), ack))
         {
@@ -186,7 +193,8 @@ impl Takeover {
         }
     }
 
-    /// Grants the send credit that a successor's acknowledgement releases.
+    /// Handles a checkpoint acknowledgement, and grants the connection the SRTP send credit that
+    /// waited for it.
     pub fn handle_ack(&self, from: NodeId, ack: proto::CheckpointAck) {
         let target = TARGETS[usize::from(ack.is_subscriber)];
         self.store

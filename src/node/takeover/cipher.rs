@@ -12,7 +12,7 @@ use minicbor::{Decode, Encode};
 
 use crate::secret;
 
-/// How long one key is used for sealing.
+/// Rotation period of the snapshot encryption key, in milliseconds.
 const PERIOD_MS: u64 = 3_600_000;
 
 /// A type that [`SnapshotCipher`] can seal.
@@ -60,7 +60,8 @@ impl SnapshotCipher {
         [&period.to_be_bytes()[..], nonce, &body].concat().into()
     }
 
-    /// Returns `None` if the bytes are corrupt, or belong to another type, participant or cluster.
+    /// Decrypts and decodes a snapshot. Returns `None` if the bytes are corrupt, or belong to
+    /// another type, participant or cluster.
     pub(super) fn open<T: Snapshot>(&self, sid: &ParticipantSid, sealed: &[u8]) -> Option<T> {
         let (period, rest) = sealed.split_first_chunk()?;
         let (nonce, body) = rest.split_first_chunk()?;
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_opens_only_for_its_cluster_participant_and_type() {
+    fn a_snapshot_decrypts_only_for_its_cluster_participant_and_type() {
         let (alice, bob, sealed) = ("PA_a".into(), "PA_b".into(), seal(WALL_MS));
         assert_eq!(open(&sealed), Some(SessionSnapshot::default()));
         assert_eq!(cipher().open::<SessionSnapshot>(&bob, &sealed), None);
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_or_modified_snapshot_does_not_open() {
+    fn a_truncated_or_modified_snapshot_fails_to_decrypt() {
         let sealed = seal(WALL_MS);
         for at in 0..sealed.len() {
             assert_eq!(open(&sealed[..at]), None);
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_change_with_the_hour() {
+    fn snapshot_encryption_key_rotates_hourly() {
         let (first, next) = (seal(WALL_MS), seal(WALL_MS + PERIOD_MS));
         assert_ne!(next[..8], first[..8]);
         assert_eq!(open(&[&next[..8], &first[8..]].concat()), None);

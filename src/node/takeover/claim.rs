@@ -22,23 +22,26 @@ use crate::mesh::Claims;
 use crate::mesh::proto::{ClaimReply, ClaimRequest, ProxyOffer};
 use crate::peers::Transports;
 
-/// Timeout for a node of this region. It exceeds the lease of an unresponsive previous home.
+/// Timeout for a takeover claim sent to a node of this region. It is long enough for an
+/// unresponsive previous home's lease to expire.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
-/// Timeout for a node of another region, in addition to its RTT.
+/// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Timeout for a node that the log declares lost. If it still runs, it has the newest checkpoint.
+/// Timeout for a takeover claim sent to a node that is declared lost. Such a node may still run and
+/// have the newest checkpoint.
 const LOST_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long a local session may take to end when another node claims it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A session that has moved to this node in the log.
+/// The parameters for claiming the state of a session that the log has moved to this node.
 pub(crate) struct Claim {
     pub(crate) session: SessionRef,
     /// The participant's home when the resume arrived.
     pub(crate) previous_home: NodeId,
     /// The participant's epoch when the resume arrived.
     pub(crate) previous_epoch: Epoch,
-    /// The epoch that the move replaced, if the session saw the move's event.
+    /// The participant's epoch just before the move, if the session received the `ParticipantMoved`
+    /// event.
     pub(crate) replaced: Option<Epoch>,
 }
 
@@ -58,8 +61,8 @@ impl Claim {
 }
 
 impl Takeover {
-    /// Claims a session, which must be attached to its shard. Restores proxied connections as soon as
-    /// their offer arrives.
+    /// Collects a session's state from the other nodes. The session must be attached to its shard.
+    /// Connections are restored as soon as the previous home offers to proxy them.
     pub(crate) async fn claim_session(self: Arc<Self>, claim: Claim) -> (Claimed, Transports) {
         let started = Instant::now();
         let SessionRef {
@@ -78,13 +81,16 @@ impl Takeover {
             let offer = reply.proxy.take().filter(|_| !is_proxied);
             replies.push(reply);
             if let Some(offer) = offer {
-                is_proxied = self.accept_offer(&claim, node, &offer, &replies).await;
+                is_proxied = self
+                    .accept_proxy_offer(&claim, node, &offer, &replies)
+                    .await;
             }
         }
         replies.push(self.local_reply(room, sid));
         let decision = claim.decide(None, &replies);
         let state = self.group.state();
-        // After a further move, the participant's record range belongs to the next home.
+        // Restore no transport if the participant has moved again: its current range of DTLS record
+        // numbers belongs to the next home.
         let participant = claim
             .session
             .participant(&state)
@@ -125,12 +131,12 @@ impl Takeover {
         (claimed, transports)
     }
 
-    /// The nodes that receive a claim, each with its timeout.
+    /// Returns the nodes to send a takeover claim to, each with its RPC timeout.
     fn recipients(&self, claim: &Claim) -> Vec<(NodeId, Duration)> {
         let (state, mesh) = (self.group.state(), self.hub.mesh());
         let links = mesh.health();
         let mut nodes: BTreeSet<_> = state
-            .nodes_around(&claim.session.room, claim.previous_home)
+            .takeover_sources(&claim.session.room, claim.previous_home)
             .map(|node| node.id)
             .collect();
         if !state.nodes.contains_key(&claim.previous_home) {
@@ -166,7 +172,8 @@ impl Takeover {
         }
     }
 
-    /// Returns [`LOST_TIMEOUT`] after the log declares a node lost. Its lease has expired by then.
+    /// Waits until the log declares `node` lost, plus [`LOST_TIMEOUT`]. The node's lease has
+    /// expired by then.
     async fn wait_until_lost(&self, node: NodeId) {
         let mut feed = self.group.feed();
         let mut state = Arc::clone(feed.start());
@@ -180,8 +187,9 @@ impl Takeover {
         tokio::time::sleep(LOST_TIMEOUT).await;
     }
 
-    /// Restores the connections that `proxy` offers. Returns false if the offer is stale or unreadable.
-    async fn accept_offer(
+    /// Restores the connections that node `proxy` offers to proxy. Returns false if the offer is
+    /// stale or cannot be decoded.
+    async fn accept_proxy_offer(
         &self,
         claim: &Claim,
         proxy: NodeId,
@@ -225,7 +233,8 @@ impl Claims for Takeover {
         let (done, released) = oneshot::channel();
         let served = self.hub.release(&room, &sid, epoch, done);
         if served {
-            // A stuck session sends only as long as the node's lease allows.
+            // Reply even after a timeout: a stuck session can send only as long as the node's lease
+            // allows.
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, released).await;
         }
         ClaimReply {
@@ -246,7 +255,8 @@ pub fn checkpoints<'a>(replies: impl IntoIterator<Item = &'a ClaimReply>) -> Vec
     infos.collect()
 }
 
-/// The newest sealed session snapshot. Earlier homes and standbys reply with older ones.
+/// Returns the newest encrypted session snapshot among the replies. Former homes and standbys may
+/// have older snapshots.
 #[must_use]
 pub fn newest_session(replies: &[ClaimReply]) -> Option<&[u8]> {
     let candidates = replies.iter().filter(|reply| !reply.session.is_empty());
@@ -287,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_uses_the_newest_snapshot_and_the_lowest_sequence() {
+    fn takeover_uses_the_newest_snapshot_and_the_lowest_sequence_number() {
         let reply = |epoch, session: &'static str, in_room, last_sequence| ClaimReply {
             epoch,
             session: session.into(),
@@ -310,7 +320,8 @@ mod tests {
         assert_eq!(acknowledged(&[standby(3), standby(8)]), 8);
         assert_eq!(last_sequence(&[standby(8)]), 1, "the standby has message 1");
         assert_eq!(last_sequence(&[]), 0);
-        // The first reply is from a node that has just entered the room.
+        // The first reply is from a node that has just got its first participant in the room, and
+        // so has no messages.
         let joined = [reply(5, "", true, 0), reply(5, "", true, 92), standby(93)];
         assert_eq!((last_sequence(&joined), acknowledged(&joined)), (1, 92));
         let joined = [reply(5, "", true, 0), standby(93)];

@@ -20,7 +20,8 @@ use crate::peers::SessionKey;
 
 type Tasks = HashMap<SessionKey, (oneshot::Sender<()>, JoinHandle<()>)>;
 
-/// The running enforcement tasks. A restore starts a task and a session stops it, hence the lock.
+/// The tasks that enforce mutes and permissions on restored connections. The lock is needed because
+/// restores start them and sessions stop them.
 #[derive(Default)]
 pub(super) struct Enforcers(Mutex<Tasks>);
 
@@ -31,7 +32,7 @@ impl Enforcers {
 }
 
 impl Takeover {
-    /// Starts enforcing the room state on restored connections.
+    /// Starts a task that enforces the room's mutes and permissions on restored connections.
     pub(super) fn start_enforcing(&self, session: SessionRef, mut media: RestoredMedia) {
         let (group, node, key) = (self.group.clone(), self.node, session.key);
         let (stop, mut stopped) = oneshot::channel();
@@ -62,7 +63,8 @@ impl Takeover {
         tasks.insert(key, (stop, task));
     }
 
-    /// Applies the room state a last time and stops the task. The session controls the media afterwards.
+    /// Applies the room's mutes and permissions once more, then stops the enforcement task. The
+    /// session controls the media afterwards.
     pub(crate) async fn stop_enforcing(&self, key: SessionKey) {
         let enforcer = self.enforcers.lock().remove(&key);
         if let Some((stop, task)) = enforcer {
@@ -113,7 +115,8 @@ impl RestoredMedia {
             room.track(sid)
                 .is_none_or(|(publisher, track)| !is_subscribed(participant, publisher, track))
         });
-        // Unsubscribing would renegotiate, which needs a signal connection.
+        // Disable the subscription instead of removing it. Removal needs SDP renegotiation, and
+        // there is no signal connection yet.
         let settings = Settings {
             enabled: false,
             ..Settings::default()

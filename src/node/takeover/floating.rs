@@ -21,9 +21,9 @@ use tracing::{debug, info};
 use super::checkpoint::CheckpointSender;
 use super::store::StoredCheckpoint;
 use super::{SessionRef, TARGETS, Takeover, proxy};
-use crate::inbox::{Inbox, Message, Outlet};
+use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::peers::SessionKey;
-use crate::shard::{Order, Shards};
+use crate::shard::{ShardCommand, Shards};
 
 /// The assumed network delay of a checkpoint.
 const CHECKPOINT_DELAY: Duration = Duration::from_millis(20);
@@ -39,8 +39,8 @@ pub(super) struct Restored {
 }
 
 impl Takeover {
-    /// Restores the connections on a floating IP that has just moved here, with the socket number
-    /// `local`. Returns the number of participants.
+    /// Restores the connections on a floating IP that has just moved here. `local` identifies that
+    /// address's socket. Returns the number of restored participants.
     pub async fn restore_on(
         self: &Arc<Self>,
         shards: &Shards,
@@ -137,7 +137,7 @@ impl Takeover {
             return;
         }
         let (inbox, receiver) = Inbox::new();
-        let attach = Order::Attach(session.key, session.sid.clone(), inbox);
+        let attach = ShardCommand::Attach(session.key, session.sid.clone(), inbox);
         session.shard.send(attach).await;
         let media = session.restore(participant, None, snapshots).await;
         self.start_enforcing(session.clone(), media);
@@ -145,8 +145,13 @@ impl Takeover {
         tokio::spawn(self.clone().checkpoint_until_resume(session, receiver));
     }
 
-    /// Runs until the shard drops the inbox, because a session adopted the connections or they closed.
-    async fn checkpoint_until_resume(self: Arc<Self>, session: SessionRef, mut receiver: Outlet) {
+    /// Sends checkpoints of restored connections until a resumed session adopts the connections or
+    /// they close.
+    async fn checkpoint_until_resume(
+        self: Arc<Self>,
+        session: SessionRef,
+        mut receiver: InboxReceiver,
+    ) {
         let started = Instant::now();
         let mut checkpoints = CheckpointSender::new(self.clone());
         while let Some(message) = receiver.receive().await {
@@ -166,7 +171,8 @@ impl Takeover {
         debug!(participant = %session.sid, after_ms, "restored session resumed or closed");
     }
 
-    /// Passes a participant's restored connections to its new session. Returns their key, if any exist.
+    /// Passes a participant's restored connections to its new session. Returns their
+    /// [`SessionKey`], or `None` if none were restored.
     pub(crate) fn adopt_restored(&self, sid: &ParticipantSid) -> Option<SessionKey> {
         Some(self.store.take_restored(sid)?.session.key)
     }
@@ -201,10 +207,10 @@ impl Takeover {
             let snapshots = proxy::start(session, new_home).await;
             self.offer_proxy(session, new_home, &snapshots);
         }
-        session.shard.send(Order::Detach(session.key)).await;
+        session.shard.send(ShardCommand::Detach(session.key)).await;
         // The shard runs commands in order, so this reply confirms the detach.
         let (reply, done) = oneshot::channel();
-        session.shard.send(Order::Inspect(reply)).await;
+        session.shard.send(ShardCommand::Inspect(reply)).await;
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, done).await;
     }
 }

@@ -23,28 +23,28 @@ use tracing::info;
 use crate::clock::wall_clock_ms;
 use crate::telemetry::{Histograms, Metrics};
 
-/// Takeovers remembered. The oldest go first.
+/// Maximum number of stored takeovers. The oldest are dropped first.
 pub const TAKEOVERS_MAX: usize = 10_000;
-/// Detections remembered, one per node.
+/// Maximum number of stored loss detections, one per node.
 const DETECTIONS_MAX: usize = 256;
 
 /// Why a participant has another home, or a new epoch at the same one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cause {
-    /// Its node was taken for lost.
+    /// The previous home was declared lost.
     Lost(LossCause),
-    /// Its node was removed from the cluster.
+    /// The previous home was removed from the cluster.
     Removed,
-    /// Its node started again.
+    /// The home restarted.
     Restarted,
-    /// Its node is being drained.
+    /// The previous home is draining.
     Drained,
-    /// Its client resumed at another node, or an operator moved it.
+    /// The client resumed at another node, or an operator moved it.
     Moved,
 }
 
 impl Cause {
-    /// One word for metrics, logs and JSON.
+    /// Returns the cause's label for metrics, logs and JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -56,7 +56,7 @@ impl Cause {
         }
     }
 
-    /// What the records of the old home's node say about a move.
+    /// Derives a move's cause from the previous home's node records.
     fn of(before: &State, after: &State, from: NodeId, to: NodeId) -> Self {
         let (Some(then), now) = (before.node(from), after.node(from)) else {
             return Self::Moved;
@@ -74,38 +74,39 @@ impl Cause {
 /// One participant's takeover. Times are wall clock, milliseconds since the Unix epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TakeoverRecord {
-    /// Rises by one from each takeover to the next on this node.
+    /// Sequence number of the takeover on this node.
     pub number: u64,
-    /// Room.
+    /// The participant's room.
     pub room: RoomName,
-    /// Participant.
+    /// The participant's sid.
     pub sid: ParticipantSid,
-    /// Why.
+    /// The cause of the takeover.
     pub cause: Cause,
-    /// Old home.
+    /// Previous home.
     pub from: NodeId,
     /// New home.
     pub to: NodeId,
     /// New epoch.
     pub epoch: Epoch,
-    /// When the old home was heard last; only the node that detected the loss knows.
+    /// Last contact with the previous home. Set only on the detecting node.
     pub heard_at: Option<UnixMillis>,
-    /// When the loss was certain; only the node that detected it knows.
+    /// When the loss was confirmed. Set only on the detecting node.
     pub detected_at: Option<UnixMillis>,
-    /// When the log had it: applied on this node.
+    /// When this node applied the move.
     pub decided_at: UnixMillis,
-    /// When the session was adopted, and in which mode; only the new home knows.
+    /// When the new home adopted the session, and in which takeover mode. Set only on the new home.
     pub adopted: Option<(UnixMillis, Mode)>,
-    /// When its first packet arrived after that; only the new home knows.
+    /// Time of the first packet after the adoption. Set only on the new home.
     pub first_packet_at: Option<UnixMillis>,
 }
 
-/// The record. Cheap to clone.
+/// The history of recent takeovers. Cheap to clone.
 #[derive(Clone)]
 pub struct History {
     node: NodeId,
     metrics: Arc<Metrics>,
-    /// Written by the feed task, failure detection and sessions; read by the admin service.
+    /// The recorded takeovers and loss detections. Written by the feed task, failure detection and
+    /// sessions; read by the admin service.
     record: Arc<Mutex<Inner>>,
 }
 
@@ -124,7 +125,7 @@ struct Entry {
 
 #[derive(Clone, Copy)]
 struct Detection {
-    heard: UnixMillis,
+    last_contact: UnixMillis,
     detected: UnixMillis,
     at: Instant,
 }
@@ -152,7 +153,7 @@ impl Inner {
 }
 
 impl History {
-    /// An empty record of this node.
+    /// Creates an empty history.
     #[must_use]
     pub fn new(node: NodeId, metrics: Arc<Metrics>) -> Self {
         Self {
@@ -166,10 +167,10 @@ impl History {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node was found lost here; `heard` is when it was heard last.
-    pub fn detected(&self, node: NodeId, cause: LossCause, heard: Instant) {
+    /// Records that this node detected the loss of `node`, which last responded at `last_contact`.
+    pub fn detected(&self, node: NodeId, cause: LossCause, last_contact: Instant) {
         let now = Instant::now();
-        let silent = now.saturating_duration_since(heard);
+        let silent = now.saturating_duration_since(last_contact);
         let wall = wall_clock_ms();
         observe(&self.metrics.takeover_detection, cause.name(), silent);
         let mut record = self.lock();
@@ -178,14 +179,15 @@ impl History {
         }
         let silent = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
         let detection = Detection {
-            heard: UnixMillis(wall.saturating_sub(silent)),
+            last_contact: UnixMillis(wall.saturating_sub(silent)),
             detected: UnixMillis(wall),
             at: now,
         };
         record.detections.insert(node, detection);
     }
 
-    /// Notes who moved by a change; `before` is the state before it.
+    /// Records a takeover for each participant move in `events`. `before` is the state before those
+    /// events.
     pub fn decided(&self, before: &State, after: &State, events: &[Event]) {
         let moved = events.iter().filter_map(|event| match event {
             Event::Room {
@@ -224,7 +226,7 @@ impl History {
                 from,
                 to: moved.home,
                 epoch: moved.epoch,
-                heard_at: detection.map(|detection| detection.heard),
+                heard_at: detection.map(|detection| detection.last_contact),
                 detected_at: detection.map(|detection| detection.detected),
                 decided_at: UnixMillis(wall_clock_ms()),
                 adopted: None,
@@ -246,7 +248,8 @@ impl History {
         let has_rejoined =
             earlier.is_some_and(|earlier| earlier.presence.rejoins < moved.presence.rejoins);
         if has_rejoined && moved.home == self.node {
-            // A rejoin needs no claim, so it is complete once the log has it.
+            // A rejoin fetches no state from other nodes, so the takeover is complete once it
+            // commits.
             let mode = choose_mode(moved.epoch, Trigger::Rejoin, &[]).mode;
             self.adopted(&moved.sid, moved.epoch, mode);
         }
@@ -277,7 +280,7 @@ impl History {
         );
     }
 
-    /// The first packet of an adopted session arrived.
+    /// Records the first packet of an adopted session.
     pub fn first_packet(&self, sid: &ParticipantSid, epoch: Epoch) {
         let mut record = self.lock();
         let Some(entry) = record.get(sid, epoch) else {
@@ -299,7 +302,7 @@ impl History {
         );
     }
 
-    /// Those with a number above `after`, oldest first.
+    /// Returns the takeovers numbered above `after`, oldest first.
     #[must_use]
     pub fn list(&self, after: Option<u64>) -> Vec<TakeoverRecord> {
         let record = self.lock();
@@ -346,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn every_move_has_its_cause() {
+    fn each_takeover_is_recorded_with_its_cause() {
         let takeovers = takeovers();
         let mut world = World::new();
         let decided = |world: &mut World, command: Command| {
             let before = world.state.clone();
             let events = world.apply(command);
             takeovers.decided(&before, &world.state, &events);
-            let last = takeovers.list(None).pop().expect("somebody moved");
+            let last = takeovers.list(None).pop().expect("a takeover is recorded");
             (last.cause, last.from.0, last.to.0)
         };
         let node = |world: &World, id| {
@@ -397,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn adoption_is_noted_once_and_for_its_epoch() {
+    fn session_adoption_is_recorded_once_per_epoch() {
         let takeovers = takeovers();
         takeovers.lock().push(takeover("PA_a", 3), Instant::now());
         takeovers.lock().push(takeover("PA_a", 4), Instant::now());
@@ -416,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_is_bounded_and_numbers_keep_increasing() {
+    fn full_takeover_history_drops_old_records_without_reusing_numbers() {
         let takeovers = takeovers();
         let last = TAKEOVERS_MAX as u64 + 4;
         for epoch in 0..=last {

@@ -14,7 +14,7 @@ use tracing::info;
 use super::{SessionRef, TARGETS, Takeover};
 use crate::clock::wall_clock_ms;
 use crate::mesh::proto;
-use crate::shard::Order;
+use crate::shard::ShardCommand;
 
 /// How long the shard may take to start the proxy.
 const START_TIMEOUT: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ pub(crate) async fn start(
     let (reply, snapshots) = oneshot::channel();
     session
         .shard
-        .send(Order::StartProxy(session.key, new_home, reply))
+        .send(ShardCommand::StartProxy(session.key, new_home, reply))
         .await;
     let snapshots = tokio::time::timeout(START_TIMEOUT, snapshots).await;
     snapshots.ok().and_then(Result::ok).unwrap_or_default()
@@ -45,7 +45,8 @@ impl Takeover {
             })
     }
 
-    /// Seals the snapshots from [`start`], and stores them for the claim of `new_home`.
+    /// Encrypts the connection snapshots from [`start`], and stores them until `new_home` claims
+    /// the session.
     pub(crate) fn offer_proxy(
         &self,
         session: &SessionRef,
@@ -71,7 +72,7 @@ impl Takeover {
         self.store.put_offer(Instant::now(), sid, new_home, offer);
     }
 
-    /// Decrypts and parses the connections in a previous home's offer.
+    /// Decrypts and parses the connection snapshots in a previous home's proxy offer.
     pub(super) fn open_offer(
         &self,
         sid: &ParticipantSid,

@@ -20,28 +20,31 @@ use crate::mesh::proto;
 #[cfg(test)]
 mod tests;
 
-/// Checkpoints of further participants are dropped, so their takeovers need a DTLS handshake.
+/// Maximum number of participants in the store. Further participants' checkpoints are dropped, so
+/// their takeovers need a DTLS handshake.
 const PARTICIPANTS_MAX: usize = 64 * 1024;
-/// Larger parts of a checkpoint are dropped.
+/// Maximum size of one snapshot in a checkpoint, in bytes. Larger snapshots are dropped.
 const PART_BYTES_MAX: usize = 64 * 1024;
-/// Lifetime of claims, proxy offers and unneeded checkpoints. It exceeds the duration of a
-/// takeover, and the lag of this node's log.
+/// How long the store keeps takeover claims, proxy offers and unneeded checkpoints. It exceeds both
+/// a takeover's duration and this node's replication lag.
 const RETENTION: Duration = Duration::from_secs(10);
 
 /// Takeover state by participant.
 pub struct Store {
     node: NodeId,
-    /// Shared by sessions, the mesh and the feed task. Never held across an await.
+    /// Each participant's takeover state, shared by sessions, the mesh and the feed task. The lock
+    /// is never held across an await.
     entries: Mutex<HashMap<ParticipantSid, Entry>>,
 }
 
 #[derive(Default)]
 struct Entry {
     checkpoint: Option<StoredCheckpoint>,
-    /// The epoch of another node's last claim, and its arrival time.
+    /// The epoch and arrival time of the last takeover claim from another node.
     claim: Option<(Epoch, Instant)>,
     proxy: Option<Box<Proxy>>,
-    /// The withheld send credit of the local publisher and subscriber connections.
+    /// SRTP send credit of the publisher and subscriber connections that awaits a checkpoint
+    /// acknowledgement.
     credits: [Option<Box<Credits>>; 2],
     /// Connections on a floating IP whose client has not resumed yet.
     awaiting_resume: Option<Arc<Restored>>,
@@ -51,14 +54,15 @@ struct Entry {
 struct Proxy {
     new_home: NodeId,
     expires: Instant,
-    /// `None` until the proxy has started.
+    /// The snapshots of the proxied connections, for the new home. `None` until the proxy has
+    /// started.
     offer: Option<proto::ProxyOffer>,
 }
 
 /// The merged checkpoints of a session.
 #[derive(Clone, Default)]
 pub(super) struct StoredCheckpoint {
-    /// The newest version of each part.
+    /// The newest version of each connection and session snapshot.
     pub(super) parts: proto::Checkpoint,
     /// When the snapshots of the publisher and subscriber connections arrived.
     pub(super) received_at: [Option<Instant>; 2],
@@ -93,7 +97,8 @@ impl Store {
         stored.get_or_insert_default().merge(now, checkpoint)
     }
 
-    /// Runs `update` on the withheld send credit of a local connection.
+    /// Runs `update` on a local connection's SRTP send credit that awaits a checkpoint
+    /// acknowledgement.
     pub(super) fn with_credits<T>(
         &self,
         sid: &ParticipantSid,
@@ -105,7 +110,8 @@ impl Store {
         update(&mut entry.credits[usize::from(target == Target::Subscriber)])
     }
 
-    /// Numbers and stores a checkpoint of a local session. Returns it for the standbys.
+    /// Assigns the next sequence number to a local session's checkpoint and stores it. Returns the
+    /// checkpoint to send to the standbys.
     #[must_use]
     pub fn put_local(&self, now: Instant, mut checkpoint: proto::Checkpoint) -> proto::Checkpoint {
         let last = self.checkpoint(&ParticipantSid(checkpoint.sid.clone()));
@@ -128,7 +134,7 @@ impl Store {
             .count()
     }
 
-    /// Adds the participant's checkpoint to the hub's part of a claim reply.
+    /// Adds the participant's stored checkpoint to the reply to a takeover claim.
     #[must_use]
     pub fn complete_reply(
         &self,
@@ -175,7 +181,8 @@ impl Store {
         }
     }
 
-    /// Catches up after a gap in the feed. Any node may have been a participant's home during the gap.
+    /// Resynchronizes after the change feed skipped changes. Assumes that any participant may have
+    /// had another home in the meantime.
     pub fn handle_gap(&self, state: &State) {
         let epochs: HashMap<_, _> = participants(state)
             .map(|one| (&one.sid, one.epoch))
@@ -190,7 +197,8 @@ impl Store {
 
     /// Removes expired state. Call it every few seconds.
     ///
-    /// A former standby receives no updates, and a stale checkpoint is worse than none.
+    /// Checkpoints expire once this node is no longer a standby, because they get no updates and
+    /// become unsafe to restore.
     pub fn expire(&self, now: Instant, state: &State) {
         let needed: HashSet<_> = participants(state)
             .filter(|one| one.home == self.node || state.standbys(one).any(|id| id == self.node))
@@ -212,7 +220,8 @@ impl Store {
         });
     }
 
-    /// Records another node's claim. It discards a proxy offer for any other node.
+    /// Records another node's takeover claim, and discards any proxy offer meant for a different
+    /// node.
     pub(super) fn put_claim(
         &self,
         now: Instant,
@@ -246,7 +255,8 @@ impl Store {
         entry.set_proxy(now, new_home, Some(offer));
     }
 
-    /// Removes the offer for `new_home`, so that it is restored at most once.
+    /// Removes and returns the proxy offer for `new_home`, so that its connections are restored at
+    /// most once.
     pub(super) fn take_offer(
         &self,
         now: Instant,

@@ -1,26 +1,27 @@
-//! One event, one line: control characters in what is logged are escaped on their way out.
+//! Escapes control characters in log output to prevent log injection.
 //!
-//! Names of rooms and participants come from clients, and error texts quote what clients sent. Here, below the
-//! formatters of text and JSON alike, none of them can end a line and begin another one.
+//! Room names, identities and error texts can contain client input. Escaping after the text or JSON
+//! formatter keeps each event on one line.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
-/// A writer for formatted events, each given in one piece.
-pub(super) struct Lines<W> {
+/// A writer that escapes control characters. Each `write` call must contain one whole event.
+pub(super) struct EscapingWriter<W> {
     inner: W,
-    /// The formatter colours its text, so escape sequences are its own: it escapes those in values.
+    /// Whether to let ANSI colour codes through. This is safe because the log formatter escapes
+    /// ANSI codes inside logged values.
     coloured: bool,
 }
 
-impl<W> Lines<W> {
+impl<W> EscapingWriter<W> {
     pub(super) fn new(inner: W, coloured: bool) -> Self {
         Self { inner, coloured }
     }
 }
 
-impl<W: Write> Write for Lines<W> {
+impl<W: Write> Write for EscapingWriter<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
         let line = one_line(&text, self.coloured);
@@ -33,13 +34,13 @@ impl<W: Write> Write for Lines<W> {
     }
 }
 
-/// The text with its control characters escaped as JSON does it; only a line break at the end stays.
+/// Escapes control characters as JSON does, except tabs and a trailing newline.
 fn one_line(text: &str, coloured: bool) -> Cow<'_, str> {
     let body = text.strip_suffix('\n').unwrap_or(text);
     let is_unsafe = |c: char| match c {
         '\t' => false,
         '\u{1b}' => !coloured,
-        // Separators that some viewers break lines at, and marks that change the direction of text.
+        // Unicode line separators and bidirectional controls.
         '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
         _ => c.is_control(),
     };
@@ -80,11 +81,12 @@ mod tests {
         }
     }
 
-    /// What is logged when a client chooses `name`: as a field, in a span and in a message.
+    /// Returns the log output for a client-chosen `name` in a field, a span and a message.
     fn logged(name: &str, json: bool) -> String {
         let log = Log::default();
         let to = log.clone();
-        let logs = tracing_subscriber::fmt().with_writer(move || Lines::new(to.clone(), false));
+        let logs =
+            tracing_subscriber::fmt().with_writer(move || EscapingWriter::new(to.clone(), false));
         let log_names = || {
             let _span = tracing::info_span!("session", room = %name).entered();
             tracing::info!(participant = %name, quoted = ?name, "joined {name}");
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_forges_a_line() {
+    fn client_names_cannot_inject_log_lines() {
         for line_break in [
             "\n",
             "\r",
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_lines_and_colours_pass_as_they_are() {
+    fn plain_text_and_colour_codes_are_not_escaped() {
         let plain = "room \"Küche\"\tis open\n";
         assert!(matches!(one_line(plain, false), Cow::Borrowed(_)));
         assert_eq!(

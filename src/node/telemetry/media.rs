@@ -6,7 +6,7 @@ use flotilla_media::discard::DiscardCounts;
 use flotilla_media::engine::EngineStats;
 use prometheus::{IntCounter, IntGauge};
 
-use super::{Counters, Make};
+use super::{Counters, Registrar};
 
 /// A metric's name, help text and accessor.
 type Definition<T> = (&'static str, &'static str, fn(&EngineStats) -> T);
@@ -119,7 +119,7 @@ const COUNTERS: &[Definition<u64>] = &[
     (
         "flotilla_media_transit_packets_total",
         "Relay packets forwarded between two other nodes",
-        |stats| stats.router.packets_passed_on,
+        |stats| stats.router.transit_packets,
     ),
 ];
 
@@ -139,7 +139,7 @@ pub struct Exported {
 }
 
 impl MediaMetrics {
-    pub(super) fn new(make: &Make<'_>) -> Result<Self, prometheus::Error> {
+    pub(super) fn new(make: &Registrar<'_>) -> Result<Self, prometheus::Error> {
         let gauges = GAUGES.iter().map(|(name, help, _)| make.gauge(name, help));
         let counters = COUNTERS
             .iter()
@@ -184,7 +184,8 @@ mod tests {
 
     #[test]
     fn engine_restart_resets_gauges_and_keeps_counters() {
-        let metrics = MediaMetrics::new(&Make(&prometheus::Registry::new())).expect("unique names");
+        let metrics =
+            MediaMetrics::new(&Registrar(&prometheus::Registry::new())).expect("unique names");
         let mut previous = Exported::default();
         for (peers, data_refused, total) in [(2, 5, 5), (1, 7, 7), (0, 0, 7), (3, 9, 16)] {
             metrics.observe(

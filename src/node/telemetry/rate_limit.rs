@@ -1,9 +1,7 @@
-//! Bounds the log: of each kind of event the first ones are logged, the rest is counted, and one
-//! line tells the number.
+//! Rate-limits log events per call site, so that a client cannot fill the disk.
 //!
-//! Clients cause events, so one client could fill the disk. Events of one place in the program are
-//! one kind, so every event is bounded without a change to the code that logs it. Events of level
-//! `debug` and `trace` are all logged.
+//! The first events of each interval are logged, and one summary line counts the rest. `debug` and
+//! `trace` events are not limited.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,47 +13,55 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// How often the counts are reported and start again at 0.
+/// Interval at which counts are reported and reset.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
-/// Events of one kind that are logged in that time: enough to see which clients are concerned.
+/// Maximum events logged per call site and interval: enough to identify the affected clients.
 const LOGGED_MAX: u64 = 50;
 
-/// Counts events by kind. Cheap to clone.
+/// A tracing layer that limits events per call site. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Repeats {
-    /// Behind a lock because every thread logs.
-    kinds: Arc<Mutex<HashMap<Identifier, Kind>>>,
+pub(super) struct LogLimiter {
+    /// Counts by call site, shared by all logging threads.
+    call_sites: Arc<Mutex<HashMap<Identifier, CallSite>>>,
 }
 
 #[derive(Default)]
-struct Kind {
+struct CallSite {
     count: u64,
     target: &'static str,
     message: String,
 }
 
-impl Repeats {
-    /// Logs how many events were left out since the last call.
+impl LogLimiter {
+    /// Logs the number of events suppressed since the last call.
     pub(super) fn report(&self) {
-        // The lock must be free when the events below arrive.
-        let kinds = std::mem::take(&mut *self.kinds.lock().unwrap_or_else(PoisonError::into_inner));
-        for kind in kinds.into_values() {
-            if let Some(left_out @ 1..) = kind.count.checked_sub(LOGGED_MAX) {
+        // Release the lock first, because logging the summary re-enters this layer.
+        let call_sites = std::mem::take(
+            &mut *self
+                .call_sites
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
+        for kind in call_sites.into_values() {
+            if let Some(suppressed @ 1..) = kind.count.checked_sub(LOGGED_MAX) {
                 let (module, event) = (kind.target, kind.message);
-                tracing::warn!(left_out, module, event, "a log event repeats");
+                tracing::warn!(suppressed, module, event, "repeated log events suppressed");
             }
         }
     }
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for LogLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         if *metadata.level() > Level::INFO {
             return true;
         }
-        let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
-        let kind = kinds.entry(metadata.callsite()).or_default();
+        let mut call_sites = self
+            .call_sites
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let kind = call_sites.entry(metadata.callsite()).or_default();
         kind.count += 1;
         if kind.count == LOGGED_MAX + 1 {
             kind.target = metadata.target();
@@ -106,15 +112,15 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_events_is_logged_once_with_its_count() {
-        let (log, repeats) = (Log::default(), Repeats::default());
+    fn excess_log_events_are_suppressed_and_counted() {
+        let (log, limiter) = (Log::default(), LogLimiter::default());
         let writer = log.clone();
         let logs = tracing_subscriber::fmt()
             .with_ansi(false)
             .with_max_level(Level::DEBUG)
             .with_writer(move || writer.clone())
             .finish()
-            .with(repeats.clone());
+            .with(limiter.clone());
         tracing::subscriber::with_default(logs, || {
             for round in 0..2 {
                 for client in 0..1000 {
@@ -127,10 +133,10 @@ mod tests {
                 assert_eq!(count("media failed"), LOGGED_MAX as usize, "{round}");
                 assert_eq!(count("a detail"), 1000);
                 assert_eq!(count("something else"), 1);
-                repeats.report();
+                limiter.report();
                 let lines = log.take();
                 assert_eq!(lines.len(), 1, "{lines:?}");
-                assert!(lines[0].contains("left_out=950"), "{lines:?}");
+                assert!(lines[0].contains("suppressed=950"), "{lines:?}");
                 assert!(lines[0].contains("media failed"), "{lines:?}");
             }
         });

@@ -1,4 +1,4 @@
-//! The regions as metrics. Operators choose their names, so the labels are bounded.
+//! Per-region metrics. Operators choose the region names, so label cardinality is bounded.
 
 use flotilla_model::State;
 use flotilla_model::region::RegionStatus;
@@ -6,7 +6,7 @@ use flotilla_model::region::RegionStatus;
 use super::Metrics;
 
 impl Metrics {
-    /// Copies what a state says of regions.
+    /// Updates the region gauges from `state`.
     pub fn observe_regions(&self, state: &State) {
         let regions = &state.regions;
         let own = regions.own_name().and_then(|own| regions.reports.get(own));
@@ -34,6 +34,6 @@ impl Metrics {
             }
         }
         let silent = regions.others().map(|(name, _)| regions.is_silent(name));
-        self.island.set(silent.min().unwrap_or(false).into());
+        self.isolated.set(silent.min().unwrap_or(false).into());
     }
 }

@@ -1,23 +1,24 @@
-//! Metrics of webhooks and agents. The gauges are of the whole region, and the same on each of its nodes.
+//! Webhook and agent metrics. The gauges cover the whole region, so all its nodes report the same
+//! values.
 
 use flotilla_model::State;
 use flotilla_model::agent::JobPhase;
 use flotilla_model::id::UnixMillis;
 
-use super::{Counters, Gauges, Make};
+use super::{Counters, Gauges, Registrar};
 
-/// See the module's documentation.
+/// Webhook and agent metrics.
 pub struct ServiceMetrics {
-    /// Attempts to post an event, by outcome.
+    /// Webhook delivery attempts, by outcome.
     pub webhook_posts: Counters,
-    /// Messages of workers that made no sense.
+    /// Discarded messages from agent workers, by reason.
     pub worker_discards: Counters,
     outbox: Gauges,
     agents: Gauges,
 }
 
 impl ServiceMetrics {
-    pub(super) fn new(make: &Make) -> Result<Self, prometheus::Error> {
+    pub(super) fn new(make: &Registrar) -> Result<Self, prometheus::Error> {
         Ok(Self {
             webhook_posts: make.counters(
                 "flotilla_webhook_posts_total",
@@ -26,12 +27,12 @@ impl ServiceMetrics {
             )?,
             worker_discards: make.counters(
                 "flotilla_worker_discards_total",
-                "Messages of workers that were not used",
+                "Discarded messages from agent workers",
                 &["reason"],
             )?,
             outbox: make.gauges(
                 "flotilla_webhook_outbox",
-                "Events that wait in this region",
+                "Undelivered webhook events in this region",
                 &["what"],
             )?,
             agents: make.gauges(
@@ -42,7 +43,7 @@ impl ServiceMetrics {
         })
     }
 
-    /// Reads the gauges from a state.
+    /// Updates the gauges from `state`.
     pub fn observe(&self, now: UnixMillis, state: &State) {
         let queues = || state.outbox.queues.values().map(|queue| &queue.events);
         let oldest = queues()

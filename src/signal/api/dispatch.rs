@@ -20,7 +20,7 @@ pub const METHODS: &[&str] = &["CreateDispatch", "DeleteDispatch", "ListDispatch
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DispatchCall {
     room: RoomName,
-    /// The dispatch id. An empty id selects all dispatches of the room.
+    /// The id of the agent dispatch. An empty id selects all dispatches of the room.
     id: DispatchId,
     /// The command to propose, or `None` for `ListDispatch`.
     pub command: Option<Command>,
@@ -40,7 +40,8 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
         bytes,
         request.config.limits.attributes_bytes_max,
     )?;
-    // Derive the id from the request id, so that a retry creates no second dispatch.
+    // Derive the dispatch id from the request id, so that a retried request does not create a
+    // second dispatch.
     let id = DispatchId(format!(
         "AD_{:016x}",
         digest(&request.request_id.unwrap_or_else(|| ids.request()))

@@ -13,7 +13,8 @@ use prost_reflect::{
 use serde_json::Value;
 use thiserror::Error;
 
-/// Decoded on first use, so a node that receives no JSON spends no memory on it.
+/// The protobuf descriptors of LiveKit's API. They are decoded on first use, so a node that
+/// receives no JSON spends no memory on them.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let encoded: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/livekit.bin"));
     DescriptorPool::decode(encoded).expect("build.rs writes valid descriptors")

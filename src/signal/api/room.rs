@@ -34,7 +34,8 @@ enum ResponseKind {
     Muted,
     Participant,
     Subscriptions,
-    /// A move or forward, with the destination room and the participant's identity.
+    /// The response to `MoveParticipant` or `ForwardParticipant`. Holds the destination room and
+    /// the participant's identity.
     Transfer(RoomName, Identity),
 }
 
@@ -311,8 +312,8 @@ pub(super) fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
 }
 
 impl Responder {
-    /// Returns whether `state` reflects the change. A move completes only when the client has
-    /// joined its new room.
+    /// Returns whether the request's effect is visible in `state`. `MoveParticipant` is complete
+    /// only when the client has joined its new room.
     #[must_use]
     pub fn is_visible_in(&self, state: &State) -> bool {
         let ResponseKind::Transfer(room, identity) = &self.kind else {

@@ -123,7 +123,7 @@ fn rooms_can_be_created_listed_updated_and_deleted() {
 #[test]
 fn participants_are_listed_changed_muted_and_removed() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, microphone());
     let target = json!({"room": "room", "identity": "alice"});
     let listed = run(&mut world, "ListParticipants", json!({"room": "room"})).expect("listed");
@@ -315,10 +315,10 @@ fn content_type_selects_json_or_protobuf() {
 }
 
 #[test]
-fn send_data_reaches_only_its_destinations() {
+fn api_data_message_reaches_only_its_destinations() {
     let mut world = World::new();
-    let bob = world.enter("bob");
-    let bob = world.seats[bob].session.sid().to_string();
+    let bob = world.join_default("bob");
+    let bob = world.clients[bob].session.sid().to_string();
     let send = |body: serde_json::Value| match call("SendData", &body) {
         Ok(Call::Send(send)) => send,
         other => panic!("unexpected: {other:?}"),
@@ -394,7 +394,7 @@ fn bodies_with_unknown_or_null_fields_are_accepted() {
         ),
     ] {
         let mut world = World::new();
-        world.enter("alice");
+        world.join_default("alice");
         assert!(
             run(&mut world, method, body.clone()).is_ok(),
             "{method} {body}"
@@ -403,9 +403,9 @@ fn bodies_with_unknown_or_null_fields_are_accepted() {
 }
 
 #[test]
-fn send_data_size_limit_includes_the_envelope() {
+fn data_message_size_limit_applies_to_the_whole_encoded_packet() {
     let mut world = World::new();
-    world.enter("bob");
+    world.join_default("bob");
     let limit = config().limits.data_message_bytes_max;
     let message = |bytes: usize| {
         let body = proto::SendDataRequest {

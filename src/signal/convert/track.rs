@@ -8,7 +8,7 @@ use super::{
     proto, quality, source,
 };
 
-/// Maximum number of codecs taken from one request.
+/// Maximum number of codecs read from one `AddTrackRequest`.
 const CODECS_MAX: usize = 4;
 /// Maximum number of layers per codec.
 const LAYERS_MAX: usize = 4;
@@ -169,8 +169,8 @@ fn default_stream(source: Source, sid: &TrackSid) -> String {
 pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec<TrackCodec> {
     let kind = kind(request);
     let mut codecs: Vec<TrackCodec> = Vec::new();
-    // The first codec may omit its cid and use the request's. A backup codec without a cid is
-    // published by a later request.
+    // The first codec may omit its client track id (cid), which then defaults to `request.cid`.
+    // Skip backup codecs without a cid, because a later request publishes them.
     let named = request
         .simulcast_codecs
         .iter()
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn audio_without_codec_is_one_encoding_without_layers() {
+    fn audio_track_without_a_declared_codec_has_one_encoding_and_no_video_layers() {
         let request = proto::AddTrackRequest {
             cid: "mic".into(),
             source: proto::TrackSource::Microphone as i32,

@@ -13,34 +13,36 @@ use super::DataOut;
 const JOIN_BYTES_MAX: usize = 100_000;
 /// Capacity of the replay cache for takeovers, in bytes per room and node. If it is too small, busy
 /// rooms lose messages in a takeover.
-const MOVE_BYTES_MAX: usize = 4 * 1024 * 1024;
+const TAKEOVER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A cached data message with its timestamps.
 #[derive(Clone, Debug)]
-pub struct Sent {
+pub struct CachedMessage {
     /// The local time at which the message was sent.
     pub at: Instant,
-    /// The Raft log's timestamp on the sender's node at send time, or 0 if unknown.
+    /// The latest Raft log timestamp that the sender's node knew when the message was sent, or 0 if
+    /// unknown.
     pub log_time: UnixMillis,
     /// The message.
     pub message: Arc<DataOut>,
 }
 
-impl Sent {
-    /// Returns whether the message certainly predates a join with the log timestamp `joined`.
+impl CachedMessage {
+    /// Returns whether the message was certainly sent before a participant joined. `joined` is the
+    /// Raft log timestamp of that join.
     #[must_use]
     pub fn is_before(&self, joined: UnixMillis) -> bool {
         self.log_time.0 != 0 && self.log_time < joined
     }
 }
 
-/// A room's recent reliable messages, for replay.
+/// A room's recent reliable data messages, for replay after a join or a takeover.
 ///
-/// Replay must precede newer messages, because sessions drop sequence numbers at or below a
-/// sender's last one.
+/// Deliver replayed messages before newer ones. A session drops a message unless its sequence
+/// number is the highest so far from that sender.
 #[derive(Clone, Debug)]
 pub struct Cache {
-    messages: VecDeque<Sent>,
+    messages: VecDeque<CachedMessage>,
     /// The cached sequence numbers, per sender.
     numbers: BTreeMap<ParticipantSid, BTreeSet<u32>>,
     bytes: usize,
@@ -49,10 +51,11 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Retention of messages for joining participants. A join that takes longer can miss messages.
+    /// How long data messages stay cached for joining participants. A participant whose join takes
+    /// longer than this can miss messages.
     pub const JOIN_AGE_MAX: Duration = Duration::from_secs(10);
-    /// Retention of messages for participants that move to another node.
-    pub const MOVE_AGE_MAX: Duration = Duration::from_secs(20);
+    /// How long data messages stay cached for participants that move to another node.
+    pub const TAKEOVER_AGE_MAX: Duration = Duration::from_secs(20);
 
     /// Creates a cache for replay to joining participants.
     #[must_use]
@@ -60,11 +63,11 @@ impl Cache {
         Self::new(Self::JOIN_AGE_MAX, JOIN_BYTES_MAX)
     }
 
-    /// Creates a cache for replay after a takeover, which loses the messages in flight at the
-    /// previous home.
+    /// Creates a cache for replay after a takeover. The replay recovers messages that the previous
+    /// home had not yet delivered.
     #[must_use]
-    pub fn for_moves() -> Self {
-        Self::new(Self::MOVE_AGE_MAX, MOVE_BYTES_MAX)
+    pub fn for_takeovers() -> Self {
+        Self::new(Self::TAKEOVER_AGE_MAX, TAKEOVER_BYTES_MAX)
     }
 
     fn new(age_max: Duration, bytes_max: usize) -> Self {
@@ -78,9 +81,9 @@ impl Cache {
     }
 
     /// Caches a message, unless it is a duplicate, is unreliable or has no sequence number.
-    pub fn push(&mut self, sent: Sent) {
+    pub fn push(&mut self, sent: CachedMessage) {
         let (at, message) = (sent.at, &sent.message);
-        if !message.is_numbered() {
+        if !message.is_replayable() {
             return;
         }
         let numbers = self.numbers.entry(message.from.clone()).or_default();
@@ -92,17 +95,17 @@ impl Cache {
     }
 
     /// Returns the unexpired messages, oldest first.
-    pub fn replay(&mut self, now: Instant) -> impl Iterator<Item = &Sent> {
+    pub fn replay(&mut self, now: Instant) -> impl Iterator<Item = &CachedMessage> {
         self.expire(now);
         self.messages.iter()
     }
 
-    /// Returns the cached sequence numbers as ranges `(sender, first, last)`. Yields only each
-    /// sender's highest `max` ranges.
-    pub fn runs(&self, max: usize) -> impl Iterator<Item = (&ParticipantSid, u32, u32)> {
+    /// Returns the cached sequence numbers as contiguous ranges `(sender, first, last)`. Yields at
+    /// most `max` ranges per sender, those with the highest numbers.
+    pub fn sequence_ranges(&self, max: usize) -> impl Iterator<Item = (&ParticipantSid, u32, u32)> {
         self.numbers.iter().flat_map(move |(sender, numbers)| {
             let mut numbers = numbers.iter().rev().copied().peekable();
-            let runs = std::iter::from_fn(move || {
+            let sequence_ranges = std::iter::from_fn(move || {
                 let last = numbers.next()?;
                 let mut first = last;
                 while let Some(number) = numbers.next_if(|number| number + 1 == first) {
@@ -110,7 +113,7 @@ impl Cache {
                 }
                 Some((sender, first, last))
             });
-            runs.take(max)
+            sequence_ranges.take(max)
         })
     }
 
@@ -130,7 +133,7 @@ impl Cache {
     }
 
     fn expire(&mut self, now: Instant) {
-        while let Some(Sent { at, message, .. }) = self.messages.front() {
+        while let Some(CachedMessage { at, message, .. }) = self.messages.front() {
             if self.bytes <= self.bytes_max && now.saturating_duration_since(*at) <= self.age_max {
                 break;
             }
@@ -188,8 +191,8 @@ mod tests {
         })
     }
 
-    fn sent(at: Instant, message: &Arc<DataOut>) -> Sent {
-        Sent {
+    fn sent(at: Instant, message: &Arc<DataOut>) -> CachedMessage {
+        CachedMessage {
             at,
             log_time: UnixMillis(0),
             message: Arc::clone(message),
@@ -202,19 +205,21 @@ mod tests {
     }
 
     #[test]
-    fn runs_returns_the_highest_contiguous_sequence_ranges() {
+    fn cache_reports_its_highest_contiguous_sequence_number_ranges() {
         let now = crate::session::testing::start();
-        let mut cache = Cache::for_moves();
+        let mut cache = Cache::for_takeovers();
         for number in [1, 2, 4, 5, 6, 9] {
             cache.push(sent(now, &message(number, 1)));
         }
-        let runs = |max| -> Vec<(u32, u32)> {
-            let runs = cache.runs(max);
-            runs.map(|(_, first, last)| (first, last)).collect()
+        let sequence_ranges = |max| -> Vec<(u32, u32)> {
+            let sequence_ranges = cache.sequence_ranges(max);
+            sequence_ranges
+                .map(|(_, first, last)| (first, last))
+                .collect()
         };
-        assert_eq!(runs(8), [(9, 9), (4, 6), (1, 2)]);
-        assert_eq!(runs(2), [(9, 9), (4, 6)]);
-        assert_eq!(runs(0), []);
+        assert_eq!(sequence_ranges(8), [(9, 9), (4, 6), (1, 2)]);
+        assert_eq!(sequence_ranges(2), [(9, 9), (4, 6)]);
+        assert_eq!(sequence_ranges(0), []);
     }
 
     #[test]
@@ -245,12 +250,12 @@ mod tests {
     }
 
     #[test]
-    fn is_before_filters_messages_sent_before_the_join() {
+    fn log_timestamp_identifies_messages_sent_before_a_join() {
         let start = crate::session::testing::start();
-        let mut cache = Cache::for_moves();
+        let mut cache = Cache::for_takeovers();
         for (sequence, log_time) in [(1, 700), (2, 0), (3, 900), (4, 1000)] {
             let log_time = UnixMillis(log_time);
-            cache.push(Sent {
+            cache.push(CachedMessage {
                 log_time,
                 ..sent(start, &message(sequence, 10))
             });
@@ -265,7 +270,7 @@ mod tests {
     #[test]
     fn duplicate_messages_are_cached_once() {
         let start = crate::session::testing::start();
-        let mut cache = Cache::for_moves();
+        let mut cache = Cache::for_takeovers();
         for sequence in [3, 4, 3, 2, 4] {
             cache.push(sent(start, &message(sequence, 10)));
         }
@@ -273,7 +278,7 @@ mod tests {
         other.from = "PA_b".into();
         cache.push(sent(start + Duration::from_secs(1), &Arc::new(other)));
         assert_eq!(numbers(&mut cache, start), [3, 4, 2, 3]);
-        let end = start + Cache::MOVE_AGE_MAX + Duration::from_millis(1);
+        let end = start + Cache::TAKEOVER_AGE_MAX + Duration::from_millis(1);
         assert_eq!(numbers(&mut cache, end), [3]);
         assert_eq!((cache.bytes, cache.numbers.len()), (10, 1));
         cache.push(sent(end, &message(9, 10)));

@@ -8,25 +8,26 @@ use bytes::Bytes;
 use flotilla_model::id::Identity;
 use thiserror::Error;
 
-/// Field numbers of `livekit.DataPacket`'s content.
+/// Protobuf field numbers of the payload variants (the `value` oneof) of `livekit.DataPacket`.
 pub mod content {
-    /// `UserPacket`.
+    /// Field number of a `UserPacket` payload.
     pub const USER: u32 = 2;
-    /// `ActiveSpeakerUpdate`, which only the server may send.
+    /// Field number of an `ActiveSpeakerUpdate` payload, which only the server may send.
     pub const SPEAKER: u32 = 3;
-    /// `Transcription`: only agents send it.
+    /// Field number of a `Transcription` payload, which only agents send.
     pub const TRANSCRIPTION: u32 = 7;
-    /// `MetricsBatch`, delivered only to participants with the metrics permission.
+    /// Field number of a `MetricsBatch` payload, which only participants with the metrics
+    /// permission receive.
     pub const METRICS: u32 = 8;
-    /// `RpcRequest`.
+    /// Field number of an `RpcRequest` payload.
     pub const RPC_REQUEST: u32 = 10;
-    /// `RpcResponse`.
+    /// Field number of an `RpcResponse` payload.
     pub const RPC_RESPONSE: u32 = 12;
-    /// `DataStream.Header`.
+    /// Field number of a `DataStream.Header` payload.
     pub const STREAM_HEADER: u32 = 13;
-    /// `DataStream.Chunk`.
+    /// Field number of a `DataStream.Chunk` payload.
     pub const STREAM_CHUNK: u32 = 14;
-    /// `DataStream.Trailer`.
+    /// Field number of a `DataStream.Trailer` payload.
     pub const STREAM_TRAILER: u32 = 15;
 }
 
@@ -70,7 +71,8 @@ pub struct RoutingFields {
     pub destination_sids: Vec<String>,
     /// The sender's sequence number.
     pub sequence: u32,
-    /// The field number of the packet's content, or 0 if it is unknown.
+    /// The protobuf field number of the packet's payload variant, or 0 if it is unknown. See
+    /// [`content`].
     pub content: u32,
 }
 
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn destinations_fall_back_to_the_user_packet() {
+    fn packet_without_destinations_uses_those_of_its_nested_user_packet() {
         let packet = DataPacket {
             value: Some(data_packet::Value::User(UserPacket {
                 destination_identities: vec!["bob".into()],

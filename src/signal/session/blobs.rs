@@ -94,11 +94,13 @@ pub(super) fn answer_store(
     }
 }
 
-/// Get requests that wait for a linearizable read. One read is in flight at a time.
+/// The client's `GetDataBlobRequest`s that wait for a linearizable read. One read is in flight at a
+/// time.
 #[derive(Debug, Default)]
 pub(super) struct BlobReads {
     in_flight: Vec<Get>,
-    /// Requests for the next read. When the queue is full, new requests are refused.
+    /// Blob requests that wait for the next linearizable read. When the queue is full, new requests
+    /// are refused.
     queued: Vec<Get>,
 }
 
@@ -127,7 +129,8 @@ impl BlobReads {
         self.queued.push(Get { id, owner, key });
     }
 
-    /// Starts a read for the queued requests once the client's own pending stores have completed.
+    /// Starts a linearizable read for the queued blob requests. Waits until the client's own blob
+    /// writes have completed, so that the read sees them.
     pub(super) fn send_next(&mut self, core: &mut Core) {
         if self.in_flight.is_empty() && !self.queued.is_empty() && !core.proposals.has_blob_store()
         {

@@ -30,7 +30,8 @@ pub(super) struct Core {
     pub(super) claims: Claims,
     /// Client's signal protocol version.
     pub(super) protocol: u32,
-    /// Whether to trigger a resume by closing the signal connection instead of sending a leave.
+    /// Whether to make the client resume by closing the signal connection instead of sending a
+    /// `LeaveRequest`.
     pub(super) resumes_on_close: bool,
     pub(super) single: bool,
     pub(super) quirks: Quirks,
@@ -38,12 +39,12 @@ pub(super) struct Core {
     /// sends the full state again.
     pub(super) connected: bool,
     /// Whether the node's lease has expired, so that another node may serve the client.
-    pub(super) lapsed: bool,
-    /// Whether the media engine still lacks this session's peers. Media commands are dropped until
-    /// they exist.
+    pub(super) lease_expired: bool,
+    /// Whether the media engine has yet to create this session's peer connections. Media commands
+    /// are dropped until then.
     pub(super) peers_pending: bool,
-    /// See [`super::Input::RepeatsPending`].
-    pub(super) repeats_pending: bool,
+    /// Whether other nodes still have to replay data messages after a takeover.
+    pub(super) replays_pending: bool,
     pub(super) discards: Discards,
     outputs: VecDeque<Output>,
     /// Time of the input that is being handled.
@@ -86,9 +87,9 @@ impl Core {
             single: false,
             quirks: Quirks::default(),
             connected: true,
-            lapsed: false,
+            lease_expired: false,
             peers_pending: false,
-            repeats_pending: false,
+            replays_pending: false,
             discards: Discards::default(),
             outputs: VecDeque::new(),
             now: started,
@@ -97,7 +98,7 @@ impl Core {
         }
     }
 
-    /// Wall clock at `now`.
+    /// Converts the monotonic time `now` to wall clock time.
     pub(super) fn wall(&self, now: Instant) -> UnixMillis {
         let elapsed = now.saturating_duration_since(self.started).as_millis();
         let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
@@ -113,12 +114,13 @@ impl Core {
     }
 
     /// Records the client's protocol version and quirks. `device` is its device model, if known.
-    pub(super) fn know(&mut self, client: &Client, device: &str) {
+    pub(super) fn set_client(&mut self, client: &Client, device: &str) {
         self.protocol = client.protocol;
         self.single = client.single_peer_connection;
         self.quirks = quirks(client, device);
-        // SDKs on the Rust core close the connection when asked to resume, and count that close as
-        // a failed resume. Their next attempt would be a full reconnect.
+        // SDKs built on LiveKit's Rust SDK close the connection when a `LeaveRequest` asks them to
+        // resume. They count that as a failed resume and then do a full reconnect. The server
+        // therefore closes the connection without sending the request.
         self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
     }
 
@@ -154,9 +156,9 @@ impl Core {
     }
 
     /// Lets the client close the signal connection, after it was asked to resume.
-    pub(super) fn leave_signal(&mut self) {
+    pub(super) fn close_signal_gracefully(&mut self) {
         if self.connected {
-            self.output(Output::Close(Close::Farewell));
+            self.output(Output::Close(Close::Graceful));
             self.connected = false;
         }
     }
@@ -171,13 +173,13 @@ impl Core {
         };
         let queued = self.proposals.push(proposal);
         self.discards.refused_changes += u64::from(!queued);
-        self.fly();
+        self.propose_next();
         queued
     }
 
     /// Emits the next queued proposal unless one is in flight.
-    pub(super) fn fly(&mut self) {
-        if let Some((request, command)) = self.proposals.take_off() {
+    pub(super) fn propose_next(&mut self) {
+        if let Some((request, command)) = self.proposals.send_next() {
             self.output(Output::Propose { request, command });
         }
     }

@@ -39,7 +39,8 @@ struct Queue {
     bytes: usize,
 }
 
-/// Number of tracked senders at which the entries of departed senders are evicted.
+/// Number of senders with a stored sequence number at which the session evicts the entries of
+/// senders that have left.
 const SENDERS_MAX: usize = 1024;
 
 impl Channels {
@@ -79,7 +80,7 @@ impl Channels {
     }
 
     /// Restores the highest accepted and acknowledged sequence numbers of the previous home.
-    pub(super) fn go_on(&mut self, sequence: u32, acknowledged: u32) {
+    pub(super) fn restore(&mut self, sequence: u32, acknowledged: u32) {
         self.sequence = sequence;
         self.acknowledged = acknowledged;
     }
@@ -103,27 +104,30 @@ impl Live {
             }
             Channel::Reliable | Channel::Lossy => {}
         }
-        let Ok(seen) = inspect(payload) else {
+        let Ok(routing) = inspect(payload) else {
             core.discards.malformed_data += 1;
             return;
         };
-        if !self.may_send(seen.content) {
+        if !self.may_send(routing.content) {
             core.discards.refused_data += 1;
             return;
         }
-        if channel == Channel::Reliable && seen.sequence != 0 {
-            if seen.sequence <= self.channels.sequence {
+        if channel == Channel::Reliable && routing.sequence != 0 {
+            if routing.sequence <= self.channels.sequence {
                 core.discards.duplicate_data += 1;
                 return;
             }
-            tracing::trace!(sequence = seen.sequence, "data message received");
-            let last = std::mem::replace(&mut self.channels.sequence, seen.sequence);
-            if last.checked_add(1).is_some_and(|next| next < seen.sequence) {
-                tracing::debug!(room = %core.room, participant = %core.sid, last, sequence = seen.sequence,
+            tracing::trace!(sequence = routing.sequence, "data message received");
+            let last = std::mem::replace(&mut self.channels.sequence, routing.sequence);
+            if last
+                .checked_add(1)
+                .is_some_and(|next| next < routing.sequence)
+            {
+                tracing::debug!(room = %core.room, participant = %core.sid, last, sequence = routing.sequence,
                     "gap in the client's data sequence numbers");
             }
         }
-        match self.stamp(channel, payload, seen) {
+        match self.rewrite_for_delivery(channel, payload, routing) {
             Some(out) => core.output(Output::Data(Arc::new(out))),
             None => core.discards.malformed_data += 1,
         }
@@ -138,23 +142,29 @@ impl Live {
     }
 
     /// Rewrites the packet's sender, sequence number and destinations for delivery.
-    fn stamp(&self, channel: Channel, payload: &[u8], seen: RoutingFields) -> Option<DataOut> {
+    fn rewrite_for_delivery(
+        &self,
+        channel: Channel,
+        payload: &[u8],
+        routing: RoutingFields,
+    ) -> Option<DataOut> {
         let hidden = self.me.permission.hidden;
-        let destinations = self.destinations(&seen);
+        let destinations = self.destinations(&routing);
         // Drop the packet if all its destinations are absent. An empty list would broadcast it.
-        let to_sids_only = seen.destinations.is_empty() && !seen.destination_sids.is_empty();
+        let to_sids_only = routing.destinations.is_empty() && !routing.destination_sids.is_empty();
         if to_sids_only && destinations.is_empty() {
             return None;
         }
-        let identity = match (hidden, self.speaks_for_others(&seen)) {
+        let identity = match (hidden, self.may_set_sender(&routing)) {
             (true, _) => "",
-            (false, true) => &seen.participant_identity,
+            (false, true) => &routing.participant_identity,
             (false, false) => self.me.identity.as_str(),
         };
-        let sequence = if hidden || channel != Channel::Reliable || seen.sequence == 0 {
+        let sequence = if hidden || channel != Channel::Reliable || routing.sequence == 0 {
             0
         } else {
-            seen.sequence
+            routing
+                .sequence
                 .saturating_add(rejoin::sequence_offset(&self.me))
         };
         let with = Rewrite {
@@ -171,17 +181,17 @@ impl Live {
             channel,
             destinations,
             sequence,
-            content: seen.content,
+            content: routing.content,
             payload,
         })
     }
 
     /// Returns whether the packet may name another sender, as an agent's transcriptions do.
-    fn speaks_for_others(&self, seen: &RoutingFields) -> bool {
+    fn may_set_sender(&self, routing: &RoutingFields) -> bool {
         self.me.permission.agent
-            && !seen.participant_identity.is_empty()
+            && !routing.participant_identity.is_empty()
             && matches!(
-                seen.content,
+                routing.content,
                 content::TRANSCRIPTION
                     | content::STREAM_HEADER
                     | content::STREAM_CHUNK
@@ -189,15 +199,16 @@ impl Live {
             )
     }
 
-    fn destinations(&self, seen: &RoutingFields) -> Vec<Identity> {
-        if !seen.destinations.is_empty() || seen.destination_sids.is_empty() {
-            return seen.destinations.clone();
+    fn destinations(&self, routing: &RoutingFields) -> Vec<Identity> {
+        if !routing.destinations.is_empty() || routing.destination_sids.is_empty() {
+            return routing.destinations.clone();
         }
         self.room
             .participants
             .values()
             .filter(|p| {
-                seen.destination_sids
+                routing
+                    .destination_sids
                     .iter()
                     .any(|sid| sid == p.sid.as_str())
             })
@@ -206,7 +217,7 @@ impl Live {
     }
 
     /// Filters a data message from the room and delivers it to the client in order.
-    pub(super) fn handle_data_of_others(&mut self, core: &mut Core, message: &Arc<DataOut>) {
+    pub(super) fn handle_room_data(&mut self, core: &mut Core, message: &Arc<DataOut>) {
         if message.from == core.sid || !message.is_for(&core.identity) {
             return;
         }
@@ -219,7 +230,7 @@ impl Live {
             }
         } else if message.sequence == 0 {
             self.deliver_data(core, message);
-        } else if !self.waits_for_older(core, message) {
+        } else if !self.buffer_if_out_of_order(core, message) {
             self.deliver_data(core, message);
             self.release_next(core, &message.from);
         }
@@ -238,13 +249,13 @@ impl Live {
             .get(&message.from_identity)
             .filter(|sender| sender.sid == message.from);
         if let Some(sender) = sender.map(Arc::clone) {
-            self.introduce(core, &sender);
+            self.ensure_announced(core, &sender);
         }
         self.send_data(core, message.channel, message.payload.clone());
     }
 
-    /// Records the message's sequence number. Returns false unless it is the sender's highest so
-    /// far.
+    /// Records the message's sequence number. Returns false if the client already has an equal or
+    /// higher number from this sender.
     fn accept(&mut self, message: &DataOut) -> bool {
         let received = &mut self.channels.received;
         if received.len() >= SENDERS_MAX && !received.contains_key(&message.from) {
@@ -273,7 +284,7 @@ impl Live {
             && let Some(oldest) = queue.waiting.pop_front()
         {
             queue.bytes -= oldest.len();
-            core.discards.overflown_data += 1;
+            core.discards.overflowed_data += 1;
         }
     }
 
@@ -301,8 +312,8 @@ impl Live {
         }
     }
 
-    /// Records the last sequence number that a resuming client received from `sender`. Departed
-    /// senders count too, because their messages may be replayed.
+    /// Records the last sequence number that a resuming client received from `sender`. This
+    /// includes senders that have left the room, because their messages may still be replayed.
     pub(super) fn note_received(&mut self, sender: ParticipantSid, sequence: u32) {
         let received = &mut self.channels.received;
         let is_present = || self.room.participants.values().any(|p| p.sid == sender);

@@ -34,7 +34,7 @@ pub(super) struct DataTracks {
     published: BTreeMap<u16, Arc<DataTrack>>,
     handles: BTreeMap<u16, TrackSid>,
     /// Tracks whose automatic subscription is proposed but not yet applied.
-    asked: BTreeSet<TrackSid>,
+    pending_subscriptions: BTreeSet<TrackSid>,
 }
 
 impl DataTracks {
@@ -42,7 +42,7 @@ impl DataTracks {
         Self {
             published: me.data_tracks.clone(),
             handles: BTreeMap::new(),
-            asked: BTreeSet::new(),
+            pending_subscriptions: BTreeSet::new(),
         }
     }
 }
@@ -51,20 +51,20 @@ impl Live {
     pub(super) fn publish_data_track(
         &self,
         core: &mut Core,
-        asked: proto::PublishDataTrackRequest,
+        requested: proto::PublishDataTrackRequest,
     ) {
-        let request = Request::PublishDataTrack(asked.clone());
-        let handle = match self.check_data_track(core, &asked) {
+        let request = Request::PublishDataTrack(requested.clone());
+        let handle = match self.check_data_track(core, &requested) {
             Ok(handle) => handle,
             Err((reason, text)) => return core.respond(0, reason, text, Some(request)),
         };
         let info = proto::DataTrackInfo {
-            pub_handle: asked.pub_handle,
+            pub_handle: requested.pub_handle,
             sid: core.ids.sid("DTR_"),
-            name: asked.name,
-            encryption: asked.encryption,
-            frame_encoding: asked.frame_encoding,
-            schema: asked.schema,
+            name: requested.name,
+            encryption: requested.encryption,
+            frame_encoding: requested.frame_encoding,
+            schema: requested.schema,
         };
         let track = DataTrack {
             info: info.encode_to_vec(),
@@ -81,16 +81,17 @@ impl Live {
     fn check_data_track(
         &self,
         core: &Core,
-        asked: &proto::PublishDataTrackRequest,
+        requested: &proto::PublishDataTrackRequest,
     ) -> Result<u16, (Reason, &'static str)> {
-        // A pending proposal may free the name or handle, so leave that check to the state machine.
+        // A pending proposal may unpublish the track that has this name or handle. In that case,
+        // the state machine checks for duplicates instead.
         let own = self
             .me
             .data_tracks
             .iter()
             .filter(|_| core.proposals.is_empty());
         let own: BTreeMap<_, _> = own.map(|(handle, track)| (*handle, &track.name)).collect();
-        let handle = u16::try_from(asked.pub_handle).unwrap_or(0);
+        let handle = u16::try_from(requested.pub_handle).unwrap_or(0);
         let refusals = [
             (
                 !core.config.data_tracks,
@@ -108,12 +109,12 @@ impl Live {
                 "a handle is a number from 1 to 65535",
             ),
             (
-                !(1..=NAME_BYTES_MAX).contains(&asked.name.len()),
+                !(1..=NAME_BYTES_MAX).contains(&requested.name.len()),
                 Reason::InvalidName,
                 "a name has 1 to 256 bytes",
             ),
             (
-                asked.encoded_len() > 4 * NAME_BYTES_MAX,
+                requested.encoded_len() > 4 * NAME_BYTES_MAX,
                 Reason::InvalidRequest,
                 "the description is too long",
             ),
@@ -123,7 +124,7 @@ impl Live {
                 "another data track has this handle",
             ),
             (
-                own.values().any(|name| **name == asked.name),
+                own.values().any(|name| **name == requested.name),
                 Reason::DuplicateName,
                 "another data track has this name",
             ),
@@ -137,15 +138,18 @@ impl Live {
     pub(super) fn update_data_subscription(
         &self,
         core: &mut Core,
-        asked: &proto::UpdateDataSubscription,
+        requested: &proto::UpdateDataSubscription,
     ) {
-        let wishes: BTreeMap<_, _> = asked
+        let desired: BTreeMap<_, _> = requested
             .updates
             .iter()
             .map(|one| (one.track_sid.as_str(), one.subscribe))
             .collect();
         let named = self.data_tracks_of_others().filter_map(|(publisher, sid)| {
-            Some((sid.clone(), (publisher.clone(), *wishes.get(sid.as_str())?)))
+            Some((
+                sid.clone(),
+                (publisher.clone(), *desired.get(sid.as_str())?),
+            ))
         });
         subscribe(core, named.collect());
     }
@@ -175,25 +179,25 @@ impl Live {
             .published
             .retain(|_, track| known.contains(track.sid.as_str()));
         self.data_tracks.handles.clear();
-        if let Some(mut asked) = state.data_subscription.clone() {
+        if let Some(mut requested) = state.data_subscription.clone() {
             let known = &self.me.data_subscriptions;
-            asked.updates.retain(|one| {
+            requested.updates.retain(|one| {
                 one.subscribe
                     != known
                         .get(&one.track_sid.as_str().into())
                         .is_some_and(|known| known.handle.is_some())
             });
-            self.update_data_subscription(core, &asked);
+            self.update_data_subscription(core, &requested);
         }
     }
 
     /// Notifies the client of changes to its data tracks and data subscriptions.
-    pub(super) fn follow_data_tracks(&mut self, core: &mut Core) {
+    pub(super) fn reconcile_data_tracks(&mut self, core: &mut Core) {
         let (room, me) = (Arc::clone(&self.room), Arc::clone(&self.me));
         let (own, subscriptions) = (&me.data_tracks, &me.data_subscriptions);
         if self.data_tracks.published != *own {
-            let told = std::mem::replace(&mut self.data_tracks.published, own.clone());
-            for (_, track) in told
+            let sent = std::mem::replace(&mut self.data_tracks.published, own.clone());
+            for (_, track) in sent
                 .iter()
                 .filter(|(handle, track)| own.get(handle) != Some(track))
             {
@@ -205,7 +209,7 @@ impl Live {
             }
             for (_, track) in own
                 .iter()
-                .filter(|(handle, track)| told.get(handle) != Some(track))
+                .filter(|(handle, track)| sent.get(handle) != Some(track))
             {
                 core.reply(Message::PublishDataTrackResponse(
                     proto::PublishDataTrackResponse {
@@ -221,9 +225,11 @@ impl Live {
             let mut new: BTreeMap<_, _> = unknown
                 .map(|(publisher, sid)| (sid.clone(), (publisher.clone(), true)))
                 .collect();
-            let asked =
-                std::mem::replace(&mut self.data_tracks.asked, new.keys().cloned().collect());
-            new.retain(|sid, _| !asked.contains(sid));
+            let requested = std::mem::replace(
+                &mut self.data_tracks.pending_subscriptions,
+                new.keys().cloned().collect(),
+            );
+            new.retain(|sid, _| !requested.contains(sid));
             subscribe(core, new);
         }
         let received = subscriptions.iter().filter_map(|(sid, subscription)| {
@@ -240,7 +246,7 @@ impl Live {
         if self.data_tracks.handles != handles {
             self.data_tracks.handles = handles;
             let named = received.map(|(handle, sid, publisher)| {
-                self.ensure_told(core, publisher);
+                self.ensure_sent(core, publisher);
                 let track = PublishedDataTrack {
                     publisher_identity: publisher.identity.to_string(),
                     publisher_sid: publisher.sid.to_string(),
@@ -285,9 +291,9 @@ impl Live {
     }
 }
 
-pub(super) fn unpublish(core: &mut Core, asked: proto::UnpublishDataTrackRequest) {
-    let change = DataTrackChange::Unpublish(asked.pub_handle.try_into().unwrap_or(0));
-    request_change(core, change, Request::UnpublishDataTrack(asked));
+pub(super) fn unpublish(core: &mut Core, requested: proto::UnpublishDataTrackRequest) {
+    let change = DataTrackChange::Unpublish(requested.pub_handle.try_into().unwrap_or(0));
+    request_change(core, change, Request::UnpublishDataTrack(requested));
 }
 
 fn request_change(core: &mut Core, change: DataTrackChange, request: Request) {

@@ -46,7 +46,7 @@ impl Pending {
         command: fn(Box<Join>) -> Command,
     ) -> Self {
         let client = convert::client(&parameters);
-        core.know(&client, &parameters.client.device_model);
+        core.set_client(&client, &parameters.client.device_model);
         if !parameters.metadata.is_empty() {
             core.claims.metadata.clone_from(&parameters.metadata);
         }
@@ -74,7 +74,8 @@ impl Pending {
             home: core.config.node,
             setup: None,
         };
-        // An unknown preset was refused with the upgrade request.
+        // The default is only a fallback: a token with an unknown room preset was already refused
+        // at the WebSocket upgrade.
         let mut template = RoomTemplate::of_token(claims, &core.config).unwrap_or_default();
         template.setup.is_repeated = claims.rejoins.is_some() && !template.setup.agents.is_empty();
         let join = Join {
@@ -124,7 +125,7 @@ impl Pending {
                     && let Some(oldest) = self.data.pop_front()
                 {
                     self.data_bytes -= oldest.payload.len();
-                    core.discards.overflown_data += 1;
+                    core.discards.overflowed_data += 1;
                 }
             }
             _ => {}
@@ -157,21 +158,22 @@ impl Pending {
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
         live.published.inherit(now, &live.me);
-        // Rust-core SDKs with one peer connection get trickled candidates, as from LiveKit's server.
+        // SDKs built on LiveKit's Rust SDK get trickled ICE candidates if they use one peer
+        // connection. LiveKit's server does the same.
         live.trickles = core.single && crate::quirks::has_rust_core(&live.me.client);
         if live.me.presence.rejoins > 0 {
-            // Overwrite the previous client's track settings, which other nodes store under this
-            // sid.
-            live.subscribed.set_wishes(BTreeMap::new());
+            // This client reuses an earlier client's sid. Store empty track settings to replace
+            // the earlier client's settings on the standby nodes.
+            live.subscribed.set_track_settings(BTreeMap::new());
         }
         core.reply(Message::Join(live.join_response(core)));
         live.refresh_token(core, now);
         live.start_media(core, parameters);
         for message in std::mem::take(&mut self.data) {
-            live.handle_data_of_others(core, &message);
+            live.handle_room_data(core, &message);
         }
         let flow = match self.removed {
-            Some(reason) => super::leave::dismiss(core, reason),
+            Some(reason) => super::leave::handle_removed(core, reason),
             None => Flow::Stay,
         };
         Ok((live, flow))
@@ -217,8 +219,8 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
         }),
         Err(CommitError::Rejected(rejection)) => Err(Refused {
             refusal: HttpError::from(&rejection),
-            // A retried join is answered from the current state, in which the session may have
-            // ended.
+            // `StaleSession` does not prove that the join failed. An earlier attempt may have been
+            // applied, and its session may have ended since.
             decided: rejection != Rejection::StaleSession,
         }),
         Err(CommitError::Unavailable(text)) => Err(Refused {
@@ -246,7 +248,8 @@ impl Live {
         proto::JoinResponse {
             room: Some(convert::room(&self.room, &config.enabled_codecs)),
             participant: Some(proto::ParticipantInfo {
-                // Omit inherited tracks: this client has not published them yet.
+                // Omit tracks that remain from an earlier client with this sid, because this client
+                // has not published them yet.
                 tracks: Vec::new(),
                 ..convert::participant_info(&self.me)
             }),
@@ -262,13 +265,14 @@ impl Live {
             server_info: Some(convert::server_info(config)),
             sif_trailer: convert::sif_trailer(&self.room.sid),
             enabled_publish_codecs: core.publish_codecs().iter().map(convert::codec).collect(),
-            // SDKs on the Rust core need `fast_publish` with a single peer connection.
+            // SDKs built on LiveKit's Rust SDK need `fast_publish` when they use a single peer
+            // connection.
             fast_publish: self.me.permission.can_publish,
         }
     }
 
-    /// Creates the peers. Adds tracks and subscriptions before the first offer, so that its answer
-    /// covers them.
+    /// Creates the peer connections. Adds tracks and subscriptions before handling the client's
+    /// first SDP offer, so that the answer includes them.
     fn start_media(&mut self, core: &mut Core, parameters: JoinParameters) {
         core.media(media::Command::CreatePeers {
             single: core.single,
@@ -289,7 +293,7 @@ impl Live {
         }
         if let Some(offer) = parameters.publisher_offer {
             if self.me.client.sdk == proto::client_info::Sdk::Go as i32 {
-                self.offers.hold(core.now, GO_JOINS);
+                self.offers.hold(core.now, GO_SDK_ANSWER_DELAY);
             }
             self.handle_offer(core, offer);
         }
@@ -298,7 +302,7 @@ impl Live {
 
 /// Delay before answering the offer in a join request from LiveKit's Go SDK. It gives the SDK time
 /// to set its local description. A higher value slows the join.
-const GO_JOINS: Duration = Duration::from_millis(100);
+const GO_SDK_ANSWER_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns whether the client uses negotiated data channels with fixed ids (protocol 18 and later).
 pub(super) fn negotiates_channels(core: &Core) -> bool {

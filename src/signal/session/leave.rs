@@ -20,7 +20,8 @@ use crate::convert;
 use crate::token::{self, Claims};
 
 /// Minimum time after a resume before the client is asked to resume again. SDKs consider a resume
-/// complete after two to four seconds of media. An earlier close makes them do a full reconnect.
+/// complete after two to four seconds of media. If the signal connection closes before that, they
+/// do a full reconnect.
 pub const RESUME_SETTLE: Duration = Duration::from_secs(5);
 
 /// A leave that is proposed but not yet applied. The session stays alive and retries until the
@@ -29,12 +30,13 @@ pub const RESUME_SETTLE: Duration = Duration::from_secs(5);
 pub(super) struct Leaving {
     pub(super) reason: LeaveReason,
     /// Whether the participant was seen in the room. If not, its join may still be applied.
-    was_in: bool,
+    seen_in_room: bool,
 }
 
 impl Leaving {
-    /// Proposes the leave. If the participant's epoch is newer than `epoch`, another node serves
-    /// it, and only a client-initiated leave removes it.
+    /// Proposes that the participant leaves the room. An epoch newer than `epoch` means that
+    /// another node now serves the participant. The participant is then removed only if its client
+    /// asked to leave.
     pub(super) fn propose(core: &mut Core, reason: LeaveReason, epoch: Option<Epoch>) -> Self {
         core.close_signal();
         core.proposals.clear();
@@ -49,8 +51,11 @@ impl Leaving {
             epoch: epoch.filter(|_| reason != LeaveReason::ClientInitiated),
         };
         core.propose(command, Purpose::Leave);
-        let was_in = epoch.is_some();
-        Self { reason, was_in }
+        let seen_in_room = epoch.is_some();
+        Self {
+            reason,
+            seen_in_room,
+        }
     }
 
     pub(super) fn handle_event(self, core: &Core, change: &RoomEvent) -> Flow {
@@ -70,7 +75,7 @@ impl Leaving {
         };
         let present = room.and_then(|room| room.participants.get(&core.identity));
         let is_in = present.is_some_and(|present| present.sid == core.sid);
-        if self.was_in && !is_in {
+        if self.seen_in_room && !is_in {
             Flow::End(self.reason)
         } else {
             Flow::Stay
@@ -79,7 +84,7 @@ impl Leaving {
 }
 
 /// Notifies the client that it was removed from the room, and whether to reconnect.
-pub(super) fn dismiss(core: &mut Core, reason: LeaveReason) -> Flow {
+pub(super) fn handle_removed(core: &mut Core, reason: LeaveReason) -> Flow {
     let action = match reason {
         LeaveReason::ClientInitiated
         | LeaveReason::DuplicateIdentity
@@ -106,7 +111,7 @@ pub(super) fn ask_to_resume(core: &mut Core, reason: i32) {
         core.close_signal();
     } else {
         send_leave(core, reason, Action::Resume);
-        core.leave_signal();
+        core.close_signal_gracefully();
     }
 }
 
@@ -128,7 +133,7 @@ pub(super) fn hand_over(core: &mut Core) -> Flow {
 }
 
 /// Asks the client for a full reconnect and leaves the room.
-pub(super) fn expel(core: &mut Core, reason: LeaveReason) -> Flow {
+pub(super) fn force_reconnect(core: &mut Core, reason: LeaveReason) -> Flow {
     send_leave(core, reason as i32, Action::Reconnect);
     Flow::Leave(reason)
 }
@@ -142,8 +147,8 @@ impl Session {
         Flow::Stay
     }
 
-    pub(super) fn handle_lease_holds(&mut self) -> Flow {
-        self.core.lapsed = false;
+    pub(super) fn handle_lease_renewed(&mut self) -> Flow {
+        self.core.lease_expired = false;
         if let Phase::Live(live) = &mut self.phase {
             live.set_quiet(&mut self.core, false);
         }
@@ -152,9 +157,9 @@ impl Session {
 
     /// Suspends media to a disconnected client while the node's lease is expired. Another node may
     /// take over without contacting this session. Media continues if the client resumes here.
-    pub(super) fn hush(&mut self) {
+    pub(super) fn suspend_if_fenced(&mut self) {
         if let Phase::Live(live) = &mut self.phase
-            && self.core.lapsed
+            && self.core.lease_expired
             && !self.core.connected
         {
             live.set_quiet(&mut self.core, true);
@@ -164,14 +169,15 @@ impl Session {
     /// Disconnects the client on shutdown, so that it reconnects through another node.
     pub(super) fn handle_shutdown(&mut self) -> Flow {
         match &self.phase {
-            Phase::Live(_) => expel(&mut self.core, LeaveReason::ServerShutdown),
+            Phase::Live(_) => force_reconnect(&mut self.core, LeaveReason::ServerShutdown),
             Phase::Joining(_) => {
                 let refusal = HttpError::unavailable("server is shutting down");
                 self.core.output(Output::Refuse(refusal));
                 self.core.connected = false;
                 Flow::Leave(LeaveReason::ServerShutdown)
             }
-            // The client tries the next node; the participant stays.
+            // Abort the takeover but keep the participant in the room, so that its client can
+            // resume on another node.
             Phase::Adopting(_) => {
                 self.core.close_signal();
                 Flow::End(LeaveReason::Unknown)
@@ -182,9 +188,10 @@ impl Session {
 }
 
 impl Live {
-    /// Moves the client to another room after `MoveParticipant`. It gets a new token and does a
-    /// full reconnect, because that room may be on another shard. SDKs then republish their tracks.
-    pub(super) fn follow_move(&self, core: &mut Core) -> Flow {
+    /// Moves the client to another room after `MoveParticipant`. The client gets a new token and
+    /// does a full reconnect, because the new room may be on another shard. SDKs then republish
+    /// their tracks.
+    pub(super) fn handle_room_move(&self, core: &mut Core) -> Flow {
         let Some(((name, sid), (key, secret))) =
             self.me.moves_to.as_deref().zip(core.config.keys.first())
         else {
@@ -192,7 +199,7 @@ impl Live {
         };
         let Claims { nbf, iat, exp, .. } =
             Claims::valid_for(core.wall(core.now), core.config.refresh_lifetime.as_secs());
-        // Drop the claims that apply only to the previous room.
+        // Drop the token claims that apply only to the previous room.
         let mut claims = Claims {
             nbf,
             iat,
@@ -206,7 +213,8 @@ impl Live {
         let video = claims.video.get_or_insert_default();
         (video.room, video.room_admin) = (name.to_string(), false);
         let token = token::create(claims, key, secret).unwrap_or_default();
-        // SDKs on the Rust core reconnect with this token, not with the one in `room_moved`.
+        // SDKs built on LiveKit's Rust SDK reconnect with the token from `RefreshToken`, and ignore
+        // the token in `RoomMoved`.
         core.reply(Message::RefreshToken(token.clone()));
         core.reply(Message::RoomMoved(proto::RoomMovedResponse {
             room: Some(proto::Room {
@@ -219,7 +227,7 @@ impl Live {
             other_participants: Vec::new(),
         }));
         send_leave(core, LeaveReason::Migration as i32, Action::Reconnect);
-        core.leave_signal();
+        core.close_signal_gracefully();
         Flow::Leave(LeaveReason::Migration)
     }
 

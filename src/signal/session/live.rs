@@ -19,8 +19,8 @@ use super::offers::Offers;
 use super::proposals::Purpose;
 use super::publish::Published;
 use super::subscribe::Subscribed;
-use super::takeover::reorder::Early;
-use super::update::Told;
+use super::takeover::reorder::ReorderBuffer;
+use super::update::LastSent;
 use super::{CommitError, Input, blobs, leave, negotiate, publish, subscribe};
 use crate::data::DataOut;
 use crate::media;
@@ -29,19 +29,21 @@ use crate::media;
 pub(super) struct Live {
     /// The participant's replicated record.
     pub(super) me: Arc<Participant>,
-    /// The last epoch in which this node was the home. The record may already have a newer epoch.
+    /// The participant's last epoch with this node as its home. The replicated record `me` may
+    /// already have a newer epoch.
     pub(super) epoch: Epoch,
     /// The newest room state seen.
     pub(super) room: Arc<Room>,
-    /// Room version of the last full state. Events up to this version are skipped.
+    /// Version of the last complete room state that the session loaded. Room events up to this
+    /// version are skipped.
     seen: Version,
     /// The room and participant state last sent to the client.
-    pub(super) told: Told,
+    pub(super) sent: LastSent,
     /// The tracks that the client publishes.
     pub(super) published: Published,
     /// The tracks that the media engine forwards to the client.
     pub(super) subscribed: Subscribed,
-    /// Rate limiter for the client's offers.
+    /// Rate limiter for the client's SDP offers.
     pub(super) offers: Offers,
     /// Data channel queues and sequence numbers.
     pub(super) channels: Channels,
@@ -57,7 +59,8 @@ pub(super) struct Live {
     pub(super) media_closed: bool,
     /// Time of the client's last resume.
     pub(super) resumed_at: Option<Instant>,
-    /// Time at which a delayed drain asks the client to resume.
+    /// Time at which to ask the client to resume on another node. Set if this node began to drain
+    /// shortly after the client's last resume.
     pub(super) drain_at: Option<Instant>,
     /// Whether media to the client is suspended, because another node may be serving it.
     quiet: bool,
@@ -65,24 +68,24 @@ pub(super) struct Live {
     pub(super) leave_reason: LeaveReason,
     /// A simulated signal disconnect requested for the next resume.
     pub(super) disconnect_on_resume: Option<super::resume::Disconnect>,
-    /// End of the speech requested by `SimulateScenario`.
+    /// Time at which the client stops being a simulated active speaker (`SimulateScenario`).
     pub(super) speech_until: Option<Instant>,
-    /// Data messages buffered after a takeover until the peers exist. A full queue drops the
-    /// oldest.
-    pub(super) held: VecDeque<Arc<DataOut>>,
-    pub(super) held_bytes: usize,
+    /// Data messages buffered after a takeover until the peer connections exist. A full queue drops
+    /// its oldest message.
+    pub(super) buffered: VecDeque<Arc<DataOut>>,
+    pub(super) buffered_bytes: usize,
     /// Buffer for out-of-order data messages, present for a short time after a takeover.
-    pub(super) early: Option<Early>,
+    pub(super) reorder_buffer: Option<ReorderBuffer>,
     /// Whether the client has yet to report the data channels it opened with its previous home.
     pub(super) lacks_channels: bool,
-    /// Whether to send the next answer's candidates as separate trickle messages.
+    /// Whether to send the ICE candidates of the next SDP answer as separate trickle messages.
     pub(super) trickles: bool,
 }
 
 impl Live {
     pub(super) fn new(core: &Core, now: Instant, room: Arc<Room>, me: Arc<Participant>) -> Self {
         Self {
-            told: Told::new(now),
+            sent: LastSent::new(now),
             published: Published::default(),
             subscribed: Subscribed::new(me.client.adaptive_stream),
             offers: Offers::new(&core.config.limits),
@@ -100,9 +103,9 @@ impl Live {
             leave_reason: LeaveReason::SignalClose,
             disconnect_on_resume: None,
             speech_until: None,
-            held: VecDeque::new(),
-            held_bytes: 0,
-            early: None,
+            buffered: VecDeque::new(),
+            buffered_bytes: 0,
+            reorder_buffer: None,
             lacks_channels: false,
             seen: room.version,
             epoch: me.epoch,
@@ -125,7 +128,7 @@ impl Live {
             Input::EarlyData(message) => {
                 let last = self.channels.last_received(&message.from);
                 if !core.peers_pending && message.sequence == last.saturating_add(1) {
-                    self.handle_data_of_others(core, &message);
+                    self.handle_room_data(core, &message);
                 }
                 Flow::Stay
             }
@@ -134,7 +137,7 @@ impl Live {
                 Flow::Stay
             }
             Input::Data(message) => {
-                self.handle_data_of_others(core, &message);
+                self.handle_room_data(core, &message);
                 Flow::Stay
             }
             Input::Speakers(levels) => {
@@ -152,9 +155,9 @@ impl Live {
             | Input::Resume(_)
             | Input::Claimed(_)
             | Input::Drain
-            | Input::LeaseLapsed
-            | Input::LeaseHolds
-            | Input::RepeatsPending(_)
+            | Input::LeaseExpired
+            | Input::LeaseRenewed
+            | Input::ReplaysPending(_)
             | Input::SignalClosed
             | Input::Shutdown
             | Input::Timeout => Flow::Stay,
@@ -194,7 +197,7 @@ impl Live {
                 tracing::info!(room = %core.room, participant = %core.sid, ?target, reason, "media failed");
                 return self.handle_failed(core, now);
             }
-            Event::Lost => return leave::expel(core, LeaveReason::MediaFailure),
+            Event::Lost => return leave::force_reconnect(core, LeaveReason::MediaFailure),
             // After a media engine restart, the client resumes as it does after a node failure.
             Event::Restarted => return leave::hand_over(core),
             Event::TrackDescribed { track, codecs } => {
@@ -237,22 +240,24 @@ impl Live {
         } = change
             && participant.sid == core.sid
         {
-            return leave::dismiss(core, *reason);
+            return leave::handle_removed(core, *reason);
         }
         if let Some(room) = room {
-            // Several events of one entry come with the same version.
+            // Compare with `seen`, not with the previous event's version, because all events of one
+            // log entry have the same room version.
             if !self.is_own(room) || room.version <= self.seen {
                 return Flow::Stay;
             }
             if self.is_replaced_in(room) {
-                return leave::dismiss(core, LeaveReason::DuplicateIdentity);
+                return leave::handle_removed(core, LeaveReason::DuplicateIdentity);
             }
             self.adopt(core, room);
         }
         self.handle_change(core, now, change)
     }
 
-    /// Whether this is the session's room. Its sid changes when rooms of two regions merge.
+    /// Returns whether `room` is this session's room. Comparing sids is not enough, because a
+    /// room's sid changes when rooms of two regions merge.
     fn is_own(&self, room: &Room) -> bool {
         room.sid == self.room.sid || self.record_in(room).is_some()
     }
@@ -292,17 +297,17 @@ impl Live {
         room: Option<&Arc<Room>>,
     ) -> Flow {
         let Some(room) = room.filter(|room| self.is_own(room)) else {
-            return leave::dismiss(core, LeaveReason::Unknown);
+            return leave::handle_removed(core, LeaveReason::Unknown);
         };
         if room.version <= self.seen {
             return Flow::Stay;
         }
         if self.is_replaced_in(room) {
-            return leave::dismiss(core, LeaveReason::DuplicateIdentity);
+            return leave::handle_removed(core, LeaveReason::DuplicateIdentity);
         }
         let before = self.me.epoch;
         if !self.adopt(core, room) {
-            return leave::dismiss(core, LeaveReason::Unknown);
+            return leave::handle_removed(core, LeaveReason::Unknown);
         }
         self.seen = room.version;
         if self.me.home != core.config.node {
@@ -313,7 +318,7 @@ impl Live {
         if self.me.epoch != before {
             self.publish_again(core);
         }
-        self.tell_everything(core);
+        self.send_all_participants(core);
         self.send_room_update(core, now);
         self.subscribe_to_all(core);
         Flow::Stay
@@ -324,14 +329,14 @@ impl Live {
             RoomEvent::Created(_) | RoomEvent::Closed(_) | RoomEvent::RoutesChanged => {}
             RoomEvent::Updated => self.send_room_update(core, now),
             RoomEvent::ParticipantJoined(participant) => {
-                self.tell_joined(core, now, participant);
-                self.notice_subscriber(core, participant);
+                self.notify_joined(core, now, participant);
+                self.notify_subscribed(core, participant);
             }
             RoomEvent::ParticipantUpdated {
                 participant,
                 before,
             } => {
-                self.tell_updated(core, now, participant, before);
+                self.notify_updated(core, now, participant, before);
                 if participant.sid == core.sid {
                     self.handle_own_update(core, now);
                     self.subscribe_to_all(core);
@@ -342,14 +347,15 @@ impl Live {
                 reason,
             } => {
                 self.unsubscribe_from(core, &participant.sid);
-                self.tell_left(core, now, participant, *reason);
+                self.notify_left(core, now, participant, *reason);
             }
             RoomEvent::ParticipantMoved { participant, .. } => {
                 if participant.sid == core.sid {
                     if participant.home != core.config.node {
                         return leave::hand_over(core);
                     }
-                    // The home is unchanged, but other nodes refuse relays with the old epoch.
+                    // This node is still the home, but the epoch has changed. Republish the tracks,
+                    // because other nodes refuse relayed media with the old epoch.
                     self.publish_again(core);
                     self.confirm_presence(core);
                 }
@@ -368,16 +374,16 @@ impl Live {
                 }
                 self.unsubscribe(core, &track.sid);
                 if track.announced {
-                    self.tell(core, publisher);
+                    self.notify(core, publisher);
                 }
-                self.notice_publishers(core, now, publisher.tracks.len());
+                self.handle_track_count(core, now, publisher.tracks.len());
             }
             RoomEvent::SubscriptionsChanged { identity } => {
                 if *identity == core.identity {
                     self.subscribe_to_all(core);
                 } else if let Some(subscriber) = self.room.participants.get(identity) {
                     let subscriber = Arc::clone(subscriber);
-                    self.notice_subscriber(core, &subscriber);
+                    self.notify_subscribed(core, &subscriber);
                 }
             }
             RoomEvent::SubscriptionPermissionChanged {
@@ -387,7 +393,7 @@ impl Live {
                 allowed,
             } => {
                 if *subscriber == core.identity {
-                    self.tell_subscription_permission(core, publisher, track, *allowed);
+                    self.notify_subscription_permission(core, publisher, track, *allowed);
                 }
             }
         }
@@ -406,11 +412,11 @@ impl Live {
         if publisher.sid == core.sid {
             self.handle_own_track(core, track);
         }
-        if track.announced && before.is_none_or(|before| is_news(before, track)) {
-            self.tell(core, publisher);
+        if track.announced && before.is_none_or(|before| is_visible_change(before, track)) {
+            self.notify(core, publisher);
         }
         self.subscribe_to(core, publisher);
-        self.notice_publishers(core, now, publisher.tracks.len());
+        self.handle_track_count(core, now, publisher.tracks.len());
     }
 
     pub(super) fn handle_decided(
@@ -432,7 +438,8 @@ impl Live {
                     .as_ref()
                     .is_ok_and(|reply| reply.version <= self.room.version) =>
             {
-                // Mute events were ignored while the proposal was in flight, including later ones from the API.
+                // Reconcile the track's mute state now. The session ignored mute events while its
+                // own proposal was in flight, including newer mutes from the server API.
                 if let Some(track) = self.me.tracks.get(&track).cloned() {
                     self.handle_own_track(core, &track);
                 }
@@ -472,10 +479,12 @@ impl Live {
             self.resume_by,
             self.drain_at,
             self.speech_until,
-            self.told.deadline(),
+            self.sent.deadline(),
             self.published.deadline(),
             self.offers.deadline(),
-            self.early.as_ref().map(|early| early.deadline(core)),
+            self.reorder_buffer
+                .as_ref()
+                .map(|reorder_buffer| reorder_buffer.deadline(core)),
         ]
         .into_iter()
         .flatten()
@@ -496,11 +505,11 @@ impl Live {
             self.send_own_speech(core, 0.0);
         }
         if self
-            .early
+            .reorder_buffer
             .as_ref()
-            .is_some_and(|early| early.deadline(core) <= now)
+            .is_some_and(|reorder_buffer| reorder_buffer.deadline(core) <= now)
         {
-            self.settle(core);
+            self.flush_reorder_buffer(core);
         }
         self.send_offer_if_due(core);
         self.flush_updates(core, now);
@@ -511,8 +520,8 @@ impl Live {
 }
 
 /// Returns whether a track change is relevant to other clients. SSRCs, mids and fmtp are ignored.
-fn is_news(before: &Track, track: &Track) -> bool {
-    let shown = |track: &Track| {
+fn is_visible_change(before: &Track, track: &Track) -> bool {
+    let visible_fields = |track: &Track| {
         let mut track = track.clone();
         for codec in &mut track.codecs {
             codec.mime = codec.mime_type().to_owned();
@@ -524,5 +533,5 @@ fn is_news(before: &Track, track: &Track) -> bool {
         }
         track
     };
-    shown(before) != shown(track)
+    visible_fields(before) != visible_fields(track)
 }

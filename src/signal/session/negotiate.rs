@@ -18,15 +18,16 @@ use super::live::Live;
 use super::proposals::Purpose;
 use crate::media::{self, Target};
 
-/// How long an offer waits for the client's `sync_state` after a takeover. LiveKit's Go SDK sends
-/// it just after the offer, other SDKs before. A higher value delays clients that send none.
-const SYNC_PATIENCE: Duration = Duration::from_millis(250);
+/// How long the session delays a client's SDP offer after a takeover, waiting for its `SyncState`.
+/// LiveKit's Go SDK sends `SyncState` just after the offer, and other SDKs before it. A higher
+/// value delays clients that never send `SyncState`.
+const SYNC_STATE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Grace period after a client closes both its peer and signal connections. A rejoin within it
 /// keeps the participant's sid.
-pub(super) const GONE_AFTER: Duration = Duration::from_secs(1);
+pub(super) const REJOIN_GRACE: Duration = Duration::from_secs(1);
 
-/// The part of `RTCIceCandidateInit` that matters.
+/// The fields of the client's `RTCIceCandidateInit` JSON that the server reads.
 #[derive(Deserialize)]
 struct CandidateInit {
     #[serde(default)]
@@ -41,7 +42,7 @@ impl Live {
             return;
         }
         if core.peers_pending {
-            self.offers.hold(core.now, SYNC_PATIENCE);
+            self.offers.hold(core.now, SYNC_STATE_TIMEOUT);
         }
         core.discards.replaced_offers += u64::from(self.offers.put(offer));
         self.send_offer_if_due(core);
@@ -50,8 +51,8 @@ impl Live {
     /// Passes the client's newest offer to the media engine unless it is delayed or rate limited.
     pub(super) fn send_offer_if_due(&mut self, core: &mut Core) {
         if let Some(offer) = self.offers.take(core.now) {
-            // Without a `sync_state` after a takeover, create new peers. LiveKit's Go SDK may send
-            // it only after they connect.
+            // If no `SyncState` has arrived since the takeover, create the peer connections without
+            // it. LiveKit's Go SDK may send `SyncState` only after the connections are established.
             self.lacks_channels |= core.peers_pending && core.single;
             self.create_peers(core, None);
             core.media(media::Command::Offer {
@@ -81,7 +82,8 @@ impl Live {
         }
     }
 
-    /// Clients with two connections answer our offers on the subscriber one.
+    /// Handles the client's SDP answer. Only clients with two peer connections send answers, for
+    /// the subscriber connection.
     pub(super) fn handle_answer(&mut self, core: &mut Core, answer: proto::SessionDescription) {
         if core.single || answer.r#type != "answer" {
             core.discards.malformed_descriptions += 1;
@@ -129,8 +131,8 @@ impl Live {
         }
     }
 
-    /// Reactivates a connected participant that was marked as awaiting resume when its node was
-    /// declared lost.
+    /// Proposes `Activate` again for a participant whose client is connected. This clears the
+    /// `awaits_client` flag, which is set when the participant's node is declared lost.
     pub(super) fn confirm_presence(&mut self, core: &mut Core) {
         if core.connected && self.me.state == ParticipantState::Active {
             self.activate(core);
@@ -156,7 +158,7 @@ impl Live {
         if target == Self::primary(core) {
             self.media_closed = true;
             if !core.connected {
-                self.wait_for_resume(now + GONE_AFTER);
+                self.wait_for_resume(now + REJOIN_GRACE);
             }
         }
     }
@@ -178,14 +180,15 @@ impl Live {
     pub(super) fn handle_description_refused(&mut self, core: &mut Core, reason: &str) -> Flow {
         core.discards.malformed_descriptions += 1;
         tracing::warn!(room = %core.room, participant = %core.sid, reason, "description refused");
-        leave::expel(core, LeaveReason::StateMismatch)
+        leave::force_reconnect(core, LeaveReason::StateMismatch)
     }
 }
 
 /// Removes the candidates from an SDP and returns them as trickle messages (RFC 8838).
 fn take_candidates(sdp: &mut String) -> Vec<proto::TrickleRequest> {
     let (mut rest, mut trickles) = (String::new(), Vec::new());
-    // The engine writes all candidates into one section, after its mid.
+    // Track the current media section and its MID. The media engine writes all ICE candidates into
+    // one section, after the `a=mid` line.
     let (mut sections, mut mid) = (0_u32, "");
     for line in sdp.split_inclusive('\n') {
         let attribute = line.trim_end().strip_prefix("a=").unwrap_or_default();

@@ -10,9 +10,11 @@ use livekit_protocol as proto;
 
 use crate::config::SessionLimits;
 
-/// Limit on a client's SDP bytes per second, in addition to the limit on offers.
+/// Maximum total size of a client's SDP offers, in bytes per second. The number of offers has a
+/// separate limit.
 const BYTES_PER_SECOND: u32 = 1_000_000;
-/// Burst allowance, as time at the full rate. A client in a large room starts with several offers.
+/// Burst size of the SDP offer rate limiter: a client may use this duration's quota at once. A
+/// client that joins a large room sends several offers in quick succession.
 const BURST: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -20,7 +22,7 @@ pub(super) struct Offers {
     limiter: RateLimiter,
     per_second: u32,
     waiting: Option<proto::SessionDescription>,
-    /// No offer goes to the engine before this time.
+    /// Earliest time at which an SDP offer may be passed to the media engine.
     held_until: Option<Instant>,
 }
 
@@ -41,8 +43,8 @@ impl Offers {
 
     /// Delays offers for the given duration or until [`Self::release`]. Repeated calls do not
     /// extend the delay.
-    pub(super) fn hold(&mut self, now: Instant, patience: Duration) {
-        self.held_until.get_or_insert(now + patience);
+    pub(super) fn hold(&mut self, now: Instant, delay: Duration) {
+        self.held_until.get_or_insert(now + delay);
     }
 
     /// Cancels the delay set by [`Self::hold`].
@@ -70,15 +72,15 @@ impl Offers {
 
 #[cfg(test)]
 mod tests {
-    use proto::signal_request::Message as Asked;
+    use proto::signal_request::Message as ClientMessage;
 
     use super::*;
     use crate::media;
     use crate::session::testing::World;
 
     /// Returns the ids of the offers passed to the media engine since the last call.
-    fn taken(world: &mut World, seat: usize) -> Vec<u32> {
-        let media = world.seats[seat].take_media().into_iter();
+    fn forwarded_offer_ids(world: &mut World, client_id: usize) -> Vec<u32> {
+        let media = world.clients[client_id].take_media().into_iter();
         let offers = media.filter_map(|command| match command {
             media::Command::Offer { id, .. } => Some(id),
             _ => None,
@@ -86,8 +88,8 @@ mod tests {
         offers.collect()
     }
 
-    fn offer(id: u32, bytes: usize) -> Asked {
-        Asked::Offer(proto::SessionDescription {
+    fn offer(id: u32, bytes: usize) -> ClientMessage {
+        ClientMessage::Offer(proto::SessionDescription {
             r#type: "offer".into(),
             sdp: "v".repeat(bytes),
             id,
@@ -98,30 +100,34 @@ mod tests {
     #[test]
     fn offer_flood_is_rate_limited_and_keeps_the_newest_offer() {
         let mut world = World::new();
-        let (alice, bob) = (world.enter("alice"), world.enter("bob"));
+        let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
         for id in 1..=500 {
-            world.ask(alice, offer(id, 1000));
+            world.send_request(alice, offer(id, 1000));
         }
-        let at_once = taken(&mut world, alice);
+        let at_once = forwarded_offer_ids(&mut world, alice);
         assert!((10..30).contains(&at_once.len()), "{at_once:?}");
         assert_eq!(at_once, (1..=at_once.len() as u32).collect::<Vec<_>>());
-        world.ask(bob, offer(1, 1000));
-        assert_eq!(taken(&mut world, bob), [1], "others do not wait");
+        world.send_request(bob, offer(1, 1000));
+        assert_eq!(
+            forwarded_offer_ids(&mut world, bob),
+            [1],
+            "others do not wait"
+        );
         world.advance(Duration::from_secs(1));
-        assert_eq!(taken(&mut world, alice), [500]);
-        let replaced = world.seats[alice].session.discards().replaced_offers;
+        assert_eq!(forwarded_offer_ids(&mut world, alice), [500]);
+        let replaced = world.clients[alice].session.discards().replaced_offers;
         assert_eq!(replaced as usize, 500 - at_once.len() - 1);
     }
 
     #[test]
     fn large_offers_are_rate_limited_by_size() {
         let mut world = World::new();
-        let alice = world.enter("alice");
+        let alice = world.join_default("alice");
         for id in 1..=500 {
-            world.ask(alice, offer(id, 1_000_000));
+            world.send_request(alice, offer(id, 1_000_000));
         }
-        assert_eq!(taken(&mut world, alice).len(), 2);
+        assert_eq!(forwarded_offer_ids(&mut world, alice).len(), 2);
         world.advance(Duration::from_secs(10));
-        assert_eq!(taken(&mut world, alice), [500]);
+        assert_eq!(forwarded_offer_ids(&mut world, alice), [500]);
     }
 }

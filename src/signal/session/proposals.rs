@@ -14,7 +14,8 @@ use prost::Message as _;
 
 use super::CommitError;
 
-/// Maximum total size of queued client requests. A single larger request is still accepted.
+/// Maximum total size of the client requests in the proposal queue, in bytes. A single larger
+/// request is still accepted.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
 /// The purpose of a proposal, which determines how its outcome is handled.
@@ -48,7 +49,7 @@ pub(super) enum Purpose {
 
 impl Purpose {
     /// Returns whether the proposal is retried until it is applied or rejected.
-    fn is_persistent(&self) -> bool {
+    fn is_retried(&self) -> bool {
         match self {
             Self::Adopt
             | Self::Activate
@@ -105,19 +106,20 @@ pub(super) struct Proposal {
 #[derive(Debug)]
 pub(super) struct Proposals {
     waiting: VecDeque<Proposal>,
-    flying: Option<Proposal>,
+    in_flight: Option<Proposal>,
     retry_at: Option<Instant>,
     waiting_max: usize,
 }
 
 /// The effect of a commit result on the queue.
 #[derive(Debug)]
-pub(super) enum Landed {
+pub(super) enum Completion {
     /// The result does not belong to the proposal in flight.
     Nothing,
     /// The proposal in flight was applied or rejected.
     Decided(Box<Proposal>),
-    /// The log is unavailable. Holds the in-flight and queued proposals that are not retried.
+    /// The Raft log is unavailable. Holds the proposals that have failed permanently, because their
+    /// purpose does not allow a retry.
     Failed(Vec<Proposal>),
 }
 
@@ -125,26 +127,27 @@ impl Proposals {
     pub(super) fn new(waiting_max: usize) -> Self {
         Self {
             waiting: VecDeque::new(),
-            flying: None,
+            in_flight: None,
             retry_at: None,
             waiting_max,
         }
     }
 
-    /// Queues a proposal. Returns false if the queue is full. Retried proposals are always
-    /// accepted, because coalescing limits them to a few per track.
+    /// Queues a proposal. Returns false if the queue is full. State updates that are retried until
+    /// applied bypass the limit, because coalescing keeps them to a few per track.
     pub(super) fn push(&mut self, proposal: Proposal) -> bool {
         let older = self
             .waiting
             .iter_mut()
             .find(|waiting| proposal.purpose.replaces(&waiting.purpose));
         if let Some(older) = older {
-            // Use the new id, because the older proposal may already have been applied.
+            // Use the new request id. The older proposal may already have been applied, so its id
+            // would be treated as a duplicate.
             older.request = proposal.request;
             older.command = proposal.command;
             return true;
         }
-        if self.is_full_for(&proposal) && !proposal.purpose.is_persistent() {
+        if self.is_full_for(&proposal) && !proposal.purpose.is_retried() {
             return false;
         }
         self.waiting.push_back(proposal);
@@ -175,18 +178,18 @@ impl Proposals {
 
     /// Returns whether a proposal with this purpose is queued or in flight.
     pub(super) fn has(&self, purpose: &Purpose) -> bool {
-        let mut all = self.waiting.iter().chain(&self.flying);
+        let mut all = self.waiting.iter().chain(&self.in_flight);
         all.any(|proposal| proposal.purpose == *purpose)
     }
 
     /// Returns whether a `StoreDataBlob` is queued or in flight.
     pub(super) fn has_blob_store(&self) -> bool {
-        let mut all = self.waiting.iter().chain(&self.flying);
+        let mut all = self.waiting.iter().chain(&self.in_flight);
         all.any(|proposal| matches!(proposal.purpose, Purpose::StoreDataBlob(..)))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.flying.is_none()
+        self.waiting.is_empty() && self.in_flight.is_none()
     }
 
     /// Drops the queued proposals but keeps the one in flight.
@@ -197,49 +200,52 @@ impl Proposals {
     /// Drops all proposals, including the one in flight, and cancels retries.
     pub(super) fn end(&mut self) {
         self.clear();
-        self.flying = None;
+        self.in_flight = None;
         self.retry_at = None;
     }
 
-    pub(super) fn take_off(&mut self) -> Option<(RequestId, Command)> {
-        if self.flying.is_some() || self.retry_at.is_some() {
+    pub(super) fn send_next(&mut self) -> Option<(RequestId, Command)> {
+        if self.in_flight.is_some() || self.retry_at.is_some() {
             return None;
         }
         let next = self.waiting.pop_front()?;
         let asked = (next.request, next.command.clone());
-        self.flying = Some(next);
+        self.in_flight = Some(next);
         Some(asked)
     }
 
     /// Completes the proposal in flight, and schedules a retry if the log was unavailable.
-    pub(super) fn land(
+    pub(super) fn complete(
         &mut self,
         now: Instant,
         request: RequestId,
         error: Option<&CommitError>,
         retry: Duration,
-    ) -> Landed {
-        let Some(landed) = self.flying.take_if(|flying| flying.request == request) else {
-            return Landed::Nothing;
+    ) -> Completion {
+        let Some(completed) = self
+            .in_flight
+            .take_if(|in_flight| in_flight.request == request)
+        else {
+            return Completion::Nothing;
         };
         if !matches!(error, Some(CommitError::Unavailable(_))) {
-            return Landed::Decided(Box::new(landed));
+            return Completion::Decided(Box::new(completed));
         }
         let (kept, failed): (Vec<_>, Vec<_>) = self
             .waiting
             .drain(..)
-            .partition(|waiting| waiting.purpose.is_persistent());
+            .partition(|waiting| waiting.purpose.is_retried());
         let mut failed = failed;
         self.waiting = kept.into();
-        if landed.purpose.is_persistent() {
-            self.waiting.push_front(landed);
+        if completed.purpose.is_retried() {
+            self.waiting.push_front(completed);
         } else {
-            failed.insert(0, landed);
+            failed.insert(0, completed);
         }
         if !self.waiting.is_empty() {
             self.retry_at = Some(now + retry);
         }
-        Landed::Failed(failed)
+        Completion::Failed(failed)
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
@@ -280,13 +286,13 @@ mod tests {
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, metadata())));
         assert!(proposals.push(proposal(2, Purpose::Activate)));
-        assert_eq!(proposals.take_off(), Some((RequestId(1), Command::Noop)));
-        assert_eq!(proposals.take_off(), None);
-        let other = proposals.land(now, RequestId(9), None, RETRY);
-        assert!(matches!(other, Landed::Nothing));
-        let landed = proposals.land(now, RequestId(1), None, RETRY);
-        assert!(matches!(landed, Landed::Decided(p) if p.purpose == metadata()));
-        assert_eq!(proposals.take_off(), Some((RequestId(2), Command::Noop)));
+        assert_eq!(proposals.send_next(), Some((RequestId(1), Command::Noop)));
+        assert_eq!(proposals.send_next(), None);
+        let other = proposals.complete(now, RequestId(9), None, RETRY);
+        assert!(matches!(other, Completion::Nothing));
+        let completed = proposals.complete(now, RequestId(1), None, RETRY);
+        assert!(matches!(completed, Completion::Decided(p) if p.purpose == metadata()));
+        assert_eq!(proposals.send_next(), Some((RequestId(2), Command::Noop)));
     }
 
     #[test]
@@ -295,21 +301,22 @@ mod tests {
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, Purpose::Activate)));
         assert!(proposals.push(proposal(2, metadata())));
-        assert!(proposals.take_off().is_some());
-        let Landed::Failed(failed) = proposals.land(now, RequestId(1), Some(&unavailable()), RETRY)
+        assert!(proposals.send_next().is_some());
+        let Completion::Failed(failed) =
+            proposals.complete(now, RequestId(1), Some(&unavailable()), RETRY)
         else {
             panic!("the queued request must fail");
         };
         assert_eq!(failed.len(), 1);
         assert_eq!(failed[0].request, RequestId(2));
-        assert_eq!(proposals.take_off(), None);
+        assert_eq!(proposals.send_next(), None);
         assert_eq!(proposals.deadline(), Some(now + RETRY));
         proposals.handle_timeout(now + RETRY);
-        assert_eq!(proposals.take_off(), Some((RequestId(1), Command::Noop)));
+        assert_eq!(proposals.send_next(), Some((RequestId(1), Command::Noop)));
     }
 
     #[test]
-    fn the_queue_is_bounded_by_bytes() {
+    fn proposal_queue_is_bounded_by_bytes() {
         let large = || {
             Purpose::Metadata(proto::UpdateParticipantMetadata {
                 metadata: "m".repeat(WAITING_BYTES_MAX / 2),
@@ -320,24 +327,24 @@ mod tests {
         assert!(proposals.push(proposal(1, large())));
         assert!(!proposals.push(proposal(2, large())));
         assert!(proposals.push(proposal(3, metadata())));
-        assert!(proposals.take_off().is_some());
+        assert!(proposals.send_next().is_some());
         assert!(proposals.push(proposal(4, large())));
     }
 
     #[test]
-    fn full_queue_refuses_requests_and_coalesces_mutes() {
+    fn full_proposal_queue_refuses_metadata_requests_but_accepts_mutes() {
         let mut proposals = Proposals::new(1);
         assert!(proposals.push(proposal(1, metadata())));
         assert!(!proposals.push(proposal(2, metadata())));
         let mute = || Purpose::Mute("TR_1".into());
         assert!(proposals.push(proposal(3, mute())));
         assert!(proposals.push(proposal(4, mute())));
-        assert!(proposals.take_off().is_some());
+        assert!(proposals.send_next().is_some());
         let now = testing::start();
-        proposals.land(now, RequestId(1), None, RETRY);
-        assert_eq!(proposals.take_off(), Some((RequestId(4), Command::Noop)));
+        proposals.complete(now, RequestId(1), None, RETRY);
+        assert_eq!(proposals.send_next(), Some((RequestId(4), Command::Noop)));
         assert!(proposals.has(&mute()));
-        proposals.land(now, RequestId(4), None, RETRY);
-        assert_eq!(proposals.take_off(), None);
+        proposals.complete(now, RequestId(4), None, RETRY);
+        assert_eq!(proposals.send_next(), None);
     }
 }

@@ -27,36 +27,38 @@ use crate::media;
 
 /// How long a layer must have no subscriber before its publisher may pause it (LiveKit's
 /// `dynacast_pause_delay`). A lower value costs more key frames when subscribers change.
-const LOWER_AFTER: Duration = Duration::from_secs(5);
+const DYNACAST_PAUSE_DELAY: Duration = Duration::from_secs(5);
 
-/// The client's tracks by sid. Only the session changes them, except for `muted`.
+/// The client's published tracks, by sid. Only the session modifies a track, except that the server
+/// API may change `muted`.
 #[derive(Debug, Default)]
 pub(super) struct Published {
-    tracks: BTreeMap<TrackSid, Own>,
-    /// Tracks of the previous session with this sid, each with its deadline for republishing.
+    tracks: BTreeMap<TrackSid, PublishedTrack>,
+    /// Tracks left by an earlier client with the same participant sid, each with the deadline for
+    /// this client to republish it.
     inherited: BTreeMap<TrackSid, Instant>,
 }
 
 #[derive(Debug)]
-struct Own {
+struct PublishedTrack {
     track: Track,
     /// The client's id for the track, used until it receives the sid.
     cid: String,
     /// Whether the publication is committed.
     committed: bool,
     /// Whether `TrackSubscribed` was sent to the client.
-    subscriber_told: bool,
-    /// The highest quality last requested from the client.
+    subscribed_sent: bool,
+    /// The highest video quality that the server last asked the client to send (dynacast).
     wanted: Option<Quality>,
     /// A scheduled quality reduction and its due time.
-    lower: Option<(Instant, Quality)>,
+    pending_downgrade: Option<(Instant, Quality)>,
 }
 
 impl Published {
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.tracks
             .values()
-            .filter_map(|own| own.lower.map(|(at, _)| at))
+            .filter_map(|own| own.pending_downgrade.map(|(at, _)| at))
             .chain(self.inherited.values().copied())
             .min()
     }
@@ -69,7 +71,7 @@ impl Published {
 
     /// Restores the tracks from the participant's replicated record after a takeover.
     pub(super) fn of(me: &Participant) -> Self {
-        let own = |track: &Arc<Track>| Own {
+        let own = |track: &Arc<Track>| PublishedTrack {
             cid: track
                 .codecs
                 .iter()
@@ -78,9 +80,9 @@ impl Published {
                 .unwrap_or_default(),
             track: Track::clone(track),
             committed: true,
-            subscriber_told: false,
+            subscribed_sent: false,
             wanted: None,
-            lower: None,
+            pending_downgrade: None,
         };
         let tracks = me.tracks.values();
         Self {
@@ -152,8 +154,8 @@ impl Live {
         self.begin_track(core, track, request.cid, false);
     }
 
-    /// Publishes a track under the sid of an inherited track. Its codecs are proposed once the
-    /// media engine reports them.
+    /// Publishes `new` under the sid of `former`, a track from before the client rejoined. The
+    /// codecs are proposed to the Raft log once the media engine reports them.
     fn continue_track(&mut self, core: &mut Core, former: &Track, new: Track, cid: String) {
         self.published.inherited.remove(&former.sid);
         let muted = new.muted;
@@ -170,7 +172,8 @@ impl Live {
         }
     }
 
-    /// Ends the inherited tracks that the client has not published again in time.
+    /// Unpublishes the tracks from before a rejoin that the client has not republished by their
+    /// deadline.
     pub(super) fn end_inherited_tracks(&mut self, core: &mut Core, now: Instant) {
         let over: Vec<_> = self
             .published
@@ -188,13 +191,13 @@ impl Live {
             epoch: self.epoch,
         });
         let sid = track.sid.clone();
-        let own = Own {
+        let own = PublishedTrack {
             track,
             cid,
             committed,
-            subscriber_told: false,
+            subscribed_sent: false,
             wanted: None,
-            lower: None,
+            pending_downgrade: None,
         };
         self.published.tracks.insert(sid, own);
     }
@@ -322,8 +325,8 @@ impl Live {
         }
     }
 
-    /// Proposes the session's copy of a track. Returns false if the track is unknown or the queue
-    /// is full.
+    /// Proposes to replace the replicated track with the session's local copy. Returns false if the
+    /// track is unknown or the proposal queue is full.
     pub(super) fn propose_track(
         &mut self,
         core: &mut Core,
@@ -347,7 +350,8 @@ impl Live {
         if let Some(own) = self.published.tracks.get(sid) {
             let committed = own.committed;
             self.forget(core, sid);
-            // An uncommitted track is unpublished when its publication commits.
+            // If the publish proposal is still pending, `handle_published` unpublishes the track
+            // once that proposal commits.
             if committed {
                 self.propose_unpublish(core, sid);
             }
@@ -413,7 +417,7 @@ impl Live {
                 muted: track.muted,
             }));
         }
-        self.notice_any_subscriber(core);
+        self.notify_if_subscribed(core);
     }
 
     /// Reconciles all of the client's tracks with the room state after events were lost.
@@ -435,13 +439,13 @@ impl Live {
     }
 
     /// Sends `TrackSubscribed` for each track whose first subscriber is `subscriber`.
-    pub(super) fn notice_subscriber(&mut self, core: &mut Core, subscriber: &Participant) {
+    pub(super) fn notify_subscribed(&mut self, core: &mut Core, subscriber: &Participant) {
         for (sid, own) in &mut self.published.tracks {
-            let Some(track) = self.me.tracks.get(sid).filter(|_| !own.subscriber_told) else {
+            let Some(track) = self.me.tracks.get(sid).filter(|_| !own.subscribed_sent) else {
                 continue;
             };
             if placement::is_subscribed(subscriber, &self.me, track) {
-                own.subscriber_told = true;
+                own.subscribed_sent = true;
                 core.reply(Message::TrackSubscribed(proto::TrackSubscribed {
                     track_sid: sid.to_string(),
                 }));
@@ -449,18 +453,18 @@ impl Live {
         }
     }
 
-    fn notice_any_subscriber(&mut self, core: &mut Core) {
+    fn notify_if_subscribed(&mut self, core: &mut Core) {
         let room = Arc::clone(&self.room);
         for subscriber in room.participants.values() {
             if self
                 .published
                 .tracks
                 .values()
-                .all(|own| own.subscriber_told)
+                .all(|own| own.subscribed_sent)
             {
                 break;
             }
-            self.notice_subscriber(core, subscriber);
+            self.notify_subscribed(core, subscriber);
         }
     }
 
@@ -494,11 +498,13 @@ impl Live {
         };
         let before = own.wanted.unwrap_or(Quality::High);
         if rank(quality) < rank(before) {
-            let at = own.lower.map_or(now + LOWER_AFTER, |(at, _)| at);
-            own.lower = Some((at, quality));
+            let at = own
+                .pending_downgrade
+                .map_or(now + DYNACAST_PAUSE_DELAY, |(at, _)| at);
+            own.pending_downgrade = Some((at, quality));
             return;
         }
-        own.lower = None;
+        own.pending_downgrade = None;
         if own.wanted != Some(quality) {
             own.wanted = Some(quality);
             send_quality(core, own);
@@ -507,7 +513,7 @@ impl Live {
 
     pub(super) fn lower_qualities(&mut self, core: &mut Core, now: Instant) {
         for own in self.published.tracks.values_mut() {
-            if let Some((_, quality)) = own.lower.take_if(|(at, _)| *at <= now) {
+            if let Some((_, quality)) = own.pending_downgrade.take_if(|(at, _)| *at <= now) {
                 own.wanted = Some(quality);
                 send_quality(core, own);
             }
@@ -515,7 +521,7 @@ impl Live {
     }
 
     /// Resends the publish responses and quality updates that a resuming client may have missed.
-    pub(super) fn repeat_published(&mut self, core: &mut Core) {
+    pub(super) fn resend_published(&mut self, core: &mut Core) {
         for own in self.published.tracks.values() {
             if own.committed && !own.track.announced {
                 send_published(core, own.cid.clone(), &own.track);
@@ -559,7 +565,7 @@ fn rank(quality: Quality) -> u8 {
 }
 
 #[expect(deprecated, reason = "older clients read `subscribed_qualities`")]
-fn send_quality(core: &mut Core, own: &Own) {
+fn send_quality(core: &mut Core, own: &PublishedTrack) {
     let Some(wanted) = own.wanted.filter(|_| own.track.kind == Kind::Video) else {
         return;
     };
@@ -602,7 +608,8 @@ fn merge(codecs: &mut Vec<TrackCodec>, mut described: TrackCodec) -> Option<Stri
     let has_mime = |known: &&TrackCodec| known.mime.is_empty() || known.mime == described.mime;
     let is_free = |known: &&TrackCodec| described.cid.is_empty() || known.mid.is_empty();
     let find = |is_it: &dyn Fn(&&TrackCodec) -> bool| codecs.iter().position(|known| is_it(&known));
-    // Match by cid first, because the negotiated codec may differ from the declared one.
+    // Match by client track id (cid) before MIME type, because the negotiated codec may differ from
+    // the codec that the client declared.
     let index = find(&|known| has_id(known) && has_mime(known))
         .or_else(|| find(&has_id))
         .or_else(|| find(&|known| has_mime(known) && is_free(known)));

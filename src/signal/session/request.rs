@@ -11,7 +11,7 @@ use flotilla_model::unit::Size;
 use livekit_protocol as proto;
 use proto::leave_request::Action;
 use proto::request_response::{Reason, Request};
-use proto::signal_request::Message as Asked;
+use proto::signal_request::Message as ClientMessage;
 
 use super::core::{Core, Flow};
 use super::live::Live;
@@ -19,7 +19,7 @@ use super::proposals::Purpose;
 use super::{CommitError, blobs, data_tracks, leave};
 use crate::{convert, wire};
 
-/// Longest simulated speech.
+/// Maximum time for which `SimulateScenario` can make a client an active speaker.
 const SPEECH_MAX: Duration = Duration::from_secs(60);
 
 impl Live {
@@ -30,36 +30,48 @@ impl Live {
         request: proto::SignalRequest,
     ) -> Flow {
         match request.message {
-            Some(Asked::Offer(offer)) => self.handle_offer(core, offer),
-            Some(Asked::Answer(answer)) => self.handle_answer(core, answer),
-            Some(Asked::Trickle(trickle)) => self.handle_trickle(core, &trickle),
-            Some(Asked::AddTrack(request)) => self.add_track(core, request),
-            Some(Asked::Mute(request)) => self.handle_mute(core, request),
-            Some(Asked::Subscription(request)) => self.handle_subscription(core, &request),
-            Some(Asked::TrackSetting(request)) => self.handle_track_setting(core, &request),
-            Some(Asked::SubscriptionPermission(request)) => {
+            Some(ClientMessage::Offer(offer)) => self.handle_offer(core, offer),
+            Some(ClientMessage::Answer(answer)) => self.handle_answer(core, answer),
+            Some(ClientMessage::Trickle(trickle)) => self.handle_trickle(core, &trickle),
+            Some(ClientMessage::AddTrack(request)) => self.add_track(core, request),
+            Some(ClientMessage::Mute(request)) => self.handle_mute(core, request),
+            Some(ClientMessage::Subscription(request)) => self.handle_subscription(core, &request),
+            Some(ClientMessage::TrackSetting(request)) => self.handle_track_setting(core, &request),
+            Some(ClientMessage::SubscriptionPermission(request)) => {
                 self.handle_subscription_permission(core, &request);
             }
-            Some(Asked::Leave(_)) => return Flow::Leave(LeaveReason::ClientInitiated),
-            Some(Asked::SyncState(state)) => return self.handle_sync_state(core, &state),
-            Some(Asked::Simulate(scenario)) => return self.handle_simulate(core, now, scenario),
-            Some(Asked::Ping(_) | Asked::PingReq(_)) => {
+            Some(ClientMessage::Leave(_)) => return Flow::Leave(LeaveReason::ClientInitiated),
+            Some(ClientMessage::SyncState(state)) => return self.handle_sync_state(core, &state),
+            Some(ClientMessage::Simulate(scenario)) => {
+                return self.handle_simulate(core, now, scenario);
+            }
+            Some(ClientMessage::Ping(_) | ClientMessage::PingReq(_)) => {
                 if let Some(pong) = wire::pong_for(&request, core.wall(now)) {
                     core.reply(pong);
                 }
             }
-            Some(Asked::UpdateMetadata(request)) => self.handle_metadata(core, request),
-            Some(Asked::UpdateAudioTrack(request)) => self.handle_audio_track(core, request),
-            Some(Asked::UpdateVideoTrack(request)) => self.handle_video_track(core, request),
+            Some(ClientMessage::UpdateMetadata(request)) => self.handle_metadata(core, request),
+            Some(ClientMessage::UpdateAudioTrack(request)) => {
+                self.handle_audio_track(core, request)
+            }
+            Some(ClientMessage::UpdateVideoTrack(request)) => {
+                self.handle_video_track(core, request)
+            }
             #[expect(deprecated, reason = "older clients send it")]
-            Some(Asked::UpdateLayers(request)) => self.handle_layers(core, request),
-            Some(Asked::StoreDataBlobRequest(request)) => blobs::handle_store(core, request),
-            Some(Asked::GetDataBlobRequest(request)) => self.blob_reads.handle_get(core, request),
-            Some(Asked::PublishDataTrackRequest(request)) => self.publish_data_track(core, request),
-            Some(Asked::UnpublishDataTrackRequest(request)) => {
+            Some(ClientMessage::UpdateLayers(request)) => self.handle_layers(core, request),
+            Some(ClientMessage::StoreDataBlobRequest(request)) => {
+                blobs::handle_store(core, request)
+            }
+            Some(ClientMessage::GetDataBlobRequest(request)) => {
+                self.blob_reads.handle_get(core, request)
+            }
+            Some(ClientMessage::PublishDataTrackRequest(request)) => {
+                self.publish_data_track(core, request)
+            }
+            Some(ClientMessage::UnpublishDataTrackRequest(request)) => {
                 data_tracks::unpublish(core, request)
             }
-            Some(Asked::UpdateDataSubscription(request)) => {
+            Some(ClientMessage::UpdateDataSubscription(request)) => {
                 self.update_data_subscription(core, &request)
             }
             None => core.discards.unknown_requests += 1,
@@ -172,22 +184,23 @@ impl Live {
             return;
         };
         for layer in &mut codec.layers {
-            let said = request
+            let reported = request
                 .layers
                 .iter()
-                .find(|said| convert::quality(said.quality) == layer.quality);
-            if let Some(said) = said {
+                .find(|reported| convert::quality(reported.quality) == layer.quality);
+            if let Some(reported) = reported {
                 layer.size = Size {
-                    width: said.width,
-                    height: said.height,
+                    width: reported.width,
+                    height: reported.height,
                 };
-                layer.bitrate_bps = said.bitrate;
+                layer.bitrate_bps = reported.bitrate;
             }
         }
         self.propose_track(core, &sid, Purpose::Describe(sid.clone()));
     }
 
-    /// Test hooks of LiveKit's SDKs.
+    /// Handles `SimulateScenario`, with which LiveKit's SDKs trigger events such as a node failure
+    /// for testing.
     fn handle_simulate(
         &mut self,
         core: &mut Core,
@@ -207,7 +220,7 @@ impl Live {
                 Flow::Leave(LeaveReason::Unknown)
             }
             Some(Scenario::LeaveRequestFullReconnect(true)) => {
-                leave::expel(core, LeaveReason::Unknown)
+                leave::force_reconnect(core, LeaveReason::Unknown)
             }
             // Simulate a node failure by closing the signal connection without a leave message.
             Some(Scenario::NodeFailure(true)) => {

@@ -15,12 +15,13 @@ use proto::signal_response::Message;
 
 use super::core::{Core, Flow};
 use super::live::Live;
-use super::negotiate::GONE_AFTER;
+use super::negotiate::REJOIN_GRACE;
 use super::{Phase, Resuming, Session, join, leave};
 use crate::convert;
 use crate::media;
 
-/// When `SimulateScenario` closes the signal connection during the next resume.
+/// The point during the next resume at which the server closes the signal connection, as requested
+/// by `SimulateScenario`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Disconnect {
     AfterMessages,
@@ -49,16 +50,17 @@ impl Session {
     pub(super) fn handle_signal_closed(&mut self, now: Instant) -> Flow {
         self.core.connected = false;
         if let Phase::Adopting(_) = &self.phase {
-            // The next node that the client contacts takes over from the replicated record.
+            // Abort the takeover. The next node that the client contacts can restore the session
+            // from the participant's replicated record.
             return Flow::End(LeaveReason::Unknown);
         }
         if let Phase::Live(live) = &mut self.phase {
             let config = &self.core.config;
             // A participant whose media never connected gets a shorter timeout.
             let wait = match live.me.state {
-                _ if live.media_closed => GONE_AFTER,
-                // Agents get the shorter timeout, because a job restarts only after its agent has
-                // left.
+                _ if live.media_closed => REJOIN_GRACE,
+                // Agents get the shorter `media_failed_timeout`, because an agent's job can restart
+                // only after the agent has left the room.
                 ParticipantState::Active if live.me.job.is_none() => config.resume_timeout,
                 _ => config.media_failed_timeout,
             };
@@ -68,7 +70,8 @@ impl Session {
     }
 
     pub(super) fn handle_resume(&mut self, now: Instant, resuming: Resuming) -> Flow {
-        // The caller has checked `is_resumable_by`.
+        // No authorization is needed here, because the caller has checked the token with
+        // `is_resumable_by`.
         if let Phase::Adopting(adoption) = &mut self.phase {
             self.core.connected = true;
             adoption.replace(resuming);
@@ -99,21 +102,22 @@ impl Live {
             self.wait_for_resume(now + core.config.resume_timeout);
             return Flow::Stay;
         }
-        // Keep the later expiry of the two tokens.
+        // Keep the later expiry time of the session's token and the token in the resume request.
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
-        // Clients drop all messages before the `ReconnectResponse`.
+        // Send `ReconnectResponse` first, because clients ignore all messages that precede it.
         core.reply(Message::Reconnect(proto::ReconnectResponse {
             ice_servers: join::ice_servers(core),
             client_configuration: Some(join::client_configuration()),
             server_info: Some(convert::server_info(&core.config)),
             last_message_seq: self.channels.last_sequence(),
         }));
-        self.tell_everything(core);
+        self.send_all_participants(core);
         self.send_room_update(core, now);
         self.refresh_token(core, now);
-        self.repeat_published(core);
+        self.resend_published(core);
         if !core.single {
-            // This has no effect directly after a takeover, when the peers do not exist yet.
+            // The ICE restart has no effect directly after a takeover, because the peer connections
+            // do not exist yet.
             core.media(media::Command::RestartIce);
         }
         if disconnect == Some(Disconnect::AfterMessages) {
@@ -137,7 +141,7 @@ impl Live {
             .find(|track| self.published.get(&TrackSid(track.sid.clone())).is_none());
         if let Some(track) = unknown {
             tracing::info!(room = %core.room, participant = %core.sid, track = track.sid, "client publishes an unknown track");
-            return leave::expel(core, LeaveReason::StateMismatch);
+            return leave::force_reconnect(core, LeaveReason::StateMismatch);
         }
         if let Some(subscription) = &state.subscription {
             self.handle_synced_subscription(core, subscription);
@@ -163,20 +167,29 @@ impl Live {
     }
 
     /// Proposes the subscriptions in a `SyncState` that differ from the replicated state.
-    fn handle_synced_subscription(&mut self, core: &mut Core, said: &proto::UpdateSubscription) {
-        let wishes = &self.me.subscriptions;
-        let changed = said
+    fn handle_synced_subscription(
+        &mut self,
+        core: &mut Core,
+        reported: &proto::UpdateSubscription,
+    ) {
+        let desired = &self.me.subscriptions;
+        let changed = reported
             .track_sids
             .iter()
-            .chain(said.participant_tracks.iter().flat_map(|p| &p.track_sids))
+            .chain(
+                reported
+                    .participant_tracks
+                    .iter()
+                    .flat_map(|p| &p.track_sids),
+            )
             .take(core.config.limits.tracks_per_request_max)
             .map(|sid| TrackSid(sid.clone()))
             .filter(|sid| self.room.track(sid).is_some())
             .filter(|sid| {
-                let known = wishes.explicit.get(sid).copied().unwrap_or(wishes.auto);
-                known != said.subscribe
+                let known = desired.explicit.get(sid).copied().unwrap_or(desired.auto);
+                known != reported.subscribe
             })
-            .map(|sid| (sid, said.subscribe))
+            .map(|sid| (sid, reported.subscribe))
             .collect();
         self.propose_subscriptions(core, changed);
     }

@@ -29,9 +29,9 @@ use crate::media::{self, Settings};
 #[derive(Debug)]
 pub(super) struct Subscribed {
     /// The subscriptions last sent to the media engine.
-    told: BTreeMap<TrackSid, Told>,
+    sent: BTreeMap<TrackSid, LastSent>,
     /// The client's requested settings per track, including tracks that it does not receive yet.
-    wishes: BTreeMap<TrackSid, Wish>,
+    track_settings: BTreeMap<TrackSid, TrackSettings>,
     /// Whether the client uses adaptive stream. Video then starts at the lowest layer until the
     /// client reports a size.
     adaptive: bool,
@@ -40,14 +40,14 @@ pub(super) struct Subscribed {
 }
 
 #[derive(Debug)]
-struct Told {
+struct LastSent {
     publisher: ParticipantSid,
     settings: Settings,
 }
 
-/// `UpdateTrackSettings` of a track.
+/// The settings that the client requested for one subscribed track with `UpdateTrackSettings`.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
-pub(super) struct Wish {
+pub(super) struct TrackSettings {
     #[n(0)]
     enabled: bool,
     #[n(1)]
@@ -58,31 +58,32 @@ pub(super) struct Wish {
     fps_max: u32,
 }
 
-/// Number of stored track settings at which those of unpublished tracks are evicted.
-const WISHES_MAX: usize = 4096;
+/// Number of stored track settings at which the session evicts the settings of tracks that are no
+/// longer published.
+const TRACK_SETTINGS_MAX: usize = 4096;
 
 impl Subscribed {
     pub(super) fn new(adaptive: bool) -> Self {
         Self {
-            told: BTreeMap::new(),
-            wishes: BTreeMap::new(),
+            sent: BTreeMap::new(),
+            track_settings: BTreeMap::new(),
             adaptive,
             changed: false,
         }
     }
 
-    pub(super) fn wishes(&self) -> &BTreeMap<TrackSid, Wish> {
-        &self.wishes
+    pub(super) fn track_settings(&self) -> &BTreeMap<TrackSid, TrackSettings> {
+        &self.track_settings
     }
 
-    pub(super) fn set_wishes(&mut self, wishes: BTreeMap<TrackSid, Wish>) {
-        self.wishes = wishes;
+    pub(super) fn set_track_settings(&mut self, track_settings: BTreeMap<TrackSid, TrackSettings>) {
+        self.track_settings = track_settings;
         self.changed = true;
     }
 
     /// Forgets the subscriptions sent to the media engine, so that all are sent again.
-    pub(super) fn forget_told(&mut self) {
-        self.told.clear();
+    pub(super) fn clear_sent(&mut self) {
+        self.sent.clear();
     }
 
     /// Returns whether the track settings changed since the last call.
@@ -91,15 +92,15 @@ impl Subscribed {
     }
 
     pub(super) fn contains(&self, track: &TrackSid) -> bool {
-        self.told.contains_key(track)
+        self.sent.contains_key(track)
     }
 
     fn settings(&self, track: &Track) -> Settings {
-        match self.wishes.get(&track.sid) {
-            Some(wish) => Settings {
-                enabled: wish.enabled,
-                quality: wish.quality_of(track),
-                fps_max: wish.fps_max,
+        match self.track_settings.get(&track.sid) {
+            Some(requested) => Settings {
+                enabled: requested.enabled,
+                quality: requested.quality_of(track),
+                fps_max: requested.fps_max,
             },
             None => Settings {
                 enabled: true,
@@ -114,7 +115,7 @@ impl Subscribed {
     }
 }
 
-impl Wish {
+impl TrackSettings {
     /// Returns the lowest layer that covers the requested size, regardless of orientation.
     fn quality_of(&self, track: &Track) -> Quality {
         let wanted = shorter_side(self.size);
@@ -130,7 +131,8 @@ impl Wish {
                     0 => shorter_side(track.size) / scale(layer.quality),
                     size => size,
                 };
-                // Allow for sizes that were rounded to even numbers.
+                // Tolerate 2 pixels, because video dimensions may have been rounded to even
+                // numbers.
                 size.saturating_add(2) >= wanted
             })
             .map_or(Quality::High, |layer| layer.quality)
@@ -156,7 +158,7 @@ impl Live {
         let room = Arc::clone(&self.room);
         let gone: Vec<TrackSid> = self
             .subscribed
-            .told
+            .sent
             .keys()
             .filter(|sid| room.track(sid).is_none())
             .cloned()
@@ -173,7 +175,7 @@ impl Live {
     pub(super) fn subscribe_to(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
         for track in publisher.tracks.values() {
             let wanted = placement::is_subscribed(&self.me, publisher, track);
-            match (wanted, self.subscribed.told.get(&track.sid)) {
+            match (wanted, self.subscribed.sent.get(&track.sid)) {
                 (true, None) => self.subscribe(core, publisher, track),
                 (true, Some(_)) => self.adjust(core, track),
                 (false, Some(_)) => self.unsubscribe(core, &track.sid),
@@ -183,18 +185,19 @@ impl Live {
     }
 
     fn subscribe(&mut self, core: &mut Core, publisher: &Arc<Participant>, track: &Track) {
-        if self.told.is_postponed(&publisher.sid) {
-            // Subscribes when the publisher's update is sent.
+        if self.sent.is_postponed(&publisher.sid) {
+            // Rate limiting has delayed the participant update that announces this track. The
+            // subscription starts when that update is sent.
             return;
         }
-        // The client must know a track before media of it arrives.
-        self.ensure_told(core, publisher);
+        // Announce the track to the client before its media arrives.
+        self.ensure_sent(core, publisher);
         let settings = self.subscribed.settings(track);
-        let told = Told {
+        let sent = LastSent {
             publisher: publisher.sid.clone(),
             settings,
         };
-        self.subscribed.told.insert(track.sid.clone(), told);
+        self.subscribed.sent.insert(track.sid.clone(), sent);
         core.media(media::Command::Subscribe {
             track: track.sid.clone(),
             stream: format!("{}|{}", publisher.sid, track.sid),
@@ -205,10 +208,10 @@ impl Live {
     /// Updates a subscription after its settings or the track's layers changed.
     fn adjust(&mut self, core: &mut Core, track: &Track) {
         let settings = self.subscribed.settings(track);
-        if let Some(told) = self.subscribed.told.get_mut(&track.sid)
-            && told.settings != settings
+        if let Some(sent) = self.subscribed.sent.get_mut(&track.sid)
+            && sent.settings != settings
         {
-            told.settings = settings;
+            sent.settings = settings;
             core.media(media::Command::SetSettings {
                 track: track.sid.clone(),
                 settings,
@@ -217,11 +220,11 @@ impl Live {
     }
 
     pub(super) fn unsubscribe(&mut self, core: &mut Core, sid: &TrackSid) {
-        if self.subscribed.told.remove(sid).is_some() {
+        if self.subscribed.sent.remove(sid).is_some() {
             core.media(media::Command::Unsubscribe { track: sid.clone() });
         }
         if self.room.track(sid).is_none() {
-            self.subscribed.wishes.remove(sid);
+            self.subscribed.track_settings.remove(sid);
         }
     }
 
@@ -229,9 +232,9 @@ impl Live {
     pub(super) fn unsubscribe_from(&mut self, core: &mut Core, publisher: &ParticipantSid) {
         let tracks: Vec<TrackSid> = self
             .subscribed
-            .told
+            .sent
             .iter()
-            .filter(|(_, told)| told.publisher == *publisher)
+            .filter(|(_, sent)| sent.publisher == *publisher)
             .map(|(sid, _)| sid.clone())
             .collect();
         for sid in tracks {
@@ -304,7 +307,7 @@ impl Live {
         core: &mut Core,
         request: &proto::UpdateTrackSettings,
     ) {
-        let wish = Wish {
+        let requested = TrackSettings {
             enabled: !request.disabled,
             quality: convert::quality(request.quality),
             size: Size {
@@ -316,7 +319,7 @@ impl Live {
         let sids = &request.track_sids;
         for sid in sids.iter().take(core.config.limits.tracks_per_request_max) {
             let sid = TrackSid(sid.clone());
-            self.set_wish(core, sid, wish);
+            self.update_track_settings(core, sid, requested);
         }
     }
 
@@ -324,31 +327,37 @@ impl Live {
     pub(super) fn disable_tracks(&mut self, core: &mut Core, sids: &[String]) {
         for sid in sids.iter().take(core.config.limits.tracks_per_request_max) {
             let sid = TrackSid(sid.clone());
-            let wish = self.subscribed.wishes.get(&sid).copied().unwrap_or(Wish {
+            let requested =
+                self.subscribed
+                    .track_settings
+                    .get(&sid)
+                    .copied()
+                    .unwrap_or(TrackSettings {
+                        enabled: false,
+                        quality: Quality::High,
+                        size: Size::default(),
+                        fps_max: 0,
+                    });
+            let requested = TrackSettings {
                 enabled: false,
-                quality: Quality::High,
-                size: Size::default(),
-                fps_max: 0,
-            });
-            let wish = Wish {
-                enabled: false,
-                ..wish
+                ..requested
             };
-            self.set_wish(core, sid, wish);
+            self.update_track_settings(core, sid, requested);
         }
     }
 
-    fn set_wish(&mut self, core: &mut Core, sid: TrackSid, wish: Wish) {
+    fn update_track_settings(&mut self, core: &mut Core, sid: TrackSid, requested: TrackSettings) {
         let room = Arc::clone(&self.room);
         let Some((_, track)) = room.track(&sid) else {
             return;
         };
-        if self.subscribed.wishes.len() >= WISHES_MAX {
+        if self.subscribed.track_settings.len() >= TRACK_SETTINGS_MAX {
             self.subscribed
-                .wishes
+                .track_settings
                 .retain(|sid, _| room.track(sid).is_some());
         }
-        self.subscribed.changed |= self.subscribed.wishes.insert(sid, wish) != Some(wish);
+        self.subscribed.changed |=
+            self.subscribed.track_settings.insert(sid, requested) != Some(requested);
         self.adjust(core, track);
     }
 

@@ -14,7 +14,7 @@ use flotilla_model::id::{
 use flotilla_model::room::Room;
 use flotilla_model::track::{Layer, Quality, TrackCodec};
 use livekit_protocol as proto;
-use proto::signal_request::Message as Asked;
+use proto::signal_request::Message as ClientMessage;
 use proto::signal_response::Message;
 
 use super::{Adopting, Claimed, Close, CommitError, Input, Joining, Output, Resuming, Session};
@@ -70,22 +70,22 @@ pub(crate) fn parameters(single: bool) -> JoinParameters {
 
 /// A session under test and its recorded outputs.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct TestClient {
     pub(crate) session: Session,
     pub(crate) replies: Vec<Message>,
     pub(crate) media: Vec<media::Command>,
     pub(crate) closed: Vec<Close>,
     pub(crate) refused: Option<HttpError>,
-    /// The epoch of the session's claim, if it started a takeover.
+    /// The participant's new epoch from `Output::Claim`, if the session started a takeover.
     pub(crate) claimed: Option<Epoch>,
-    /// The epoch that the session's claim replaces.
+    /// The participant's epoch before the takeover, from `Output::Claim`.
     pub(crate) replaced: Option<Epoch>,
     /// Whether the signal connection is open.
     pub(crate) connected: bool,
 }
 
-impl Seat {
-    /// Replies since the last call.
+impl TestClient {
+    /// Returns the signal responses sent to the client since the last call.
     pub(crate) fn take(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.replies)
     }
@@ -105,20 +105,23 @@ impl Seat {
     }
 }
 
-/// One node's sessions of one room, and the log.
+/// A test fixture with the sessions of one room and a simulated Raft log.
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) now: Instant,
     pub(crate) state: State,
     pub(crate) config: Arc<SessionConfig>,
-    pub(crate) seats: Vec<Seat>,
+    pub(crate) clients: Vec<TestClient>,
     /// Simulates a lost quorum: all proposals fail.
-    pub(crate) minority: bool,
-    /// Queues proposals while set. They are then applied as one log entry.
-    pub(crate) busy: bool,
-    /// Outcomes arrive before the events, not after them.
+    pub(crate) no_quorum: bool,
+    /// While true, proposals are queued instead of committed. They are later applied together as
+    /// one log entry.
+    pub(crate) commits_paused: bool,
+    /// Whether a session receives a proposal's result before the room events that the proposal
+    /// caused.
     pub(crate) outcome_first: bool,
-    /// Outcomes arrive after the events of all commands in their log entry.
+    /// Whether a session receives a proposal's result only after the room events of all commands in
+    /// the same log entry.
     pub(crate) outcome_last: bool,
     started: Instant,
     requests: u128,
@@ -139,9 +142,9 @@ impl World {
             now,
             state: State::default(),
             config: Arc::new(config),
-            seats: Vec::new(),
-            minority: false,
-            busy: false,
+            clients: Vec::new(),
+            no_quorum: false,
+            commits_paused: false,
             outcome_first: false,
             outcome_last: false,
             started: now,
@@ -163,11 +166,11 @@ impl World {
             .expect("the room is there")
     }
 
-    /// Joins and runs until all sessions are idle.
+    /// Joins a client and runs until all sessions are idle. Returns the client's index.
     pub(crate) fn join(&mut self, claims: Claims, parameters: JoinParameters) -> usize {
-        let seat = self.begin_join(claims, parameters);
+        let client_id = self.begin_join(claims, parameters);
         self.run();
-        seat
+        client_id
     }
 
     pub(crate) fn begin_join(&mut self, claims: Claims, parameters: JoinParameters) -> usize {
@@ -176,18 +179,18 @@ impl World {
 
     /// Joins a new client that reuses the sid of session `former`.
     pub(crate) fn rejoin(&mut self, former: usize) -> usize {
-        let former = &self.seats[former].session;
+        let former = &self.clients[former].session;
         let connect = Connect {
             claims: claims(former.identity().as_str()),
             parameters: parameters(true),
         };
-        let seat = self.begin_join_as(connect, Some(former.sid().clone()));
+        let client_id = self.begin_join_as(connect, Some(former.sid().clone()));
         self.run();
-        seat
+        client_id
     }
 
     fn begin_join_as(&mut self, connect: Connect, former: Option<ParticipantSid>) -> usize {
-        let seat = self.seats.len();
+        let client_id = self.clients.len();
         self.joined = self.joined.wrapping_add(1);
         let session = Session::join_as(
             self.now,
@@ -199,7 +202,7 @@ impl World {
             },
             former,
         );
-        self.seats.push(Seat {
+        self.clients.push(TestClient {
             session,
             replies: Vec::new(),
             media: Vec::new(),
@@ -209,7 +212,7 @@ impl World {
             replaced: None,
             connected: true,
         });
-        seat
+        client_id
     }
 
     /// Node 2 begins to take over a participant's session.
@@ -219,10 +222,10 @@ impl World {
             .participants
             .get(&Identity::from(identity))
             .cloned();
-        let seat = self.begin_join(claims(identity), parameters.clone());
+        let client_id = self.begin_join(claims(identity), parameters.clone());
         let mut config = SessionConfig::clone(&self.config);
         config.node = NodeId(2);
-        self.seats[seat].session = Session::adopt(
+        self.clients[client_id].session = Session::adopt(
             self.now,
             Adopting {
                 config: Arc::new(config),
@@ -235,27 +238,30 @@ impl World {
                 wall: self.wall(),
             },
         );
-        seat
+        client_id
     }
 
     /// Takes over a session on node 2 and runs until the client has its response.
     pub(crate) fn adopt(&mut self, identity: &str, parameters: JoinParameters) -> usize {
-        let seat = self.begin_adopt(identity, parameters);
+        let client_id = self.begin_adopt(identity, parameters);
         self.run();
-        assert!(self.seats[seat].claimed.is_some(), "nothing was claimed");
+        assert!(
+            self.clients[client_id].claimed.is_some(),
+            "nothing was claimed"
+        );
         self.input(
-            seat,
+            client_id,
             Input::Claimed(Box::new(Claimed {
                 snapshot: None,
                 last_sequence: 7,
                 acknowledged: 9,
             })),
         );
-        seat
+        client_id
     }
 
     /// Joins `identity` with default claims and a single peer connection.
-    pub(crate) fn enter(&mut self, identity: &str) -> usize {
+    pub(crate) fn join_default(&mut self, identity: &str) -> usize {
         self.join(claims(identity), parameters(true))
     }
 
@@ -264,32 +270,32 @@ impl World {
         UnixMillis(WALL.0 + elapsed.as_millis() as u64)
     }
 
-    pub(crate) fn input(&mut self, seat: usize, input: Input<'_>) {
+    pub(crate) fn input(&mut self, client_id: usize, input: Input<'_>) {
         let now = self.now;
         match input {
-            Input::SignalClosed => self.seats[seat].connected = false,
-            Input::Resume(_) => self.seats[seat].connected = true,
+            Input::SignalClosed => self.clients[client_id].connected = false,
+            Input::Resume(_) => self.clients[client_id].connected = true,
             _ => {}
         }
-        self.seats[seat].session.handle(now, input);
+        self.clients[client_id].session.handle(now, input);
         self.run();
     }
 
-    pub(crate) fn ask(&mut self, seat: usize, message: Asked) {
+    pub(crate) fn send_request(&mut self, client_id: usize, message: ClientMessage) {
         let request = proto::SignalRequest {
             message: Some(message),
         };
-        self.input(seat, Input::Request(Box::new(request)));
+        self.input(client_id, Input::Request(Box::new(request)));
     }
 
-    pub(crate) fn media(&mut self, seat: usize, event: media::Event) {
-        self.input(seat, Input::Media(event));
+    pub(crate) fn media(&mut self, client_id: usize, event: media::Event) {
+        self.input(client_id, Input::Media(event));
     }
 
-    pub(crate) fn resume(&mut self, seat: usize, parameters: JoinParameters) {
-        let claims = claims(self.seats[seat].session.identity().as_str());
+    pub(crate) fn resume(&mut self, client_id: usize, parameters: JoinParameters) {
+        let claims = claims(self.clients[client_id].session.identity().as_str());
         let resuming = Resuming { claims, parameters };
-        self.input(seat, Input::Resume(Box::new(resuming)));
+        self.input(client_id, Input::Resume(Box::new(resuming)));
     }
 
     /// Applies a command that no session proposed, as the server API does.
@@ -305,18 +311,18 @@ impl World {
         let end = self.now + by;
         loop {
             let due = self
-                .seats
+                .clients
                 .iter()
-                .filter_map(|seat| seat.session.deadline())
+                .filter_map(|client_id| client_id.session.deadline())
                 .filter(|deadline| *deadline <= end)
                 .min();
             let Some(due) = due else { break };
             self.now = due.max(self.now);
-            for seat in 0..self.seats.len() {
-                let deadline = self.seats[seat].session.deadline();
+            for client_id in 0..self.clients.len() {
+                let deadline = self.clients[client_id].session.deadline();
                 if deadline.is_some_and(|deadline| deadline <= self.now) {
                     let now = self.now;
-                    self.seats[seat].session.handle(now, Input::Timeout);
+                    self.clients[client_id].session.handle(now, Input::Timeout);
                 }
             }
             self.run();
@@ -328,13 +334,13 @@ impl World {
     pub(crate) fn run(&mut self) {
         loop {
             let mut idle = true;
-            for seat in 0..self.seats.len() {
-                while let Some(output) = self.seats[seat].session.poll() {
+            for client_id in 0..self.clients.len() {
+                while let Some(output) = self.clients[client_id].session.poll() {
                     idle = false;
-                    self.carry_out(seat, output);
+                    self.perform(client_id, output);
                 }
             }
-            if !self.busy && !self.proposals.is_empty() {
+            if !self.commits_paused && !self.proposals.is_empty() {
                 idle = false;
                 self.commit();
             }
@@ -344,37 +350,38 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, seat: usize, output: Output) {
-        let place = &mut self.seats[seat];
+    fn perform(&mut self, client_id: usize, output: Output) {
+        let client = &mut self.clients[client_id];
         match output {
-            Output::Reply(response) => place.replies.extend(response.message),
+            Output::Reply(response) => client.replies.extend(response.message),
             Output::Propose { request, command } => {
-                self.proposals.push_back((Some(seat), request, command));
+                self.proposals
+                    .push_back((Some(client_id), request, command));
             }
             Output::Read => {
-                let result = if self.minority {
+                let result = if self.no_quorum {
                     Err(CommitError::Unavailable("no leader".into()))
                 } else {
                     Ok(&self.state)
                 };
-                place.session.handle(self.now, Input::Read(result));
+                client.session.handle(self.now, Input::Read(result));
             }
-            Output::Media(command) => place.media.push(command),
+            Output::Media(command) => client.media.push(command),
             Output::Data(message) => {
                 self.data.push(Arc::clone(&message));
                 let now = self.now;
-                for place in &mut self.seats {
+                for client in &mut self.clients {
                     let message = Arc::clone(&message);
-                    place.session.handle(now, Input::Data(message));
+                    client.session.handle(now, Input::Data(message));
                 }
             }
             Output::Claim { epoch, replaced } => {
-                (place.claimed, place.replaced) = (Some(epoch), replaced)
+                (client.claimed, client.replaced) = (Some(epoch), replaced)
             }
-            Output::Refuse(error) => place.refused = Some(error),
+            Output::Refuse(error) => client.refused = Some(error),
             Output::Close(close) => {
-                place.connected = false;
-                place.closed.push(close);
+                client.connected = false;
+                client.closed.push(close);
             }
         }
     }
@@ -384,8 +391,8 @@ impl World {
     fn commit(&mut self) {
         let at = self.wall();
         let mut applied = Vec::new();
-        for (seat, request, command) in std::mem::take(&mut self.proposals) {
-            let (result, events) = if self.minority {
+        for (client_id, request, command) in std::mem::take(&mut self.proposals) {
+            let (result, events) = if self.no_quorum {
                 let refusal = CommitError::Unavailable("no leader".into());
                 (Err(refusal), Vec::new())
             } else {
@@ -401,7 +408,7 @@ impl World {
                     applied.events,
                 )
             };
-            applied.push((seat, Input::Committed { request, result }, events));
+            applied.push((client_id, Input::Committed { request, result }, events));
         }
         let now = self.now;
         if self.outcome_last {
@@ -409,12 +416,12 @@ impl World {
                 self.deliver(&std::mem::take(events));
             }
         }
-        for (seat, input, events) in applied {
+        for (client_id, input, events) in applied {
             if !self.outcome_first {
                 self.deliver(&events);
             }
-            if let Some(seat) = seat {
-                self.seats[seat].session.handle(now, input);
+            if let Some(client_id) = client_id {
+                self.clients[client_id].session.handle(now, input);
             }
             if self.outcome_first {
                 self.deliver(&events);
@@ -427,29 +434,34 @@ impl World {
         for event in events {
             if let Event::Room { room, change, .. } = event {
                 let room = self.state.rooms.get(room);
-                for place in &mut self.seats {
-                    place.session.handle(now, Input::Event { change, room });
+                for client in &mut self.clients {
+                    client.session.handle(now, Input::Event { change, room });
                 }
             }
         }
     }
 
     /// Publishes a track and runs until it is announced to the other participants.
-    pub(crate) fn publish(&mut self, seat: usize, request: proto::AddTrackRequest) -> TrackSid {
+    pub(crate) fn publish(
+        &mut self,
+        client_id: usize,
+        request: proto::AddTrackRequest,
+    ) -> TrackSid {
         let video = request.r#type == proto::TrackType::Video as i32;
         let codecs = described(&request.cid, video);
-        self.ask(seat, Asked::AddTrack(request));
-        let published = self.seats[seat]
-            .replies
-            .iter()
-            .rev()
-            .find_map(|reply| match reply {
-                Message::TrackPublished(published) => published.track.clone(),
-                _ => None,
-            });
+        self.send_request(client_id, ClientMessage::AddTrack(request));
+        let published =
+            self.clients[client_id]
+                .replies
+                .iter()
+                .rev()
+                .find_map(|reply| match reply {
+                    Message::TrackPublished(published) => published.track.clone(),
+                    _ => None,
+                });
         let sid = TrackSid(published.expect("the track is published").sid);
         let track = sid.clone();
-        self.media(seat, media::Event::TrackDescribed { track, codecs });
+        self.media(client_id, media::Event::TrackDescribed { track, codecs });
         sid
     }
 }

@@ -9,7 +9,7 @@ use flotilla_model::track::Quality;
 use livekit_protocol as proto;
 use proto::leave_request::Action;
 use proto::request_response::Reason;
-use proto::signal_request::Message as Asked;
+use proto::signal_request::Message as ClientMessage;
 use proto::signal_response::Message;
 
 use super::testing::{World, camera, claims, config, described, microphone, parameters};
@@ -27,8 +27,8 @@ mod resume;
 mod subscribe;
 
 /// Returns the leave request that a client received, if any.
-fn leave(world: &World, seat: usize) -> Option<&proto::LeaveRequest> {
-    world.seats[seat]
+fn leave(world: &World, client_id: usize) -> Option<&proto::LeaveRequest> {
+    world.clients[client_id]
         .replies
         .iter()
         .find_map(|reply| match reply {

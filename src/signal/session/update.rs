@@ -22,37 +22,39 @@ use super::subscribe::send_subscription_permission;
 use crate::convert;
 use crate::token;
 
-/// Burst allowance for one participant's updates, as time at
+/// Burst size of the rate limiter for updates about one participant. The burst in bytes is this
+/// duration times
 /// [`update_bytes_per_second`](crate::config::SessionLimits::update_bytes_per_second).
 const UPDATES_BURST: Duration = Duration::from_secs(8);
 
 /// The state last sent to the client, and the updates queued for it.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct LastSent {
     /// The last version sent for each participant that the client considers present.
-    known: BTreeMap<ParticipantSid, Known>,
+    known: BTreeMap<ParticipantSid, SentParticipant>,
     /// The newest queued update of each participant.
-    waiting: BTreeMap<ParticipantSid, Waiting>,
+    waiting: BTreeMap<ParticipantSid, QueuedUpdate>,
     /// Earliest due time of the queued updates.
     flush_at: Option<Instant>,
-    /// Due time of the current batch.
+    /// Time at which the current batch of participant updates is sent.
     batch_at: Option<Instant>,
-    /// When a `room_update` with new counts is due.
+    /// Time at which to send a `room_update` with new participant and publisher counts.
     room_at: Option<Instant>,
-    room_told: Instant,
+    room_sent_at: Instant,
     /// The audio level last sent for each active speaker, in eighths.
     speaking: BTreeMap<ParticipantSid, u8>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct SentParticipant {
     identity: Identity,
-    /// The version last sent, or 0 if the participant's join is still queued.
+    /// The version of the participant's record last sent to the client, or 0 if the update about
+    /// its join is still queued.
     version: u32,
     updates: RateLimiter,
 }
 
-impl Known {
+impl SentParticipant {
     fn new(participant: &Participant, version: u32) -> Self {
         Self {
             identity: participant.identity.clone(),
@@ -63,17 +65,17 @@ impl Known {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedUpdate {
     participant: Arc<Participant>,
     /// The leave reason, if the participant left.
     left: Option<LeaveReason>,
     due: Instant,
-    /// Whether rate limiting delayed the update. Subscriptions to its new tracks wait until it is
-    /// sent.
+    /// Whether rate limiting delayed this update. Subscriptions to the participant's new tracks
+    /// start only after the update is sent.
     is_postponed: bool,
 }
 
-impl Told {
+impl LastSent {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             known: BTreeMap::new(),
@@ -81,7 +83,7 @@ impl Told {
             flush_at: None,
             batch_at: None,
             room_at: None,
-            room_told: now,
+            room_sent_at: now,
             speaking: BTreeMap::new(),
         }
     }
@@ -90,14 +92,14 @@ impl Told {
         self.flush_at.into_iter().chain(self.room_at).min()
     }
 
-    fn note(&mut self, participant: &Participant) -> &mut Known {
+    fn mark_sent(&mut self, participant: &Participant) -> &mut SentParticipant {
         let known = self.known.entry(participant.sid.clone());
-        let known = known.or_insert_with(|| Known::new(participant, 0));
+        let known = known.or_insert_with(|| SentParticipant::new(participant, 0));
         known.version = participant.version;
         known
     }
 
-    fn wait(&mut self, waiting: Waiting) {
+    fn wait(&mut self, waiting: QueuedUpdate) {
         let due = waiting.due;
         self.flush_at = Some(self.flush_at.map_or(due, |at| at.min(due)));
         self.waiting
@@ -105,7 +107,7 @@ impl Told {
     }
 
     /// Removes and returns the updates that are due.
-    fn take_due(&mut self, now: Instant) -> Vec<Waiting> {
+    fn take_due(&mut self, now: Instant) -> Vec<QueuedUpdate> {
         if self.flush_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }
@@ -118,7 +120,7 @@ impl Told {
         due.into_values().collect()
     }
 
-    /// Whether updates of a participant are delayed because it changes too fast.
+    /// Returns whether rate limiting currently delays an update about `participant`.
     pub(super) fn is_postponed(&self, participant: &ParticipantSid) -> bool {
         let waiting = self.waiting.get(participant);
         waiting.is_some_and(|waiting| waiting.is_postponed)
@@ -142,16 +144,16 @@ impl Live {
         let mut others = Vec::new();
         for participant in room.participants.values() {
             if participant.sid != self.me.sid && self.is_visible(participant) {
-                self.told.note(participant);
+                self.sent.mark_sent(participant);
                 others.push(convert::participant_info(participant));
             }
         }
         let me = Arc::clone(&self.me);
-        self.told.note(&me);
+        self.sent.mark_sent(&me);
         others
     }
 
-    pub(super) fn tell_joined(
+    pub(super) fn notify_joined(
         &mut self,
         core: &mut Core,
         now: Instant,
@@ -161,11 +163,11 @@ impl Live {
         if self.is_large(core) && participant.tracks.is_empty() {
             self.collect(core, now, participant, None);
         } else {
-            self.tell(core, participant);
+            self.notify(core, participant);
         }
     }
 
-    pub(super) fn tell_updated(
+    pub(super) fn notify_updated(
         &mut self,
         core: &mut Core,
         now: Instant,
@@ -174,15 +176,15 @@ impl Live {
     ) {
         let waits = self.is_large(core)
             && participant.tracks.is_empty()
-            && looks_alike(before, participant);
+            && has_same_details(before, participant);
         if waits {
             self.collect(core, now, participant, None);
         } else {
-            self.tell(core, participant);
+            self.notify(core, participant);
         }
     }
 
-    pub(super) fn tell_left(
+    pub(super) fn notify_left(
         &mut self,
         core: &mut Core,
         now: Instant,
@@ -190,42 +192,45 @@ impl Live {
         reason: LeaveReason,
     ) {
         self.count_changed(core, now);
-        self.told.speaking.remove(&participant.sid);
+        self.sent.speaking.remove(&participant.sid);
         if !core.connected {
-            // The next resume reports the leave.
+            // The client is disconnected. It learns that the participant left when it resumes.
             return;
         }
-        // From protocol 12, clients see a replaced participant as one identity with a new sid.
+        // From signal protocol 12, send no leave update when a new session replaces a participant
+        // with the same identity. Clients see only the sid change.
         let replaced = reason == LeaveReason::DuplicateIdentity
             && core.protocol > 11
             && self.room.participants.contains_key(&participant.identity);
-        // Version 0 means that the participant's join was never sent.
-        let known = self.told.known.remove(&participant.sid);
+        // Send no leave update if the client never learned of the participant. Version 0 means that
+        // the join update is still queued.
+        let known = self.sent.known.remove(&participant.sid);
         if replaced || known.is_none_or(|known| known.version == 0) {
-            self.told.waiting.remove(&participant.sid);
+            self.sent.waiting.remove(&participant.sid);
             return;
         }
         if self.is_large(core) && participant.tracks.is_empty() {
             self.collect(core, now, participant, Some(reason));
         } else {
-            self.told.waiting.remove(&participant.sid);
+            self.sent.waiting.remove(&participant.sid);
             send_updates(core, vec![convert::departed_info(participant, reason)]);
         }
     }
 
     /// Sends a participant update unless the client already has it. Queues it if it is rate
     /// limited.
-    pub(super) fn tell(&mut self, core: &mut Core, participant: &Arc<Participant>) {
-        if !core.connected || self.told.knows(participant) {
+    pub(super) fn notify(&mut self, core: &mut Core, participant: &Arc<Participant>) {
+        if !core.connected || self.sent.knows(participant) {
             return;
         }
-        let known = self.told.known.get(&participant.sid);
+        let known = self.sent.known.get(&participant.sid);
         let due = known.and_then(|known| known.updates.blocked_until(core.now));
-        // SDKs wait for an update about their own participant after each change.
+        // Never delay an update about the client's own participant, because SDKs wait for it after
+        // each change.
         let may_wait = participant.sid != self.me.sid && self.is_visible(participant);
         if let Some(due) = due.filter(|_| may_wait) {
             core.discards.merged_updates += 1;
-            self.told.wait(Waiting {
+            self.sent.wait(QueuedUpdate {
                 participant: Arc::clone(participant),
                 left: None,
                 due,
@@ -233,11 +238,11 @@ impl Live {
             });
             return;
         }
-        self.told.waiting.remove(&participant.sid);
+        self.sent.waiting.remove(&participant.sid);
         if self.is_visible(participant) {
             let info = self.info(core, participant);
             send_updates(core, vec![info]);
-        } else if self.told.known.remove(&participant.sid).is_some() {
+        } else if self.sent.known.remove(&participant.sid).is_some() {
             // The participant became hidden, so report it as disconnected.
             let departed = convert::departed_info(participant, LeaveReason::Unknown);
             send_updates(core, vec![departed]);
@@ -246,20 +251,20 @@ impl Live {
 
     /// Sends a participant's current state regardless of the rate limit, so that it precedes the
     /// participant's media.
-    pub(super) fn ensure_told(&mut self, core: &mut Core, participant: &Arc<Participant>) {
-        if core.connected && self.is_visible(participant) && !self.told.knows(participant) {
-            self.told.waiting.remove(&participant.sid);
+    pub(super) fn ensure_sent(&mut self, core: &mut Core, participant: &Arc<Participant>) {
+        if core.connected && self.is_visible(participant) && !self.sent.knows(participant) {
+            self.sent.waiting.remove(&participant.sid);
             let info = self.info(core, participant);
             send_updates(core, vec![info]);
         }
     }
 
-    /// Ensures that the client knows a participant before its data arrives. A stale version is
-    /// enough.
-    pub(super) fn introduce(&mut self, core: &mut Core, participant: &Arc<Participant>) {
-        let known = self.told.known.get(&participant.sid);
+    /// Announces a participant to the client before that participant's data messages arrive. Does
+    /// nothing if the client already has any version of the participant.
+    pub(super) fn ensure_announced(&mut self, core: &mut Core, participant: &Arc<Participant>) {
+        let known = self.sent.known.get(&participant.sid);
         if known.is_none_or(|known| known.version == 0) {
-            self.ensure_told(core, participant);
+            self.ensure_sent(core, participant);
         }
     }
 
@@ -267,7 +272,7 @@ impl Live {
     fn info(&mut self, core: &Core, participant: &Participant) -> proto::ParticipantInfo {
         let info = convert::participant_info(participant);
         let rate = core.config.limits.update_bytes_per_second;
-        let known = self.told.note(participant);
+        let known = self.sent.mark_sent(participant);
         known.updates.take(core.now, cost(info.encoded_len(), rate));
         info
     }
@@ -286,33 +291,33 @@ impl Live {
         if !core.connected || (left.is_none() && !self.is_visible(participant)) {
             return;
         }
-        let batch_at = &mut self.told.batch_at;
+        let batch_at = &mut self.sent.batch_at;
         let due = *batch_at.get_or_insert(now + core.config.update_batch_interval);
-        self.told.wait(Waiting {
+        self.sent.wait(QueuedUpdate {
             participant: Arc::clone(participant),
             left,
             due,
             is_postponed: false,
         });
         if left.is_none() {
-            // Track the participant so that its leave is handled. The version is set when the
-            // update is sent.
-            self.told
+            // Record the participant now, so that a later leave is handled. Its version stays 0
+            // until the queued update is sent.
+            self.sent
                 .known
                 .entry(participant.sid.clone())
-                .or_insert_with(|| Known::new(participant, 0));
+                .or_insert_with(|| SentParticipant::new(participant, 0));
         }
     }
 
     /// Sends the participant and room updates that are due.
     pub(super) fn flush_updates(&mut self, core: &mut Core, now: Instant) {
         let (left, present): (Vec<_>, Vec<_>) = self
-            .told
+            .sent
             .take_due(now)
             .into_iter()
             .partition(|waiting| waiting.left.is_some());
         let mut infos = Vec::with_capacity(left.len() + present.len());
-        for Waiting {
+        for QueuedUpdate {
             participant, left, ..
         } in left
         {
@@ -326,7 +331,7 @@ impl Live {
             let newest = room.participants.get(&waiting.participant.identity);
             let newest = newest.filter(|newest| newest.sid == waiting.participant.sid);
             let participant = newest.unwrap_or(&waiting.participant);
-            if !self.told.knows(participant) && self.is_visible(participant) {
+            if !self.sent.knows(participant) && self.is_visible(participant) {
                 infos.push(self.info(core, participant));
             }
             if waiting.is_postponed {
@@ -337,17 +342,17 @@ impl Live {
         for publisher in subscribe {
             self.subscribe_to(core, &publisher);
         }
-        if self.told.room_at.is_some_and(|at| at <= now) {
+        if self.sent.room_at.is_some_and(|at| at <= now) {
             self.send_room_update(core, now);
         }
     }
 
     /// Sends all participants, including the client's own, and any leaves that the client missed.
     /// Used after a resume or lost events.
-    pub(super) fn tell_everything(&mut self, core: &mut Core) {
-        self.told.waiting.clear();
-        (self.told.flush_at, self.told.batch_at) = (None, None);
-        let known = std::mem::take(&mut self.told.known);
+    pub(super) fn send_all_participants(&mut self, core: &mut Core) {
+        self.sent.waiting.clear();
+        (self.sent.flush_at, self.sent.batch_at) = (None, None);
+        let known = std::mem::take(&mut self.sent.known);
         let room = Arc::clone(&self.room);
         let mut infos = Vec::new();
         for (sid, known) in known {
@@ -364,8 +369,8 @@ impl Live {
     }
 
     pub(super) fn send_room_update(&mut self, core: &mut Core, now: Instant) {
-        self.told.room_at = None;
-        self.told.room_told = now;
+        self.sent.room_at = None;
+        self.sent.room_sent_at = now;
         core.reply(Message::RoomUpdate(proto::RoomUpdate {
             room: Some(convert::room(&self.room, &core.config.enabled_codecs)),
         }));
@@ -373,18 +378,18 @@ impl Live {
 
     /// Schedules a room update after the number of participants or publishers changed.
     fn count_changed(&mut self, core: &Core, now: Instant) {
-        let earliest = self.told.room_told + core.config.room_update_interval;
-        self.told.room_at.get_or_insert(earliest.max(now));
+        let earliest = self.sent.room_sent_at + core.config.room_update_interval;
+        self.sent.room_at.get_or_insert(earliest.max(now));
     }
 
     /// Schedules a room update if a track change may have changed the number of publishers.
-    pub(super) fn notice_publishers(&mut self, core: &Core, now: Instant, tracks: usize) {
+    pub(super) fn handle_track_count(&mut self, core: &Core, now: Instant, tracks: usize) {
         if tracks <= 1 {
             self.count_changed(core, now);
         }
     }
 
-    pub(super) fn tell_subscription_permission(
+    pub(super) fn notify_subscription_permission(
         &mut self,
         core: &mut Core,
         publisher: &Identity,
@@ -399,7 +404,7 @@ impl Live {
 
     /// Aggregates track audio levels per visible participant and sends the changes.
     pub(super) fn handle_speakers(&mut self, core: &mut Core, levels: &[(TrackSid, f32)]) {
-        let mut heard: BTreeMap<ParticipantSid, u8> = BTreeMap::new();
+        let mut speaker_levels: BTreeMap<ParticipantSid, u8> = BTreeMap::new();
         for (track, level) in levels {
             let Some((publisher, _)) = self.room.track(track) else {
                 continue;
@@ -407,27 +412,27 @@ impl Live {
             let own = publisher.sid == self.me.sid;
             if own || (self.subscribed.contains(track) && self.is_visible(publisher)) {
                 let level = eighths(*level);
-                let known = heard.entry(publisher.sid.clone()).or_default();
+                let known = speaker_levels.entry(publisher.sid.clone()).or_default();
                 *known = level.max(*known);
             }
         }
         let mut changed = Vec::new();
-        for (sid, level) in heard {
-            let before = self.told.speaking.get(&sid).copied().unwrap_or(0);
+        for (sid, level) in speaker_levels {
+            let before = self.sent.speaking.get(&sid).copied().unwrap_or(0);
             if before == level {
                 continue;
             }
             changed.push(speaker(&sid, level));
             if level == 0 {
-                self.told.speaking.remove(&sid);
+                self.sent.speaking.remove(&sid);
             } else {
-                self.told.speaking.insert(sid, level);
+                self.sent.speaking.insert(sid, level);
             }
         }
         send_speakers(core, changed);
     }
 
-    /// Reports the client as a speaker to itself, for `SimulateScenario`.
+    /// Tells the client that it is an active speaker, for `SimulateScenario`.
     pub(super) fn send_own_speech(&mut self, core: &mut Core, level: f32) {
         let speakers = vec![speaker(&self.me.sid, eighths(level))];
         send_speakers(core, speakers);
@@ -472,7 +477,7 @@ impl Live {
 
 /// Returns whether two records have the same name, metadata, attributes, permission and data
 /// tracks.
-fn looks_alike(one: &Participant, other: &Participant) -> bool {
+fn has_same_details(one: &Participant, other: &Participant) -> bool {
     one.name == other.name
         && one.metadata == other.metadata
         && one.attributes == other.attributes
@@ -480,7 +485,7 @@ fn looks_alike(one: &Participant, other: &Participant) -> bool {
         && one.data_tracks == other.data_tracks
 }
 
-fn departed(sid: &ParticipantSid, known: &Known) -> proto::ParticipantInfo {
+fn departed(sid: &ParticipantSid, known: &SentParticipant) -> proto::ParticipantInfo {
     proto::ParticipantInfo {
         sid: sid.to_string(),
         identity: known.identity.to_string(),
@@ -490,7 +495,8 @@ fn departed(sid: &ParticipantSid, known: &Known) -> proto::ParticipantInfo {
     }
 }
 
-/// Sends updates in messages of limited size; one participant is never split.
+/// Sends participant updates in messages of limited size. One `ParticipantInfo` is never split
+/// across messages.
 fn send_updates(core: &mut Core, infos: Vec<proto::ParticipantInfo>) {
     let bytes_max = core.config.limits.update_bytes_max;
     let mut participants = Vec::new();

@@ -81,7 +81,7 @@ pub struct SipGrant {
     /// May administer SIP trunks and dispatch rules.
     #[serde(skip_serializing_if = "is_false")]
     pub admin: bool,
-    /// May make calls.
+    /// May make outbound SIP calls.
     #[serde(skip_serializing_if = "is_false")]
     pub call: bool,
 }
@@ -90,13 +90,13 @@ pub struct SipGrant {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AgentGrant {
-    /// Administers agents.
+    /// May administer agents.
     #[serde(skip_serializing_if = "is_false")]
     pub admin: bool,
-    /// Administers simulations.
+    /// May administer agent simulations.
     #[serde(skip_serializing_if = "is_false")]
     pub simulation_admin: bool,
-    /// Administers agents' databases.
+    /// May administer the databases of agents.
     #[serde(skip_serializing_if = "is_false")]
     pub database_admin: bool,
 }
@@ -105,7 +105,7 @@ pub struct AgentGrant {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct InferenceGrant {
-    /// May use inference.
+    /// May use LiveKit's AI model inference service.
     #[serde(skip_serializing_if = "is_false")]
     pub perform: bool,
 }

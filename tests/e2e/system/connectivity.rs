@@ -1,4 +1,5 @@
-//! Clients without UDP: ICE over TCP, TURN and TLS on one port, slow readers, and what is refused.
+//! Tests of clients without UDP: ICE-TCP, TURN and TLS on one port, slow readers, and rejected
+//! connections.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -9,27 +10,28 @@ use flotilla_media::framing::Framing;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::client::{Client, Options, Packet};
-use testkit::cluster::{Cluster, Place, free_tcp, merge, wait};
+use testkit::cluster::{Cluster, NodeSpec, free_tcp, merge, wait};
 use testkit::room_service::agent;
-use testkit::tunnel::{Line, Tunnel};
+use testkit::tunnel::{Connection, Tunnel};
 use testkit::{tls, token};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use crate::regions::{hears, refused};
+use crate::regions::{expect_audio, refused};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const NAME: &str = "node.test";
 
-/// Three nodes of two shards. Each has everything on one port of its own address.
-struct Site {
+/// A cluster of three nodes with two shards each. Each node serves ICE-TCP, TURN and TLS on one
+/// port.
+struct Testbed {
     cluster: Cluster,
     port: u16,
     metrics_port: u16,
     folder: TempDir,
 }
 
-impl Site {
+impl Testbed {
     fn start(more: &Value) -> Result<Self> {
         let (folder, port, metrics_port) = (TempDir::new()?, free_tcp()?, free_tcp()?);
         let mut settings = json!({
@@ -43,11 +45,11 @@ impl Site {
         });
         settings["tls"]["port"] = json!(port);
         merge(&mut settings, more);
-        let places = [1, 2, 3].map(|node| Place {
+        let specs = [1, 2, 3].map(|node| NodeSpec {
             address: [127, 0, 0, node].into(),
-            ..Place::here()
+            ..NodeSpec::here()
         });
-        let cluster = Cluster::start_at(&places, &settings)?;
+        let cluster = Cluster::start_at(&specs, &settings)?;
         Ok(Self {
             cluster,
             port,
@@ -56,7 +58,7 @@ impl Site {
         })
     }
 
-    /// To node 1.
+    /// Returns a tunnel to node 1 without TLS.
     fn plain(&self, framing: Framing) -> Tunnel {
         Tunnel::new(([127, 0, 0, 1], self.port).into(), framing)
     }
@@ -82,16 +84,16 @@ impl Site {
         Client::connect(Options { tunnel, ..options }).await
     }
 
-    /// TURN with a participant's credentials, once node 1 knows the media address of node 2.
+    /// Returns a TURN tunnel with the client's credentials. Waits until node 1 can relay to node 2.
     async fn login(&self, client: &Client) -> Result<Tunnel> {
-        let told = client.join.ice_servers.first().context("a TURN server")?;
-        let login = (told.username.clone(), told.credential.clone());
+        let server = client.join.ice_servers.first().context("a TURN server")?;
+        let login = (server.username.clone(), server.credential.clone());
         let tunnel = Tunnel {
             login,
             ..self.plain(Framing::Turn)
         };
         let mut line = allocate(&tunnel).await?;
-        soon(async || line.bind(self.media(2)).await).await?;
+        retry(async || line.bind(self.media(2)).await).await?;
         Ok(tunnel)
     }
 
@@ -103,9 +105,10 @@ impl Site {
             .into()
     }
 
-    /// Waits until node 1 has a metric whose line contains both parts and whose value fits.
+    /// Waits until node 1 exports a metric line that contains both `parts` and whose value
+    /// satisfies `fits`.
     fn counts(&self, parts: [&str; 2], fits: impl Fn(u64) -> bool) -> Result<()> {
-        wait(PATIENCE, &parts.join(" "), || {
+        wait(TIMEOUT, &parts.join(" "), || {
             let url = format!("http://127.0.0.1:{}/metrics", self.metrics_port);
             let text = agent().get(url).call()?.body_mut().read_to_string()?;
             let lines = text
@@ -117,25 +120,25 @@ impl Site {
         })
     }
 
-    async fn closes(&self, mut line: Line, bytes: &[u8], reason: &str) -> Result<()> {
+    async fn closes(&self, mut line: Connection, bytes: &[u8], reason: &str) -> Result<()> {
         line.io.write_all(bytes).await?;
-        // A reset is an end too.
-        let _ = timeout(PATIENCE, line.io.read_to_end(&mut Vec::new())).await?;
+        // Ignore the read result, because a reset also counts as closed.
+        let _ = timeout(TIMEOUT, line.io.read_to_end(&mut Vec::new())).await?;
         self.counts(["connections_closed", reason], |count| count > 0)
     }
 }
 
-async fn soon<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     for _ in 0..300 {
         if let Ok(done) = attempt().await {
             return Ok(done);
         }
-        sleep(PATIENCE / 300).await;
+        sleep(TIMEOUT / 300).await;
     }
     attempt().await
 }
 
-async fn allocate(tunnel: &Tunnel) -> Result<Line> {
+async fn allocate(tunnel: &Tunnel) -> Result<Connection> {
     let mut line = tunnel.open().await?;
     line.allocate().await?;
     Ok(line)
@@ -151,63 +154,64 @@ async fn health(tunnel: &Tunnel) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn media_and_data_flow_over_ice_tcp_and_turn_on_every_shard() -> Result<()> {
-    let site = Site::start(&json!({}))?;
+    let testbed = Testbed::start(&json!({}))?;
     for room in ["a", "b"] {
-        let mut witness = site.join(2, [room, "witness"], None).await?;
-        site.login(&witness).await?;
-        let (_, voice) = witness.publish("voice", "audio/opus").await?;
+        let mut observer = testbed.join(2, [room, "witness"], None).await?;
+        testbed.login(&observer).await?;
+        let (_, voice) = observer.publish("voice", "audio/opus").await?;
         for (mark, node, kind, tunnel) in [
-            (1, 1, "tcp", site.plain(Framing::Ice)),
-            (2, 1, "turn-tcp", site.plain(Framing::Turn)),
-            (3, 1, "turn-tls", site.tls(NAME)?),
-            (4, 2, "other-node", site.tls(NAME)?),
+            (1, 1, "tcp", testbed.plain(Framing::Ice)),
+            (2, 1, "turn-tcp", testbed.plain(Framing::Turn)),
+            (3, 1, "turn-tls", testbed.tls(NAME)?),
+            (4, 2, "other-node", testbed.tls(NAME)?),
         ] {
-            let mut guest = site
+            let mut tunneled = testbed
                 .join(node, [room, "guest"], Some(tunnel))
                 .await
                 .context(kind)?;
-            hears(&mut guest, &voice, mark).await?;
-            hears(
-                &mut witness,
-                &guest.publish("voice", "audio/opus").await?.1,
+            expect_audio(&mut tunneled, &voice, mark).await?;
+            expect_audio(
+                &mut observer,
+                &tunneled.publish("voice", "audio/opus").await?.1,
                 mark,
             )
             .await?;
-            witness.send(&[mark; 14_000], "", true).await?;
-            // A new participant also gets the messages of the last moments.
-            while timeout(PATIENCE, guest.messages.recv())
+            observer.send(&[mark; 14_000], "", true).await?;
+            // Skip the recent messages that are replayed to a new participant.
+            while timeout(TIMEOUT, tunneled.messages.recv())
                 .await?
                 .context("a message")?
                 .user()
                 != Some(&[mark; 14_000])
             {}
-            let listed = &site.cluster.admin_of(2, &["participants", room])?["participants"];
+            let listed = &testbed.cluster.admin_of(2, &["participants", room])?["participants"];
             ensure!(
                 listed[0]["paths"][1]["kind"] == kind && listed[1]["paths"][0]["kind"] == "udp",
                 "{listed}"
             );
             if room == "a" && kind == "tcp" {
-                site.counts(["flotilla_paths", "\"tcp"], |count| count == 2)?;
+                testbed.counts(["flotilla_paths", "\"tcp"], |count| count == 2)?;
             }
-            guest.leave().await;
+            tunneled.leave().await;
         }
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn turn_relays_only_to_media_ports_and_closes_connections_on_bad_input() -> Result<()> {
-    let site = Site::start(
+async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()> {
+    let testbed = Testbed::start(
         &json!({ "turn": { "per_user_relay_allocation_limit": 2 }, "limit": { "request_timeout": "3s" } }),
     )?;
-    let anna = site.join(1, ["room", "anna"], None).await?;
-    let mut tunnel = site.login(&anna).await?;
+    let anna = testbed.join(1, ["room", "anna"], None).await?;
+    let mut tunnel = testbed.login(&anna).await?;
     let mut line = allocate(&tunnel).await?;
     let (port, cluster) = (
-        site.media(1).port(),
-        site.cluster.nodes[0].cluster_address(),
+        testbed.media(1).port(),
+        testbed.cluster.nodes[0].cluster_address(),
     );
-    // The first is node 3 with a port that is not its own. No node has the other addresses.
+    // Peers that TURN must refuse: node 3's IP address with node 1's media port, and IP addresses
+    // outside the cluster.
     let outside = [
         [127, 0, 0, 3],
         [127, 0, 0, 4],
@@ -219,17 +223,18 @@ async fn turn_relays_only_to_media_ports_and_closes_connections_on_bad_input() -
     for peer in outside.into_iter().chain([cluster.parse()?]) {
         refused(line.bind(peer).await, "TURN error 403")?;
     }
-    let _second = soon(async || allocate(&tunnel).await).await?;
+    let _second = retry(async || allocate(&tunnel).await).await?;
     refused(allocate(&tunnel).await, "TURN error 486")?;
-    line.bind(site.media(1)).await?;
+    line.bind(testbed.media(1)).await?;
     line.send(b"moves the connection to a shard").await?;
-    site.closes(line, &[0x40, 0, 0x20, 0], "frame_too_long")
+    testbed
+        .closes(line, &[0x40, 0, 0x20, 0], "frame_too_long")
         .await?;
-    site.counts(["turn_allocations", ""], |count| count == 1)?;
+    testbed.counts(["turn_allocations", ""], |count| count == 1)?;
     tunnel.login.1.push('x');
     refused(allocate(&tunnel).await, "TURN error 400")?;
     for reason in ["forbidden_peer", "quota", "bad_credentials"] {
-        site.counts(["turn_refused", reason], |count| count > 0)?;
+        testbed.counts(["turn_refused", reason], |count| count > 0)?;
     }
     let check = b"\0\x1c\0\x01\0\x08\x21\x12\xa4\x42twelve bytes\0\x06\0\x04ab:c";
     for (bytes, reason) in [
@@ -237,29 +242,29 @@ async fn turn_relays_only_to_media_ports_and_closes_connections_on_bad_input() -
         (&[0; 10], "unknown_protocol"),
         (&check[..12], "silent"),
     ] {
-        site.closes(tunnel.open().await?, bytes, reason).await?;
+        testbed.closes(tunnel.open().await?, bytes, reason).await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_reload_accepts_a_renewal_and_ignores_an_invalid_key() -> Result<()> {
-    let site = Site::start(&json!({}))?;
-    let (old, new) = (site.tls(NAME)?, site.tls("new.test")?);
+    let testbed = Testbed::start(&json!({}))?;
+    let (old, new) = (testbed.tls(NAME)?, testbed.tls("new.test")?);
     refused(health(&new).await, "UnrecognisedName")?;
     ensure!(
-        health(&site.plain(Framing::Ice)).await.is_err(),
+        health(&testbed.plain(Framing::Ice)).await.is_err(),
         "HTTP needs TLS on this port"
     );
-    std::fs::write(site.folder.path().join("key.pem"), "")?;
-    wait(PATIENCE, "a warning", || {
-        Ok(site.cluster.nodes[0]
+    std::fs::write(testbed.folder.path().join("key.pem"), "")?;
+    wait(TIMEOUT, "a warning", || {
+        Ok(testbed.cluster.nodes[0]
             .log()
             .contains("the former certificate stays"))
     })?;
     health(&old).await?;
-    tls::issue(site.folder.path(), "DNS:new.test")?;
-    soon(async || health(&new).await).await
+    tls::issue(testbed.folder.path(), "DNS:new.test")?;
+    retry(async || health(&new).await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -270,82 +275,84 @@ async fn proxy_protocol_header_is_accepted_only_from_trusted_proxies() -> Result
     };
     let trusting = |proxy| {
         let turn = json!({ "proxy_protocol": true, "proxy_protocol_trusted_cidrs": [proxy] });
-        Site::start(&json!({ "turn": turn, "limit": { "max_connections_per_address": 1 } }))
+        Testbed::start(&json!({ "turn": turn, "limit": { "max_connections_per_address": 1 } }))
     };
-    let site = trusting("127.0.0.9")?;
-    ensure!(health(&from(7, site.tls(NAME)?)).await.is_err());
-    let site = trusting("127.0.0.1")?;
+    let testbed = trusting("127.0.0.9")?;
+    ensure!(health(&from(7, testbed.tls(NAME)?)).await.is_err());
+    let testbed = trusting("127.0.0.1")?;
     ensure!(
-        health(&site.tls(NAME)?).await.is_err(),
+        health(&testbed.tls(NAME)?).await.is_err(),
         "the header is missing"
     );
     let options = Options::new(
-        &site.cluster.nodes[0].url,
+        &testbed.cluster.nodes[0].url,
         token::join("room", "anna", &json!({})),
     );
-    let tunnel = Some(from(7, site.plain(Framing::Ice)));
+    let tunnel = Some(from(7, testbed.plain(Framing::Ice)));
     let _anna = Client::connect(Options {
         tunnel,
         publishes: false,
         ..options
     })
     .await?;
-    wait(PATIENCE, "the path has the client's address", || {
-        let listed = site.cluster.admin(&["participants", "room"])?;
+    wait(TIMEOUT, "the path has the client's address", || {
+        let listed = testbed.cluster.admin(&["participants", "room"])?;
         Ok(listed["participants"][0]["paths"][0]["address"] == "192.0.2.7:9")
     })?;
     ensure!(
-        health(&from(7, site.tls(NAME)?)).await.is_err(),
+        health(&from(7, testbed.tls(NAME)?)).await.is_err(),
         "that address has reached its connection limit"
     );
-    health(&from(8, site.tls(NAME)?)).await
+    health(&from(8, testbed.tls(NAME)?)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_is_asked_to_resume_when_its_turn_node_dies() -> Result<()> {
-    let mut site = Site::start(&json!({}))?;
-    site.login(&site.join(2, ["room", "first"], None).await?)
+    let mut testbed = Testbed::start(&json!({}))?;
+    testbed
+        .login(&testbed.join(2, ["room", "first"], None).await?)
         .await?;
-    let guest = site
-        .join(2, ["room", "guest"], Some(site.tls(NAME)?))
+    let tunneled = testbed
+        .join(2, ["room", "guest"], Some(testbed.tls(NAME)?))
         .await?;
-    site.cluster.node(1).kill()?;
-    // This client is asked by the end of its signal connection.
-    wait(PATIENCE, "the client is asked to resume", || {
-        Ok(!guest.is_connected())
+    testbed.cluster.node(1).kill()?;
+    // The server triggers this client's resume by closing its signal connection.
+    wait(TIMEOUT, "the client is asked to resume", || {
+        Ok(!tunneled.is_connected())
     })?;
-    wait(PATIENCE, "the node loss triggers the resume", || {
-        Ok(site.cluster.nodes[1]
+    wait(TIMEOUT, "the node loss triggers the resume", || {
+        Ok(testbed.cluster.nodes[1]
             .log()
             .contains("its TURN allocation is lost"))
     })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_turn_node_keeps_relaying_while_clients_are_asked_to_resume() -> Result<()> {
-    let site = Site::start(&json!({}))?;
-    let anna = site.join(2, ["room", "anna"], None).await?;
-    let tunnel = site.login(&anna).await?;
+async fn turn_node_keeps_relaying_during_shutdown_while_clients_are_asked_to_resume() -> Result<()>
+{
+    let testbed = Testbed::start(&json!({}))?;
+    let anna = testbed.join(2, ["room", "anna"], None).await?;
+    let tunnel = testbed.login(&anna).await?;
     let (_, voice) = anna.publish("voice", "audio/opus").await?;
-    let home = &site.cluster.nodes[1];
+    let home = &testbed.cluster.nodes[1];
     let options = Options::new(&home.url, token::join("room", "guest", &json!({})));
-    let mut guest = Client::connect(Options {
-        tunnel: Some(site.tls(NAME)?),
-        stays: true,
+    let mut tunneled = Client::connect(Options {
+        tunnel: Some(testbed.tls(NAME)?),
+        keeps_media: true,
         ..options
     })
     .await?;
-    hears(&mut guest, &voice, 1).await?;
-    site.counts(["flotilla_connections{", "http"], |count| count >= 2)?;
-    site.cluster.nodes[0].signal("TERM")?;
-    wait(PATIENCE, "the client is asked to resume", || {
+    expect_audio(&mut tunneled, &voice, 1).await?;
+    testbed.counts(["flotilla_connections{", "http"], |count| count >= 2)?;
+    testbed.cluster.nodes[0].signal("TERM")?;
+    wait(TIMEOUT, "the client is asked to resume", || {
         Ok(home.log().contains("its TURN allocation is lost"))
     })?;
     refused(allocate(&tunnel).await, "TURN error 508")?;
-    hears(&mut guest, &voice, 2).await.map(drop)
+    expect_audio(&mut tunneled, &voice, 2).await.map(drop)
 }
 
-/// The frames of which a client has packets, in order of arrival.
+/// The frame number of each received packet, in arrival order.
 #[derive(Default)]
 struct Frames {
     audio: Vec<u32>,
@@ -353,7 +360,8 @@ struct Frames {
 }
 
 impl Frames {
-    /// Returns how many frames the oldest new video packet is behind.
+    /// Records the client's queued packets. Returns by how many frames the first of their video
+    /// packets lags behind the publisher's `frame`.
     fn take(&mut self, client: &mut Client, frame: u32) -> u32 {
         let known = self.video.len();
         while let Ok(Packet { payload, .. }) = client.packets.try_recv() {
@@ -369,31 +377,37 @@ impl Frames {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_reader_loses_whole_video_frames_and_no_audio() -> Result<()> {
+async fn slow_tcp_subscriber_loses_only_whole_video_frames() -> Result<()> {
     const PARTS: usize = 10;
     const SLOW: std::ops::Range<u32> = 25..200;
-    let site = Site::start(&json!({}))?;
-    let anna = site.join(1, ["room", "anna"], None).await?;
-    site.login(&anna).await?;
+    let testbed = Testbed::start(&json!({}))?;
+    let anna = testbed.join(1, ["room", "anna"], None).await?;
+    testbed.login(&anna).await?;
     let (_, voice) = anna.publish("voice", "audio/opus").await?;
-    hears(&mut site.join(1, ["room", "first"], None).await?, &voice, 0).await?;
+    expect_audio(
+        &mut testbed.join(1, ["room", "first"], None).await?,
+        &voice,
+        0,
+    )
+    .await?;
     let (_, camera) = anna.publish("camera", "video/VP8").await?;
     let mut readers = Vec::new();
-    // Video is 250 kB a second.
+    // `rate` limits the subscriber's reads in bytes per second (0: unlimited). The video needs 250
+    // kB/s.
     for (node, rate, tunnel) in [
-        (1, 0, site.plain(Framing::Ice)),
-        (1, 60_000, site.plain(Framing::Ice)),
-        (2, 60_000, site.tls(NAME)?),
+        (1, 0, testbed.plain(Framing::Ice)),
+        (1, 60_000, testbed.plain(Framing::Ice)),
+        (2, 60_000, testbed.tls(NAME)?),
     ] {
         tunnel.read_rate.store(rate, Ordering::Relaxed);
-        let mut client = site
+        let mut client = testbed
             .join(
                 node,
                 ["room", &format!("{node}-{rate}")],
                 Some(tunnel.clone()),
             )
             .await?;
-        hears(&mut client, &voice, 0).await?;
+        expect_audio(&mut client, &voice, 0).await?;
         readers.push((client, Frames::default(), tunnel.read_rate));
     }
     let mut frame = 0_u32;
@@ -426,7 +440,8 @@ async fn a_slow_reader_loses_whole_video_frames_and_no_audio() -> Result<()> {
         }
         sleep(Duration::from_millis(40)).await;
         for (client, frames, rate) in &mut readers {
-            // Without drops a slow reader would be 150 frames behind in the end.
+            // If the server queued video instead of dropping it, a slow subscriber would fall 150
+            // frames behind.
             let behind = frames.take(client, frame);
             ensure!(behind < 60, "video is {behind} frames old");
             if frame == SLOW.end {
@@ -448,5 +463,5 @@ async fn a_slow_reader_loses_whole_video_frames_and_no_audio() -> Result<()> {
             "reader {number}: {sizes:?}"
         );
     }
-    site.counts(["congestion_dropped", "video"], |count| count > 0)
+    testbed.counts(["congestion_dropped", "video"], |count| count > 0)
 }

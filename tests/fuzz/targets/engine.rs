@@ -12,8 +12,8 @@ use flotilla_media::codec::Codec;
 use flotilla_media::command::{Channel, Command, PeerId, PeerRole, Quirks, Settings};
 use flotilla_media::engine::Engine;
 use flotilla_media::event::Event;
-use flotilla_media::relay::keys::{DirectionKey, End, HEAD_LEN};
-use flotilla_media::relay::message::{self, Clock, Media, Status, TrackRef, Want};
+use flotilla_media::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd};
+use flotilla_media::relay::message::{self, Clock, LayerRequest, Media, Status, TrackRef};
 use flotilla_media::rtp::extension::ForwardedExtensions;
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid, fnv1a};
@@ -41,7 +41,7 @@ struct World {
 pub(crate) fn run(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
     let now = Instant::now();
-    let end = |node| End {
+    let end = |node| LinkEnd {
         node: NodeId(node),
         boot: BootId(node),
     };
@@ -79,7 +79,7 @@ impl World {
 
     fn step(&mut self, draw: &mut Draw<'_>) {
         match draw.byte() % 12 {
-            0..=2 => self.order(draw),
+            0..=2 => self.random_command(draw),
             3 => self.check(draw),
             4 => {
                 let from = client_address(draw.number(PEERS), draw.byte());
@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    fn order(&mut self, draw: &mut Draw<'_>) {
+    fn random_command(&mut self, draw: &mut Draw<'_>) {
         let peer = PeerId(draw.number(PEERS) as u64);
         let sid = TrackSid::from(*draw.pick(&TRACKS));
         let settings = Settings {
@@ -197,7 +197,7 @@ impl World {
         self.engine.handle_datagram(self.now, from, &mut check);
     }
 
-    /// Sends the engine a sealed relay packet from the other node.
+    /// Sends the engine a correctly encrypted relay packet from the scripted second node.
     fn relay(&mut self, draw: &mut Draw<'_>) {
         let mut packet = [0; 2048];
         let room = &mut packet[HEAD_LEN..];
@@ -217,7 +217,7 @@ impl World {
                     clock_rate: u32::from(draw.byte()) * 1000,
                     marker: draw.flag(),
                     is_repair: draw.flag(),
-                    carried: carried(draw),
+                    extensions: extensions(draw),
                     sequence: if draw.flag() {
                         draw.u32()
                     } else {
@@ -229,8 +229,8 @@ impl World {
                 message::write_media(room, &media, draw.bytes())
             }
             4 => {
-                let wants: Vec<Want> = (0..draw.number(4))
-                    .map(|_| Want {
+                let wants: Vec<LayerRequest> = (0..draw.number(4))
+                    .map(|_| LayerRequest {
                         track,
                         layers: draw.byte(),
                         key_frames: draw.byte(),
@@ -238,7 +238,7 @@ impl World {
                         fraction_lost: draw.byte(),
                     })
                     .collect();
-                message::write_wants(room, &wants)
+                message::write_layer_requests(room, &wants)
             }
             5 => {
                 let first = u64::from(draw.u32());
@@ -335,15 +335,15 @@ fn edited(draw: &mut Draw<'_>) -> String {
     lines.join("\r\n") + "\r\n"
 }
 
-fn carried(draw: &mut Draw<'_>) -> ForwardedExtensions {
-    let mut carried = ForwardedExtensions::default();
+fn extensions(draw: &mut Draw<'_>) -> ForwardedExtensions {
+    let mut extensions = ForwardedExtensions::default();
     if draw.flag() {
-        carried.audio_level = Some(draw.byte());
+        extensions.audio_level = Some(draw.byte());
     }
     if draw.flag() {
-        carried.video_orientation = Some(draw.byte());
+        extensions.video_orientation = Some(draw.byte());
     }
-    carried
+    extensions
 }
 
 fn track(sid: TrackSid, draw: &mut Draw<'_>) -> Box<Track> {

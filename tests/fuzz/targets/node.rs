@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_config::Config;
-use flotilla_control::liveness::table::{Ailment, Question, SignBook};
+use flotilla_control::liveness::table::{HealthFault, IndirectPing, LivenessTable};
 use flotilla_model::cluster::Node;
 use flotilla_model::command::{Command, Join, LoggedCommand};
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::{State, fixture};
 use flotilla_node::hub::rooms::Rooms;
-use flotilla_node::inbox::{Inbox, Outlet};
+use flotilla_node::inbox::{Inbox, InboxReceiver};
 use flotilla_node::mesh::proto::{
-    Data, EnrollRequest, Frame, InquireRequest, LinkReply, LinkRequest, PulseReply, PulseRequest,
-    Run, Wanted, link_request,
+    Data, EnrollRequest, Frame, IndirectPingRequest, LinkReply, LinkRequest, PingReply,
+    PingRequest, ReplayRequest, SequenceRange, link_request,
 };
 use flotilla_node::mesh::{Body, Inbound};
 use flotilla_node::takeover::store::Store;
@@ -24,9 +24,9 @@ use prost::Message;
 
 use super::draw::Draw;
 
-/// The time of every entry.
+/// Timestamp of every log entry that this fuzz target applies.
 const AT: UnixMillis = UnixMillis(1_700_000_000_000);
-/// The node's wall clock, one second after the entries' timestamp.
+/// The node's wall clock time: one second after `AT`, the timestamp of all log entries.
 const WALL: UnixMillis = UnixMillis(AT.0 + 1000);
 
 /// Parses a configuration file, followed by a zero byte and one environment variable per line.
@@ -70,57 +70,57 @@ const OTHERS: [u64; 2] = [2, 3];
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// The node under test, which receives the mesh messages.
-struct Here {
+struct LocalNode {
     now: Instant,
     state: State,
     requests: u128,
     rooms: Rooms,
     store: Store,
-    outlets: Vec<Outlet>,
-    signs: SignBook,
+    receivers: Vec<InboxReceiver>,
+    liveness: LivenessTable,
 }
 
 /// Interleaves mesh frames, pings, indirect pings and state changes as the input chooses.
 pub(crate) fn mesh(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
-    let mut here = Here::new();
+    let mut local = LocalNode::new();
     while !draw.is_empty() {
-        here.step(&mut draw);
-        for outlet in &mut here.outlets {
-            while outlet.try_receive().is_some() {}
+        local.step(&mut draw);
+        for receiver in &mut local.receivers {
+            while receiver.try_receive().is_some() {}
         }
-        for outgoing in here.rooms.take_outgoing() {
+        for outgoing in local.rooms.take_outgoing() {
             assert_ne!(outgoing.to, NodeId(1), "nothing is sent to oneself");
         }
-        let _ = here.rooms.take_malformed();
+        let _ = local.rooms.take_malformed();
     }
 }
 
-impl Here {
+impl LocalNode {
     fn new() -> Self {
         let now = Instant::now();
-        let mut here = Self {
+        let mut local = Self {
             now,
             state: State::default(),
             requests: 0,
             rooms: Rooms::new(NodeId(1)),
             store: Store::new(NodeId(1)),
-            outlets: Vec::new(),
-            signs: SignBook::default(),
+            receivers: Vec::new(),
+            liveness: LivenessTable::default(),
         };
         for id in [1, 2, 3] {
-            here.apply(Command::PutNode(Node {
+            local.apply(Command::PutNode(Node {
                 boot: BootId(id),
                 ..fixture::node(id)
             }));
         }
         for other in OTHERS {
-            here.signs.insert(NodeId(other), now);
+            local.liveness.insert(NodeId(other), now);
         }
         for (name, home) in [("a", 1), ("b", 2), ("c", 3)] {
-            here.join(name, home);
+            local.join(name, home);
         }
-        here
+        local
     }
 
     fn apply(&mut self, command: Command) {
@@ -142,15 +142,15 @@ impl Here {
             state: Arc::new(self.state.clone()),
         });
         self.store.handle_events(&change.before, &change.events);
-        self.rooms.pass_on(self.now, WALL, &change);
+        self.rooms.dispatch_change(self.now, WALL, &change);
     }
 
     fn join(&mut self, name: &str, home: u64) {
         let (room, sid) = (RoomName::from("r"), sid(name));
         if home == 1 && !self.rooms.has_session(&room, &sid) {
-            let (inbox, outlet) = Inbox::new();
+            let (inbox, receiver) = Inbox::new();
             self.rooms.register(&room, &sid, &name.into(), &inbox);
-            self.outlets.push(outlet);
+            self.receivers.push(receiver);
         }
         self.apply(Command::Join(Box::new(Join {
             sid,
@@ -168,13 +168,13 @@ impl Here {
                     && let Some(body) = body
                 {
                     match body {
-                        Body::Checkpoint(checkpoint) => self.store.put(self.now, checkpoint),
+                        Body::Checkpoint(checkpoint) => _ = self.store.put(self.now, checkpoint),
                         body => self.rooms.receive(self.now, Inbound { from, boot, body }),
                     }
                 }
             }
             1 => {
-                let body = Body::Wanted(self.wanted(draw));
+                let body = Body::ReplayRequest(self.replay_request(draw));
                 self.rooms.receive(self.now, Inbound { from, boot, body });
             }
             2..=4 => {
@@ -206,7 +206,7 @@ impl Here {
                 .rooms
                 .restart(self.now, WALL, Arc::new(self.state.clone())),
             9 => self.now += Duration::from_millis(u64::from(draw.u16())),
-            10 => self.sign(from, draw),
+            10 => self.liveness_event(from, draw),
             _ => {
                 // For these message types, only decoding is fuzzed.
                 let bytes = draw.bytes();
@@ -238,22 +238,22 @@ impl Here {
     }
 
     /// Builds a replay request for a participant whose home may differ from the requesting node.
-    fn wanted(&self, draw: &mut Draw<'_>) -> Wanted {
+    fn replay_request(&self, draw: &mut Draw<'_>) -> ReplayRequest {
         let name = NAMES[draw.number(NAMES.len())];
-        Wanted {
+        ReplayRequest {
             room: "r".to_owned(),
             sid: sid(name).to_string(),
             identity: name.to_owned(),
             former: u64::from(draw.byte() % 5),
             revision: self.revision(draw),
             has: (0..draw.number(4))
-                .map(|_| Run {
+                .map(|_| SequenceRange {
                     from: sid(NAMES[draw.number(NAMES.len())]).to_string(),
                     first: u32::from(draw.byte()),
                     last: u32::from(draw.byte()),
                 })
                 .collect(),
-            question: u64::from(draw.byte()),
+            request_id: u64::from(draw.byte()),
         }
     }
 
@@ -265,41 +265,43 @@ impl Here {
         }
     }
 
-    fn sign(&mut self, from: NodeId, draw: &mut Draw<'_>) {
+    fn liveness_event(&mut self, from: NodeId, draw: &mut Draw<'_>) {
         let (now, start) = (self.now, self.now);
         match draw.byte() % 6 {
             0 => {
-                if let Ok(reply) = PulseReply::decode(draw.bytes()) {
-                    let ailment = reply.ailment().into();
+                if let Ok(reply) = PingReply::decode(draw.bytes()) {
+                    let health_fault = reply.health_fault().into();
                     let sent = start + Duration::from_micros(reply.token);
-                    self.signs
-                        .answered(from, BootId(reply.boot), sent, ailment, now);
+                    self.liveness
+                        .record_reply(from, BootId(reply.boot), sent, health_fault, now);
                 }
             }
             1 => {
-                if let Ok(ping) = PulseRequest::decode(draw.bytes()) {
-                    self.signs.heard(NodeId(ping.node), BootId(ping.boot), now);
+                if let Ok(ping) = PingRequest::decode(draw.bytes()) {
+                    self.liveness
+                        .record_ping(NodeId(ping.node), BootId(ping.boot), now);
                 }
             }
             2 => {
                 let boot = BootId(draw.number(3) as u64);
-                self.signs.answered(from, boot, now, Ailment::None, now);
+                self.liveness
+                    .record_reply(from, boot, now, HealthFault::None, now);
             }
-            3 => self.signs.knocked(from, draw.flag(), now),
-            4 => self.signs.broke(from, now),
-            _ => self.signs.look(now, Duration::from_millis(100)),
+            3 => self.liveness.record_probe(from, draw.flag(), now),
+            4 => self.liveness.record_broken_stream(from, now),
+            _ => self.liveness.tick(now, Duration::from_millis(100)),
         }
-        if let Ok(asked) = InquireRequest::decode(draw.bytes()) {
+        if let Ok(asked) = IndirectPingRequest::decode(draw.bytes()) {
             let millis = |count: u32| Duration::from_millis(count.into());
-            let question = Question {
+            let request_id = IndirectPing {
                 node: NodeId(asked.node),
                 boot: BootId(asked.boot),
-                bound: millis(asked.bound_ms),
+                failure_timeout: millis(asked.failure_timeout_ms),
                 within: millis(asked.within_ms),
-                asked: now,
+                received_at: now,
             };
             let late = now + millis(asked.within_ms);
-            let found = self.signs.find(&question, late);
+            let found = self.liveness.find(&request_id, late);
             assert!(found.is_some(), "no result after the timeout");
         }
     }

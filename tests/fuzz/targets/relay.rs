@@ -1,6 +1,6 @@
-//! Fuzzes the relay protocol between media engines, as plaintext and as sealed packets.
+//! Fuzzes the relay protocol between media engines, with plaintext messages and encrypted packets.
 
-use flotilla_media::relay::keys::{DirectionKey, End, HEAD_LEN, ReplayWindow, head};
+use flotilla_media::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, head};
 use flotilla_media::relay::message::{self, Message};
 use flotilla_model::id::{BootId, NodeId};
 
@@ -19,9 +19,9 @@ pub(crate) fn plain(bytes: &[u8]) {
             }
             message::write_media(&mut buffer, &media, payload)
         }
-        Message::Want(wants) => {
+        Message::LayerRequest(wants) => {
             let wants: Vec<_> = wants.take(64).collect();
-            message::write_wants(&mut buffer, &wants)
+            message::write_layer_requests(&mut buffer, &wants)
         }
         Message::Nack { sequences, .. } => {
             let mut count = 0u64;
@@ -42,10 +42,10 @@ pub(crate) fn plain(bytes: &[u8]) {
     assert!(message::parse(&buffer[..written]).is_ok());
 }
 
-/// Checks that tampered and replayed packets are rejected, and that intact ones open.
+/// Checks that tampered and replayed relay packets are rejected, and that intact packets decrypt.
 pub(crate) fn sealed(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
-    let end = |node| End {
+    let end = |node| LinkEnd {
         node: NodeId(node),
         boot: BootId(node),
     };

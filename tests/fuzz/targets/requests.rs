@@ -2,7 +2,7 @@
 //! sessions read.
 
 use flotilla_signal::proto;
-use flotilla_signal::proto::signal_request::Message as Asked;
+use flotilla_signal::proto::signal_request::Message as Request;
 
 use super::draw::Draw;
 
@@ -88,22 +88,22 @@ pub(crate) fn sync_state(draw: &mut Draw<'_>, tracks: &[String]) -> proto::SyncS
 }
 
 /// Generates an arbitrary signal request, which may be empty.
-pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -> Option<Asked> {
+pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -> Option<Request> {
     let message = match draw.byte() % 20 {
-        0 => Asked::Offer(description(draw)),
-        1 => Asked::Answer(description(draw)),
-        2 => Asked::Trickle(proto::TrickleRequest {
+        0 => Request::Offer(description(draw)),
+        1 => Request::Answer(description(draw)),
+        2 => Request::Trickle(proto::TrickleRequest {
             candidate_init: draw.text(),
             target: i32::from(draw.byte() % 3),
             r#final: draw.flag(),
         }),
-        3..=5 => Asked::AddTrack(add_track(draw, tracks)),
-        6 => Asked::Mute(proto::MuteTrackRequest {
+        3..=5 => Request::AddTrack(add_track(draw, tracks)),
+        6 => Request::Mute(proto::MuteTrackRequest {
             sid: track(draw, tracks),
             muted: draw.flag(),
         }),
-        7 => Asked::Subscription(subscription(draw, tracks)),
-        8 => Asked::TrackSetting(proto::UpdateTrackSettings {
+        7 => Request::Subscription(subscription(draw, tracks)),
+        8 => Request::TrackSetting(proto::UpdateTrackSettings {
             track_sids: vec![track(draw, tracks)],
             disabled: draw.flag(),
             quality: i32::from(draw.byte() % 6),
@@ -112,13 +112,13 @@ pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -
             fps: u32::from(draw.byte()),
             priority: u32::from(draw.byte()),
         }),
-        9 => Asked::Leave(proto::LeaveRequest {
+        9 => Request::Leave(proto::LeaveRequest {
             can_reconnect: draw.flag(),
             reason: i32::from(draw.byte() % 16),
             action: i32::from(draw.byte() % 4),
             ..Default::default()
         }),
-        10 => Asked::SubscriptionPermission(proto::SubscriptionPermission {
+        10 => Request::SubscriptionPermission(proto::SubscriptionPermission {
             all_participants: draw.flag(),
             track_permissions: vec![proto::TrackPermission {
                 participant_identity: draw.pick(identities).to_string(),
@@ -127,24 +127,24 @@ pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -
                 ..Default::default()
             }],
         }),
-        11 => Asked::SyncState(sync_state(draw, tracks)),
-        12 => Asked::Simulate(proto::SimulateScenario {
+        11 => Request::SyncState(sync_state(draw, tracks)),
+        12 => Request::Simulate(proto::SimulateScenario {
             scenario: Some(proto::simulate_scenario::Scenario::SpeakerUpdate(
                 i32::from(draw.byte()),
             )),
         }),
-        13 => Asked::Ping(i64::from(draw.u32())),
-        14 => Asked::UpdateMetadata(proto::UpdateParticipantMetadata {
+        13 => Request::Ping(i64::from(draw.u32())),
+        14 => Request::UpdateMetadata(proto::UpdateParticipantMetadata {
             metadata: draw.text(),
             name: draw.text(),
             attributes: [(draw.text(), draw.text())].into(),
             request_id: draw.u32(),
         }),
-        15 => Asked::UpdateAudioTrack(proto::UpdateLocalAudioTrack {
+        15 => Request::UpdateAudioTrack(proto::UpdateLocalAudioTrack {
             track_sid: track(draw, tracks),
             features: vec![i32::from(draw.byte())],
         }),
-        16 => Asked::UpdateVideoTrack(proto::UpdateLocalVideoTrack {
+        16 => Request::UpdateVideoTrack(proto::UpdateLocalVideoTrack {
             track_sid: track(draw, tracks),
             width: draw.u32(),
             height: draw.u32(),

@@ -21,7 +21,7 @@ use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
 use flotilla_signal::data::DataOut;
 use flotilla_signal::media;
 use flotilla_signal::proto;
-use flotilla_signal::proto::signal_request::Message as Asked;
+use flotilla_signal::proto::signal_request::Message as Request;
 use flotilla_signal::session::{
     Adopting, Claimed, Close, CommitError, Input, Joining, Output, Resuming, Session,
 };
@@ -33,14 +33,14 @@ use super::requests;
 
 const ROOM: &str = "room";
 const IDENTITIES: [&str; 4] = ["a", "b", "c", "d"];
-const SEATS_MAX: usize = 6;
-/// Maximum number of outputs and timeouts per step, which detects infinite loops.
+const SESSIONS_MAX: usize = 6;
+/// Maximum number of outputs and timeouts per step. Exceeding it indicates an infinite loop.
 const OUTPUTS_MAX: usize = 20_000;
 
-struct Seat {
+struct Slot {
     session: Session,
     proposed: Option<RequestId>,
-    over: bool,
+    closed: bool,
 }
 
 struct World {
@@ -48,7 +48,7 @@ struct World {
     wall: u64,
     state: State,
     config: Arc<SessionConfig>,
-    seats: Vec<Seat>,
+    slots: Vec<Slot>,
     proposals: VecDeque<(Option<usize>, RequestId, Command)>,
     /// Whether quorum is lost, so that all proposals fail.
     minority: bool,
@@ -76,7 +76,7 @@ impl World {
             wall: 1_700_000_000_000,
             state: State::default(),
             config: Arc::new(SessionConfig::new(NodeId(1), super::keys())),
-            seats: Vec::new(),
+            slots: Vec::new(),
             proposals: VecDeque::new(),
             minority: false,
             outcome_first: false,
@@ -100,7 +100,7 @@ impl World {
 
     fn step(&mut self, draw: &mut Draw<'_>) {
         match draw.byte() % 16 {
-            0 if self.has_place() => self.join(draw),
+            0 if self.has_capacity() => self.join(draw),
             0..=4 => self.request(draw),
             5 | 6 => self.engine(draw),
             7 => self.time(Duration::from_millis(u64::from(draw.u16()))),
@@ -125,42 +125,44 @@ impl World {
                 wall: UnixMillis(self.wall),
             },
         );
-        self.sit(session);
+        self.add_session(session);
     }
 
     /// Returns true if another session fits, possibly by replacing a closed one.
-    fn has_place(&self) -> bool {
-        self.seats.len() < SEATS_MAX || self.seats.iter().any(|seat| seat.over)
+    fn has_capacity(&self) -> bool {
+        self.slots.len() < SESSIONS_MAX || self.slots.iter().any(|index| index.closed)
     }
 
-    fn sit(&mut self, session: Session) {
-        self.seats.retain(|seat| !seat.over);
+    fn add_session(&mut self, session: Session) {
+        self.slots.retain(|index| !index.closed);
         self.joined = self.joined.wrapping_add(1);
-        self.seats.push(Seat {
+        self.slots.push(Slot {
             session,
             proposed: None,
-            over: false,
+            closed: false,
         });
     }
 
-    fn seat(&self, draw: &mut Draw<'_>) -> Option<usize> {
-        (!self.seats.is_empty()).then(|| draw.number(self.seats.len()))
+    fn index(&self, draw: &mut Draw<'_>) -> Option<usize> {
+        (!self.slots.is_empty()).then(|| draw.number(self.slots.len()))
     }
 
-    fn input(&mut self, seat: usize, input: Input<'_>) {
-        let place = &mut self.seats[seat];
-        place.session.handle(self.now, input);
-        if place.over {
-            assert!(place.session.poll().is_none(), "output after close");
+    fn input(&mut self, index: usize, input: Input<'_>) {
+        let slot = &mut self.slots[index];
+        slot.session.handle(self.now, input);
+        if slot.closed {
+            assert!(slot.session.poll().is_none(), "output after close");
         }
     }
 
     fn request(&mut self, draw: &mut Draw<'_>) {
-        let Some(seat) = self.seat(draw) else { return };
+        let Some(index) = self.index(draw) else {
+            return;
+        };
         let tracks = self.tracks();
         let message = requests::any(draw, &tracks, &IDENTITIES);
         let request = proto::SignalRequest { message };
-        self.input(seat, Input::Request(Box::new(request)));
+        self.input(index, Input::Request(Box::new(request)));
     }
 
     /// Returns the sids of all published tracks, plus one unknown sid.
@@ -179,7 +181,9 @@ impl World {
     }
 
     fn engine(&mut self, draw: &mut Draw<'_>) {
-        let Some(seat) = self.seat(draw) else { return };
+        let Some(index) = self.index(draw) else {
+            return;
+        };
         let tracks = self.tracks();
         let track = TrackSid(draw.pick(&tracks).clone());
         let target = *draw.pick(&[media::Target::Publisher, media::Target::Subscriber]);
@@ -230,17 +234,19 @@ impl World {
             },
             _ => media::Event::QualityWanted { track, quality },
         };
-        self.input(seat, Input::Media(event));
+        self.input(index, Input::Media(event));
     }
 
     fn connection(&mut self, draw: &mut Draw<'_>) {
-        let Some(seat) = self.seat(draw) else { return };
+        let Some(index) = self.index(draw) else {
+            return;
+        };
         if draw.flag() {
-            self.input(seat, Input::SignalClosed);
+            self.input(index, Input::SignalClosed);
             return;
         }
         let mut parameters = parameters(draw);
-        let session = &self.seats[seat].session;
+        let session = &self.slots[index].session;
         let reconnect = Reconnect {
             sid: draw.flag().then(|| session.sid().clone()),
             reason: 0,
@@ -252,7 +258,7 @@ impl World {
         if session.is_resumable_by(&claims, &reconnect) {
             parameters.reconnect = Some(reconnect);
             let resuming = Resuming { claims, parameters };
-            self.input(seat, Input::Resume(Box::new(resuming)));
+            self.input(index, Input::Resume(Box::new(resuming)));
         }
     }
 
@@ -262,7 +268,7 @@ impl World {
         let participant = room
             .and_then(|room| room.participants.get(&identity))
             .cloned();
-        let (Some(participant), true) = (participant, self.has_place()) else {
+        let (Some(participant), true) = (participant, self.has_capacity()) else {
             return;
         };
         let mut parameters = parameters(draw);
@@ -288,7 +294,7 @@ impl World {
                 wall: UnixMillis(self.wall),
             },
         );
-        self.sit(session);
+        self.add_session(session);
     }
 
     /// Proposes a command from outside the sessions, such as a server API call.
@@ -353,7 +359,9 @@ impl World {
     }
 
     fn data(&mut self, draw: &mut Draw<'_>) {
-        let Some(seat) = self.seat(draw) else { return };
+        let Some(index) = self.index(draw) else {
+            return;
+        };
         let data = DataOut {
             from: "PA_other".into(),
             from_identity: Identity::from(*draw.pick(&IDENTITIES)),
@@ -363,27 +371,29 @@ impl World {
             content: u32::from(draw.byte()),
             payload: draw.bytes().to_vec().into(),
         };
-        self.input(seat, Input::Data(Arc::new(data)));
+        self.input(index, Input::Data(Arc::new(data)));
     }
 
     fn rare(&mut self, draw: &mut Draw<'_>) {
-        let Some(seat) = self.seat(draw) else { return };
+        let Some(index) = self.index(draw) else {
+            return;
+        };
         let state = self.state.clone();
-        let room = state.rooms.get(self.seats[seat].session.room());
+        let room = state.rooms.get(self.slots[index].session.room());
         match draw.byte() % 8 {
-            0 => self.input(seat, Input::Drain),
-            1 => self.input(seat, Input::Shutdown),
-            2 => self.input(seat, Input::Snapshot { room }),
-            3 if draw.byte().is_multiple_of(2) => self.input(seat, Input::LeaseLapsed),
-            3 => self.input(seat, Input::LeaseHolds),
-            4 => self.input(seat, Input::Media(media::Event::Lost)),
+            0 => self.input(index, Input::Drain),
+            1 => self.input(index, Input::Shutdown),
+            2 => self.input(index, Input::Snapshot { room }),
+            3 if draw.byte().is_multiple_of(2) => self.input(index, Input::LeaseExpired),
+            3 => self.input(index, Input::LeaseRenewed),
+            4 => self.input(index, Input::Media(media::Event::Lost)),
             5 => {
                 let claimed = Claimed {
                     snapshot: None,
                     last_sequence: draw.u32(),
                     acknowledged: u32::from(draw.byte()),
                 };
-                self.input(seat, Input::Claimed(Box::new(claimed)));
+                self.input(index, Input::Claimed(Box::new(claimed)));
             }
             6 => {
                 let levels: Vec<(TrackSid, f32)> = self
@@ -391,12 +401,12 @@ impl World {
                     .into_iter()
                     .map(|track| (TrackSid(track), f32::from(draw.byte()) / 255.0))
                     .collect();
-                self.input(seat, Input::Speakers(&levels));
+                self.input(index, Input::Speakers(&levels));
             }
             _ => {
                 let request = RequestId(u128::from(draw.u32()));
                 let result = Err(CommitError::Unavailable("fuzz".to_owned()));
-                self.input(seat, Input::Committed { request, result });
+                self.input(index, Input::Committed { request, result });
             }
         }
     }
@@ -405,18 +415,21 @@ impl World {
     fn time(&mut self, by: Duration) {
         let end = self.now + by;
         loop {
-            let due = self.seats.iter().filter_map(|seat| seat.session.deadline());
+            let due = self
+                .slots
+                .iter()
+                .filter_map(|index| index.session.deadline());
             let Some(due) = due.filter(|due| *due <= end).min() else {
                 break;
             };
             let step = due.saturating_duration_since(self.now);
             self.wall += u64::try_from(step.as_millis()).unwrap_or(0);
             self.now = self.now.max(due);
-            for seat in 0..self.seats.len() {
-                let deadline = self.seats[seat].session.deadline();
+            for index in 0..self.slots.len() {
+                let deadline = self.slots[index].session.deadline();
                 if deadline.is_some_and(|deadline| deadline <= self.now) {
                     self.outputs += 1;
-                    self.input(seat, Input::Timeout);
+                    self.input(index, Input::Timeout);
                 }
             }
             self.settle_more();
@@ -441,17 +454,17 @@ impl World {
     fn settle_more(&mut self) {
         loop {
             let mut idle = true;
-            for seat in 0..self.seats.len() {
-                while let Some(output) = self.seats[seat].session.poll() {
+            for index in 0..self.slots.len() {
+                while let Some(output) = self.slots[index].session.poll() {
                     idle = false;
                     self.outputs += 1;
                     assert!(self.outputs < OUTPUTS_MAX, "unbounded output");
-                    self.carry_out(seat, output);
+                    self.handle_output(index, output);
                 }
             }
-            while let Some((seat, request, command)) = self.proposals.pop_front() {
+            while let Some((index, request, command)) = self.proposals.pop_front() {
                 idle = false;
-                self.commit(seat, request, command);
+                self.commit(index, request, command);
             }
             if idle {
                 return;
@@ -459,40 +472,40 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, seat: usize, output: Output) {
-        let place = &mut self.seats[seat];
-        assert!(!place.over, "output after close: {output:?}");
+    fn handle_output(&mut self, index: usize, output: Output) {
+        let slot = &mut self.slots[index];
+        assert!(!slot.closed, "output after close: {output:?}");
         match output {
             Output::Reply(response) => {
                 let _ = self.codec.encode(&response);
             }
             Output::Propose { request, command } => {
-                let before = place.proposed.replace(request);
+                let before = slot.proposed.replace(request);
                 assert_eq!(before, None, "one proposal at a time");
-                self.proposals.push_back((Some(seat), request, command));
+                self.proposals.push_back((Some(index), request, command));
             }
             Output::Data(data) => {
-                for other in 0..self.seats.len() {
+                for other in 0..self.slots.len() {
                     self.input(other, Input::Data(Arc::clone(&data)));
                 }
             }
             Output::Read => {
                 let state = self.state.clone();
-                self.input(seat, Input::Read(Ok(&state)));
+                self.input(index, Input::Read(Ok(&state)));
             }
-            Output::Close(Close::Session { .. }) => place.over = true,
+            Output::Close(Close::Session { .. }) => slot.closed = true,
             Output::Claim { .. } | Output::Media(_) | Output::Refuse(_) | Output::Close(_) => {}
         }
     }
 
-    fn commit(&mut self, seat: Option<usize>, request: RequestId, command: Command) {
-        if let Some(seat) = seat {
-            self.seats[seat].proposed = None;
+    fn commit(&mut self, index: Option<usize>, request: RequestId, command: Command) {
+        if let Some(index) = index {
+            self.slots[index].proposed = None;
         }
         if self.minority {
-            if let Some(seat) = seat {
+            if let Some(index) = index {
                 let result = Err(CommitError::Unavailable("no leader".to_owned()));
-                self.input(seat, Input::Committed { request, result });
+                self.input(index, Input::Committed { request, result });
             }
             return;
         }
@@ -504,14 +517,14 @@ impl World {
         });
         let result = applied.result.map_err(CommitError::Rejected);
         let outcome = Input::Committed { request, result };
-        match seat {
-            Some(seat) if self.outcome_first => {
-                self.input(seat, outcome);
+        match index {
+            Some(index) if self.outcome_first => {
+                self.input(index, outcome);
                 self.deliver(&applied.events);
             }
-            Some(seat) => {
+            Some(index) => {
                 self.deliver(&applied.events);
-                self.input(seat, outcome);
+                self.input(index, outcome);
             }
             None => self.deliver(&applied.events),
         }
@@ -524,8 +537,8 @@ impl World {
                 continue;
             };
             let room = state.rooms.get(room);
-            for seat in 0..self.seats.len() {
-                self.input(seat, Input::Event { change, room });
+            for index in 0..self.slots.len() {
+                self.input(index, Input::Event { change, room });
             }
         }
     }
@@ -588,7 +601,7 @@ fn codec(draw: &mut Draw<'_>) -> TrackCodec {
     }
 }
 
-/// A request that any client may send, for [`requests::any`] to fall back on.
-pub(crate) fn ping() -> Option<Asked> {
-    Some(Asked::PingReq(proto::Ping::default()))
+/// Returns a ping request, which is valid for any client. [`requests::any`] uses it as a fallback.
+pub(crate) fn ping() -> Option<Request> {
+    Some(Request::PingReq(proto::Ping::default()))
 }

@@ -58,8 +58,9 @@ fn open(disk: &SimulatedDisk) -> Result<(Storage, Probe), String> {
 async fn play(mut draw: Draw<'_>) {
     let disk = SimulatedDisk::new(u64::from(draw.u16()));
     let mut expected = Expected::default();
-    // The other valid state: the result of the operation that the power cut interrupted.
-    let mut perhaps = expected.clone();
+    // The state if the operation that a power cut interrupted took effect. Recovery may yield this
+    // state or `expected`.
+    let mut possible = expected.clone();
     let mut seen = Written::new();
     for _ in 0..64 {
         if draw.is_empty() {
@@ -72,20 +73,20 @@ async fn play(mut draw: Draw<'_>) {
         let alive = disk.is_on();
         match opened {
             Ok((storage, mut probe)) => {
-                check(&mut probe, &expected, &perhaps, alive).await;
+                check(&mut probe, &expected, &possible, alive).await;
                 let mut more = true;
                 while more && !draw.is_empty() {
                     let mut after = expected.clone();
                     let done = operation(&mut draw, &mut probe, &mut after, &mut seen).await;
                     match done {
-                        Ok(go_on) => {
+                        Ok(keep_open) => {
                             expected = after.clone();
-                            perhaps = after;
-                            more = go_on;
+                            possible = after;
+                            more = keep_open;
                         }
                         Err(_) => {
                             assert!(!disk.is_on(), "an operation failed on a working disk");
-                            perhaps = after;
+                            possible = after;
                             more = false;
                         }
                     }
@@ -102,9 +103,9 @@ async fn play(mut draw: Draw<'_>) {
         disk.power_on();
         // Recovery decides whether the interrupted operation took effect.
         if let Ok((storage, mut probe)) = open(&disk) {
-            check(&mut probe, &expected, &perhaps, true).await;
-            expected = found(&mut probe, &expected, &perhaps).await;
-            perhaps = expected.clone();
+            check(&mut probe, &expected, &possible, true).await;
+            expected = found(&mut probe, &expected, &possible).await;
+            possible = expected.clone();
             storage.close();
         } else {
             panic!("a store does not open after a power cut");
@@ -113,12 +114,12 @@ async fn play(mut draw: Draw<'_>) {
     tamper(&mut draw, &disk, &seen).await;
 }
 
-/// Returns a payload that is unique to one entry. With identical sectors, one torn record could
-/// complete another, which is harmless but would fail the check.
+/// Returns a pseudo-random payload that is unique to one entry. With equal payloads, sectors of two
+/// partial writes could form a valid record and falsely fail the check.
 fn filler(of: u64, size: usize) -> String {
     let mut random = of;
     let letters = std::iter::repeat_with(|| {
-        // Knuth's MMIX generator.
+        // A linear congruential generator with Knuth's MMIX constants.
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
@@ -198,7 +199,7 @@ async fn operation(
 }
 
 /// Checks the store's contents against the acknowledged state and the interrupted operation.
-async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive: bool) {
+async fn check(probe: &mut Probe, expected: &Expected, possible: &Expected, alive: bool) {
     let contents = match probe.contents().await {
         Ok(contents) => contents,
         Err(error) => {
@@ -206,16 +207,16 @@ async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive
             return;
         }
     };
-    let votes = [expected.vote, perhaps.vote];
+    let votes = [expected.vote, possible.vote];
     assert!(votes.contains(&contents.vote), "{contents:?} {votes:?}");
     let purged = contents.purged.map_or(0, |(_, index)| index);
-    assert!(purged <= perhaps.purged.max(expected.purged));
+    assert!(purged <= possible.purged.max(expected.purged));
     let last = contents.last.map_or(0, |(_, index)| index);
-    let lasts = [expected.last(), perhaps.last()];
+    let lasts = [expected.last(), possible.last()];
     assert!(lasts.contains(&last), "{last} is none of {lasts:?}");
     for (index, (term, text)) in &expected.entries {
         // An unacknowledged truncation may have taken effect.
-        let kept = perhaps.entries.get(index) == Some(&(*term, text.clone()));
+        let kept = possible.entries.get(index) == Some(&(*term, text.clone()));
         let found = contents.entries.iter().find(|entry| entry.index == *index);
         match found {
             Some(entry) => assert_eq!((entry.term, &entry.text), (*term, text)),
@@ -223,7 +224,7 @@ async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive
         }
     }
     for entry in &contents.entries {
-        let known = [expected, perhaps].into_iter().any(|known| {
+        let known = [expected, possible].into_iter().any(|known| {
             let known_entry = known.entries.get(&entry.index);
             known_entry == Some(&(entry.term, entry.text.clone())) || entry.index <= known.purged
         });
@@ -236,7 +237,7 @@ async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive
 }
 
 /// Reads the recovered state and checks its snapshot.
-async fn found(probe: &mut Probe, expected: &Expected, perhaps: &Expected) -> Expected {
+async fn found(probe: &mut Probe, expected: &Expected, possible: &Expected) -> Expected {
     let contents = probe.contents().await.expect("it was read before");
     let purged = contents.purged.map_or(0, |(_, index)| index);
     let snapshot = probe
@@ -248,7 +249,7 @@ async fn found(probe: &mut Probe, expected: &Expected, perhaps: &Expected) -> Ex
             std::io::Read::read_to_end(&mut stored.data, &mut data).expect("a sound snapshot");
             data
         });
-    let snapshots = [&expected.snapshot, &perhaps.snapshot];
+    let snapshots = [&expected.snapshot, &possible.snapshot];
     assert!(snapshots.contains(&&snapshot), "another snapshot");
     Expected {
         entries: contents

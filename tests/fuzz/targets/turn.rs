@@ -1,6 +1,7 @@
-//! A TCP stream of ICE or TURN: its framing, and a TURN session behind it.
+//! Fuzzes the framing of ICE-TCP and TURN streams, and the TURN session that handles the frames.
 //!
-//! Each message is tried as it is and with a valid signature, so that mutations get past authentication.
+//! Each message is sent both unchanged and with a valid signature, so that mutations pass
+//! authentication.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use flotilla_media::turn::{TurnError, TurnOutput, TurnPolicy, TurnSession, User}
 use flotilla_signal::ice_servers::TurnUser;
 
 const MEDIA: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 7882);
-/// MD5 of `anna:livekit:right`.
+/// The TURN long-term credential key: the MD5 of `anna:livekit:right` (user, realm, password).
 const KEY: u128 = 0x398c_9768_6bbc_6edd_a6a2_7622_36fb_1b57;
 
 struct AnyUser;

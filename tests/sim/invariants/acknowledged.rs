@@ -1,28 +1,28 @@
-//! I2: an acknowledged command stays in the log, even if every machine loses power.
+//! Invariant I2: an acknowledged command stays in the log, even if every machine loses power.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_model::id::RequestId;
 
 use super::Invariant;
+use crate::observer::{Context, Fact};
 use crate::time::{Time, secs};
-use crate::witness::{Fact, Scene};
 use crate::world::World;
 
 /// Checks that every acknowledged request is applied on all nodes.
 #[derive(Default)]
-pub struct Kept {
+pub struct Durability {
     acknowledged: BTreeMap<RequestId, (u64, u64, Time)>,
     applied: BTreeMap<RequestId, u64>,
     lost: BTreeSet<RequestId>,
 }
 
-impl Invariant for Kept {
+impl Invariant for Durability {
     fn name(&self) -> &'static str {
         "acknowledged-kept"
     }
 
-    fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Acknowledged {
                 node,
@@ -30,7 +30,7 @@ impl Invariant for Kept {
                 index,
             } => {
                 self.acknowledged
-                    .insert(*request, (*node, *index, scene.now));
+                    .insert(*request, (*node, *index, context.now));
             }
             Fact::Applied { advance, .. } => {
                 for (request, _) in &advance.outcomes {

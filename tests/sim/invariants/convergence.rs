@@ -1,34 +1,35 @@
-//! I12: the cluster converges within a bounded time after all faults heal. It has one leader, and
-//! every node has the whole log. Every client is connected and receives its subscribed tracks.
+//! Invariant I12: the cluster converges within a bounded time after all faults heal. It has one
+//! leader, and every node has the whole log. Every client is connected and receives its subscribed
+//! tracks.
 
 use flotilla_model::placement::is_subscribed;
 
 use super::Invariant;
+use crate::observer::{Context, Fact};
 use crate::time::{Time, secs};
-use crate::witness::{Fact, Scene};
 use crate::world::World;
 
 /// Maximum age of the last packet of a subscribed track.
-const HEARD: u64 = secs(4);
+const PACKET_AGE_MAX: u64 = secs(4);
 /// Time that a client must have been connected before its media is checked.
-const SETTLED: u64 = secs(6);
+const CONNECTED_MIN: u64 = secs(6);
 
 /// Checks that the cluster accepts writes and serves all clients after the faults heal.
 #[derive(Default)]
-pub struct Reached {
+pub struct Convergence {
     healed: Option<Time>,
     wrote: Option<Time>,
 }
 
-impl Invariant for Reached {
+impl Invariant for Convergence {
     fn name(&self) -> &'static str {
         "convergence"
     }
 
-    fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Healed { at } => self.healed = Some(*at),
-            Fact::Acknowledged { .. } if self.healed.is_some() => self.wrote = Some(scene.now),
+            Fact::Acknowledged { .. } if self.healed.is_some() => self.wrote = Some(context.now),
             _ => {}
         }
         Ok(())
@@ -56,9 +57,9 @@ impl Invariant for Reached {
             }
             if !world.may_send(node.id) {
                 let process = node.process.as_ref();
-                let way = process.map(|process| (process.returning, process.reads.len()));
+                let recovery = process.map(|process| (process.recovery, process.reads.len()));
                 return Err(format!(
-                    "node {} does not serve: it follows {:?}, lease recovery and pending reads: {way:?}",
+                    "node {} does not serve: it follows {:?}, lease recovery and pending reads: {recovery:?}",
                     node.id,
                     node.replica.leader()
                 ));
@@ -69,10 +70,12 @@ impl Invariant for Reached {
             return Ok(());
         };
         for client in &world.clients {
-            let is_well = client.is_in() && client.unwell_since.is_none();
-            if !is_well {
-                let unwell = client.unwell_since.map_or(0, |since| world.now - since);
-                if unwell > secs(20) {
+            let is_connected = client.is_in() && client.disconnected_since.is_none();
+            if !is_connected {
+                let outage = client
+                    .disconnected_since
+                    .map_or(0, |since| world.now - since);
+                if outage > secs(20) {
                     return Err(format!(
                         "client {} is not connected: {:?}",
                         client.number, client.phase
@@ -85,8 +88,8 @@ impl Invariant for Reached {
                 .values()
                 .find(|room| room.name.as_str() == client.room);
             let me = room.and_then(|room| {
-                let mut people = room.participants.values();
-                people.find(|participant| Some(&participant.sid) == client.sid.as_ref())
+                let mut participants = room.participants.values();
+                participants.find(|participant| Some(&participant.sid) == client.sid.as_ref())
             });
             let (Some(room), Some(me)) = (room, me) else {
                 return Err(format!(
@@ -94,7 +97,7 @@ impl Invariant for Reached {
                     client.number
                 ));
             };
-            if world.now - client.well_since < SETTLED {
+            if world.now - client.connected_since < CONNECTED_MIN {
                 continue;
             }
             for (publisher, track) in room.tracks() {
@@ -103,9 +106,9 @@ impl Invariant for Reached {
                     .iter()
                     .find(|other| other.sid.as_ref() == Some(&publisher.sid));
                 let flows = sender.is_some_and(|sender| {
-                    let is_well = sender.is_in() && sender.unwell_since.is_none();
-                    is_well
-                        && world.now - sender.well_since > SETTLED
+                    let is_connected = sender.is_in() && sender.disconnected_since.is_none();
+                    is_connected
+                        && world.now - sender.connected_since > CONNECTED_MIN
                         && sender
                             .tracks
                             .get(&track.sid)
@@ -114,8 +117,10 @@ impl Invariant for Reached {
                 if !flows || !is_subscribed(me, publisher, track) {
                     continue;
                 }
-                let heard = client.heard.get(&track.sid);
-                if heard.is_none_or(|heard| world.now - *heard > HEARD) {
+                let last_packet_at = client.last_packet_at.get(&track.sid);
+                if last_packet_at
+                    .is_none_or(|last_packet_at| world.now - *last_packet_at > PACKET_AGE_MAX)
+                {
                     return Err(format!(
                         "client {} does not receive {} of {}",
                         client.number, track.sid, publisher.sid

@@ -1,4 +1,5 @@
-//! I11: reliable data messages reach every participant in order and without gaps, across takeovers.
+//! Invariant I11: reliable data messages reach every participant in order and without gaps, across
+//! takeovers.
 //!
 //! The guarantee has four limits, which the check allows:
 //!
@@ -15,19 +16,20 @@ use flotilla_model::id::{ParticipantSid, Revision};
 
 use super::Invariant;
 use crate::client::Phase;
+use crate::observer::{Context, Fact};
 use crate::time::{Time, ms, secs};
-use crate::witness::{Fact, Scene};
 use crate::world::World;
 
 /// Time after a join during which a client may receive messages from before the join.
-const JOINED: u64 = secs(5);
+const JOIN_WINDOW: u64 = secs(5);
 /// Retention time of the replay buffer, plus a margin for messages in flight.
-const KEPT: u64 = secs(25);
+const RETENTION: u64 = secs(25);
 
-/// Maximum age of the last quorum sample. The quorum may have been lost since that sample.
-const SEEN: u64 = ms(500);
+/// Maximum age of the simulator's last periodic quorum check. A loss of quorum may be detected this
+/// much later.
+const QUORUM_SAMPLE_AGE: u64 = ms(500);
 
-/// Checks the sequence numbers that clients receive.
+/// Checks that clients receive each reliable data message exactly once and in order.
 #[derive(Default)]
 pub struct ExactlyOnce {
     joined: BTreeMap<ParticipantSid, Time>,
@@ -42,10 +44,12 @@ pub struct ExactlyOnce {
 struct Copies {
     /// Nodes whose current process has received the message.
     holders: BTreeSet<u64>,
-    /// Whether the message reached two nodes, or was sent without a quorum.
+    /// Whether the required replication was reached: two nodes received the message, or no quorum
+    /// existed when it was sent.
     enough: bool,
     sent: Time,
-    /// The revision at the sender's home when it sent the message to other nodes.
+    /// The state revision that the sender's home had applied when it forwarded the message to other
+    /// nodes.
     revision: Revision,
 }
 
@@ -61,10 +65,10 @@ impl Copies {
 }
 
 impl ExactlyOnce {
-    fn note(&mut self, scene: &Scene, fact: &Fact<'_>) {
+    fn note(&mut self, context: &Context, fact: &Fact<'_>) {
         match fact {
             Fact::Joined { sid, .. } => {
-                self.joined.insert((*sid).clone(), scene.now);
+                self.joined.insert((*sid).clone(), context.now);
             }
             Fact::Applied { advance, .. } => {
                 for change in &advance.changes {
@@ -78,13 +82,13 @@ impl ExactlyOnce {
             Fact::SentData { sid, sequence, .. } => {
                 let message = ((*sid).clone(), *sequence);
                 let copies = self.messages.entry(message).or_default();
-                copies.enough |= !scene.had_quorum_for(SEEN);
-                copies.sent = scene.now;
+                copies.enough |= !context.had_quorum_for(QUORUM_SAMPLE_AGE);
+                copies.sent = context.now;
                 if let Some(home) = self.homes.get(*sid) {
                     copies.add(*home);
                 }
             }
-            Fact::TakesData { node, from, data } if data.sequence != 0 => {
+            Fact::NodeReceivedData { node, from, data } if data.sequence != 0 => {
                 let message = (ParticipantSid(data.from.clone()), data.sequence);
                 let copies = self.messages.entry(message).or_default();
                 copies.add(*from);
@@ -104,8 +108,8 @@ impl ExactlyOnce {
         }
     }
 
-    /// Returns true if a message may be missing: all its holders crashed, or it predates the
-    /// receiver's join.
+    /// Returns true if the receiver is allowed to miss a message. That is so if all nodes with a
+    /// copy crashed, or if it was sent before the receiver joined.
     fn is_excused(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
         let Some(copies) = self.messages.get(&(sender.clone(), sequence)) else {
             return false;
@@ -113,7 +117,8 @@ impl ExactlyOnce {
         copies.is_gone() || self.joined.get(own).is_some_and(|at| copies.sent < *at)
     }
 
-    /// Whether the sender's home knew of the receiver when it sent a message that a node still has.
+    /// Returns true if participant `own` must receive the message. That requires a surviving copy,
+    /// sent after the sender's home applied the join of `own`.
     fn is_owed(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
         let copies = self.messages.get(&(sender.clone(), sequence));
         copies
@@ -137,8 +142,8 @@ impl Invariant for ExactlyOnce {
         "data-once"
     }
 
-    fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
-        self.note(scene, fact);
+    fn observe(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String> {
+        self.note(context, fact);
         let Fact::Received {
             client,
             own,
@@ -153,10 +158,12 @@ impl Invariant for ExactlyOnce {
         let is_new = self
             .joined
             .get(*own)
-            .is_none_or(|at| scene.now - *at < JOINED);
-        let was_cut = scene.last_cut.is_some_and(|at| scene.now - at < KEPT);
-        // Less than the 20 s retention time, because clients detect an outage only at their next
-        // tick.
+            .is_none_or(|at| context.now - *at < JOIN_WINDOW);
+        let was_cut = context
+            .last_cut
+            .is_some_and(|at| context.now - at < RETENTION);
+        // A client may miss messages after an outage longer than their 20 s retention. Use 18 s,
+        // because clients detect the start of an outage late.
         let was_away = *away >= secs(18);
         let (is_first, last) = (last.is_none(), last.unwrap_or(0));
         let is_lost = |missing| {

@@ -1,24 +1,26 @@
-//! I7: a node's change feed delivers every change once and in order, or restarts from a full state.
+//! Invariant I7: a node's change feed delivers every change once and in order, or restarts from a
+//! full state.
 
 use std::collections::BTreeMap;
 
 use flotilla_model::id::BootId;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
-/// Tracks the last revision that each process dispatched.
+/// Checks that change feeds skip no revision. Stores the last revision that each process
+/// dispatched.
 #[derive(Default)]
-pub struct Whole(BTreeMap<(u64, BootId), u64>);
+pub struct GaplessFeed(BTreeMap<(u64, BootId), u64>);
 
-impl Invariant for Whole {
+impl Invariant for GaplessFeed {
     fn name(&self) -> &'static str {
         "feed-whole"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
-            Fact::FedAnew { node, boot, state } => {
+            Fact::FeedRestarted { node, boot, state } => {
                 let last = self.0.entry((*node, *boot)).or_default();
                 if state.revision.0 < *last {
                     return Err(format!(
@@ -28,7 +30,7 @@ impl Invariant for Whole {
                 }
                 *last = state.revision.0;
             }
-            Fact::Fed { node, boot, change } => {
+            Fact::FeedAdvanced { node, boot, change } => {
                 let last = self.0.entry((*node, *boot)).or_default();
                 if change.revision.0 != *last + 1 {
                     return Err(format!(

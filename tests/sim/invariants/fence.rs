@@ -1,26 +1,27 @@
-//! I5: the epochs of packets sent to a subscriber never decrease. This applies to both the
-//! publisher's epoch and the subscriber's epoch.
+//! Invariant I5: a subscriber is never sent a packet under an older epoch than an earlier packet.
+//! This applies to both the publisher's epoch and the subscriber's epoch.
 
 use std::collections::BTreeMap;
 
 use flotilla_model::id::{Epoch, ParticipantSid, TrackSid};
 
 use super::Invariant;
-use crate::witness::{Fact, Packet, Scene};
+use crate::observer::{Context, Fact, Packet};
 
-/// Tracks the highest epochs sent to each subscriber.
+/// Checks that epochs never decrease. Stores the highest subscriber and publisher epochs under
+/// which packets were sent to each subscriber.
 #[derive(Default)]
-pub struct Order {
+pub struct EpochOrder {
     own: BTreeMap<ParticipantSid, (Epoch, u64)>,
     tracks: BTreeMap<(ParticipantSid, TrackSid), (Epoch, u64)>,
 }
 
-impl Invariant for Order {
+impl Invariant for EpochOrder {
     fn name(&self) -> &'static str {
         "fence"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Sent(Packet {
             node,
             subscriber,

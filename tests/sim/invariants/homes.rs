@@ -2,19 +2,19 @@
 //! session. Source: `flotilla_model::placement`.
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 use crate::world::World;
 
-/// Checks each participant's home at the end of the run.
+/// Checks at the end of the run that each participant's home is alive and runs its session.
 #[derive(Default)]
-pub struct Spread;
+pub struct LiveHomes;
 
-impl Invariant for Spread {
+impl Invariant for LiveHomes {
     fn name(&self) -> &'static str {
         "homes"
     }
 
-    fn see(&mut self, _scene: &Scene, _fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, _fact: &Fact<'_>) -> Result<(), String> {
         Ok(())
     }
 

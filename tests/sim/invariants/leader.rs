@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Tracks the leader of each term.
 #[derive(Default)]
-pub struct One(BTreeMap<u64, u64>);
+pub struct ElectionSafety(BTreeMap<u64, u64>);
 
-impl Invariant for One {
+impl Invariant for ElectionSafety {
     fn name(&self) -> &'static str {
         "one-leader"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Elected { node, term } = fact else {
             return Ok(());
         };

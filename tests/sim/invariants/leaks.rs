@@ -1,23 +1,23 @@
-//! I14: departed participants and timed-out requests leak no sessions, peers, checkpoints,
-//! proposals, reads or mesh frames.
+//! Invariant I14: departed participants and timed-out requests leak no sessions, peers,
+//! checkpoints, proposals, reads or mesh frames.
 
 use std::collections::BTreeSet;
 
 use super::Invariant;
+use crate::observer::{Context, Fact};
 use crate::time::{ms, secs};
-use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// Counts each node's resources at the end of the run.
+/// Checks at the end of the run that no node has leaked sessions, peers or pending requests.
 #[derive(Default)]
-pub struct None;
+pub struct NoLeaks;
 
-impl Invariant for None {
+impl Invariant for NoLeaks {
     fn name(&self) -> &'static str {
         "leaks"
     }
 
-    fn see(&mut self, _scene: &Scene, _fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, _fact: &Fact<'_>) -> Result<(), String> {
         Ok(())
     }
 
@@ -27,7 +27,7 @@ impl Invariant for None {
                 continue;
             };
             let state = &process.fed_state;
-            let people: BTreeSet<_> = state
+            let participants: BTreeSet<_> = state
                 .rooms
                 .values()
                 .flat_map(|room| {
@@ -40,7 +40,7 @@ impl Invariant for None {
             let strays = process
                 .sessions
                 .values()
-                .filter(|task| task.session.epoch().is_some() && !people.contains(&task.sid))
+                .filter(|task| task.session.epoch().is_some() && !participants.contains(&task.sid))
                 .count();
             if strays > 0 {
                 return Err(format!(
@@ -56,11 +56,11 @@ impl Invariant for None {
                     "node {id} has a peer of session {key}, which is gone"
                 ));
             }
-            if process.checkpoints.checkpoint_count() > people.len() {
+            if process.checkpoints.checkpoint_count() > participants.len() {
                 return Err(format!(
                     "node {id} stores {} checkpoints for {} participants",
                     process.checkpoints.checkpoint_count(),
-                    people.len()
+                    participants.len()
                 ));
             }
             if process.rooms.count() > state.rooms.len() + 1 {
@@ -79,10 +79,10 @@ impl Invariant for None {
                     "node {id} has proposals or reads past their deadline"
                 ));
             }
-            let kept: usize = process.links.values().map(|link| link.kept.len()).sum();
+            let unacked: usize = process.links.values().map(|link| link.unacked.len()).sum();
             let quiet = world.now - process.started > secs(5);
-            if quiet && kept > 200 {
-                return Err(format!("node {id} keeps {kept} frames"));
+            if quiet && unacked > 200 {
+                return Err(format!("node {id} keeps {unacked} frames"));
             }
         }
         Ok(())

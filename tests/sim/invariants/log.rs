@@ -1,22 +1,24 @@
-//! I2 (log): a committed or applied entry never changes. Source: Raft §5.4, "Leader Completeness".
+//! Invariant I2 (log): a committed or applied entry never changes. Source: Raft §5.4, "Leader
+//! Completeness".
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Invariant;
-use crate::raft::Logged;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
+use crate::raft::LogEntry;
 
-/// Tracks the first entry committed or applied at each log index.
+/// Checks that all replicas commit and apply the same entry at each log index. Stores the first
+/// entry reported for each index.
 #[derive(Default)]
-pub struct Stays(BTreeMap<u64, (u64, u64, Arc<Logged>)>);
+pub struct LeaderCompleteness(BTreeMap<u64, (u64, u64, Arc<LogEntry>)>);
 
-impl Invariant for Stays {
+impl Invariant for LeaderCompleteness {
     fn name(&self) -> &'static str {
         "log-stays"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let (node, entry) = match fact {
             Fact::Committed { node, entry } => (*node, *entry),
             Fact::Applied { node, advance, .. } => (*node, &advance.entry),
@@ -25,7 +27,7 @@ impl Invariant for Stays {
         let index = entry.index;
         let first = || (node, entry.term, Arc::clone(entry));
         let (by, term, known) = self.0.entry(index).or_insert_with(first);
-        let requests = |entry: &Logged| {
+        let requests = |entry: &LogEntry| {
             entry
                 .commands
                 .iter()

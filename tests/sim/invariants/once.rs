@@ -1,26 +1,26 @@
-//! I3: a request takes effect once, however often it is proposed.
+//! Invariant I3: a request takes effect once, however often it is proposed.
 
 use std::collections::BTreeMap;
 
 use flotilla_model::id::RequestId;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Tracks the log index at which each request took effect.
 #[derive(Default)]
-pub struct Applied {
+pub struct AppliedOnce {
     effects: BTreeMap<RequestId, u64>,
     same: BTreeMap<RequestId, RequestId>,
     seen: u64,
 }
 
-impl Invariant for Applied {
+impl Invariant for AppliedOnce {
     fn name(&self) -> &'static str {
         "applied-once"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::SameAs { request, other } => {
                 let root = self.same.get(request).copied().unwrap_or(*request);

@@ -1,5 +1,5 @@
-//! I4: a room's epochs never decrease, and a participant's epochs strictly increase. Each epoch
-//! therefore identifies one owner.
+//! Invariant I4: a room's epochs never decrease, and a participant's epochs strictly increase. Each
+//! epoch therefore identifies one owner.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, ParticipantSid, RoomName};
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Tracks the highest epoch of each room and participant.
 #[derive(Default)]
-pub struct One {
+pub struct SingleOwner {
     rooms: BTreeMap<RoomName, Epoch>,
-    people: BTreeMap<ParticipantSid, Epoch>,
+    participants: BTreeMap<ParticipantSid, Epoch>,
     seen: u64,
 }
 
-impl Invariant for One {
+impl Invariant for SingleOwner {
     fn name(&self) -> &'static str {
         "one-owner"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Applied { advance, .. } = fact else {
             return Ok(());
         };
@@ -42,14 +42,14 @@ impl Invariant for One {
                 continue;
             };
             let highest = self.rooms.entry(room.clone()).or_default();
-            let own = self.people.get(&of.sid);
+            let own = self.participants.get(&of.sid);
             if of.epoch < *highest || own.is_some_and(|own| *own >= of.epoch) {
                 return Err(format!(
                     "{} has epoch {} after {own:?}, {highest} in {room}",
                     of.sid, of.epoch
                 ));
             }
-            self.people.insert(of.sid.clone(), of.epoch);
+            self.participants.insert(of.sid.clone(), of.epoch);
             *highest = of.epoch;
         }
         Ok(())

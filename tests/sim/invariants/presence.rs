@@ -1,5 +1,5 @@
-//! I2, I15: the cluster never drops a participant that is connected or within its grace period.
-//! Clients see a participant leave only after the log records the departure.
+//! Invariants I2, I15: the cluster never drops a participant that is connected or within its grace
+//! period. Clients see a participant leave only after the log records the departure.
 
 use std::collections::BTreeSet;
 
@@ -8,26 +8,27 @@ use flotilla_model::id::ParticipantSid;
 use flotilla_model::participant::LeaveReason;
 
 use super::Invariant;
+use crate::observer::{Context, Fact};
 use crate::time::secs;
-use crate::witness::{Fact, Scene};
 
-/// Minimum grace period for a disconnected client. A session without media lasts five seconds.
-const LEAST: u64 = secs(4);
+/// Minimum outage before the cluster may remove a disconnected client. It is just below the 5 s
+/// timeout of a session without media.
+const GRACE_MIN: u64 = secs(4);
 
-/// Checks that each departure is justified.
+/// Checks that a participant is removed only on request or after its grace period.
 #[derive(Default)]
-pub struct True {
+pub struct Presence {
     left: BTreeSet<ParticipantSid>,
     willing: BTreeSet<ParticipantSid>,
     seen: u64,
 }
 
-impl Invariant for True {
+impl Invariant for Presence {
     fn name(&self) -> &'static str {
         "presence"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Applied { advance, .. } if advance.entry.index > self.seen => {
                 self.seen = advance.entry.index;
@@ -48,20 +49,20 @@ impl Invariant for True {
                 client,
                 sid,
                 reason,
-                unwell,
+                outage,
             } => {
-                let is_wish = matches!(
+                let is_requested = matches!(
                     reason,
                     LeaveReason::ClientInitiated
                         | LeaveReason::DuplicateIdentity
                         | LeaveReason::ParticipantRemoved
                         | LeaveReason::RoomDeleted
                 );
-                let too_soon = unwell.is_none_or(|unwell| unwell < LEAST);
-                if !is_wish && too_soon && !self.willing.contains(*sid) {
-                    let unwell = unwell.unwrap_or(0) / 1000;
+                let too_soon = outage.is_none_or(|outage| outage < GRACE_MIN);
+                if !is_requested && too_soon && !self.willing.contains(*sid) {
+                    let outage = outage.unwrap_or(0) / 1000;
                     return Err(format!(
-                        "client {client} was dropped ({reason:?}) after an outage of {unwell} ms"
+                        "client {client} was dropped ({reason:?}) after an outage of {outage} ms"
                     ));
                 }
             }

@@ -1,7 +1,8 @@
-//! I1, I15: a linearizable read sees every write that was acknowledged before the read began.
+//! Invariants I1, I15: a linearizable read sees every write that was acknowledged before the read
+//! began.
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Checks that no linearizable read is stale.
 #[derive(Default)]
@@ -12,7 +13,7 @@ impl Invariant for Fresh {
         "read-fresh"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Read {
                 node,

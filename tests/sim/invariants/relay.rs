@@ -6,20 +6,19 @@ use std::collections::BTreeSet;
 use flotilla_model::id::NodeId;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 use crate::world::World;
 
-/// Compares relays with routes at the end of the run. [`super::fence`] checks packets during the
-/// run.
+/// Checks at the end of the run that the engines' relays match the routes in the replicated state.
 #[derive(Default)]
-pub struct Needed;
+pub struct RelaysMatchRoutes;
 
-impl Invariant for Needed {
+impl Invariant for RelaysMatchRoutes {
     fn name(&self) -> &'static str {
         "relay-needed"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Relayed { from, to, track } if from == to => {
                 Err(format!("node {from} relays {track} to itself"))

@@ -1,5 +1,5 @@
-//! I8: no join succeeds with a revoked token, even after a leader change or restart. Nodes stop
-//! sending to a removed participant within a bounded time.
+//! Invariant I8: no join succeeds with a revoked token, even after a leader change or restart.
+//! Nodes stop sending to a removed participant within a bounded time.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,23 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
 
 use super::Invariant;
+use crate::observer::{Context, Fact, Packet};
 use crate::time::{Time, secs};
-use crate::witness::{Fact, Packet, Scene};
 
-/// Maximum time that a node keeps serving when only its link to the leader is cut.
-const KNOWN_AFTER: u64 = secs(13);
+/// Maximum time for which a node may keep sending to a removed participant. A node that is cut off
+/// only from the leader can serve this long with stale state.
+const REMOVAL_DELAY_MAX: u64 = secs(13);
 
-/// Checks joins against revocations, and sent packets against departures.
+/// Checks that no join uses a revoked token, and that nodes stop sending to removed participants.
 #[derive(Default)]
-pub struct Holds {
+pub struct Revocation {
     revoked: BTreeMap<(RoomName, Identity), UnixMillis>,
     removed: BTreeMap<ParticipantSid, Time>,
     seen: u64,
 }
 
-impl Holds {
-    fn apply(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+impl Revocation {
+    fn apply(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Applied { advance, .. } = fact else {
             return Ok(());
         };
@@ -62,33 +63,33 @@ impl Holds {
                 ..
             } = event
             {
-                self.removed.insert(participant.sid.clone(), scene.now);
+                self.removed.insert(participant.sid.clone(), context.now);
             }
         }
         Ok(())
     }
 }
 
-impl Invariant for Holds {
+impl Invariant for Revocation {
     fn name(&self) -> &'static str {
         "revocation"
     }
 
-    fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Applied { advance, .. } => {
                 if advance.entry.index > self.seen {
                     self.seen = advance.entry.index;
-                    return self.apply(scene, fact);
+                    return self.apply(context, fact);
                 }
                 Ok(())
             }
             Fact::Sent(Packet {
                 node, subscriber, ..
             }) => match self.removed.get(*subscriber) {
-                Some(since) if scene.now - *since > KNOWN_AFTER => Err(format!(
+                Some(since) if context.now - *since > REMOVAL_DELAY_MAX => Err(format!(
                     "node {node} sends to {subscriber}, which left {} s ago",
-                    (scene.now - *since) / 1_000_000
+                    (context.now - *since) / 1_000_000
                 )),
                 _ => Ok(()),
             },

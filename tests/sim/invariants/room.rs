@@ -1,5 +1,5 @@
-//! I16: at most one room per name is open, and no room closes while it has participants. Source:
-//! LiveKit #4316, #3317.
+//! Invariant I16: at most one room per name is open, and no room closes while it has participants.
+//! Source: LiveKit #4316, #3317.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,21 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{ParticipantSid, RoomName, RoomSid};
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Tracks open rooms and their participants.
 #[derive(Default)]
-pub struct One {
+pub struct SingleRoom {
     open: BTreeMap<RoomName, (RoomSid, BTreeSet<ParticipantSid>)>,
     seen: u64,
 }
 
-impl Invariant for One {
+impl Invariant for SingleRoom {
     fn name(&self) -> &'static str {
         "one-room"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Applied { advance, .. } = fact else {
             return Ok(());
         };
@@ -44,13 +44,13 @@ impl Invariant for One {
                         }
                     }
                     RoomEvent::ParticipantJoined(joined) => {
-                        if let Some((_, people)) = self.open.get_mut(room) {
-                            people.insert(joined.sid.clone());
+                        if let Some((_, participants)) = self.open.get_mut(room) {
+                            participants.insert(joined.sid.clone());
                         }
                     }
                     RoomEvent::ParticipantLeft { participant, .. } => {
-                        if let Some((_, people)) = self.open.get_mut(room) {
-                            people.remove(&participant.sid);
+                        if let Some((_, participants)) = self.open.get_mut(room) {
+                            participants.remove(&participant.sid);
                         }
                         // The simulated workload never deletes rooms.
                         if matches!(command, Command::DeleteRoom { .. }) {
@@ -61,12 +61,12 @@ impl Invariant for One {
                         }
                     }
                     RoomEvent::Closed(_) => {
-                        if let Some((_, people)) = self.open.remove(room)
-                            && !people.is_empty()
+                        if let Some((_, participants)) = self.open.remove(room)
+                            && !participants.is_empty()
                         {
                             return Err(format!(
                                 "{room} was closed with {} participants",
-                                people.len()
+                                participants.len()
                             ));
                         }
                     }

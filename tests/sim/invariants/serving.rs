@@ -1,22 +1,22 @@
-//! I4: at most one node serves a participant in each epoch.
+//! Invariant I4: at most one node serves a participant in each epoch.
 
 use std::collections::BTreeMap;
 
 use flotilla_model::id::{Epoch, ParticipantSid};
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Tracks the node that served each participant in each epoch.
 #[derive(Default)]
-pub struct One(BTreeMap<(ParticipantSid, Epoch), u64>);
+pub struct SingleHome(BTreeMap<(ParticipantSid, Epoch), u64>);
 
-impl Invariant for One {
+impl Invariant for SingleHome {
     fn name(&self) -> &'static str {
         "one-home"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Serves { node, sid, epoch } = fact else {
             return Ok(());
         };

@@ -7,16 +7,16 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::ParticipantSid;
 
 use super::Invariant;
+use crate::observer::{Context, Fact};
 use crate::time::secs;
-use crate::witness::{Fact, Scene};
 
-/// Time for which a quorum must have been available before this invariant applies.
-const DECIDED: u64 = secs(25);
+/// Time for which a quorum must have been available before a forced rejoin counts as a violation.
+const QUORUM_DURATION_MIN: u64 = secs(25);
 /// A resume must succeed after an outage shorter than this.
-const AWAY: u64 = secs(15);
+const RESUMABLE_OUTAGE: u64 = secs(15);
 
-/// Checks that resumes keep their sid. Exempts departed participants, which [`super::presence`]
-/// checks.
+/// Checks that a resuming client keeps its participant sid. Participants that have left the room
+/// are exempt; [`super::presence`] checks those.
 #[derive(Default)]
 pub struct Stable(BTreeSet<ParticipantSid>);
 
@@ -25,7 +25,7 @@ impl Invariant for Stable {
         "sid-stable"
     }
 
-    fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Applied { advance, .. } => {
                 for event in advance.changes.iter().flat_map(|change| &change.events) {
@@ -44,13 +44,16 @@ impl Invariant for Stable {
                 sid,
                 instead_of: Some(before),
             } => Err(format!("client {client} resumed {before} and is {sid} now")),
-            Fact::ToldToRejoin {
+            Fact::RejoinRequested {
                 client,
                 sid,
-                unwell_since,
+                disconnected_since,
             } => {
-                let away = unwell_since.map_or(0, |since| scene.now - since);
-                if scene.had_quorum_for(DECIDED) && away < AWAY && !self.0.contains(*sid) {
+                let away = disconnected_since.map_or(0, |since| context.now - since);
+                if context.had_quorum_for(QUORUM_DURATION_MIN)
+                    && away < RESUMABLE_OUTAGE
+                    && !self.0.contains(*sid)
+                {
                     return Err(format!(
                         "client {client} ({sid}) was asked to rejoin after {} ms",
                         away / 1000

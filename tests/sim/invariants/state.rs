@@ -1,24 +1,25 @@
-//! I13: replicas with the same applied index have equal states. Source: Raft §5.3, "State Machine
-//! Safety".
+//! Invariant I13: replicas with the same applied index have equal states. Source: Raft §5.3, "State
+//! Machine Safety".
 
 use std::collections::BTreeMap;
 
 use flotilla_model::encoding::state_hash;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 use crate::world::World;
 
-/// Tracks the first state hash reported for each log index.
+/// Checks that all replicas have the same state hash at each log index. Stores the first hash
+/// reported for each index.
 #[derive(Default)]
-pub struct Equal(BTreeMap<u64, (u64, u64)>);
+pub struct StateMachineSafety(BTreeMap<u64, (u64, u64)>);
 
-impl Invariant for Equal {
+impl Invariant for StateMachineSafety {
     fn name(&self) -> &'static str {
         "state-equal"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Applied {
             node,
             advance,

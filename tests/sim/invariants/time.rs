@@ -1,23 +1,23 @@
-//! I19: log timestamps never decrease, even if the leaders' clocks jump.
+//! Invariant I19: log timestamps never decrease, even if the leaders' clocks jump.
 
 use flotilla_model::id::UnixMillis;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
 /// Tracks the latest timestamp in the log.
 #[derive(Default)]
-pub struct Rises {
+pub struct MonotonicTime {
     at: UnixMillis,
     seen: u64,
 }
 
-impl Invariant for Rises {
+impl Invariant for MonotonicTime {
     fn name(&self) -> &'static str {
         "log-time"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Applied { advance, .. } = fact else {
             return Ok(());
         };

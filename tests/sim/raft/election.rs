@@ -7,17 +7,17 @@ use crate::rng::Rng;
 use crate::time::Time;
 
 impl Replica {
-    /// Starts an election immediately, because the process of leader `gone` has exited.
-    pub fn campaign(&mut self, now: Time, gone: u64, rng: &mut Rng, out: &mut Vec<Out>) {
+    /// Starts an election immediately, because the process of leader `exited_leader` has exited.
+    pub fn campaign(&mut self, now: Time, exited_leader: u64, rng: &mut Rng, out: &mut Vec<Out>) {
         if self.role != Role::Leader && self.members.voters.contains(&self.id) {
-            self.gone = Some(gone);
-            self.heard = now;
+            self.exited_leader = Some(exited_leader);
+            self.last_contact = now;
             self.resample(rng);
-            self.stand(true, out);
+            self.start_election(true, out);
         }
     }
 
-    pub(super) fn stand(&mut self, pre: bool, out: &mut Vec<Out>) {
+    pub(super) fn start_election(&mut self, pre: bool, out: &mut Vec<Out>) {
         let term = self.term + 1;
         self.votes = BTreeSet::from([self.id]);
         if pre {
@@ -32,7 +32,7 @@ impl Replica {
             term,
             last: self.last(),
             pre,
-            gone: self.gone,
+            exited_leader: self.exited_leader,
         };
         for voter in self
             .members
@@ -50,7 +50,7 @@ impl Replica {
             return;
         }
         match self.role {
-            Role::PreCandidate => self.stand(false, out),
+            Role::PreCandidate => self.start_election(false, out),
             Role::Candidate => self.lead(out),
             Role::Follower | Role::Leader => {}
         }
@@ -59,9 +59,9 @@ impl Replica {
     pub(super) fn lead(&mut self, out: &mut Vec<Out>) {
         self.role = Role::Leader;
         self.leader = Some(self.id);
-        self.gone = None;
+        self.exited_leader = None;
         self.peers.clear();
-        self.beat = self.heard;
+        self.beat = self.last_contact;
         self.follow_members();
         out.push(Out::Elected(self.term));
         // Append a no-op: entries of earlier terms commit only with an entry of this term.
@@ -77,14 +77,14 @@ impl Replica {
         term: u64,
         last: (u64, u64),
         pre: bool,
-        gone: Option<u64>,
+        exited_leader: Option<u64>,
         out: &mut Vec<Out>,
     ) {
         let current = (self.last().1, self.last().0);
         let is_newer = (last.1, last.0) >= current;
         let led = self.leader.is_some()
-            && self.leader != gone
-            && (self.role == Role::Leader || now - self.heard < ELECTION.1);
+            && self.leader != exited_leader
+            && (self.role == Role::Leader || now - self.last_contact < ELECTION.1);
         if pre {
             let message = RaftMessage::Voted {
                 term: self.term,
@@ -101,7 +101,7 @@ impl Replica {
         let granted = term == self.term && self.role == Role::Follower && is_newer && free && !led;
         if granted {
             self.voted = Some(from);
-            self.heard = now;
+            self.last_contact = now;
         }
         let message = RaftMessage::Voted {
             term: self.term,

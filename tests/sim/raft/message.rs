@@ -18,12 +18,12 @@ pub struct Members {
 
 /// One log entry.
 #[derive(Clone, Debug)]
-pub struct Logged {
+pub struct LogEntry {
     /// Term of the leader that wrote it.
     pub term: u64,
     /// Log index.
     pub index: u64,
-    /// Leader's wall clock.
+    /// The leader's wall clock time when it appended the entry.
     pub at: UnixMillis,
     /// The commands batched in this entry.
     pub commands: Vec<LoggedCommand>,
@@ -56,7 +56,7 @@ pub enum RaftMessage {
         /// Index and term of the preceding entry.
         prev: (u64, u64),
         /// The entries to append.
-        entries: Vec<Arc<Logged>>,
+        entries: Vec<Arc<LogEntry>>,
         /// Leader's commit index.
         commit: u64,
         /// Heartbeat round, used to confirm leadership for reads.
@@ -81,8 +81,9 @@ pub enum RaftMessage {
         last: (u64, u64),
         /// Whether this is a pre-vote.
         pre: bool,
-        /// A leader known to have exited, whose leader lease the voters ignore.
-        gone: Option<u64>,
+        /// The previous leader, if its process is known to have exited. Voters then do not wait for
+        /// its leader lease to expire.
+        exited_leader: Option<u64>,
     },
     /// A RequestVote response.
     Voted {
@@ -132,7 +133,7 @@ pub enum Out {
     /// Syncs the log up to this index, then calls [`super::Replica::synced`].
     Sync(u64),
     /// An entry was applied.
-    Applied(Box<Advance>),
+    Applied(Box<AppliedEntry>),
     /// A snapshot replaced the state, so the change feed must restart.
     Replaced,
     /// The result of [`super::Replica::read`]: request id and read index.
@@ -140,16 +141,16 @@ pub enum Out {
     /// This replica became the leader of the given term.
     Elected(u64),
     /// This leader committed an entry.
-    Committed(Arc<Logged>),
+    Committed(Arc<LogEntry>),
 }
 
 /// An applied entry.
 #[derive(Debug)]
-pub struct Advance {
+pub struct AppliedEntry {
     /// Hash of the resulting state. Computed only for every 16th entry.
     pub hash: Option<u64>,
     /// The entry.
-    pub entry: Arc<Logged>,
+    pub entry: Arc<LogEntry>,
     /// The result of each command.
     pub outcomes: Vec<(RequestId, Result<Reply, Rejection>)>,
     /// The change feed item of each command.

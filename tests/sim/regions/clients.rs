@@ -7,7 +7,7 @@ use flotilla_model::fixture;
 use flotilla_model::id::ParticipantSid;
 use flotilla_model::participant::LeaveReason;
 
-use super::{CALM_FROM, Ms, Planet};
+use super::{FAULTS_END, Ms, Simulation};
 
 pub(super) const COUNT: usize = 20;
 /// Number of identities. It is below the number of clients, so that identities collide.
@@ -27,15 +27,17 @@ pub(super) struct Session {
     pub(super) is_connected: bool,
     /// Time of the last connect or disconnect.
     pub(super) since: Ms,
-    /// The previous region, if the client moved directly after more than three seconds there.
+    /// The client's previous region. Set only if the client spent over three seconds there and
+    /// moved without an outage.
     pub(super) came_from: Option<usize>,
-    /// The highest term that the session has had.
+    /// The highest term that the participant has had. The term increases with each takeover by
+    /// another region.
     pub(super) term_max: u64,
-    /// Whether the region resumed the session from a stale record, without exceeding its highest
-    /// term.
+    /// Whether a region resumed the session from a stale participant record, so that the new term
+    /// does not exceed `term_max`.
     pub(super) is_outdated: bool,
-    /// Rejoin count in the client's token. A region refuses a resume on an imported record with a
-    /// lower count.
+    /// Number of rejoins, as recorded in the client's token. A region refuses a resume if its
+    /// imported participant record has a lower count.
     rejoins: u8,
 }
 
@@ -57,7 +59,7 @@ impl Client {
     }
 }
 
-impl Planet {
+impl Simulation {
     pub(super) fn step_clients(&mut self) {
         for index in 0..COUNT {
             let client = &mut self.clients[index];
@@ -68,8 +70,8 @@ impl Planet {
             let is_connected = client.session.as_ref().map(|session| session.is_connected);
             let at = self.any_region();
             match is_connected {
-                Some(false) => self.come_back(index, at),
-                _ if self.now >= CALM_FROM => {}
+                Some(false) => self.reconnect(index, at),
+                _ if self.now >= FAULTS_END => {}
                 Some(true) => self.act(index, at),
                 None => self.join(index, at),
             }
@@ -90,10 +92,10 @@ impl Planet {
                 } else {
                     3_000
                 };
-                client.acts_at = CALM_FROM.min(self.now + self.rng.range(20, longest));
+                client.acts_at = FAULTS_END.min(self.now + self.rng.range(20, longest));
                 if self.rng.per_mille(200) {
                     self.end_session(index);
-                    self.clients[index].acts_at = CALM_FROM;
+                    self.clients[index].acts_at = FAULTS_END;
                 }
             }
         }
@@ -101,7 +103,7 @@ impl Planet {
 
     fn end_session(&mut self, index: usize) {
         if let Some(session) = self.clients[index].session.take() {
-            self.watch.ended.insert(session.sid, self.now);
+            self.history.ended.insert(session.sid, self.now);
         }
     }
 
@@ -147,7 +149,7 @@ impl Planet {
     }
 
     /// Resumes a client in region `at`, or rejoins there with the same sid.
-    fn come_back(&mut self, index: usize, at: usize) {
+    fn reconnect(&mut self, index: usize, at: usize) {
         let Some(sid) = self.clients[index]
             .session
             .as_ref()
@@ -172,7 +174,7 @@ impl Planet {
         let rejoins = !self.regions[session.region].is_up() && self.rng.per_mille(500);
         let site = &mut self.regions[at].site;
         let is_taken = site.participant(room, identity).is_some_and(|present| {
-            present.sid == sid && (rejoins || !present.presence.is_copy_before(session.rejoins))
+            present.sid == sid && (rejoins || !present.presence.is_stale_import(session.rejoins))
         }) && if rejoins {
             site.apply(Command::Rejoin(join)).result.is_ok()
         } else {
@@ -197,7 +199,7 @@ impl Planet {
         session.came_from =
             (session.is_connected && self.now > session.since + 3_000).then_some(session.region);
         (session.region, session.is_connected, session.since) = (at, true, self.now);
-        self.met(if rejoins { "rejoin" } else { "resume" });
+        self.cover(if rejoins { "rejoin" } else { "resume" });
     }
 
     fn act(&mut self, index: usize, other: usize) {
@@ -208,7 +210,7 @@ impl Planet {
         let (room, identity) = (client.room.into(), client.identity.as_str().into());
         let (own, sid) = (session.region, session.sid.clone());
         let (at, command) = match self.rng.below(100) {
-            0..20 => return self.come_back(index, other),
+            0..20 => return self.reconnect(index, other),
             20..25 => (own, fixture::leave(client.room, &client.identity)),
             25..35 => {
                 let track = Box::new(fixture::track(&format!("TR_{index}_{}", self.now)));
@@ -249,7 +251,7 @@ impl Planet {
                     metadata: Some(self.now.to_string()),
                     ..ParticipantUpdate::default()
                 };
-                self.watch.writes.push_back((self.now, index));
+                self.history.writes.push_back((self.now, index));
                 (
                     own,
                     Command::UpdateParticipant {
@@ -266,7 +268,7 @@ impl Planet {
     }
 
     /// Ends or resumes a client's session after its participant has left or moved.
-    pub(super) fn tell_client(&mut self, at: usize, event: &RoomEvent) {
+    pub(super) fn notify_client(&mut self, at: usize, event: &RoomEvent) {
         let (RoomEvent::ParticipantLeft { participant, .. }
         | RoomEvent::ParticipantMoved { participant, .. }) = event
         else {
@@ -283,7 +285,7 @@ impl Planet {
             self.end_session(index);
         } else if participant.presence.awaits_client || participant.presence.imported_from.is_some()
         {
-            self.come_back(index, at);
+            self.reconnect(index, at);
         }
     }
 }

@@ -6,9 +6,9 @@ use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
 use flotilla_model::id::NodeId;
 use flotilla_model::region::{RegionCommand, RegionStatus};
 
-use super::{CALM_FROM, Planet, Region, Violation};
+use super::{FAULTS_END, Region, Simulation, Violation};
 
-impl Planet {
+impl Simulation {
     pub(super) fn step_faults(&mut self) -> Result<(), Violation> {
         for at in 0..self.regions.len() {
             if self.regions[at]
@@ -21,13 +21,13 @@ impl Planet {
                 self.change_leader(at);
                 self.feeds[at]
                     .iter_mut()
-                    .for_each(|feed| feed.begin_anew(self.now));
+                    .for_each(|feed| feed.restart(self.now));
             }
-            if self.now == CALM_FROM + 10_000 {
+            if self.now == FAULTS_END + 10_000 {
                 self.set_status(at, at, RegionStatus::Failed, RegionStatus::Serving);
             }
         }
-        if self.now < CALM_FROM && self.rng.per_mille(4) {
+        if self.now < FAULTS_END && self.rng.per_mille(4) {
             self.inject()?;
         }
         Ok(())
@@ -40,7 +40,7 @@ impl Planet {
         } else {
             15_000
         };
-        let until = CALM_FROM.min(self.now + self.rng.range(200, longest));
+        let until = FAULTS_END.min(self.now + self.rng.range(200, longest));
         if !self.regions[at].is_up() {
             return Ok(());
         }
@@ -67,7 +67,8 @@ impl Planet {
                 "bad link"
             }
             5 => {
-                // Log time never decreases, so the other regions stay behind from now on.
+                // Advance this region's clock. The skew is permanent, because log timestamps never
+                // decrease.
                 site.clock.0 += self.rng.range(100, 15_000);
                 "wrong clock"
             }
@@ -95,13 +96,13 @@ impl Planet {
                 let mut old = site.node(NodeId(999));
                 old.formats.log -= 1;
                 let is_refused = site.apply(Command::PutNode(old)).result.is_err();
-                self.hold("versions", is_refused, || {
+                self.check("versions", is_refused, || {
                     "a node that cannot read the log was admitted".to_owned()
                 })?;
                 "node of the version before"
             }
         };
-        self.met(fault);
+        self.cover(fault);
         Ok(())
     }
 
@@ -117,10 +118,11 @@ impl Planet {
         self.regions.insert(at, region);
         self.feeds
             .iter_mut()
-            .for_each(|feeds| feeds[at].begin_anew(self.now));
+            .for_each(|feeds| feeds[at].restart(self.now));
     }
 
-    /// Sets the status of region `of` through region `at`, if its current status is `from`.
+    /// Changes the status of region `of` from `from` to `status`, by a command in the log of region
+    /// `at`. Does nothing if the status is not `from`.
     fn set_status(&mut self, at: usize, of: usize, from: RegionStatus, status: RegionStatus) {
         let region = self.regions[of].site.name.clone();
         let asked = &mut self.regions[at];

@@ -11,7 +11,7 @@ use flotilla_model::export::{Batch, Key, Record};
 use flotilla_model::id::Epoch;
 use flotilla_model::participant::LeaveReason;
 
-use super::{Ms, Planet, RegionBug};
+use super::{Ms, RegionBug, Simulation};
 use crate::time::Time;
 
 const HEARTBEAT: Ms = 500;
@@ -20,7 +20,7 @@ const HEARTBEAT: Ms = 500;
 pub(super) struct Feed {
     delay: Ms,
     pub(super) cut_until: Ms,
-    /// The next batch with records gets lost.
+    /// Whether to drop the next non-empty batch, as an injected fault.
     pub(super) skips: bool,
     /// Time of the last interruption.
     pub(super) broken_at: Ms,
@@ -28,7 +28,7 @@ pub(super) struct Feed {
     pub(super) heard_at: Ms,
     sent: State,
     sent_at: Ms,
-    /// The exporter's state at the last batch that arrived.
+    /// The exporting region's state as of the last batch that the importing region received.
     received: State,
     in_flight: VecDeque<(Ms, Vec<u8>, State)>,
 }
@@ -41,7 +41,8 @@ impl Feed {
         }
     }
 
-    /// Ends the stream. The next one continues after the last batch that arrived.
+    /// Simulates a reconnect: drops the batches in flight and continues after the last batch that
+    /// arrived.
     fn reopen(&mut self, now: Ms) {
         self.in_flight.clear();
         if self.sent.revision != self.received.revision {
@@ -51,13 +52,13 @@ impl Feed {
     }
 
     /// Restarts the feed with a full export.
-    pub(super) fn begin_anew(&mut self, now: Ms) {
+    pub(super) fn restart(&mut self, now: Ms) {
         self.received = State::default();
         self.reopen(now);
     }
 }
 
-impl Planet {
+impl Simulation {
     pub(super) fn step_feed(&mut self, from: usize, to: usize) {
         let (now, is_late) = (self.now, self.has(RegionBug::LateBatches));
         let (exporter, importer) = (&self.regions[from], &self.regions[to]);
@@ -88,18 +89,18 @@ impl Planet {
     fn receive(&mut self, from: usize, to: usize, mut batch: Batch, state: State) {
         self.plant(from, to, &mut batch);
         let (name, now) = (self.regions[from].site.name.clone(), self.instant());
-        let told = if self.has(RegionBug::LosersForgotten) {
+        let told = if self.has(RegionBug::ConflictsNotRetried) {
             self.base.instant(Time(0))
         } else {
             now
         };
         let (importer, feed) = (&mut self.regions[to], &mut self.feeds[from][to]);
         if importer.site.import(told, &name, batch).is_ok() {
-            importer.seen.heard.insert(name, now);
+            importer.seen.last_batch_at.insert(name, now);
             (feed.received, feed.heard_at) = (state, self.now);
         } else {
             feed.reopen(self.now);
-            self.met("gap refused");
+            self.cover("gap refused");
         }
     }
 

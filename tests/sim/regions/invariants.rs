@@ -8,16 +8,17 @@ use flotilla_model::id::{ParticipantSid, Region};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::region::{RegionCommand, RegionStatus};
 
-use super::{Ms, Planet, RegionBug};
+use super::{Ms, RegionBug, Simulation};
 
 /// Guaranteed maximum replication lag between regions.
 const LAG_MAX: Ms = 300;
 /// Guaranteed time that participants of an unreachable region have to reconnect.
 const GRACE: Ms = 60_000;
-/// A feed has caught up when it has worked for this long.
-const STEADY: Ms = 3_000;
-/// Time after which no region waits for a departed client, unless its region was down meanwhile.
-const FORGOTTEN: Ms = 25_000;
+/// Time without interruption after which a feed between regions is assumed to have caught up.
+const CATCH_UP_TIME: Ms = 3_000;
+/// Time after a client's departure by which every region must have expired its session. Does not
+/// apply if the client's region was down meanwhile.
+const SESSION_EXPIRY_MAX: Ms = 25_000;
 
 /// A broken invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,17 +37,18 @@ impl fmt::Display for Violation {
 
 /// The history that the invariants need.
 #[derive(Default)]
-pub(super) struct Watch {
+pub(super) struct History {
     /// Time at which each session's client left permanently.
     pub(super) ended: BTreeMap<ParticipantSid, Ms>,
-    /// Recent writes: their time, which is also their value, and the client.
+    /// The time and the client index of each recent write. The time also serves as the written
+    /// value.
     pub(super) writes: VecDeque<(Ms, usize)>,
     /// Sessions that each region has seen end permanently.
-    buried: BTreeSet<(usize, ParticipantSid)>,
+    departed: BTreeSet<(usize, ParticipantSid)>,
 }
 
-impl Planet {
-    pub(super) fn hold(
+impl Simulation {
+    pub(super) fn check(
         &self,
         invariant: &'static str,
         holds: bool,
@@ -60,7 +62,7 @@ impl Planet {
     }
 
     fn is_steady(&self, from: usize, to: usize) -> bool {
-        from == to || self.now > self.feeds[from][to].broken_at + STEADY
+        from == to || self.now > self.feeds[from][to].broken_at + CATCH_UP_TIME
     }
 
     fn index_of(&self, name: &Region) -> usize {
@@ -87,7 +89,7 @@ impl Planet {
                 RoomEvent::RoutesChanged => has_new_routes = true,
                 _ => {}
             }
-            self.tell_client(at, &change);
+            self.notify_client(at, &change);
         }
         if !has_new_routes {
             return Ok(());
@@ -97,11 +99,11 @@ impl Planet {
             Some(RegionBug::NoGateway) => room.routes.get(track).cloned().unwrap_or_default(),
             _ => site.state.relays(room, track).into_owned(),
         });
-        checked.or_else(|text| self.hold("routes", false, || text))
+        checked.or_else(|text| self.check("routes", false, || text))
     }
 
-    /// Checks that a region with a working feed from a connected client's region does not drop that
-    /// client.
+    /// Checks that region `at` does not remove a connected participant while replication from the
+    /// participant's region works.
     fn check_departure(
         &mut self,
         at: usize,
@@ -113,7 +115,7 @@ impl Planet {
             reason,
             ClientInitiated | DuplicateIdentity | ParticipantRemoved | RoomDeleted
         ) {
-            self.watch.buried.insert((at, left.sid.clone()));
+            self.history.departed.insert((at, left.sid.clone()));
             return Ok(());
         }
         let mut sessions = self
@@ -121,7 +123,7 @@ impl Planet {
             .iter()
             .filter_map(|client| client.session.as_ref());
         let is_served = sessions.any(|session| {
-            let is_in_time = self.now > session.since + STEADY
+            let is_in_time = self.now > session.since + CATCH_UP_TIME
                 || session
                     .came_from
                     .is_some_and(|from| self.is_steady(from, at));
@@ -131,26 +133,26 @@ impl Planet {
                 && is_in_time
                 && self.is_steady(session.region, at)
         });
-        self.hold("presence", !is_served, || {
+        self.check("presence", !is_served, || {
             format!("r{at} saw {} leave: {reason:?}", left.sid)
         })
     }
 
-    /// A session that has ended does not appear again.
+    /// Checks that a participant whose session has ended does not reappear in region `at`.
     fn check_arrival(&self, at: usize, sid: &ParticipantSid) -> Result<(), Violation> {
         let is_forgotten = self
-            .watch
+            .history
             .ended
             .get(sid)
-            .is_some_and(|ended| self.now > ended + FORGOTTEN);
-        let is_ghost = is_forgotten || self.watch.buried.contains(&(at, sid.clone()));
-        self.hold("ghosts", !is_ghost, || {
+            .is_some_and(|ended| self.now > ended + SESSION_EXPIRY_MAX);
+        let is_ghost = is_forgotten || self.history.departed.contains(&(at, sid.clone()));
+        self.check("ghosts", !is_ghost, || {
             format!("r{at} saw {sid} join after its end")
         })
     }
 
-    /// Checks that a region is declared lost only by a majority, and evicted only after a minute of
-    /// silence.
+    /// Checks that a region is declared lost only by a majority. Its participants may be evicted
+    /// only after it has been unreachable for a minute.
     pub(super) fn check_decision(
         &mut self,
         at: usize,
@@ -162,20 +164,21 @@ impl Planet {
                 status: RegionStatus::Lost,
                 ..
             } => {
-                self.met("verdict");
+                self.cover("region-loss");
                 let of = self.index_of(region);
-                // A report stays valid until the reporting region itself times out.
+                // Also count recently interrupted feeds. A region's report that `of` is unreachable
+                // stays valid until the reporting region itself times out.
                 let missed =
                     |to: &usize| *to != of && self.now < self.feeds[of][*to].broken_at + 7_000;
                 let count = (0..self.regions.len()).filter(missed).count();
-                self.hold("verdict", count * 2 > self.regions.len(), || {
+                self.check("region-loss", count * 2 > self.regions.len(), || {
                     format!("r{at} declared {region} lost, which {count} missed")
                 })
             }
             RegionCommand::Evict(region) => {
-                self.met("eviction");
+                self.cover("eviction");
                 let silence = self.now - self.feeds[self.index_of(region)][at].heard_at;
-                self.hold("grace", silence >= GRACE, || {
+                self.check("grace", silence >= GRACE, || {
                     format!("r{at} evicted {region} after {silence} ms")
                 })
             }
@@ -183,11 +186,11 @@ impl Planet {
         }
     }
 
-    /// Checks that writes reach the other regions in time, which bounds the data lost with a
-    /// region.
+    /// Checks that writes reach the other regions within `LAG_MAX`. This bounds the data loss when
+    /// a region fails.
     pub(super) fn check_lag(&mut self) -> Result<(), Violation> {
         while let Some((written, index)) = self
-            .watch
+            .history
             .writes
             .pop_front_if(|(at, _)| *at + LAG_MAX <= self.now)
         {
@@ -195,7 +198,7 @@ impl Planet {
             let Some(session) = client
                 .session
                 .as_ref()
-                .filter(|session| session.since + STEADY < written && !session.is_outdated)
+                .filter(|session| session.since + CATCH_UP_TIME < written && !session.is_outdated)
             else {
                 continue;
             };
@@ -210,7 +213,7 @@ impl Planet {
                     .participant(client.room, &client.identity)
                     .filter(|copy| copy.sid == session.sid);
                 let has_it = copy.is_none_or(|copy| copy.metadata.parse().ok() >= Some(written));
-                self.hold("lag", has_it, || {
+                self.check("lag", has_it, || {
                     format!("r{to} lacks the write of {} at {written} ms", session.sid)
                 })?;
             }
@@ -218,20 +221,20 @@ impl Planet {
         Ok(())
     }
 
-    /// Checks that all regions finally serve and agree, and that each participant is served only by
-    /// its client's region.
+    /// Checks at the end of a run that all regions are serving and have the same shared state. Only
+    /// a client's own region may serve its participant.
     pub(super) fn check_agreement(&self) -> Result<(), Violation> {
         let first = self.regions[0].site.shared_view();
         for (at, region) in self.regions.iter().enumerate() {
             let (state, view) = (&region.site.state, region.site.shared_view());
-            self.hold("agreement", view == first, || {
+            self.check("agreement", view == first, || {
                 format!(
                     "r0 and r{at} differ in {:?}",
                     view.symmetric_difference(&first).last()
                 )
             })?;
             let serving = state.regions.serving().count();
-            self.hold("return", serving == self.regions.len(), || {
+            self.check("return", serving == self.regions.len(), || {
                 format!("only {serving} regions serve")
             })?;
             let all = state
@@ -250,7 +253,7 @@ impl Planet {
                 .filter(|session| session.region == at)
                 .map(|session| &session.sid)
                 .collect();
-            self.hold("homes", served == connected, || {
+            self.check("homes", served == connected, || {
                 format!("r{at} serves {served:?}, but has the clients {connected:?}")
             })?;
         }

@@ -4,7 +4,7 @@
 use sim::regions::{RegionBug, run, run_seeds};
 
 #[test]
-fn resume_on_a_stale_record_does_not_resurrect_a_participant() {
+fn resume_from_a_stale_record_does_not_restore_a_departed_participant() {
     for seed in [362, 501] {
         assert_eq!(run_seeds(seed..seed + 1, 1).1, []);
     }
@@ -15,7 +15,7 @@ fn multi_region_runs_satisfy_all_invariants() {
     let (coverage, failed) = run_seeds(0..30, 2);
     assert_eq!(failed, []);
     for what in [
-        "verdict",
+        "region-loss",
         "eviction",
         "rejoin",
         "resume",
@@ -31,7 +31,7 @@ fn multi_region_runs_satisfy_all_invariants() {
 #[test]
 fn every_planted_region_bug_is_caught() {
     for bug in RegionBug::ALL {
-        // Few seeds catch `LosersForgotten`. Seed 87 does, so it goes first.
+        // Try seed 87 first, because it is one of the few seeds that expose `ConflictsNotRetried`.
         assert!(
             bug.catch([87].into_iter().chain(0..200)).is_some(),
             "{bug:?} was not caught"

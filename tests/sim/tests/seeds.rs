@@ -20,23 +20,23 @@ fn random_runs_satisfy_all_invariants() {
             plan.seed, plan.seed
         );
     }
-    let met = &record.coverage;
+    let coverage = &record.coverage;
     for (what, count, least) in [
-        ("joins", met.joins, 2000),
-        ("resumes", met.resumes, 1000),
-        ("takeovers", met.takeovers, 500),
-        ("adoptions", met.adoptions, 500),
-        ("elections", met.elections, 300),
-        ("leaders hit by faults", met.leaders_hit, 300),
-        ("snapshots installed", met.snapshots, 50),
-        ("detours", met.detours, 100),
-        ("leases expired", met.lapses, 200),
-        ("drains after a lease expiry", met.sent_away, 20),
-        ("messages received", met.received, 100_000),
-        ("packets relayed", met.relayed, 50_000),
-        ("revocations", met.revocations, 50),
-        ("nodes removed", met.removed, 5),
-        ("nodes added", met.added, 5),
+        ("joins", coverage.joins, 2000),
+        ("resumes", coverage.resumes, 1000),
+        ("takeovers", coverage.takeovers, 500),
+        ("adoptions", coverage.adoptions, 500),
+        ("elections", coverage.elections, 300),
+        ("leaders hit by faults", coverage.leaders_hit, 300),
+        ("snapshots installed", coverage.snapshots, 50),
+        ("detours", coverage.detours, 100),
+        ("leases expired", coverage.lease_expiries, 200),
+        ("drains after a lease expiry", coverage.fence_drains, 20),
+        ("messages received", coverage.received, 100_000),
+        ("packets relayed", coverage.relayed, 50_000),
+        ("revocations", coverage.revocations, 50),
+        ("nodes removed", coverage.removed, 5),
+        ("nodes added", coverage.added, 5),
     ] {
         assert!(
             count >= least,
@@ -44,16 +44,16 @@ fn random_runs_satisfy_all_invariants() {
         );
     }
     for cause in ["crashed", "unreachable"] {
-        let count = met.nodes_lost.get(cause).copied().unwrap_or(0);
+        let count = coverage.nodes_lost.get(cause).copied().unwrap_or(0);
         assert!(count >= 50, "only {count} nodes were {cause}");
     }
     for (kind, name) in sim::plan::Kind::ALL {
-        assert!(met.faults.contains_key(name), "no {kind:?} at all");
+        assert!(coverage.faults.contains_key(name), "no {kind:?} at all");
     }
 }
 
 #[test]
-fn idle_clusters_pause_pings_and_satisfy_all_invariants() {
+fn idle_clusters_with_paused_pings_satisfy_all_invariants() {
     let mut record = Record::default();
     for seed in 0..SEEDS / 5 {
         let plan = Plan {
@@ -65,9 +65,9 @@ fn idle_clusters_pause_pings_and_satisfy_all_invariants() {
     if let Some((plan, violation)) = record.failed.first() {
         panic!("{violation}\n{plan}");
     }
-    let met = &record.coverage;
-    let lost = met.nodes_lost.get("unreachable").copied().unwrap_or(0);
-    assert!(met.rests >= 10_000 && lost >= 20, "{met:?}");
+    let coverage = &record.coverage;
+    let lost = coverage.nodes_lost.get("unreachable").copied().unwrap_or(0);
+    assert!(coverage.ping_pauses >= 10_000 && lost >= 20, "{coverage:?}");
 }
 
 #[test]

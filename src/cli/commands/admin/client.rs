@@ -1,4 +1,5 @@
-//! The admin gRPC client. It collects paginated lists and turns statuses into readable errors.
+//! The admin gRPC client. It fetches all pages of a list, and turns gRPC status codes into readable
+//! errors.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for unary calls. It exceeds the service's own deadlines.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(100);
-/// Timeout for the optional leader query in `status`.
+/// Timeout for fetching replication progress from the Raft leader in `flotilla admin status`.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Number of entries requested per page.

@@ -11,7 +11,8 @@ use super::client::Client;
 use super::{emit, json, table};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The command stops reconnecting after this long without a message.
+/// Maximum time without a message from the watch stream, after which the command stops
+/// reconnecting.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(
@@ -34,7 +35,9 @@ pub(super) async fn run(
                         let Some(message) = response.message else {
                             continue;
                         };
-                        // A chunked snapshot advances the resume point only with its last chunk.
+                        // Remember the revision from which to resume after a reconnect. A snapshot
+                        // that spans several messages counts only once its last message has
+                        // arrived.
                         if let Some(revision) = revision(&message) {
                             after = Some(revision);
                         }

@@ -4,58 +4,58 @@ use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::BootId;
 
 use super::*;
-use crate::fixture::{World, heard_at, view};
+use crate::fixture::{World, table_with_replies_at, view};
 use crate::liveness::table::Finding;
 
-const BOUND: Duration = Duration::from_millis(500);
-const PATIENCE: Duration = Duration::from_secs(10);
+const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
+const LOST_AFTER: Duration = Duration::from_secs(10);
 const SUSPECT: NodeId = NodeId(2);
 const WITNESS: NodeId = NodeId(3);
 
 const CONFIG: FailureConfig = FailureConfig {
-    bound: BOUND,
-    patience: PATIENCE,
+    failure_timeout: FAILURE_TIMEOUT,
+    lost_after: LOST_AFTER,
 };
 
-/// Returns the leader's decision on node 2, which witness 3 reaches. `silent` and `reached` are the
-/// ages of its last direct and detoured messages.
+/// Returns the leader's decision on node 2, which node 3 can still reach. `silent` is the age of
+/// node 2's last direct message, and `reached` the age of its last detoured message.
 fn decide(silent: Duration, reached: Option<Duration>) -> Vec<Step> {
     let start = Instant::now();
     let now = start + silent;
-    let mut signs = heard_at(start, [SUSPECT, WITNESS]);
-    signs.heard(WITNESS, BootId(1), now);
+    let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
+    liveness.record_ping(WITNESS, BootId(1), now);
     if let Some(reached) = reached {
-        signs.reached(SUSPECT, BootId(1), None, now - reached);
+        liveness.record_link_message(SUSPECT, BootId(1), None, now - reached);
     }
     let world = World::new();
     let voters = BTreeSet::from([NodeId(1), SUSPECT, WITNESS]);
-    let view = view(now, &signs, &voters, &world.state);
-    let mut judge = Judge::new(NodeId(1), CONFIG);
-    judge.look(&View { now: start, ..view });
-    let steps = judge.look(&view);
-    let [Step::Ask { case, .. }] = &steps[..] else {
+    let view = view(now, &liveness, &voters, &world.state);
+    let mut detector = FailureDetector::new(NodeId(1), CONFIG);
+    detector.tick(&View { now: start, ..view });
+    let steps = detector.tick(&view);
+    let [Step::IndirectPing { suspicion, .. }] = &steps[..] else {
         panic!("expected an indirect ping: {steps:?}");
     };
-    let mut case = case.clone();
-    case.findings.insert(WITNESS, Finding::Heard);
-    judge.judge(&view, case)
+    let mut suspicion = suspicion.clone();
+    suspicion.findings.insert(WITNESS, Finding::Heard);
+    detector.decide(&view, suspicion)
 }
 
 #[test]
 fn node_reachable_through_a_detour_is_not_declared_lost() {
     let second = Duration::from_secs(1);
-    let steps = decide(PATIENCE * 3, Some(second));
+    let steps = decide(LOST_AFTER * 3, Some(second));
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
 }
 
 #[test]
 fn node_unreachable_from_only_the_leader_is_lost_after_the_long_timeout() {
-    for reached in [None, Some(PATIENCE)] {
-        let steps = decide(PATIENCE * 3, reached);
+    for reached in [None, Some(LOST_AFTER)] {
+        let steps = decide(LOST_AFTER * 3, reached);
         assert!(
             matches!(
                 steps[..],
-                [Step::Condemn {
+                [Step::DeclareLost {
                     suspect: SUSPECT,
                     cause: LossCause::Unreachable,
                     ..
@@ -64,37 +64,37 @@ fn node_unreachable_from_only_the_leader_is_lost_after_the_long_timeout() {
             "{steps:?}"
         );
     }
-    let steps = decide(BOUND * 2, None);
+    let steps = decide(FAILURE_TIMEOUT * 2, None);
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
 }
 
 /// A witness reports the suspect as silent, but detoured traffic arrives before the leader decides.
 #[test]
-fn detoured_traffic_overrides_an_earlier_witness_result() {
+fn detoured_traffic_overrides_an_earlier_failed_indirect_ping() {
     let start = Instant::now();
-    let now = start + BOUND * 2;
-    let mut signs = heard_at(start, [SUSPECT, WITNESS]);
-    signs.heard(WITNESS, BootId(1), now);
+    let now = start + FAILURE_TIMEOUT * 2;
+    let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
+    liveness.record_ping(WITNESS, BootId(1), now);
     let world = World::new();
     let voters = BTreeSet::from([NodeId(1), SUSPECT, WITNESS]);
-    let mut judge = Judge::new(NodeId(1), CONFIG);
+    let mut detector = FailureDetector::new(NodeId(1), CONFIG);
     let (state, all) = (&world.state, &voters);
-    judge.look(&view(start, &signs, all, state));
-    let steps = judge.look(&view(now, &signs, all, state));
-    let [Step::Ask { case, .. }] = &steps[..] else {
+    detector.tick(&view(start, &liveness, all, state));
+    let steps = detector.tick(&view(now, &liveness, all, state));
+    let [Step::IndirectPing { suspicion, .. }] = &steps[..] else {
         panic!("expected an indirect ping: {steps:?}");
     };
-    let mut case = case.clone();
-    case.findings.insert(WITNESS, Finding::Silent);
-    let steps = judge.judge(&view(now, &signs, all, state), case.clone());
-    assert!(matches!(steps[..], [Step::Condemn { .. }]), "{steps:?}");
-    signs.reached(SUSPECT, BootId(1), None, now - BOUND / 2);
-    let steps = judge.judge(&view(now, &signs, all, state), case);
+    let mut suspicion = suspicion.clone();
+    suspicion.findings.insert(WITNESS, Finding::Silent);
+    let steps = detector.decide(&view(now, &liveness, all, state), suspicion.clone());
+    assert!(matches!(steps[..], [Step::DeclareLost { .. }]), "{steps:?}");
+    liveness.record_link_message(SUSPECT, BootId(1), None, now - FAILURE_TIMEOUT / 2);
+    let steps = detector.decide(&view(now, &liveness, all, state), suspicion);
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
-    judge.settled(SUSPECT);
-    signs.reached(SUSPECT, BootId(1), None, now - BOUND / 4);
+    detector.allow_recheck(SUSPECT);
+    liveness.record_link_message(SUSPECT, BootId(1), None, now - FAILURE_TIMEOUT / 4);
     assert!(
-        judge.look(&view(now, &signs, all, state)).is_empty(),
+        detector.tick(&view(now, &liveness, all, state)).is_empty(),
         "it lives"
     );
 }
@@ -102,10 +102,10 @@ fn detoured_traffic_overrides_an_earlier_witness_result() {
 /// A lost node registers again, and the leader applies that entry before the node's first ping
 /// arrives.
 #[test]
-fn silence_before_a_node_registers_again_is_ignored() {
+fn failure_timeout_restarts_when_a_node_registers_again() {
     let start = Instant::now();
-    let back = start + PATIENCE * 2;
-    let mut signs = heard_at(start, [SUSPECT, WITNESS]);
+    let back = start + LOST_AFTER * 2;
+    let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
     let voters = BTreeSet::from([NodeId(1), SUSPECT, WITNESS]);
     let mut world = World::new();
     let serving = (*world.state.nodes[&SUSPECT]).clone();
@@ -116,54 +116,62 @@ fn silence_before_a_node_registers_again_is_ignored() {
     ));
     let lost = world.state.clone();
     world.apply(Command::PutNode(serving));
-    let mut judge = Judge::new(NodeId(1), CONFIG);
-    judge.look(&view(start, &signs, &voters, &lost));
-    signs.heard(WITNESS, BootId(1), back);
-    assert!(judge.look(&view(back, &signs, &voters, &lost)).is_empty());
+    let mut detector = FailureDetector::new(NodeId(1), CONFIG);
+    detector.tick(&view(start, &liveness, &voters, &lost));
+    liveness.record_ping(WITNESS, BootId(1), back);
     assert!(
-        judge
-            .look(&view(back, &signs, &voters, &world.state))
+        detector
+            .tick(&view(back, &liveness, &voters, &lost))
             .is_empty()
     );
-    let soon = back + BOUND / 3;
     assert!(
-        judge
-            .look(&view(soon, &signs, &voters, &world.state))
+        detector
+            .tick(&view(back, &liveness, &voters, &world.state))
             .is_empty()
     );
-    let later = back + BOUND;
-    signs.heard(WITNESS, BootId(1), later);
-    let steps = judge.look(&view(later, &signs, &voters, &world.state));
-    assert!(matches!(steps[..], [Step::Ask { .. }]), "{steps:?}");
+    let soon = back + FAILURE_TIMEOUT / 3;
+    assert!(
+        detector
+            .tick(&view(soon, &liveness, &voters, &world.state))
+            .is_empty()
+    );
+    let later = back + FAILURE_TIMEOUT;
+    liveness.record_ping(WITNESS, BootId(1), later);
+    let steps = detector.tick(&view(later, &liveness, &voters, &world.state));
+    assert!(
+        matches!(steps[..], [Step::IndirectPing { .. }]),
+        "{steps:?}"
+    );
 }
 
-/// The suspect recovers from an expired lease. Earlier silence and witness results must not get it
-/// declared lost.
+/// The suspected node recovers from an expired lease. Pings that it missed before the recovery must
+/// not get it declared lost.
 #[test]
-fn witness_results_from_an_earlier_liveness_epoch_are_ignored() {
+fn indirect_ping_results_from_an_earlier_liveness_epoch_are_ignored() {
     let start = Instant::now();
-    let now = start + BOUND;
-    let mut signs = heard_at(start, [SUSPECT, WITNESS]);
-    signs.heard(WITNESS, BootId(1), now);
+    let now = start + FAILURE_TIMEOUT;
+    let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
+    liveness.record_ping(WITNESS, BootId(1), now);
     let voters = BTreeSet::from([NodeId(1), SUSPECT, WITNESS]);
     let mut world = World::new();
     let before = world.state.clone();
     let boot = before.nodes[&SUSPECT].boot;
     let node = SUSPECT;
     world.apply(Command::NodeReturns { node, boot });
-    let mut judge = Judge::new(NodeId(1), CONFIG);
-    judge.look(&view(start, &signs, &voters, &before));
-    let steps = judge.look(&view(now, &signs, &voters, &before));
-    let [Step::Ask { case, .. }] = &steps[..] else {
+    let mut detector = FailureDetector::new(NodeId(1), CONFIG);
+    detector.tick(&view(start, &liveness, &voters, &before));
+    let steps = detector.tick(&view(now, &liveness, &voters, &before));
+    let [Step::IndirectPing { suspicion, .. }] = &steps[..] else {
         panic!("expected an indirect ping: {steps:?}");
     };
-    let mut case = case.clone();
-    case.findings.insert(WITNESS, Finding::Silent);
-    let condemned = judge.judge(&view(now, &signs, &voters, &before), case.clone());
-    let [Step::Condemn { epoch, cause, .. }] = condemned[..] else {
-        panic!("expected a loss: {condemned:?}");
+    let mut suspicion = suspicion.clone();
+    suspicion.findings.insert(WITNESS, Finding::Silent);
+    let declared = detector.decide(&view(now, &liveness, &voters, &before), suspicion.clone());
+    let [Step::DeclareLost { epoch, cause, .. }] = declared[..] else {
+        panic!("expected a loss: {declared:?}");
     };
-    // The loss is proposed after the node's return, so its epoch is stale.
+    // `NodeLost` is proposed after the node has recovered, so the command's liveness epoch is
+    // stale.
     let refused = world.refuse(Command::NodeLost {
         node,
         boot: epoch.boot,
@@ -172,11 +180,11 @@ fn witness_results_from_an_earlier_liveness_epoch_are_ignored() {
         successor: None,
     });
     assert_eq!(refused, Rejection::StaleEpoch);
-    let steps = judge.judge(&view(now, &signs, &voters, &world.state), case);
+    let steps = detector.decide(&view(now, &liveness, &voters, &world.state), suspicion);
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
-    judge.settled(SUSPECT);
-    let later = now + BOUND / 4;
-    signs.heard(WITNESS, BootId(1), later);
-    let steps = judge.look(&view(later, &signs, &voters, &world.state));
+    detector.allow_recheck(SUSPECT);
+    let later = now + FAILURE_TIMEOUT / 4;
+    liveness.record_ping(WITNESS, BootId(1), later);
+    let steps = detector.tick(&view(later, &liveness, &voters, &world.state));
     assert!(steps.is_empty(), "{steps:?}");
 }

@@ -3,54 +3,60 @@
 use flotilla_model::command::Command;
 
 use super::*;
-use crate::fixture::{World, heard_at, view};
-use crate::liveness::table::SignBook;
+use crate::fixture::{World, table_with_replies_at, view};
+use crate::liveness::table::LivenessTable;
 
-const BOUND: Duration = Duration::from_millis(500);
+const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 const fn config() -> GuardConfig {
     GuardConfig {
         node: NodeId(2),
         boot: BootId(1),
-        bound: BOUND,
+        failure_timeout: FAILURE_TIMEOUT,
         lost_after: LOST_AFTER,
     }
 }
 
-/// Runs a node for `since` with direct responses from node 3 only, and returns its first action.
-/// Detoured responses from the leader stop `echoed` before the end.
-fn look(since: Duration, echoed: Option<Duration>) -> Deed {
+/// Returns the guard's first action after the time `since`, during which only node 3 responds
+/// directly. `echoed` is the age of the leader's last detoured response, if any.
+fn tick(since: Duration, echoed: Option<Duration>) -> Action {
     let start = Instant::now();
     let now = start + since;
     let (leader, other) = (NodeId(1), NodeId(3));
-    let mut signs = heard_at(start, [leader, other]);
+    let mut liveness = table_with_replies_at(start, [leader, other]);
     let world = World::new();
     let mut guard = Guard::new(config(), Lease::new(start), start);
     let voters = BTreeSet::from([leader, NodeId(2), other]);
     // The node starts with a valid lease.
-    guard.look(&view(start, &signs, &voters, &world.state), Ailment::None);
-    assert!(guard.returned(&view(start, &signs, &voters, &world.state)));
+    guard.tick(
+        &view(start, &liveness, &voters, &world.state),
+        HealthFault::None,
+    );
+    assert!(guard.finish_recovery(&view(start, &liveness, &voters, &world.state)));
     let mut at = start;
-    let mut deed = Deed::None;
-    while at < now && deed == Deed::None {
-        at += BOUND / 5;
-        signs.answered(other, BootId(1), at, Ailment::None, at);
+    let mut action = Action::None;
+    while at < now && action == Action::None {
+        at += FAILURE_TIMEOUT / 5;
+        liveness.record_reply(other, BootId(1), at, HealthFault::None, at);
         if echoed.is_some_and(|echoed| at + echoed <= now) {
-            signs.reached(leader, BootId(1), Some(at), at);
+            liveness.record_link_message(leader, BootId(1), Some(at), at);
         }
-        deed = guard.look(&view(at, &signs, &voters, &world.state), Ailment::None);
+        action = guard.tick(
+            &view(at, &liveness, &voters, &world.state),
+            HealthFault::None,
+        );
     }
-    deed
+    action
 }
 
 #[test]
 fn detoured_contact_with_the_leader_keeps_the_lease() {
-    assert_eq!(look(BOUND / 2, None), Deed::None);
-    assert_eq!(look(LOST_AFTER, Some(BOUND)), Deed::None);
-    assert!(matches!(look(LOST_AFTER, None), Deed::Lapsed(_)));
-    let late = Some(LOST_AFTER - BOUND);
-    assert!(matches!(look(LOST_AFTER, late), Deed::Lapsed(_)));
+    assert_eq!(tick(FAILURE_TIMEOUT / 2, None), Action::None);
+    assert_eq!(tick(LOST_AFTER, Some(FAILURE_TIMEOUT)), Action::None);
+    assert!(matches!(tick(LOST_AFTER, None), Action::Expired(_)));
+    let late = Some(LOST_AFTER - FAILURE_TIMEOUT);
+    assert!(matches!(tick(LOST_AFTER, late), Action::Expired(_)));
 }
 
 /// An isolated node asks its clients to resume elsewhere at most twice per lease expiry.
@@ -61,77 +67,105 @@ fn clients_are_redirected_while_the_lease_stays_expired() {
     let voters = BTreeSet::from([leader, NodeId(2), other]);
     let world = World::new();
     let mut guard = Guard::new(config(), Lease::new(start), start);
-    let look = |at: Duration, answers: bool, guard: &mut Guard| {
+    let tick = |at: Duration, answers: bool, guard: &mut Guard| {
         let now = start + at;
         let heard = if answers { now } else { start };
-        let mut signs = SignBook::default();
+        let mut liveness = LivenessTable::default();
         for node in [leader, other] {
-            signs.insert(node, start);
-            signs.answered(node, BootId(1), heard, Ailment::None, heard);
+            liveness.insert(node, start);
+            liveness.record_reply(node, BootId(1), heard, HealthFault::None, heard);
         }
-        let view = view(now, &signs, &voters, &world.state);
-        match guard.look(&view, Ailment::None) {
-            Deed::Read => assert!(guard.returned(&view)),
-            deed => return deed,
+        let view = view(now, &liveness, &voters, &world.state);
+        match guard.tick(&view, HealthFault::None) {
+            Action::Read => assert!(guard.finish_recovery(&view)),
+            action => return action,
         }
-        Deed::None
+        Action::None
     };
     // Before its first lease, the node has no clients to redirect.
-    assert_eq!(look(BOUND * 2, false, &mut guard), Deed::None);
-    assert_eq!(look(BOUND * 2 + AWAY_AFTER, false, &mut guard), Deed::None);
-    let begun = BOUND * 3 + AWAY_AFTER;
-    assert_eq!(look(begun, true, &mut guard), Deed::None);
-    let lapsed = begun + BOUND;
-    assert!(matches!(look(lapsed, false, &mut guard), Deed::Lapsed(_)));
-    let away = lapsed + AWAY_AFTER;
+    assert_eq!(tick(FAILURE_TIMEOUT * 2, false, &mut guard), Action::None);
+    assert_eq!(
+        tick(FAILURE_TIMEOUT * 2 + REDIRECT_AFTER, false, &mut guard),
+        Action::None
+    );
+    let begun = FAILURE_TIMEOUT * 3 + REDIRECT_AFTER;
+    assert_eq!(tick(begun, true, &mut guard), Action::None);
+    let expired = begun + FAILURE_TIMEOUT;
+    assert!(matches!(
+        tick(expired, false, &mut guard),
+        Action::Expired(_)
+    ));
+    let away = expired + REDIRECT_AFTER;
     let before = away - Duration::from_millis(1);
-    assert_eq!(look(before, false, &mut guard), Deed::None);
-    assert_eq!(look(away, false, &mut guard), Deed::SendAway);
-    assert_eq!(look(away + BOUND, false, &mut guard), Deed::None);
-    assert_eq!(look(away + AGAIN, false, &mut guard), Deed::SendAway);
-    let stay = away + AGAIN * 2;
-    assert_eq!(look(stay, false, &mut guard), Deed::None, "only twice");
-    assert_eq!(look(stay + BOUND, true, &mut guard), Deed::None);
-    let again = stay + BOUND * 2;
-    assert!(matches!(look(again, false, &mut guard), Deed::Lapsed(_)));
-    assert_eq!(look(again + BOUND, false, &mut guard), Deed::None);
+    assert_eq!(tick(before, false, &mut guard), Action::None);
+    assert_eq!(tick(away, false, &mut guard), Action::RedirectClients);
+    assert_eq!(
+        tick(away + FAILURE_TIMEOUT, false, &mut guard),
+        Action::None
+    );
+    assert_eq!(
+        tick(away + RETRY_INTERVAL, false, &mut guard),
+        Action::RedirectClients
+    );
+    let stay = away + RETRY_INTERVAL * 2;
+    assert_eq!(tick(stay, false, &mut guard), Action::None, "only twice");
+    assert_eq!(tick(stay + FAILURE_TIMEOUT, true, &mut guard), Action::None);
+    let again = stay + FAILURE_TIMEOUT * 2;
+    assert!(matches!(tick(again, false, &mut guard), Action::Expired(_)));
+    assert_eq!(
+        tick(again + FAILURE_TIMEOUT, false, &mut guard),
+        Action::None
+    );
 }
 
-/// Recovery is delayed only if the health fault was the cause of the loss.
+/// A node waits for `HEALTHY_FOR` before it recovers only if it was declared lost for a health
+/// fault.
 #[test]
 fn lost_node_recovers_once_it_is_healthy() {
     for (cause, after) in [
         (LossCause::Unreachable, Duration::from_millis(50)),
-        (LossCause::Stalled, WELL_FOR),
+        (LossCause::Stalled, HEALTHY_FOR),
     ] {
         let start = Instant::now();
         let (leader, other) = (NodeId(1), NodeId(3));
         let voters = BTreeSet::from([leader, NodeId(2), other]);
         let mut world = World::new();
         let mut guard = Guard::new(config(), Lease::new(start), start);
-        let signs = |at: Instant| {
-            let mut signs = SignBook::default();
+        let liveness = |at: Instant| {
+            let mut liveness = LivenessTable::default();
             for node in [leader, other] {
-                signs.insert(node, start);
-                signs.answered(node, BootId(1), at, Ailment::None, at);
+                liveness.insert(node, start);
+                liveness.record_reply(node, BootId(1), at, HealthFault::None, at);
             }
-            signs
+            liveness
         };
-        let held = signs(start);
-        guard.look(&view(start, &held, &voters, &world.state), Ailment::None);
-        assert!(guard.returned(&view(start, &held, &voters, &world.state)));
-        let unwell = guard.look(&view(start, &held, &voters, &world.state), Ailment::Disk);
-        assert_eq!(unwell, Deed::None, "not for long yet");
+        let held = liveness(start);
+        guard.tick(
+            &view(start, &held, &voters, &world.state),
+            HealthFault::None,
+        );
+        assert!(guard.finish_recovery(&view(start, &held, &voters, &world.state)));
+        let unhealthy = guard.tick(
+            &view(start, &held, &voters, &world.state),
+            HealthFault::Disk,
+        );
+        assert_eq!(unhealthy, Action::None, "not for long yet");
         world.apply(Command::node_lost(NodeId(2), BootId(1), cause));
-        let lost = guard.look(&view(start, &held, &voters, &world.state), Ailment::Disk);
-        assert!(matches!(lost, Deed::Lapsed(_)), "{lost:?}");
-        let look = |guard: &mut Guard, at: Instant| {
-            guard.look(&view(at, &signs(at), &voters, &world.state), Ailment::None)
+        let lost = guard.tick(
+            &view(start, &held, &voters, &world.state),
+            HealthFault::Disk,
+        );
+        assert!(matches!(lost, Action::Expired(_)), "{lost:?}");
+        let tick = |guard: &mut Guard, at: Instant| {
+            guard.tick(
+                &view(at, &liveness(at), &voters, &world.state),
+                HealthFault::None,
+            )
         };
-        let first = look(&mut guard, start);
-        let later = look(&mut guard, start + after);
-        assert_eq!(later, Deed::Read, "{cause:?}");
+        let first = tick(&mut guard, start);
+        let later = tick(&mut guard, start + after);
+        assert_eq!(later, Action::Read, "{cause:?}");
         let at_once = cause == LossCause::Unreachable;
-        assert_eq!(first == Deed::Read, at_once, "{cause:?}: {first:?}");
+        assert_eq!(first == Action::Read, at_once, "{cause:?}: {first:?}");
     }
 }

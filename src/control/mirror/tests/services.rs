@@ -6,7 +6,7 @@ use flotilla_model::fixture::services::*;
 use super::*;
 
 fn watched() -> Vec<Site> {
-    let mut sites = three();
+    let mut sites = three_regions();
     for site in &mut sites {
         site.done(configure(site.nodes[0], &["all"]));
     }
@@ -36,7 +36,7 @@ fn each_webhook_event_is_queued_by_exactly_one_region() {
         (2, Command::DeleteRoom { room: "r".into() }),
     ] {
         sites[at].done(command);
-        settle(&mut sites);
+        converge(&mut sites);
     }
     let all: Vec<_> = sites
         .iter()
@@ -53,11 +53,11 @@ fn each_webhook_event_is_queued_by_exactly_one_region() {
 }
 
 #[test]
-fn job_on_a_remote_worker_survives_the_loss_of_its_region() {
-    let mut sites = call();
+fn agent_job_on_a_remote_worker_survives_the_loss_of_the_scheduling_region() {
+    let mut sites = regions_with_participant();
     connect(&mut sites[1], "w");
     sites[0].done(dispatch("r"));
-    settle(&mut sites);
+    converge(&mut sites);
     let accept = report(
         "w",
         &jobs(&sites[1].state)[0],
@@ -65,11 +65,11 @@ fn job_on_a_remote_worker_survives_the_loss_of_its_region() {
     );
     assert_eq!(sites[1].state.serving_region(&accept), Some(&sites[0].name));
     sites[0].done(accept);
-    settle(&mut sites);
+    converge(&mut sites);
     let lost = status(sites[0].name.as_str(), 1, RegionStatus::Lost);
     sites[1].done(lost);
     for heard in [1..3, 0..3] {
-        settle(&mut sites[heard.clone()]);
+        converge(&mut sites[heard.clone()]);
         let is_owner = |site: &&Site| {
             site.state
                 .dispatch(&"r".into(), &"AD_r".into())
@@ -86,16 +86,16 @@ fn job_on_a_remote_worker_survives_the_loss_of_its_region() {
 
 #[test]
 fn forwarded_participant_is_visible_and_removable_in_any_region() {
-    let mut sites = call();
+    let mut sites = regions_with_participant();
     sites[0].done(forward("r", "a", "s"));
     sites[0].done(publish("r", "a", track("TR_a")));
-    settle(&mut sites);
+    converge(&mut sites);
     assert!(sites.iter().all(|site| {
         site.participant("s", "a")
             .is_some_and(|copy| copy.tracks.len() == 1)
     }));
     sites[2].done(remove("s", "a"));
-    settle(&mut sites);
+    converge(&mut sites);
     for site in &sites {
         assert!(site.participant("s", "a").is_none());
         assert!(
@@ -160,17 +160,17 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn regions_agree_on_jobs_and_snapshots_have_them(steps in prop::collection::vec((0..3_usize, 0..18_u8, 0..12_usize), 1..50)) {
+    fn agent_jobs_converge_across_regions_and_survive_snapshots(steps in prop::collection::vec((0..3_usize, 0..18_u8, 0..12_usize), 1..50)) {
         let mut sites = watched();
         for (step, (at, what, choice)) in steps.into_iter().enumerate() {
             sites.iter_mut().for_each(|site| site.clock.0 += 300);
             if what > 12 {
-                tell(&mut sites, at, (at + 1 + choice % 2) % 3);
+                replicate(&mut sites, at, (at + 1 + choice % 2) % 3);
             } else {
                 act(&mut sites[at], step, (what, choice));
             }
         }
-        settle(&mut sites);
+        converge(&mut sites);
         for site in &sites {
             prop_assert_eq!(jobs(&site.state), jobs(&sites[0].state));
             prop_assert_eq!(&site.state.agents.workers, &sites[0].state.agents.workers);

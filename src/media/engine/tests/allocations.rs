@@ -1,5 +1,5 @@
-//! The hot path allocates nothing: media through real SRTP, from datagram to datagram, with every
-//! allocation of this thread counted.
+//! Checks that the packet path, including SRTP, does not allocate. A global allocator counts
+//! allocations per thread.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -22,31 +22,31 @@ struct Counting;
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller's promises are passed on unchanged.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract, and the arguments are unchanged.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promises are passed on unchanged.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract, and the arguments are unchanged.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count();
-        // SAFETY: the caller's promises are passed on unchanged.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract, and the arguments are unchanged.
         unsafe { System.realloc(pointer, layout, size) }
     }
 }
 
 fn count() {
-    // A thread that ends has no counter any more, and nothing to count.
+    // The thread-local counter may already be destroyed during thread exit.
     let _ = ALLOCATIONS.try_with(|counter| counter.set(counter.get() + 1));
 }
 
 #[global_allocator]
 static COUNTING: Counting = Counting;
 
-/// Hands a datagram to an engine; gives the allocations that took and what it sends.
+/// Passes a datagram to an engine. Returns the allocation count and the datagrams sent.
 fn handle(world: &mut World, engine: usize, from: SocketAddr, bytes: &mut [u8]) -> (u64, Sent) {
     let now = world.now;
     let engine = &mut world.engines[engine];
@@ -66,7 +66,7 @@ fn handle(world: &mut World, engine: usize, from: SocketAddr, bytes: &mut [u8]) 
 
 type Sent = Vec<(SocketAddr, Vec<u8>)>;
 
-/// Audio and all three layers of one moment, sealed.
+/// Returns the SRTP packets of frame `number`: audio and three video layers.
 fn sealed(world: &mut World, client: usize, number: u16) -> Vec<Vec<u8>> {
     let client = &mut world.clients[client];
     let mut packets = vec![client.seal(&audio(number))];
@@ -75,7 +75,7 @@ fn sealed(world: &mut World, client: usize, number: u16) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn the_counter_counts() {
+fn counting_allocator_detects_an_allocation() {
     let before = ALLOCATIONS.get();
     let boxed = std::hint::black_box(Box::new(7));
     assert_eq!(ALLOCATIONS.get() - before, 1, "{boxed}");
@@ -89,8 +89,8 @@ fn forwarding_allocates_nothing() {
     for _ in 0..SUBSCRIBERS {
         subscriber(&mut world, 0);
     }
-    world.run(MOMENT);
-    // Streams are found, rings and tables filled, the best layer chosen.
+    world.run(CONNECT_TIME);
+    // Warm up: discover streams, fill buffers and tables, and select the highest layer.
     play(&mut world, alice, 0..200);
     let from = world.clients[alice].address;
     let (mut sent, mut allocations) = (0, 0);
@@ -102,7 +102,7 @@ fn forwarding_allocates_nothing() {
         }
         world.run(Duration::from_millis(20));
     }
-    // Audio and one video layer for each.
+    // Each subscriber receives audio and one video layer.
     assert!(sent >= 2 * 300 * SUBSCRIBERS, "{sent}");
     assert_eq!(allocations, 0, "in 1200 packets received and {sent} sent");
 }
@@ -112,7 +112,7 @@ fn retransmitting_allocates_nothing() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = subscriber(&mut world, 0);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     play(&mut world, alice, 0..100);
     let from = world.clients[bob].address;
     let (mut repeated, mut allocations) = (0, 0);
@@ -130,7 +130,7 @@ fn retransmitting_allocates_nothing() {
         let mut nack = world.clients[bob].seal_rtcp(&nack(lost.ssrc, lost.sequence));
         let (allocated, out) = handle(&mut world, 0, from, &mut nack);
         repeated += out.len();
-        // The first may make room for the retransmission's own stream.
+        // The first retransmission may allocate state for the RTX stream.
         if number > 100 {
             allocations += allocated;
         }
@@ -146,7 +146,7 @@ fn relaying_allocates_nothing_at_either_end() {
     let alice = publisher(&mut world, 0);
     let bob = subscriber(&mut world, 1);
     relay(&mut world);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     world.offer(bob, captures::PY_V1_JOIN);
     play(&mut world, alice, 0..200);
     let from = world.clients[alice].address;

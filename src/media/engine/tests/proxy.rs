@@ -1,7 +1,7 @@
-//! A session moves from an engine that lives: its path is lent, so that nothing is missed before the client
-//! has a path of its own to the new home.
+//! Tests of `Proxied` takeover. The previous home proxies the client's path until the client has a
+//! direct path to the new home.
 
-use super::takeover::{self, Call, Kinds};
+use super::takeover::{self, Call, Protocol};
 use super::*;
 use crate::reach::Reachability;
 
@@ -19,7 +19,7 @@ fn links(world: &mut World) {
 }
 
 impl Call {
-    /// Both clients' connections go from one engine to another, and their paths are lent.
+    /// Moves both connections to engine `to`, with engine `from` proxying their paths.
     fn start_proxy(&mut self, from: usize, to: usize) {
         let now = self.world.now;
         for client in [self.alice, self.bob] {
@@ -30,11 +30,11 @@ impl Call {
                 false,
             );
             let role = if client == self.alice {
-                self.kinds.publisher()
+                self.protocol.publisher()
             } else {
-                self.kinds.subscriber()
+                self.protocol.subscriber()
             };
-            let order = Command::RestorePeer {
+            let command = Command::RestorePeer {
                 quirks: Default::default(),
                 peer: peer(client),
                 role,
@@ -42,7 +42,7 @@ impl Call {
                 proxy: Some(NodeId(from as u64 + 1)),
                 from: Box::new(proxied.expect("it is connected").parse().expect("complete")),
             };
-            self.world.command(to, order);
+            self.world.command(to, command);
         }
         self.publish(to, &["TR_AM", "TR_VC"]);
     }
@@ -54,8 +54,8 @@ impl Call {
     }
 }
 
-fn a_call_moves_on_proxied_paths(kinds: Kinds) {
-    let mut call = Call::new(kinds);
+fn assert_call_survives_proxied_takeover(protocol: Protocol) {
+    let mut call = Call::new(protocol);
     links(&mut call.world);
     call.play(0..100);
     call.assert_media();
@@ -66,24 +66,25 @@ fn a_call_moves_on_proxied_paths(kinds: Kinds) {
         call.start_proxy(from, to);
         assert_eq!(call.proxied(from), 2);
         call.world.run(Duration::from_millis(5));
-        // The clients know nothing: both ways lead by the former home.
+        // The clients have not resumed yet, so both directions pass through the previous home.
         call.play(begin..begin + 100);
         call.assert_media();
         assert_eq!(call.world.engines[from].stats(call.world.now).peers, 0);
 
-        // They come for their session and restart ICE: the paths are given back.
-        let sources = call.world.sent_under.len();
+        // The clients resume and restart ICE, which releases the proxied paths.
+        let sources = call.world.ssrc_senders.len();
         call.move_all(to, true);
-        // Unlike real ones these clients leave their old path before they have checked the new.
+        // Wait for ICE to complete. Unlike real clients, test clients abandon the old path before
+        // they have checked the new one.
         call.world.run(Duration::from_millis(200));
         call.play(begin + 100..begin + 150);
-        // One stream from the moment of the move on, without a gap.
+        // No media packet has been lost since the takeover.
         call.assert_media();
-        call.assert_talk(call.alice, to, 2 * hop as u8);
-        call.assert_talk(call.bob, to, 2 * hop as u8 + 1);
+        call.assert_data_exchange(call.alice, to, 2 * hop as u8);
+        call.assert_data_exchange(call.bob, to, 2 * hop as u8 + 1);
         call.world.run(Duration::from_secs(1));
-        assert_eq!(call.proxied(from), 0, "given back before its time is over");
-        assert_eq!(call.world.sent_under.len(), sources, "no other sources");
+        assert_eq!(call.proxied(from), 0, "released before the timeout");
+        assert_eq!(call.world.ssrc_senders.len(), sources, "no new SSRCs");
         call.world.dead.push(from);
         call.play(begin + 150..begin + 200);
         call.assert_media();
@@ -91,28 +92,29 @@ fn a_call_moves_on_proxied_paths(kinds: Kinds) {
     }
     assert_eq!(call.hellos(), hellos, "no handshake");
     let failed = |e: &Event| matches!(e, Event::Failed { .. } | Event::TrackEnded { .. });
-    assert_eq!(call.world.happened(failed), 0);
+    assert_eq!(call.world.count_events(failed), 0);
 }
 
 #[test]
-fn a_v1_call_moves_on_proxied_paths() {
-    a_call_moves_on_proxied_paths(Kinds::V1);
+fn v1_call_survives_proxied_takeover() {
+    assert_call_survives_proxied_takeover(Protocol::V1);
 }
 
 #[test]
-fn a_v0_call_moves_on_proxied_paths() {
-    a_call_moves_on_proxied_paths(Kinds::V0);
+fn v0_call_survives_proxied_takeover() {
+    assert_call_survives_proxied_takeover(Protocol::V0);
 }
 
-/// What a client said to a node that nobody hears is not acknowledged, and said again to whoever is its next home.
+/// An isolated node does not acknowledge data messages, so the client retransmits them to its new
+/// home.
 #[test]
-fn an_isolated_node_does_not_proxy_a_path_with_unconfirmed_data() {
+fn isolated_node_refuses_to_proxy_a_client_with_unreplicated_data_messages() {
     let reach = Reachability::new(crate::test_epoch());
     let world = World::with(3, |config| {
         config.data.hold_max = Duration::from_millis(100);
-        config.data.reach = Some(reach.clone());
+        config.data.reachability = Some(reach.clone());
     });
-    let mut call = Call::within(Kinds::V1, world);
+    let mut call = Call::within(Protocol::V1, world);
     links(&mut call.world);
     let (at, alice) = (call.world.now, call.alice);
     call.world.clients[alice].data(at, |sctp| sctp.send(at, takeover::RELIABLE, b"last"));
@@ -122,26 +124,34 @@ fn an_isolated_node_does_not_proxy_a_path_with_unconfirmed_data() {
     };
     call.world.run(Duration::from_millis(50));
     assert!(proxied(&mut call, alice, true).is_err());
-    // Its acknowledgement is due after 200 ms, and waits.
+    // The SCTP acknowledgement is due after 200 ms, but is withheld.
     call.world.run(Duration::from_millis(600));
     assert!(proxied(&mut call, alice, false).is_err());
     let bob = call.bob;
-    assert!(proxied(&mut call, bob, true).is_ok(), "he said nothing");
+    assert!(proxied(&mut call, bob, true).is_ok(), "Bob sent no data");
 
     let last = |(_, event): &(usize, Event)| match event {
         Event::Data { number, .. } => Some(*number),
         _ => None,
     };
-    let number = call.world.events.iter().find_map(last).expect("it came");
+    let number = call
+        .world
+        .events
+        .iter()
+        .find_map(last)
+        .expect("a data event");
     let peer = peer(alice);
-    call.world.command(0, Command::DataSafe { peer, number });
-    assert!(proxied(&mut call, alice, true).is_ok(), "others have it");
+    call.world
+        .command(0, Command::DataReplicated { peer, number });
+    assert!(
+        proxied(&mut call, alice, true).is_ok(),
+        "the data is replicated"
+    );
 }
 
-/// A path is lent by whoever has it, to a node that can be reached, for a time.
 #[test]
-fn a_proxy_needs_a_link_and_a_local_path_and_expires() {
-    let mut call = Call::new(Kinds::V1);
+fn proxying_is_temporary_and_requires_a_relay_link_and_a_local_path() {
+    let mut call = Call::new(Protocol::V1);
     let now = call.world.now;
     let alice = peer(call.alice);
     let start_proxy = |call: &mut Call, engine: usize, to| {
@@ -159,8 +169,8 @@ fn a_proxy_needs_a_link_and_a_local_path_and_expires() {
     call.start_proxy(0, 1);
     let now = call.world.now;
     let again = call.world.engines[1].start_proxy(now, alice, NodeId(3), false);
-    assert!(again.is_err(), "a loan is not lent on");
-    // Nobody but the borrower sends there.
+    assert!(again.is_err(), "proxies must not be chained");
+    // Only the new home sends on the proxied path.
     let before = call.world.clients[call.bob].rtp.len();
     let unknown = |call: &Call| {
         let stats = call.world.engines[0].stats(call.world.now);
@@ -170,7 +180,7 @@ fn a_proxy_needs_a_link_and_a_local_path_and_expires() {
     call.world.dead.push(1);
     call.world.run(Duration::from_secs(16));
     assert_eq!(call.world.clients[call.bob].rtp.len(), before);
-    assert_eq!(call.proxied(0), 0, "it has an end");
+    assert_eq!(call.proxied(0), 0, "the proxy expires");
     call.play(20..25);
-    assert!(unknown(&call) > discarded, "no longer passed on");
+    assert!(unknown(&call) > discarded, "no longer proxied");
 }

@@ -1,8 +1,9 @@
-//! Receiver reports that have waited in a socket.
+//! Tests of RTCP receiver reports that the shard reads from their socket with a delay.
 
 use super::*;
 
-/// A receiver report with one block that answers a sender report at once (RFC 3550 §6.4.2).
+/// Builds a receiver report whose only block refers to `sender_report`, with a DLSR of zero (RFC
+/// 3550 §6.4.2).
 fn answer_to(sender_report: &[u8]) -> Vec<u8> {
     let mut packet = vec![0x81, 201, 0, 7, 0, 0, 0, 1];
     packet.extend(&sender_report[4..8]);
@@ -13,11 +14,11 @@ fn answer_to(sender_report: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_wait_is_no_part_of_the_round_trip_and_a_request_behind_a_report_is_told() {
+fn rtt_excludes_the_time_a_receiver_report_spent_in_the_socket_buffer() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = subscriber(&mut world, 0);
-    world.run(MOMENT);
+    world.run(CONNECT_TIME);
     play(&mut world, alice, 0..100);
     let mut clock = vec![0x80, 200, 0, 6];
     clock.extend(JS_AUDIO_SSRC.to_be_bytes());
@@ -33,7 +34,7 @@ fn the_wait_is_no_part_of_the_round_trip_and_a_request_behind_a_report_is_told()
     });
     let report = report.expect("a sender report");
 
-    // It arrives when the sender report does, 5 ms after that was sent.
+    // The receiver report's arrival time is 5 ms after the sender report was sent.
     let (arrived, from) = (world.now, world.clients[bob].address.into());
     world.run(Duration::from_millis(40));
     let mut sealed = world.clients[bob].seal_rtcp(&report);

@@ -1,16 +1,17 @@
-//! An engine goes on in the place of another whose address has moved to it, and no client notices: the
-//! path, the keys and the streams are as before, and no index comes twice.
+//! Tests of `FloatingIp` takeover. The path, keys and SSRCs stay the same, and no SRTP index is
+//! reused.
 
-use super::takeover::{Call, Kinds};
+use super::takeover::{Call, Protocol};
 use super::*;
-use crate::takeover::snapshot::JUMP;
+use crate::takeover::snapshot::SRTP_INDEX_SKIP;
 
 impl Call {
-    /// An engine dies, another takes its address and goes on from the last checkpoints.
+    /// Kills engine `from`, moves its floating IP to engine `to`, and restores the last checkpoints
+    /// there.
     fn move_floating_ip(&mut self, from: usize, to: usize) {
         let snapshots = [self.alice, self.bob].map(|client| {
             let snapshot = self.world.standby_snapshot(client);
-            (client, snapshot.expect("checkpoints say all"))
+            (client, snapshot.expect("a complete snapshot"))
         });
         self.world.dead.push(from);
         for address in 0..to {
@@ -18,11 +19,11 @@ impl Call {
         }
         for (client, snapshot) in snapshots {
             let role = if client == self.alice {
-                self.kinds.publisher()
+                self.protocol.publisher()
             } else {
-                self.kinds.subscriber()
+                self.protocol.subscriber()
             };
-            let order = Command::RestorePeer {
+            let command = Command::RestorePeer {
                 quirks: Default::default(),
                 peer: PeerId(client as u64),
                 role,
@@ -30,129 +31,141 @@ impl Call {
                 proxy: None,
                 from: Box::new(snapshot),
             };
-            self.world.command(to, order);
+            self.world.command(to, command);
         }
         self.publish(to, &["TR_AM", "TR_VC"]);
     }
 
-    fn sounds(&self) -> impl DoubleEndedIterator<Item = u32> {
-        let heard = self.world.clients[self.bob].rtp.iter().map(|p| seen(p));
-        let sounds: Vec<_> = heard.filter(|s| s.pt == 63).map(|s| s.timestamp).collect();
-        sounds.into_iter()
+    fn audio_timestamps(&self) -> impl DoubleEndedIterator<Item = u32> {
+        let received = self.world.clients[self.bob].rtp.iter().map(|p| seen(p));
+        let audio_timestamps: Vec<_> = received
+            .filter(|s| s.pt == 63)
+            .map(|s| s.timestamp)
+            .collect();
+        audio_timestamps.into_iter()
     }
 
-    fn newest_sound(&self) -> u32 {
-        self.sounds().next_back().expect("heard")
+    fn last_audio_timestamp(&self) -> u32 {
+        self.audio_timestamps().next_back().expect("audio arrived")
     }
 
-    fn oldest_sound(&self) -> u32 {
-        self.sounds().next().expect("heard")
+    fn first_audio_timestamp(&self) -> u32 {
+        self.audio_timestamps().next().expect("audio arrived")
     }
 
     /// Sequence numbers of each stream that Bob has received.
-    fn heard(&self) -> std::collections::BTreeMap<u32, Vec<u16>> {
-        let mut heard: std::collections::BTreeMap<u32, Vec<u16>> = Default::default();
+    fn received(&self) -> std::collections::BTreeMap<u32, Vec<u16>> {
+        let mut received: std::collections::BTreeMap<u32, Vec<u16>> = Default::default();
         for packet in &self.world.clients[self.bob].rtp {
             let seen = seen(packet);
-            heard.entry(seen.ssrc).or_default().push(seen.sequence);
+            received.entry(seen.ssrc).or_default().push(seen.sequence);
         }
-        heard
+        received
     }
 }
 
-fn a_call_is_restored(kinds: Kinds) {
-    let mut call = Call::within(kinds, World::moving(3));
+fn a_call_is_restored(protocol: Protocol) {
+    let mut call = Call::within(protocol, World::with_floating_ips(3));
     call.play(0..100);
     let mut played = call.world.now;
     call.assert_media();
-    call.assert_talk(call.alice, 0, 0);
+    call.assert_data_exchange(call.alice, 0, 0);
     let hellos = call.hellos();
 
     for (hop, (from, to)) in [(0, 1), (1, 2)].into_iter().enumerate() {
-        let before = call.heard();
-        let clock = call.newest_sound();
+        let before = call.received();
+        let clock = call.last_audio_timestamp();
         call.world.clients[call.bob].rtp.clear();
-        let asked = call.world.clients[call.alice].rtcp.len();
+        let requests = call.world.clients[call.alice].rtcp.len();
         call.move_floating_ip(from, to);
         call.world.run(Duration::from_millis(30));
-        let wanted = super::takeover::key_frame_requests(&call.world, call.alice, asked);
+        let wanted = super::takeover::key_frame_requests(&call.world, call.alice, requests);
         assert!(!wanted.is_empty(), "key frames are asked for at once");
         let begin = 100 + 100 * hop as u16;
         let begun = call.world.now;
         call.play(begin..begin + 100);
-        // The clock of the sound has run on, however long ago the checkpoint was.
-        let step = call.oldest_sound().wrapping_sub(clock);
+        // The audio timestamp advances by the elapsed time, regardless of the checkpoint's age.
+        let step = call.first_audio_timestamp().wrapping_sub(clock);
         let passed = begun.saturating_duration_since(played).as_millis() as u32 * 48;
         assert!(
             (passed..passed + 960 * 3).contains(&step),
             "{passed} {step}"
         );
         played = call.world.now;
-        // The same streams with the same sections, each beyond what was sent before; the client's own
-        // window refuses whatever comes twice.
+        // SSRCs and sections are unchanged, and sequence numbers jump ahead. The client's replay
+        // window would reject a reused index.
         call.assert_media();
-        let after = call.heard();
+        let after = call.received();
         assert_eq!(
             before.keys().collect::<Vec<_>>(),
             after.keys().collect::<Vec<_>>(),
-            "no client is told of other sources"
+            "SSRCs are unchanged"
         );
         for (ssrc, numbers) in &after {
-            let last = *before[ssrc].last().expect("it was heard");
+            let last = *before[ssrc].last().expect("packets arrived");
             let step = numbers[0].wrapping_sub(last);
-            assert!(step > (JUMP as u16) / 2 && step < 1 << 15, "{ssrc}: {step}");
+            assert!(
+                step > (SRTP_INDEX_SKIP as u16) / 2 && step < 1 << 15,
+                "{ssrc}: {step}"
+            );
         }
-        let failed = call.world.happened(|e| matches!(e, Event::Failed { .. }));
+        let failed = call
+            .world
+            .count_events(|e| matches!(e, Event::Failed { .. }));
         assert_eq!(failed, 0);
     }
     assert_eq!(call.hellos(), hellos, "no handshake");
 
-    // The clients come for another signal connection: what flows stays, data goes on.
+    // The clients resume signalling. Media keeps flowing, and the data channels are restored.
     call.world.clients[call.bob].rtp.clear();
-    let sources = call.world.sent_under.len();
+    let sources = call.world.ssrc_senders.len();
     call.move_all(2, true);
     call.world.run(Duration::from_millis(200));
     call.play(300..400);
     call.assert_media();
-    call.assert_talk(call.alice, 2, 1);
-    call.assert_talk(call.bob, 2, 1);
+    call.assert_data_exchange(call.alice, 2, 1);
+    call.assert_data_exchange(call.bob, 2, 1);
     assert_eq!(call.hellos(), hellos, "no handshake");
-    assert_eq!(call.world.sent_under.len(), sources, "no other sources");
+    assert_eq!(call.world.ssrc_senders.len(), sources, "no new SSRCs");
     assert_eq!(
-        call.world.happened(|e| matches!(e, Event::Failed { .. })),
+        call.world
+            .count_events(|e| matches!(e, Event::Failed { .. })),
         0
     );
     assert_eq!(
         call.world
-            .happened(|e| matches!(e, Event::TrackEnded { .. })),
+            .count_events(|e| matches!(e, Event::TrackEnded { .. })),
         0
     );
 }
 
 #[test]
-fn a_v1_call_is_restored_on_a_floating_ip() {
-    a_call_is_restored(Kinds::V1);
+fn v1_call_survives_floating_ip_takeover() {
+    a_call_is_restored(Protocol::V1);
 }
 
 #[test]
-fn a_v0_call_is_restored_on_a_floating_ip() {
-    a_call_is_restored(Kinds::V0);
+fn v0_call_survives_floating_ip_takeover() {
+    a_call_is_restored(Protocol::V0);
 }
 
 #[test]
-fn streams_pause_below_the_restore_index_while_checkpoints_are_lost() {
-    let mut call = Call::within(Kinds::V1, World::moving(1));
+fn streams_pause_at_their_srtp_index_limit_while_checkpoints_are_lost() {
+    let mut call = Call::within(Protocol::V1, World::with_floating_ips(1));
     call.play(0..60);
     // The standby receives this checkpoint and no later one.
     let stored = call.world.standby_snapshot(call.bob).expect("a checkpoint");
-    let end = JUMP as u16 + 1_000;
+    let end = SRTP_INDEX_SKIP as u16 + 1_000;
     call.play(60..end);
-    let before = call.heard();
+    let before = call.received();
     assert_eq!(stored.path.streams.len(), 2, "audio and video");
     for stream in &stored.path.streams {
         let last = before[&stream.ssrc].last().expect("packets arrived");
         let sent = u64::from(last.wrapping_sub(stream.index as u16));
-        assert!((JUMP - 100..=JUMP).contains(&sent), "{sent} packets");
+        assert!(
+            (SRTP_INDEX_SKIP - 100..=SRTP_INDEX_SKIP).contains(&sent),
+            "{sent} packets"
+        );
     }
 
     let bob = PeerId(call.bob as u64);
@@ -171,7 +184,7 @@ fn streams_pause_below_the_restore_index_while_checkpoints_are_lost() {
     call.world.clients[call.bob].rtp.clear();
     call.world.command(0, grant.expect("a checkpoint"));
     call.play(end..end + 200);
-    let after = call.heard();
+    let after = call.received();
     for (ssrc, before) in before {
         let gap = after[&ssrc][0].wrapping_sub(before[before.len() - 1]);
         assert!(gap < 100, "a paused stream used {gap} sequence numbers");

@@ -1,5 +1,5 @@
-//! A client's connections move from one engine to another by an ICE restart, with and without the
-//! keys of the former home, planned and not.
+//! Tests of planned and unplanned takeover by ICE restart, with and without the previous home's
+//! keys.
 
 use std::collections::BTreeSet;
 use std::str::FromStr as _;
@@ -15,18 +15,18 @@ use crate::takeover::snapshot::{decode, encode};
 const V0_VIDEO_CID: &str = "b86d86f1-3479-4e06-b430-7fce90dad66f";
 const V0_AUDIO_CID: &str = "9087e8d2-2268-4e86-8fba-7cab58891f06";
 const V0_AUDIO_SSRC: u32 = 3_177_281_995;
-/// Streams of the clients' data channels.
+/// SCTP stream ids of the clients' data channels.
 pub(super) const RELIABLE: u16 = 3;
 const LOSSY: u16 = 1;
 
-/// What tells the two kinds of LiveKit clients apart here.
+/// The LiveKit signalling version: two peer connections (v0) or one (v1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kinds {
+pub(super) enum Protocol {
     V0,
     V1,
 }
 
-impl Kinds {
+impl Protocol {
     pub(super) const fn publisher(self) -> PeerRole {
         match self {
             Self::V0 => PeerRole::Publisher,
@@ -41,7 +41,7 @@ impl Kinds {
         }
     }
 
-    /// The publisher's description.
+    /// Returns the publisher's captured SDP offer for this protocol version.
     const fn offer(self) -> &'static str {
         match self {
             Self::V0 => captures::JS_V0_DATA,
@@ -49,8 +49,8 @@ impl Kinds {
         }
     }
 
-    /// Sections and source of sound and pictures.
-    const fn names(self) -> (&'static [u8], u32, &'static [u8]) {
+    /// Returns the audio MID, the audio SSRC and the video MID.
+    const fn mids_and_audio_ssrc(self) -> (&'static [u8], u32, &'static [u8]) {
         match self {
             Self::V0 => (b"1", V0_AUDIO_SSRC, b"0"),
             Self::V1 => (b"8", JS_AUDIO_SSRC, b"7"),
@@ -58,17 +58,17 @@ impl Kinds {
     }
 }
 
-/// Rewrites a packet for the other kind of client; a client that has been told that its streams are
-/// known no longer names them.
-fn adapt(kinds: Kinds, packet: &[u8], is_named: bool) -> Vec<u8> {
-    let (audio_mid, audio_ssrc, video_mid) = kinds.names();
+/// Rewrites a packet for the given protocol version. MID and RID are optional, because clients omit
+/// them once their SSRCs are acknowledged.
+fn adapt(protocol: Protocol, packet: &[u8], sends_mid_and_rid: bool) -> Vec<u8> {
+    let (audio_mid, audio_ssrc, video_mid) = protocol.mids_and_audio_ssrc();
     let seen = seen(packet);
     let marker = packet[1] & 0x80 != 0;
-    let is_sound = seen.ssrc == JS_AUDIO_SSRC;
-    let ssrc = if is_sound { audio_ssrc } else { seen.ssrc };
+    let is_audio = seen.ssrc == JS_AUDIO_SSRC;
+    let ssrc = if is_audio { audio_ssrc } else { seen.ssrc };
     let rid: &[u8] = [b"q", b"h", b"f"][seen.ssrc as usize % 4 % 3];
     let level: &[u8] = &[0x80 | 20];
-    let extensions: Vec<(u8, &[u8])> = match (is_named, is_sound) {
+    let extensions: Vec<(u8, &[u8])> = match (sends_mid_and_rid, is_audio) {
         (true, true) => vec![(MID, audio_mid), (AUDIO_LEVEL, level)],
         (true, false) => vec![(MID, video_mid), (RID, rid)],
         (false, true) => vec![(AUDIO_LEVEL, level)],
@@ -87,27 +87,27 @@ fn adapt(kinds: Kinds, packet: &[u8], is_named: bool) -> Vec<u8> {
 
 pub(super) struct Call {
     pub(super) world: World,
-    pub(super) kinds: Kinds,
+    pub(super) protocol: Protocol,
     pub(super) alice: usize,
     pub(super) bob: usize,
     description: Description,
     mids: world::Mids,
-    is_named: bool,
+    sends_mid_and_rid: bool,
 }
 
 impl Call {
-    /// Alice publishes sound and simulcast pictures to Bob; both have data channels. All on the
-    /// first engine.
-    pub(super) fn new(kinds: Kinds) -> Self {
-        Self::within(kinds, World::new(3))
+    /// Starts a call on engine 0. Alice publishes audio and simulcast video to Bob, and both open
+    /// data channels.
+    pub(super) fn new(protocol: Protocol) -> Self {
+        Self::within(protocol, World::new(3))
     }
 
-    /// The same between engines of `world`.
-    pub(super) fn within(kinds: Kinds, mut world: World) -> Self {
-        let alice = world.client(0, kinds.publisher());
-        let (audio_cid, video_cid) = match kinds {
-            Kinds::V0 => (V0_AUDIO_CID, V0_VIDEO_CID),
-            Kinds::V1 => (JS_AUDIO_CID, JS_VIDEO_CID),
+    /// Starts the call of [`Self::new`] in the given `world`.
+    pub(super) fn within(protocol: Protocol, mut world: World) -> Self {
+        let alice = world.client(0, protocol.publisher());
+        let (audio_cid, video_cid) = match protocol {
+            Protocol::V0 => (V0_AUDIO_CID, V0_VIDEO_CID),
+            Protocol::V1 => (JS_AUDIO_CID, JS_VIDEO_CID),
         };
         for (sid, kind, cid) in [
             ("TR_AM", Kind::Audio, audio_cid),
@@ -120,23 +120,23 @@ impl Call {
             };
             world.command(0, command);
         }
-        world.offer(alice, kinds.offer());
-        let bob = world.client(0, kinds.subscriber());
+        world.offer(alice, protocol.offer());
+        let bob = world.client(0, protocol.subscriber());
         world.subscribe(bob, "TR_AM");
         world.subscribe(bob, "TR_VC");
-        let (description, mids) = match kinds {
-            Kinds::V0 => world.answer(bob),
-            Kinds::V1 => world.offer(bob, captures::PY_V1_JOIN),
+        let (description, mids) = match protocol {
+            Protocol::V0 => world.answer(bob),
+            Protocol::V1 => world.offer(bob, captures::PY_V1_JOIN),
         };
-        world.run(MOMENT);
+        world.run(CONNECT_TIME);
         let mut call = Self {
             world,
-            kinds,
+            protocol,
             alice,
             bob,
             description,
             mids,
-            is_named: true,
+            sends_mid_and_rid: true,
         };
         for client in [alice, bob] {
             call.open_channels(client);
@@ -147,27 +147,28 @@ impl Call {
     fn open_channels(&mut self, client: usize) {
         let at = self.world.now;
         self.world.clients[client].data(at, |_| ());
-        self.world.run(MOMENT);
-        // To a v0 subscriber the server opens them.
-        if client == self.alice || self.kinds == Kinds::V1 {
+        self.world.run(CONNECT_TIME);
+        // The server opens a v0 subscriber's channels.
+        if client == self.alice || self.protocol == Protocol::V1 {
             let at = self.world.now;
             self.world.clients[client].data(at, |sctp| {
                 sctp.open(at, LOSSY, Channel::Lossy);
                 sctp.open(at, RELIABLE, Channel::Reliable);
             });
         }
-        self.world.run(MOMENT);
+        self.world.run(CONNECT_TIME);
         assert_eq!(self.channels_opened(client), 2);
     }
 
     fn channels_opened(&self, client: usize) -> usize {
         let open = |event: &Event| matches!(event, Event::ChannelOpen { peer, channel: Channel::Lossy | Channel::Reliable, .. } if peer.0 == client as u64);
-        self.world.happened(open)
+        self.world.count_events(open)
     }
 
-    /// Streams of a client's channels: those that the server opens have numbers of its own.
+    /// Returns a client's channels and stream ids. Channels opened by the server have different
+    /// ids.
     fn channels(&self, client: usize) -> Vec<(Channel, u16)> {
-        if client == self.bob && self.kinds == Kinds::V0 {
+        if client == self.bob && self.protocol == Protocol::V0 {
             vec![(Channel::Reliable, 1), (Channel::Lossy, 3)]
         } else {
             vec![(Channel::Reliable, RELIABLE), (Channel::Lossy, LOSSY)]
@@ -179,7 +180,7 @@ impl Call {
             let mut packets = vec![audio(number)];
             packets.extend((0..3).map(|layer| video(layer, number)));
             for packet in packets {
-                let packet = adapt(self.kinds, &packet, self.is_named);
+                let packet = adapt(self.protocol, &packet, self.sends_mid_and_rid);
                 self.world.send_rtp(self.alice, &packet);
             }
             self.world.run(Duration::from_millis(20));
@@ -188,7 +189,7 @@ impl Call {
 
     fn restore(&self, client: usize, with_keys: bool) -> Restore {
         let descriptions = self.world.clients[client].agreed.clone();
-        let is_v0_publisher = client == self.alice && self.kinds == Kinds::V0;
+        let is_v0_publisher = client == self.alice && self.protocol == Protocol::V0;
         Restore {
             transport: with_keys.then(|| self.world.snapshot(client).expect("a checkpoint")),
             descriptions: descriptions
@@ -210,14 +211,14 @@ impl Call {
         }
     }
 
-    /// Both clients move to another engine.
+    /// Moves both clients to `engine` by takeover, with or without their DTLS and SRTP keys.
     pub(super) fn move_all(&mut self, engine: usize, with_keys: bool) {
         for client in [self.alice, self.bob] {
             let restore = self.restore(client, with_keys);
             let role = if client == self.alice {
-                self.kinds.publisher()
+                self.protocol.publisher()
             } else {
-                self.kinds.subscriber()
+                self.protocol.subscriber()
             };
             self.world.take_over(client, engine, role, restore);
         }
@@ -226,28 +227,28 @@ impl Call {
         self.world.subscribe(self.bob, "TR_VC");
         self.world.run(Duration::from_millis(20));
         // The clients restart ICE.
-        self.world.offer(self.alice, self.kinds.offer());
+        self.world.offer(self.alice, self.protocol.offer());
         self.resume_bob(engine);
-        self.is_named = false;
+        self.sends_mid_and_rid = false;
     }
 
     fn resume_bob(&mut self, engine: usize) {
-        let (description, mids) = match self.kinds {
-            Kinds::V0 => {
+        let (description, mids) = match self.protocol {
+            Protocol::V0 => {
                 let command = Command::RestartIce {
                     peer: peer(self.bob),
                 };
                 self.world.command(engine, command);
                 self.world.answer(self.bob)
             }
-            Kinds::V1 => self.world.offer(self.bob, captures::PY_V1_JOIN),
+            Protocol::V1 => self.world.offer(self.bob, captures::PY_V1_JOIN),
         };
         self.description = description;
         self.mids = mids;
     }
 
-    /// A message each way on a client's reliable channel, several times.
-    pub(super) fn assert_talk(&mut self, client: usize, engine: usize, round: u8) {
+    /// Asserts that 20 messages arrive in each direction on a client's reliable channel.
+    pub(super) fn assert_data_exchange(&mut self, client: usize, engine: usize, round: u8) {
         let stream = self.channels(client)[0].1;
         let at = self.world.now;
         let before = self.world.clients[client].data(at, |sctp| sctp.received.len());
@@ -263,9 +264,10 @@ impl Call {
             };
             self.world.command(engine, down);
         }
-        self.world.run(MOMENT);
+        self.world.run(CONNECT_TIME);
         if self.arrived(client, engine, round).is_empty() {
-            // The server waits until the client sends them again if the checkpoint is behind.
+            // If the checkpoint was stale, the messages arrive only after the client's SCTP
+            // retransmission.
             self.world.run(Duration::from_secs(2));
         }
         assert_eq!(self.arrived(client, engine, round), up);
@@ -275,7 +277,7 @@ impl Call {
         assert_eq!(received, up);
     }
 
-    /// A client's messages of a round that came to an engine.
+    /// Returns the data messages tagged with `round` that `engine` received from `client`.
     fn arrived(&self, client: usize, engine: usize, round: u8) -> Vec<Vec<u8>> {
         let of_round = |(at, event): &(usize, Event)| match event {
             Event::Data { peer, payload, .. }
@@ -299,9 +301,9 @@ impl Call {
     }
 }
 
-/// What of a section must stay.
+/// The properties of a media section that a takeover must preserve.
 #[derive(PartialEq, Eq, Debug)]
-struct Shape {
+struct SectionIdentity {
     mid: String,
     media: sdp::Media,
     payload_types: BTreeSet<u8>,
@@ -309,8 +311,8 @@ struct Shape {
     track: Option<String>,
 }
 
-fn shape(description: &Description) -> Vec<Shape> {
-    let section = |section: &sdp::Section| Shape {
+fn shape(description: &Description) -> Vec<SectionIdentity> {
+    let section = |section: &sdp::Section| SectionIdentity {
         mid: section.mid.clone(),
         media: section.media.clone(),
         payload_types: section.codecs.iter().map(|codec| codec.pt).collect(),
@@ -321,23 +323,23 @@ fn shape(description: &Description) -> Vec<Shape> {
 }
 
 pub(super) fn key_frame_requests(world: &World, client: usize, from: usize) -> BTreeSet<u32> {
-    let mut asked = BTreeSet::new();
+    let mut requests = BTreeSet::new();
     for compound in &world.clients[client].rtcp[from..] {
         for packet in packets(compound) {
             if let Ok(Packet::Pli { media }) = packet {
-                asked.insert(media);
+                requests.insert(media);
             }
         }
     }
-    asked
+    requests
 }
 
-fn a_call_continues(kinds: Kinds, with_keys: bool) {
-    let mut call = Call::new(kinds);
+fn a_call_continues(protocol: Protocol, with_keys: bool) {
+    let mut call = Call::new(protocol);
     call.play(0..100);
     call.assert_media();
-    call.assert_talk(call.alice, 0, 0);
-    call.assert_talk(call.bob, 0, 0);
+    call.assert_data_exchange(call.alice, 0, 0);
+    call.assert_data_exchange(call.bob, 0, 0);
     let (before, mids, hellos) = (shape(&call.description), call.mids.clone(), call.hellos());
     let opened = [call.alice, call.bob].map(|client| call.channels_opened(client));
 
@@ -346,7 +348,7 @@ fn a_call_continues(kinds: Kinds, with_keys: bool) {
     call.move_all(1, with_keys);
     assert_eq!(call.mids, mids);
     assert_eq!(shape(&call.description), before);
-    // Sent meanwhile, it waits for the channel.
+    // A message sent during the takeover is queued until the channel opens.
     let early = Command::SendData {
         peer: peer(call.bob),
         channel: Channel::Reliable,
@@ -354,12 +356,12 @@ fn a_call_continues(kinds: Kinds, with_keys: bool) {
         share: None,
     };
     call.world.command(1, early);
-    call.world.run(MOMENT);
+    call.world.run(CONNECT_TIME);
 
     for client in [call.alice, call.bob] {
         let connected =
             |event: &Event| matches!(event, Event::Connected { peer } if peer.0 == client as u64);
-        assert_eq!(call.world.happened(connected), 2, "{client}");
+        assert_eq!(call.world.count_events(connected), 2, "{client}");
         assert_eq!(call.channels_opened(client), opened[client] + 2);
     }
     if with_keys {
@@ -372,9 +374,9 @@ fn a_call_continues(kinds: Kinds, with_keys: bool) {
             .all(|(now, before)| now > before);
         assert!(begun, "a handshake each");
     }
-    // Nothing has been sent yet, and the best layer is asked for.
-    let asked = key_frame_requests(&call.world, call.alice, rtcp);
-    assert_eq!(asked, BTreeSet::from([0x1002]));
+    // The new home requests a key frame of the highest layer before any media arrives.
+    let requests = key_frame_requests(&call.world, call.alice, rtcp);
+    assert_eq!(requests, BTreeSet::from([0x1002]));
 
     let wanted =
         |e: &Event| matches!(e, Event::QualityWanted { quality, .. } if *quality == Quality::High);
@@ -383,12 +385,12 @@ fn a_call_continues(kinds: Kinds, with_keys: bool) {
         .events
         .iter()
         .filter(|(engine, event)| *engine == 1 && wanted(event));
-    assert_eq!(at_new.count(), 1, "the publisher is told again");
+    assert_eq!(at_new.count(), 1, "the quality is requested again");
     call.play(120..220);
     let layers = call.assert_media();
     assert_eq!(layers.last(), Some(&2), "the best layer is reached");
-    call.assert_talk(call.alice, 1, 1);
-    call.assert_talk(call.bob, 1, 1);
+    call.assert_data_exchange(call.alice, 1, 1);
+    call.assert_data_exchange(call.bob, 1, 1);
     let at = call.world.now;
     let received = call.world.clients[call.bob].data(at, |sctp| sctp.received.clone());
     assert!(
@@ -397,28 +399,29 @@ fn a_call_continues(kinds: Kinds, with_keys: bool) {
             .any(|(_, message)| &message[..] == b"\xffearly")
     );
     assert_eq!(
-        call.world.happened(|e| matches!(e, Event::Failed { .. })),
+        call.world
+            .count_events(|e| matches!(e, Event::Failed { .. })),
         0
     );
     assert_eq!(
         call.world
-            .happened(|e| matches!(e, Event::TrackEnded { .. })),
+            .count_events(|e| matches!(e, Event::TrackEnded { .. })),
         0
     );
     if with_keys {
         let shared = call
             .world
-            .sent_under
+            .ssrc_senders
             .values()
             .filter(|engines| engines.len() > 1);
-        assert_eq!(shared.count(), 0, "no source of one engine is another's");
+        assert_eq!(shared.count(), 0, "engines share no SSRC");
     }
 }
 
 #[test]
-fn channels_that_a_client_tells_late_go_on() {
-    let mut call = Call::new(Kinds::V1);
-    call.assert_talk(call.alice, 0, 0);
+fn data_channels_reported_after_takeover_are_restored() {
+    let mut call = Call::new(Protocol::V1);
+    call.assert_data_exchange(call.alice, 0, 0);
     call.world.dead.push(0);
     let restore = Restore {
         descriptions: None,
@@ -428,51 +431,51 @@ fn channels_that_a_client_tells_late_go_on() {
     call.world
         .take_over(call.alice, 1, PeerRole::Single, restore);
     call.publish(1, &["TR_AM", "TR_VC"]);
-    call.world.offer(call.alice, call.kinds.offer());
-    // Sent before the engine knows the channels, it comes all the same.
+    call.world.offer(call.alice, call.protocol.offer());
+    // A message sent before the engine knows the channels must still arrive.
     let at = call.world.now;
     call.world.clients[call.alice].data(at, |sctp| sctp.send(at, RELIABLE, b"\x07early"));
-    call.world.run(MOMENT);
+    call.world.run(CONNECT_TIME);
     assert!(call.arrived(call.alice, 1, 7).is_empty());
-    let told = Command::RestoreChannels {
+    let command = Command::RestoreChannels {
         peer: peer(call.alice),
         channels: call.channels(call.alice),
         sequence: 0,
     };
-    call.world.command(1, told);
+    call.world.command(1, command);
     call.world.run(Duration::from_secs(3));
     assert_eq!(call.arrived(call.alice, 1, 7), [b"\x07early"]);
-    call.assert_talk(call.alice, 1, 1);
+    call.assert_data_exchange(call.alice, 1, 1);
 }
 
 #[test]
-fn a_v1_call_continues_with_keys() {
-    a_call_continues(Kinds::V1, true);
+fn v1_call_survives_takeover_with_restored_dtls_keys() {
+    a_call_continues(Protocol::V1, true);
 }
 
 #[test]
-fn a_v1_call_continues_with_a_handshake() {
-    a_call_continues(Kinds::V1, false);
+fn v1_call_survives_takeover_with_a_new_handshake() {
+    a_call_continues(Protocol::V1, false);
 }
 
 #[test]
-fn a_v0_call_continues_with_keys() {
-    a_call_continues(Kinds::V0, true);
+fn v0_call_survives_takeover_with_restored_dtls_keys() {
+    a_call_continues(Protocol::V0, true);
 }
 
 #[test]
-fn a_v0_call_continues_with_a_handshake() {
-    a_call_continues(Kinds::V0, false);
+fn v0_call_survives_takeover_with_a_new_handshake() {
+    a_call_continues(Protocol::V0, false);
 }
 
 #[test]
-fn a_call_moves_on_and_on() {
-    for kinds in [Kinds::V0, Kinds::V1] {
-        let mut call = Call::new(kinds);
+fn call_survives_repeated_takeovers() {
+    for protocol in [Protocol::V0, Protocol::V1] {
+        let mut call = Call::new(protocol);
         call.play(0..60);
         let mids = call.mids.clone();
         let mut first = 60;
-        // With keys, with a handshake, and with the keys of that.
+        // Take over with keys, then with a handshake, then with that handshake's keys.
         for (round, (engine, with_keys)) in [(1, true), (2, false), (0, true), (1, true)]
             .into_iter()
             .enumerate()
@@ -484,27 +487,28 @@ fn a_call_moves_on_and_on() {
             }
             let hellos = call.hellos();
             call.move_all(engine, with_keys);
-            call.world.run(MOMENT);
+            call.world.run(CONNECT_TIME);
             assert_eq!(call.hellos() == hellos, with_keys, "{round}");
             assert_eq!(call.mids, mids);
             call.play(first..first + 90);
             first += 90;
             call.assert_media();
-            call.assert_talk(call.bob, engine, round as u8 + 1);
+            call.assert_data_exchange(call.bob, engine, round as u8 + 1);
         }
         assert_eq!(
-            call.world.happened(|e| matches!(e, Event::Failed { .. })),
+            call.world
+                .count_events(|e| matches!(e, Event::Failed { .. })),
             0
         );
     }
 }
 
 #[test]
-fn an_old_home_that_lives_on_shares_no_source_with_the_new_one() {
-    let mut call = Call::new(Kinds::V0);
+fn previous_and_new_home_never_send_on_the_same_ssrc() {
+    let mut call = Call::new(Protocol::V0);
     call.play(0..60);
     link(&mut call.world);
-    // Bob moves alone; his old home sends to him as before, for it has noticed nothing.
+    // Only Bob moves. His previous home is unaware of the takeover and keeps sending.
     let restore = call.restore(call.bob, true);
     call.world
         .take_over(call.bob, 1, PeerRole::Subscriber, restore);
@@ -512,7 +516,7 @@ fn an_old_home_that_lives_on_shares_no_source_with_the_new_one() {
     call.world.subscribe(call.bob, "TR_AM");
     call.world.subscribe(call.bob, "TR_VC");
     call.resume_bob(1);
-    call.world.run(MOMENT);
+    call.world.run(CONNECT_TIME);
     let before = call.world.clients[call.bob].rtp.len();
     call.play(60..160);
     call.assert_media();
@@ -520,7 +524,7 @@ fn an_old_home_that_lives_on_shares_no_source_with_the_new_one() {
     assert!(both > 300, "{both}: two homes send");
     let bob = call.world.clients[call.bob].address;
     let mut homes = BTreeSet::new();
-    for ((to, is_rtcp, ssrc), engines) in &call.world.sent_under {
+    for ((to, is_rtcp, ssrc), engines) in &call.world.ssrc_senders {
         if *to == bob {
             assert_eq!(engines.len(), 1, "{ssrc} rtcp={is_rtcp}");
             homes.extend(engines);
@@ -530,8 +534,8 @@ fn an_old_home_that_lives_on_shares_no_source_with_the_new_one() {
 }
 
 #[test]
-fn a_subscriber_that_comes_back_late_is_not_left_without_a_key_frame() {
-    let mut call = Call::new(Kinds::V0);
+fn subscriber_that_resumes_late_triggers_a_key_frame_request() {
+    let mut call = Call::new(Protocol::V0);
     call.play(0..60);
     call.world.dead.push(0);
     let restore = call.restore(call.alice, true);
@@ -541,10 +545,10 @@ fn a_subscriber_that_comes_back_late_is_not_left_without_a_key_frame() {
     let carol = call.world.client(1, PeerRole::Single);
     call.world.subscribe(carol, "TR_VC");
     call.world.offer(carol, captures::PY_V1_JOIN);
-    call.world.offer(call.alice, call.kinds.offer());
-    call.is_named = false;
-    call.world.run(MOMENT);
-    // Carol's request is answered here, and the next is not due for a second.
+    call.world.offer(call.alice, call.protocol.offer());
+    call.sends_mid_and_rid = false;
+    call.world.run(CONNECT_TIME);
+    // This key frame satisfies Carol's request. Further requests are throttled for a second.
     call.play(60..62);
     let restore = call.restore(call.bob, true);
     call.world
@@ -554,27 +558,27 @@ fn a_subscriber_that_comes_back_late_is_not_left_without_a_key_frame() {
     call.resume_bob(1);
     let rtcp = call.world.clients[call.alice].rtcp.len();
     call.play(62..80);
-    let asked = key_frame_requests(&call.world, call.alice, rtcp);
-    assert!(asked.contains(&0x1002), "{asked:?}");
+    let requests = key_frame_requests(&call.world, call.alice, rtcp);
+    assert!(requests.contains(&0x1002), "{requests:?}");
 }
 
 #[test]
-fn sections_of_tracks_that_nobody_wants_any_more_are_given_up() {
-    for kinds in [Kinds::V0, Kinds::V1] {
-        let mut call = Call::new(kinds);
+fn restored_sections_without_a_subscription_are_released() {
+    for protocol in [Protocol::V0, Protocol::V1] {
+        let mut call = Call::new(protocol);
         call.play(0..30);
         call.world.dead.push(0);
         let restore = call.restore(call.bob, true);
         let sections = call.description.sections.len();
         call.world
-            .take_over(call.bob, 1, kinds.subscriber(), restore);
+            .take_over(call.bob, 1, protocol.subscriber(), restore);
         call.world.subscribe(call.bob, "TR_AM");
         call.resume_bob(1);
         assert_eq!(call.description.sections.len(), sections);
         call.world.run(Duration::from_millis(1_100));
-        let (description, mids) = match kinds {
-            Kinds::V0 => call.world.answer(call.bob),
-            Kinds::V1 => call.world.offer(call.bob, captures::PY_V1_JOIN),
+        let (description, mids) = match protocol {
+            Protocol::V0 => call.world.answer(call.bob),
+            Protocol::V1 => call.world.offer(call.bob, captures::PY_V1_JOIN),
         };
         let kept: Vec<_> = mids.values().map(TrackSid::as_str).collect();
         assert_eq!(kept, ["TR_AM"]);
@@ -585,8 +589,8 @@ fn sections_of_tracks_that_nobody_wants_any_more_are_given_up() {
         assert_eq!(mids.keys().next(), Some(&of("TR_AM")));
         let section = description.sections.iter().find(|s| s.mid == of("TR_VC"));
         assert_eq!(section.expect("kept").direction, Direction::Inactive);
-        // After a rest it serves the next track of its kind.
-        if kinds == Kinds::V0 {
+        // After a delay, the section is reused for the next video track.
+        if protocol == Protocol::V0 {
             call.world.run(Duration::from_secs(3));
         }
         call.world.subscribe(call.bob, "TR_new");
@@ -597,9 +601,9 @@ fn sections_of_tracks_that_nobody_wants_any_more_are_given_up() {
             epoch: Epoch(1),
         };
         call.world.command(1, from);
-        let (description, mids) = match kinds {
-            Kinds::V0 => call.world.answer(call.bob),
-            Kinds::V1 => {
+        let (description, mids) = match protocol {
+            Protocol::V0 => call.world.answer(call.bob),
+            Protocol::V1 => {
                 call.world.run(Duration::from_millis(20));
                 call.world.offer(call.bob, captures::PY_V1_JOIN)
             }
@@ -610,8 +614,8 @@ fn sections_of_tracks_that_nobody_wants_any_more_are_given_up() {
 }
 
 #[test]
-fn nothing_is_offered_to_a_subscriber_before_it_is_back() {
-    let mut call = Call::new(Kinds::V0);
+fn restored_subscriber_gets_no_offer_before_it_resumes() {
+    let mut call = Call::new(Protocol::V0);
     let restore = call.restore(call.bob, true);
     call.world
         .take_over(call.bob, 1, PeerRole::Subscriber, restore);
@@ -631,21 +635,23 @@ fn nothing_is_offered_to_a_subscriber_before_it_is_back() {
 }
 
 #[test]
-fn checkpoints_come_with_news_and_as_long_as_packets_do() {
-    let mut call = Call::new(Kinds::V1);
+fn checkpoints_are_emitted_on_new_streams_during_traffic_and_on_export() {
+    let mut call = Call::new(Protocol::V1);
     let count = |world: &World, client: usize| {
-        world.happened(|e| matches!(e, Event::Checkpoint { peer, .. } if peer.0 == client as u64))
+        world.count_events(
+            |e| matches!(e, Event::Checkpoint { peer, .. } if peer.0 == client as u64),
+        )
     };
     call.world.run(Duration::from_secs(2));
     let (alice, bob) = (call.alice, call.bob);
     assert!(count(&call.world, alice) >= 1, "since it is connected");
     let rest = count(&call.world, alice);
     call.world.run(Duration::from_secs(10));
-    assert_eq!(count(&call.world, alice), rest, "nothing moves");
+    assert_eq!(count(&call.world, alice), rest, "no checkpoint while idle");
     call.play(0..4);
     let heard = count(&call.world, alice);
     assert!(heard > rest, "streams are new");
-    let snapshot = call.world.snapshot(alice).expect("there");
+    let snapshot = call.world.snapshot(alice).expect("a checkpoint");
     let ssrcs: BTreeSet<u32> = snapshot.received().iter().map(|(ssrc, _)| *ssrc).collect();
     let expected = BTreeSet::from([JS_AUDIO_SSRC, 0x1000, 0x1001, 0x1002]);
     assert_eq!(ssrcs, expected);
@@ -654,18 +660,18 @@ fn checkpoints_come_with_news_and_as_long_as_packets_do() {
     assert!((4..=8).contains(&moved), "{moved} in five seconds");
     assert!(count(&call.world, bob) > 0);
 
-    // On order it comes at once, and leaving is silent.
+    // `Export` emits a checkpoint immediately, and `ClosePeer` does not notify the client.
     call.play(254..256);
     let before = count(&call.world, alice);
     call.world.command(0, Command::Export { peer: peer(alice) });
     assert_eq!(count(&call.world, alice), before + 1);
-    let snapshot = call.world.snapshot(alice).expect("there");
+    let snapshot = call.world.snapshot(alice).expect("a checkpoint");
     assert!(snapshot.received().contains(&(0x1000, 2255)));
     let at = call.world.now;
     call.world
         .command(0, Command::ClosePeer { peer: peer(alice) });
     assert!(!call.world.clients[alice].is_closed());
-    call.world.run(MOMENT);
+    call.world.run(CONNECT_TIME);
     assert!(!call.world.clients[alice].is_closed());
     let restarts = call.world.clients[alice].data(at, |sctp| (sctp.connected, sctp.restarts));
     assert_eq!(restarts, (true, 0));
@@ -678,11 +684,11 @@ fn checkpoints_come_with_news_and_as_long_as_packets_do() {
 }
 
 #[test]
-fn ticks_and_checkpoints_need_no_timer_while_media_flows() {
-    let mut call = Call::new(Kinds::V1);
+fn periodic_work_needs_no_extra_wakeups_while_media_flows() {
+    let mut call = Call::new(Protocol::V1);
     call.play(0..100);
     let counts = |world: &World| {
-        let checkpoints = world.happened(|event| matches!(event, Event::Checkpoint { .. }));
+        let checkpoints = world.count_events(|event| matches!(event, Event::Checkpoint { .. }));
         (world.timeouts, checkpoints)
     };
     let before = counts(&call.world);
@@ -696,27 +702,27 @@ fn ticks_and_checkpoints_need_no_timer_while_media_flows() {
 }
 
 #[test]
-fn a_rollover_is_told_at_once() {
-    let mut call = Call::new(Kinds::V1);
-    let (mid, ssrc, _) = call.kinds.names();
+fn rtp_sequence_number_rollover_triggers_a_checkpoint() {
+    let mut call = Call::new(Protocol::V1);
+    let (mid, ssrc, _) = call.protocol.mids_and_audio_ssrc();
     let extensions: [(u8, &[u8]); 1] = [(MID, mid)];
     for sequence in [65_534, 65_535, 0, 1_u16] {
         let packet = rtp(111, false, sequence, 7, ssrc, &extensions, &[0x78, 1]);
         call.world.send_rtp(call.alice, &packet);
         call.world.run(Duration::from_millis(60));
     }
-    let snapshot = call.world.snapshot(call.alice).expect("there");
+    let snapshot = call.world.snapshot(call.alice).expect("a checkpoint");
     let (_, index) = snapshot.received()[0];
     assert!(index >= 65_536, "{index}");
 }
 
 #[test]
-fn unusable_restores_are_refused_or_done_without() {
-    let mut call = Call::new(Kinds::V0);
+fn invalid_restore_state_is_refused_or_ignored() {
+    let mut call = Call::new(Protocol::V0);
     call.play(0..10);
     let (offer, answer) = call.world.clients[call.bob].agreed.clone().expect("agreed");
     let good = call.restore(call.bob, true);
-    let failed = |world: &World| world.happened(|e| matches!(e, Event::Failed { .. }));
+    let failed = |world: &World| world.count_events(|e| matches!(e, Event::Failed { .. }));
     for descriptions in [
         ("".to_owned(), "".to_owned()),
         (offer.clone(), "v=1\r\n".to_owned()),
@@ -734,7 +740,7 @@ fn unusable_restores_are_refused_or_done_without() {
             descriptions: Some((descriptions.0.into(), descriptions.1.into())),
             ..good.clone()
         };
-        // A v0 subscriber cannot go on without its sections,
+        // A v0 subscriber cannot be restored without its media sections.
         call.world
             .take_over(call.bob, 1, PeerRole::Subscriber, restore.clone());
         assert_eq!(failed(&call.world), before + 1);
@@ -744,7 +750,7 @@ fn unusable_restores_are_refused_or_done_without() {
                 peer: peer(call.bob),
             },
         );
-        // a v1 client brings them again.
+        // A v1 client repeats its media sections in its next offer.
         call.world.take_over(call.bob, 1, PeerRole::Single, restore);
         assert_eq!(failed(&call.world), before + 1);
         let (_, mids) = call.world.offer(call.bob, captures::PY_V1_JOIN);
@@ -756,8 +762,9 @@ fn unusable_restores_are_refused_or_done_without() {
             },
         );
     }
-    // The snapshot of another session: its client has another certificate.
-    let bytes = encode(&call.world.snapshot(call.bob).expect("there"));
+    // Simulate the snapshot of a different session by changing the client's certificate
+    // fingerprint.
+    let bytes = encode(&call.world.snapshot(call.bob).expect("a checkpoint"));
     let mut other = bytes.clone();
     let fingerprint = answer.split("sha-256 ").nth(1);
     let fingerprint = fingerprint.and_then(|rest| rest.split("\r\n").next());
@@ -783,24 +790,24 @@ fn unusable_restores_are_refused_or_done_without() {
         sdp: Box::new(sdp.into()),
     };
     call.world.command(1, offer);
-    assert_eq!(call.world.happened(refused), 1);
+    assert_eq!(call.world.count_events(refused), 1);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
-    fn damaged_restores_do_no_harm(
+    fn corrupted_restore_state_does_not_panic(
         which in 0..4_usize,
         cuts in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0..4_u8), 1..6),
         streams in proptest::collection::vec(any::<u16>(), 0..4),
     ) {
         thread_local! {
             static SAMPLES: (Vec<u8>, [(String, String); 2]) = {
-                let bytes = Call::new(Kinds::V1);
+                let bytes = Call::new(Protocol::V1);
                 let v1 = bytes.world.clients[bytes.bob].agreed.clone().expect("agreed");
-                let v0 = Call::new(Kinds::V0);
+                let v0 = Call::new(Protocol::V0);
                 let v0 = v0.world.clients[v0.bob].agreed.clone().expect("agreed");
-                let snapshot = bytes.world.snapshot(bytes.bob).expect("there");
+                let snapshot = bytes.world.snapshot(bytes.bob).expect("a checkpoint");
                 (encode(&snapshot), [v0, v1])
             };
         }
@@ -818,7 +825,7 @@ proptest! {
                     0 => bytes[at] = value,
                     1 => drop(bytes.remove(at)),
                     2 => bytes.insert(at, value),
-                    // Lines twice, or gone.
+                    // Duplicate or delete a range of bytes.
                     _ => {
                         let end = (at + usize::from(value)).min(bytes.len());
                         let part = bytes[at..end].to_vec();

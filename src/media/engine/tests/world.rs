@@ -1,8 +1,7 @@
-//! Engines and clients joined by a network in memory, on a clock of their own.
+//! Test harness: engines and clients on an in-memory network with a simulated clock.
 //!
-//! A client is a real one below its SDP: checks signed with rtc-stun, handshakes of rtc-dtls, SRTP
-//! keys from the exporter, data channels of rtc-sctp. Its descriptions are those captured from
-//! LiveKit's SDKs, with its own fingerprint put in.
+//! Clients run real protocols through rtc-stun, rtc-dtls and rtc-sctp, and export their SRTP keys
+//! from DTLS. Their SDP is captured from LiveKit's SDKs, with the fingerprint replaced.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -24,28 +23,28 @@ use crate::peer::dtls::{self, Certificate, Fingerprint};
 use crate::peer::ice::{self, Credentials};
 use crate::peer::sctp;
 use crate::peer::sdp::{self, Description};
-use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_ends};
+use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_contexts};
 use crate::takeover::snapshot::{
     ConnectionSnapshot, ParsedSnapshot, TransportSnapshot, decode, encode,
 };
 
-/// In the order of Chromium.
+/// SRTP profiles, in Chromium's order.
 const PROFILES: [SrtpProtectionProfile; 2] = [
     SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80,
     SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm,
 ];
-/// One way through the network.
+/// One-way network delay.
 const DELAY: Duration = Duration::from_millis(5);
-/// How often a client checks its path.
+/// Interval between a client's ICE connectivity checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The DTLS test client's name for its server.
+/// The server address that the DTLS test client uses.
 const DTLS_PEER: SocketAddr = SocketAddr::new(
     std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)),
     9,
 );
 
-/// Number that an engine knows an address by that has moved to it.
-pub(super) const LOCAL_OF_MOVED: Local = 2;
+/// The local address index of a floating IP that an engine has taken over.
+pub(super) const FLOATING_IP_LOCAL: Local = 2;
 
 pub(super) fn engine_address(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1 + index as u8], 7882))
@@ -56,20 +55,21 @@ pub(super) struct World {
     pub(super) engines: Vec<Engine>,
     pub(super) clients: Vec<Client>,
     wire: VecDeque<(Instant, SocketAddr, SocketAddr, Vec<u8>)>,
-    /// All events so far, with their engine.
+    /// All events emitted so far, each with the index of its engine.
     pub(super) events: Vec<(usize, Event)>,
-    /// When each of them happened.
-    happened_at: Vec<Instant>,
-    /// How often an engine's deadline has come.
+    /// The time of each entry in `events`.
+    event_times: Vec<Instant>,
+    /// Number of `handle_timeout` calls on all engines.
     pub(super) timeouts: usize,
-    /// Datagrams between engines that are still lost on purpose.
+    /// Number of upcoming relay datagrams to drop.
     pub(super) relay_losses: usize,
-    /// Engines that send and hear nothing any more.
+    /// Crashed engines, which neither send nor receive.
     pub(super) dead: Vec<usize>,
-    /// Engines whose address is another's by now.
+    /// Maps an engine to the engine that has taken over its floating IP.
     pub(super) moved: BTreeMap<usize, usize>,
-    /// Which engines protected packets for which client under which SSRC (RTCP marked).
-    pub(super) sent_under: BTreeMap<(SocketAddr, bool, u32), BTreeSet<usize>>,
+    /// For each stream (client address, is RTCP, SSRC), the indices of the engines that sent
+    /// packets on it.
+    pub(super) ssrc_senders: BTreeMap<(SocketAddr, bool, u32), BTreeSet<usize>>,
 }
 
 impl World {
@@ -77,12 +77,12 @@ impl World {
         Self::with(engines, |_| ())
     }
 
-    /// Engines whose addresses may move.
-    pub(super) fn moving(engines: usize) -> Self {
-        Self::with(engines, |config| config.moves = true)
+    /// Creates engines with floating IPs.
+    pub(super) fn with_floating_ips(engines: usize) -> Self {
+        Self::with(engines, |config| config.has_floating_ip = true)
     }
 
-    /// Engines with other settings.
+    /// Creates engines whose configuration is adjusted by `change`.
     pub(super) fn with(engines: usize, change: impl Fn(&mut EngineConfig)) -> Self {
         let now = crate::test_epoch();
         thread_local! {
@@ -109,16 +109,16 @@ impl World {
             clients: Vec::new(),
             wire: VecDeque::new(),
             events: Vec::new(),
-            happened_at: Vec::new(),
+            event_times: Vec::new(),
             timeouts: 0,
             relay_losses: 0,
             dead: Vec::new(),
             moved: BTreeMap::new(),
-            sent_under: BTreeMap::new(),
+            ssrc_senders: BTreeMap::new(),
         }
     }
 
-    /// A client on an engine; its peer's id is its index.
+    /// Adds a client to an engine. Returns the client's index, which is also its peer id.
     pub(super) fn client(&mut self, engine: usize, role: PeerRole) -> usize {
         self.client_with(engine, role, false)
     }
@@ -150,7 +150,7 @@ impl World {
         self.flush();
     }
 
-    /// Lets a client offer a captured description; gives what it is answered.
+    /// Sends a captured offer from a client and returns the answer.
     pub(super) fn offer(&mut self, client: usize, template: &str) -> (Description, Mids) {
         let engine = self.clients[client].engine;
         let peer = PeerId(client as u64);
@@ -173,12 +173,13 @@ impl World {
             });
         let (sdp, mids) = answer.expect("an answer");
         let description = sdp::parse(&sdp).expect("our own text");
-        self.clients[client].take_remote(self.now, &description);
+        self.clients[client].apply_remote(self.now, &description);
         self.clients[client].agreed = Some((offer, sdp));
         (description, mids)
     }
 
-    /// A client's connection moves to another engine: it stays where it is until it is told more.
+    /// Recreates a client's connection on another engine. The client sends no ICE checks until the
+    /// next SDP exchange.
     pub(super) fn take_over(
         &mut self,
         client: usize,
@@ -213,9 +214,10 @@ impl World {
         })
     }
 
-    /// A client's connection as a standby assembles it from the newest checkpoints.
+    /// Returns the connection snapshot that a standby would assemble from the client's newest
+    /// checkpoints.
     pub(super) fn standby_snapshot(&self, client: usize) -> Option<ParsedSnapshot> {
-        let events = self.events.iter().zip(&self.happened_at).rev();
+        let events = self.events.iter().zip(&self.event_times).rev();
         let mut of_client = events.filter_map(|((_, event), at)| match event {
             Event::Checkpoint { peer, snapshot, .. } if *peer == PeerId(client as u64) => {
                 Some((at, snapshot))
@@ -225,12 +227,12 @@ impl World {
         let (at, newest) = of_client.clone().next()?;
         let mut snapshot: ConnectionSnapshot = decode(&encode(newest)).expect("decodes");
         let age = self.now.saturating_duration_since(*at);
-        snapshot.path = Some(snapshot.path?.with_local(LOCAL_OF_MOVED).aged(age));
+        snapshot.path = Some(snapshot.path?.with_local(FLOATING_IP_LOCAL).aged(age));
         snapshot.descriptions = of_client.find_map(|(_, earlier)| earlier.descriptions.clone());
         snapshot.parse()
     }
 
-    /// Answers the newest offer to a v0 subscriber, once it is there.
+    /// Waits for the newest offer to a v0 subscriber and answers it.
     pub(super) fn answer(&mut self, client: usize) -> (Description, Mids) {
         let engine = self.clients[client].engine;
         let peer = PeerId(client as u64);
@@ -246,7 +248,7 @@ impl World {
         });
         let (id, sdp, mids) = newest.expect("an offer");
         let description = sdp::parse(&sdp).expect("our own text");
-        self.clients[client].take_remote(self.now, &description);
+        self.clients[client].apply_remote(self.now, &description);
         let answer = self.clients[client].answer_to(&sdp);
         self.clients[client].agreed = Some((sdp, answer.clone()));
         self.command(
@@ -270,13 +272,13 @@ impl World {
         self.command(self.clients[client].engine, command);
     }
 
-    /// Lets a client send a packet of plain RTP.
+    /// Protects an RTP packet and sends it from a client.
     pub(super) fn send_rtp(&mut self, client: usize, packet: &[u8]) {
         self.clients[client].send_rtp(packet);
         self.flush();
     }
 
-    /// Lets time pass and everything happen that falls into it.
+    /// Advances simulated time by `span`, delivering datagrams and running timers.
     pub(super) fn run(&mut self, span: Duration) {
         let end = self.now + span;
         self.flush();
@@ -287,7 +289,7 @@ impl World {
         self.now = end;
     }
 
-    pub(super) fn happened(&self, matches: impl Fn(&Event) -> bool) -> usize {
+    pub(super) fn count_events(&self, matches: impl Fn(&Event) -> bool) -> usize {
         self.events
             .iter()
             .filter(|(_, event)| matches(event))
@@ -309,13 +311,13 @@ impl World {
                 break;
             };
             if let Some(index) = (0..self.engines.len()).find(|i| engine_address(*i) == to) {
-                let taker = self.moved.get(&index).copied().unwrap_or(index);
-                if self.dead.contains(&taker) {
+                let owner = self.moved.get(&index).copied().unwrap_or(index);
+                if self.dead.contains(&owner) {
                     continue;
                 }
-                let local = if taker == index { 0 } else { LOCAL_OF_MOVED };
+                let local = if owner == index { 0 } else { FLOATING_IP_LOCAL };
                 let from = Path::new(from, PathKind::Udp(local));
-                self.engines[taker].handle_datagram(self.now, from, &mut bytes);
+                self.engines[owner].handle_datagram(self.now, from, &mut bytes);
             } else if let Some(client) = self.clients.iter_mut().find(|c| c.address == to) {
                 client.handle(self.now, &bytes);
             }
@@ -359,7 +361,7 @@ impl World {
                 if let Some((is_rtcp, at)) = ssrc_at {
                     let ssrc = u32::from_be_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
                     let key = (datagram.to.remote(), is_rtcp, ssrc);
-                    self.sent_under.entry(key).or_default().insert(index);
+                    self.ssrc_senders.entry(key).or_default().insert(index);
                 }
                 if classify(bytes) == Class::Relay && self.relay_losses > 0 {
                     self.relay_losses -= 1;
@@ -371,7 +373,7 @@ impl World {
             transmits.clear();
             while let Some(event) = engine.poll_event() {
                 self.events.push((index, event));
-                self.happened_at.push(self.now);
+                self.event_times.push(self.now);
             }
         }
         for client in &mut self.clients {
@@ -393,7 +395,7 @@ pub(super) struct Client {
     ufrag: String,
     remote: Option<Credentials>,
     /// Fingerprint in the server's last description.
-    shown: Option<Fingerprint>,
+    server_fingerprint: Option<Fingerprint>,
     /// Last offer and answer.
     pub(super) agreed: Option<(String, String)>,
     /// ClientHellos sent.
@@ -417,7 +419,7 @@ impl Client {
             address: SocketAddr::from(([10, 0, 1, 1 + index as u8], 5000)),
             ufrag: "themUFRAG".to_owned(),
             remote: None,
-            shown: None,
+            server_fingerprint: None,
             agreed: None,
             hellos: 0,
             dtls: dtls::tests::Client::new(now, &PROFILES, 1200),
@@ -431,7 +433,7 @@ impl Client {
         }
     }
 
-    /// A captured description with this client's transport in it.
+    /// Returns captured SDP with this client's fingerprint and ICE username fragment.
     pub(super) fn description(&self, template: &str) -> String {
         let own = |line: &str| {
             if line.starts_with("a=fingerprint:") {
@@ -445,7 +447,7 @@ impl Client {
         template.lines().map(own).collect()
     }
 
-    /// Everything offered is taken.
+    /// Builds an answer that accepts the whole offer.
     fn answer_to(&self, offer: &str) -> String {
         let kept = |line: &&str| {
             let dropped = [
@@ -467,7 +469,7 @@ impl Client {
             .replace("a=setup:actpass", "a=setup:active")
     }
 
-    /// A new user fragment and a new path, as in an ICE restart.
+    /// Switches to a new address and username fragment, as in an ICE restart.
     pub(super) fn move_to(&mut self, now: Instant, address: SocketAddr, ufrag: &str) {
         self.address = address;
         ufrag.clone_into(&mut self.ufrag);
@@ -475,15 +477,15 @@ impl Client {
         self.next_check = Some(now);
     }
 
-    fn take_remote(&mut self, now: Instant, description: &Description) {
+    fn apply_remote(&mut self, now: Instant, description: &Description) {
         let transport = description.bundle_transport();
-        if self.shown.is_some() && self.shown != transport.fingerprint {
-            // As libwebrtc: another certificate means another session, over which the association
-            // goes on.
+        if self.server_fingerprint.is_some() && self.server_fingerprint != transport.fingerprint {
+            // As in libwebrtc, a new certificate starts a new DTLS session but keeps the SCTP
+            // association.
             self.dtls = dtls::tests::Client::new(now, &PROFILES, 1200);
             self.srtp = None;
         }
-        self.shown = transport.fingerprint;
+        self.server_fingerprint = transport.fingerprint;
         self.remote = Some(Credentials {
             ufrag: transport.ufrag.expect("a ufrag"),
             pwd: transport.pwd.expect("a password"),
@@ -491,12 +493,12 @@ impl Client {
         self.next_check = Some(now);
     }
 
-    /// The server ended the DTLS session.
+    /// Returns true if the server closed the DTLS session.
     pub(super) fn is_closed(&self) -> bool {
         self.dtls.closed
     }
 
-    /// Media can flow.
+    /// Returns true once the client has SRTP keys.
     pub(super) fn is_connected(&self) -> bool {
         self.srtp.is_some()
     }
@@ -555,7 +557,7 @@ impl Client {
         }
     }
 
-    /// Works with the data channels, which begin to exist with this.
+    /// Runs `work` on the SCTP client, which is created on first use.
     pub(super) fn data<T>(
         &mut self,
         now: Instant,
@@ -569,7 +571,7 @@ impl Client {
         result
     }
 
-    /// The client's ends: the server's with the directions swapped.
+    /// Derives the client's SRTP contexts by swapping the server's key directions.
     fn keys(&self) -> (SrtpSender, SrtpReceiver) {
         let state = self
             .dtls
@@ -592,7 +594,7 @@ impl Client {
             &salts[..salt_len],
         ]
         .concat();
-        server_ends(profile, &swapped).expect("the right length")
+        server_contexts(profile, &swapped).expect("the right length")
     }
 
     fn send_rtp(&mut self, packet: &[u8]) {
@@ -612,7 +614,7 @@ impl Client {
         buffer
     }
 
-    /// The same for RTCP.
+    /// Encrypts an RTCP packet without sending it.
     pub(super) fn seal_rtcp(&mut self, packet: &[u8]) -> Vec<u8> {
         let mut buffer = packet.to_vec();
         buffer.resize(packet.len() + 32, 0);
@@ -651,7 +653,7 @@ impl Client {
     }
 }
 
-/// A track as the client announced it.
+/// Builds a track record as it appears in a client's publish request.
 pub(super) fn track(sid: &str, kind: Kind, cid: &str) -> Box<Track> {
     let layer = |quality: Quality| Layer {
         quality,
@@ -720,9 +722,9 @@ pub(super) fn rtp(
     packet
 }
 
-/// What of a received RTP packet the tests look at.
+/// The fields of a received RTP packet that tests inspect.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct ParsedRtp {
     pub(super) pt: u8,
     pub(super) sequence: u16,
     pub(super) timestamp: u32,
@@ -730,13 +732,13 @@ pub(super) struct Seen {
     pub(super) payload: Vec<u8>,
 }
 
-pub(super) fn seen(packet: &[u8]) -> Seen {
+pub(super) fn seen(packet: &[u8]) -> ParsedRtp {
     let word = |at: usize| u32::from_be_bytes(packet[at..at + 4].try_into().expect("4 bytes"));
     let mut start = 12 + usize::from(packet[0] & 0x0f) * 4;
     if packet[0] & 0x10 != 0 {
         start += 4 + (word(start) & 0xffff) as usize * 4;
     }
-    Seen {
+    ParsedRtp {
         pt: packet[1] & 0x7f,
         sequence: (word(0) & 0xffff) as u16,
         timestamp: word(4),

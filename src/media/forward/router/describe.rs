@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn rids_map_to_layers_by_announcement_name_or_order() {
+    fn rids_map_to_layers_by_announced_quality_or_rid_name_or_sdp_order() {
         let mut track = Track::new("TR_a".into(), Kind::Video);
         assert_eq!(indices(&track, &section(&[], &[])), [2]);
         assert_eq!(
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn single_layer_reuses_its_announced_entry() {
+    fn track_without_simulcast_gets_no_duplicate_layer_entry() {
         let mut track = Track::new("TR_a".into(), Kind::Audio);
         let mut events = VecDeque::new();
         merge(

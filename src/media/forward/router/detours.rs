@@ -8,9 +8,9 @@ use flotilla_model::id::NodeId;
 use crate::discard::Discard;
 use crate::forward::Wire;
 use crate::forward::router::{Router, RouterConfig};
-use crate::relay::keys::End;
+use crate::relay::keys::LinkEnd;
 use crate::relay::link::Link;
-use crate::relay::transit::{self, Detour, Passage};
+use crate::relay::transit::{self, Detour, TransitKey};
 
 impl Router {
     /// Authenticates a transit packet and forwards its contents to the target node.
@@ -19,13 +19,13 @@ impl Router {
         bytes: &mut [u8],
         wire: &mut W,
     ) -> Result<(), Discard> {
-        let (course, _) = transit::head(bytes)?;
+        let (header, _) = transit::head(bytes)?;
         let known = |node| {
             let link = self.links.get(&node).filter(|link| !link.is_removed);
             link.ok_or(Discard::UnknownLink)
         };
-        let (from, target) = (known(course.from)?.remote, known(course.target)?);
-        if course.from == course.target || target.detour.is_some() {
+        let (from, target) = (known(header.from)?.remote, known(header.target)?);
+        if header.from == header.target || target.detour.is_some() {
             return Err(Discard::UnknownLink);
         }
         let local = self.local_end();
@@ -34,8 +34,8 @@ impl Router {
             shard,
             ..
         } = &self.config;
-        let new = || Passage::new(relay_secret, *shard, from, local, course.target);
-        let transit_key = self.transit_keys.entry(course).or_insert_with(new);
+        let new = || TransitKey::new(relay_secret, *shard, from, local, header.target);
+        let transit_key = self.transit_keys.entry(header).or_insert_with(new);
         if transit_key.boot != from.boot {
             *transit_key = new();
         }
@@ -47,7 +47,7 @@ impl Router {
             room.copy_from_slice(inside);
             inside.len()
         });
-        self.packets_passed_on += 1;
+        self.transit_packets += 1;
         Ok(())
     }
 
@@ -88,16 +88,16 @@ impl Router {
         }
     }
 
-    /// Returns an unused packet counter. It advances every nanosecond, faster than packets can be
-    /// sent.
+    /// Returns an initial relay packet counter that exceeds all earlier counters. The value grows
+    /// by one per nanosecond of uptime, which is faster than packets can be sent.
     pub(super) fn counter_from(&self, now: Instant) -> u64 {
-        let age = now.saturating_duration_since(self.epoch).as_nanos();
+        let age = now.saturating_duration_since(self.started_at).as_nanos();
         let age = u64::try_from(age).unwrap_or(u64::MAX);
         self.config.counters_from.saturating_add(age)
     }
 
-    pub(super) fn local_end(&self) -> End {
-        End {
+    pub(super) fn local_end(&self) -> LinkEnd {
+        LinkEnd {
             node: self.config.node,
             boot: self.config.boot,
         }

@@ -136,7 +136,7 @@ impl Router {
         pairs: NackPairs<'_>,
         wire: &mut W,
     ) {
-        let epoch = self.epoch;
+        let started_at = self.started_at;
         let Some(track) = self.sent_track(peer, media) else {
             return;
         };
@@ -159,7 +159,7 @@ impl Router {
                     .filter(|stream| stream.generation == generation)
                     .map(|stream| &stream.ring)
             };
-            subscription.retransmit(now, sequence, epoch, bitrate, ring, wire);
+            subscription.retransmit(now, sequence, started_at, bitrate, ring, wire);
         });
     }
 }

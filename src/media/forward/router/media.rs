@@ -12,7 +12,7 @@ use crate::forward::router::{Router, describe};
 use crate::forward::track::{FanOutContext, Track};
 use crate::receive::demux::{Binding, Section, UnboundPacket};
 use crate::receive::nack::Origin;
-use crate::receive::stream::{Arrival, Numbering};
+use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::rtp::extension::{self, ForwardedExtensions, ReceiveExtensions};
 use crate::rtp::packet::Header;
 use crate::stats::TrackSource;
@@ -31,21 +31,21 @@ impl Router {
         let packet: &[u8] = packet;
         let header = Header::parse(packet)?;
         let peer = self.peers.get_mut(&peer_id).ok_or(Discard::UnknownPeer)?;
-        let (identity, carried) = match &header.extension {
+        let (identity, extensions) = match &header.extension {
             Some((profile, elements)) => {
                 extension::read(peer.demux.extensions(), *profile, &packet[elements.clone()])
             }
             None => (ReceiveExtensions::default(), ForwardedExtensions::default()),
         };
         if let (Some(arrivals), Some(sequence)) = (&mut peer.arrivals, identity.twcc) {
-            let at = now.saturating_duration_since(self.epoch);
+            let at = now.saturating_duration_since(self.started_at);
             arrivals.record(sequence, at.as_micros() as u64 + 1);
         }
         let binding = match peer.demux.get(header.ssrc) {
             Some(binding) => binding,
             None => self.learn_stream(peer_id, &header, &identity, packet)?,
         };
-        self.receive_media(now, peer_id, &header, carried, binding, packet, wire)
+        self.receive_media(now, peer_id, &header, extensions, binding, packet, wire)
     }
 
     #[cold]
@@ -66,13 +66,13 @@ impl Router {
                 .first_chunk()
                 .map(|bytes| u16::from_be_bytes(*bytes)),
         };
-        let lacks = |section: &Section, layer: usize, sequence: u16| {
+        let has_gap_at = |section: &Section, layer: usize, sequence: u16| {
             tracks
                 .get(section.track)
                 .and_then(|track| track.layers.get(layer))
-                .is_some_and(|layer| layer.stream.lacks(sequence))
+                .is_some_and(|layer| layer.stream.has_gap_at(sequence))
         };
-        let binding = peer.demux.learn(unknown, lacks)?;
+        let binding = peer.demux.learn(unknown, has_gap_at)?;
         let section = &peer.demux.sections()[binding.section];
         if let Some(track) = self.tracks.get_mut(section.track) {
             describe::record_ssrc(
@@ -93,7 +93,7 @@ impl Router {
         now: Instant,
         peer_id: PeerId,
         header: &Header,
-        carried: ForwardedExtensions,
+        extensions: ForwardedExtensions,
         binding: Binding,
         packet: &[u8],
         wire: &mut W,
@@ -134,12 +134,12 @@ impl Router {
             .codec(header.payload_type, binding.is_repair)
             .ok_or(Discard::UnknownPayloadType)?;
         let mut arrival = Arrival {
-            numbering: Numbering::Wire(sequence),
+            numbering: SequenceNumber::Wire(sequence),
             timestamp: header.timestamp,
             marker: header.marker,
             codec,
             clock_rate,
-            carried,
+            extensions,
             origin: if binding.is_repair {
                 Origin::Repair
             } else if has_repair {
@@ -185,10 +185,10 @@ impl Router {
                 continue;
             };
             let redundant = Arrival {
-                numbering: Numbering::Wire(sequence),
+                numbering: SequenceNumber::Wire(sequence),
                 timestamp: arrival.timestamp.wrapping_sub(ticks),
                 marker: false,
-                carried: ForwardedExtensions::default(),
+                extensions: ForwardedExtensions::default(),
                 origin: Origin::Repair,
                 ..*arrival
             };
@@ -221,7 +221,7 @@ impl Router {
         layer.is_declared = true;
         let was_live = layer.is_live;
         if let Some(at) = layer.stream.nack.deadline() {
-            self.timers.nack_by(at);
+            self.timers.schedule_nack(at);
         }
         if !track.is_started {
             self.events.push_back(started(track));
@@ -235,7 +235,7 @@ impl Router {
         if track.is_muted {
             return Ok(accepted.round_trip);
         }
-        if let Some(level) = arrival.carried.audio_level {
+        if let Some(level) = arrival.extensions.audio_level {
             let duration = match arrival.codec {
                 Codec::Opus => opus::duration(payload),
                 _ => AUDIO_PACKET,
@@ -244,13 +244,13 @@ impl Router {
         }
         let mut context = FanOutContext {
             now,
-            epoch: self.epoch,
+            started_at: self.started_at,
             links: &mut self.links,
             wire,
             events: &mut self.events,
         };
         if track.enqueue(layer_index, &accepted, &mut context) {
-            self.waiting.push_back(key);
+            self.pending.push_back(key);
         }
         Ok(accepted.round_trip)
     }
@@ -260,30 +260,30 @@ impl Router {
     /// Sends pending packets to subscribers. Returns `false` if the transmit queue filled up. Drain
     /// the queue and call again before handling more packets.
     pub fn forward<W: Wire>(&mut self, wire: &mut W) -> bool {
-        while let Some(key) = self.waiting.front() {
+        while let Some(key) = self.pending.front() {
             // The track may have been removed since it was queued.
             if let Some(track) = self.tracks.get_mut(*key) {
-                if !track.fan_out(self.epoch, wire, &mut self.events) {
+                if !track.fan_out(self.started_at, wire, &mut self.events) {
                     return false;
                 }
                 track.is_queued = false;
             }
-            self.waiting.pop_front();
+            self.pending.pop_front();
         }
         true
     }
 
     /// Estimates the number of datagrams that [`Self::forward`] would send.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        let tracks = self.waiting.iter().filter_map(|key| self.tracks.get(*key));
-        tracks.map(Track::waiting).sum()
+    pub fn pending(&self) -> usize {
+        let tracks = self.pending.iter().filter_map(|key| self.tracks.get(*key));
+        tracks.map(Track::pending).sum()
     }
 
     /// Returns whether a video frame pending [`Self::forward`] still lacks its last packet.
     #[must_use]
     pub fn awaits_end_of_frame(&self) -> bool {
-        let mut tracks = self.waiting.iter().filter_map(|key| self.tracks.get(*key));
+        let mut tracks = self.pending.iter().filter_map(|key| self.tracks.get(*key));
         tracks.any(Track::awaits_end_of_frame)
     }
 }

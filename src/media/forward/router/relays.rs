@@ -17,10 +17,11 @@ use crate::forward::select::choose;
 use crate::forward::track::{REORDER_RELAY, Track, media_head, quality_of};
 use crate::receive::nack::Origin;
 use crate::receive::report::SenderClock;
-use crate::receive::stream::{Arrival, Numbering};
+use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::relay::keys;
 use crate::relay::message::{
-    self, IN_HASTE, Media, Message, Sequences, Status, TrackRef, Want, write_media, write_pong,
+    self, KEY_FRAME_URGENT, LayerRequest, Media, Message, Sequences, Status, TrackRef, write_media,
+    write_pong,
 };
 use crate::relay::proxy::HEAD_LEN;
 use crate::relay::transit;
@@ -48,7 +49,7 @@ impl Router {
             Message::Media(media, payload) => {
                 self.receive_relayed(now, node, &media, payload, wire)
             }
-            Message::Want(wants) => {
+            Message::LayerRequest(wants) => {
                 for want in wants {
                     self.handle_layer_request(now, node, &want);
                 }
@@ -91,7 +92,8 @@ impl Router {
             return Err(Discard::UnknownTrack);
         }
         if reference.epoch > track.reference.epoch {
-            // The upstream node has applied a newer epoch than our log replica.
+            // The publisher has a newer epoch, which the upstream node learned from the Raft log
+            // before this node did.
             track.restart_relay(reference.epoch);
         }
         Ok(key)
@@ -128,12 +130,12 @@ impl Router {
                 extend_32(highest, media.sequence)
             });
         let arrival = Arrival {
-            numbering: Numbering::Extended(number),
+            numbering: SequenceNumber::Extended(number),
             timestamp: media.timestamp,
             marker: media.marker,
             codec: media.codec,
             clock_rate: media.clock_rate,
-            carried: media.carried,
+            extensions: media.extensions,
             origin: if media.is_repair {
                 Origin::Repair
             } else {
@@ -146,7 +148,7 @@ impl Router {
     }
 
     /// Applies a downstream node's request for layers and key frames.
-    fn handle_layer_request(&mut self, now: Instant, node: NodeId, want: &Want) {
+    fn handle_layer_request(&mut self, now: Instant, node: NodeId, want: &LayerRequest) {
         let Some(key) = self.by_hash.get(&want.track.hash) else {
             return;
         };
@@ -155,7 +157,8 @@ impl Router {
         let quality = quality_of(usize::from(want.quality));
         let mut layers = want.layers & ((1 << track.layers.len()) - 1);
         if layers & live == 0 && quality != Quality::Off {
-            // The downstream node requested no live layer, so add the best match for its quality.
+            // The publisher sends none of the requested layers, so add the live layer that best
+            // matches the requested quality.
             let candidates = (0..track.layers.len()).map(|i| (quality_of(i), live & 1 << i != 0));
             layers = choose(candidates, quality).map_or(layers, |best| layers | 1 << best);
         }
@@ -177,7 +180,7 @@ impl Router {
             let is_asked = (want.key_frames | added) & layers & 1 << index != 0;
             if is_asked && layer.stream.codec.has_key_frames() && !track.is_muted {
                 layer.stream.key_frames.request();
-                if want.key_frames & IN_HASTE != 0 {
+                if want.key_frames & KEY_FRAME_URGENT != 0 {
                     layer.stream.key_frames.mark_urgent();
                 }
             }

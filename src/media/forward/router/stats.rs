@@ -14,8 +14,8 @@ impl Router {
     pub(super) fn collect_stats(&self, now: Instant) -> Stats {
         let mut stats = Stats {
             discards: self.discards.clone(),
-            packets_passed_on: self.packets_passed_on,
-            traffic: self.ended,
+            transit_packets: self.transit_packets,
+            traffic: self.removed_traffic,
             ..Stats::default()
         };
         for (_, track) in &self.tracks {
@@ -54,7 +54,7 @@ fn track_stats(track: &Track) -> TrackStats {
         source: track.source,
         epoch: Epoch(track.reference.epoch),
         is_muted: track.is_muted,
-        wanted: track.best_wanted(),
+        wanted: track.highest_desired_quality(),
         layers: layers
             .filter(|(_, layer)| layer.is_declared)
             .map(|(index, layer)| layer_stats(track.kind, index, layer))

@@ -19,7 +19,8 @@ use crate::forward::subscription::NO_LAYER;
 use crate::forward::track::{RELAY_TIMEOUT, Track, quality_of};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
-    Clock, IN_HASTE, Status, WANTS_MAX, Want, write_nack, write_status, write_wants,
+    Clock, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LayerRequest, Status, write_layer_requests,
+    write_nack, write_status,
 };
 use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, Writer};
 use crate::send::congestion::LayerChange;
@@ -27,18 +28,19 @@ use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
 
-/// Minimum interval between early timer runs. It batches changes and bounds the CPU load that a
-/// client can cause.
+/// Minimum interval between timer runs that a state change triggers before the next tick. It
+/// batches changes and bounds the CPU load that a client can cause.
 const RUN_INTERVAL_MIN: Duration = Duration::from_millis(3);
 /// Interval between audio level reports.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between congestion checks of subscribers.
 const CONGESTION_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between layer requests on a running relay. Until the first packet, retries back off
-/// from 12.5 ms to 100 ms. The upstream node may learn the route slightly later.
-const WANT_INTERVAL: Duration = Duration::from_millis(500);
-const WANT_INTERVAL_FIRST: Duration = Duration::from_micros(12_500);
-const WANT_DOUBLINGS: u32 = 3;
+/// Interval between simulcast layer requests to the upstream node of a relay. Until the first
+/// packet arrives, requests repeat faster (12.5 ms, doubling to 100 ms), because that node may not
+/// know the route yet.
+const LAYER_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+const LAYER_REQUEST_RETRY_MIN: Duration = Duration::from_micros(12_500);
+const LAYER_REQUEST_DOUBLINGS: u32 = 3;
 /// Interval between track status messages to a downstream node.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound of the REMB estimate for publishers without TWCC.
@@ -47,7 +49,7 @@ const REMB_MIN_BPS: u64 = 1_000_000;
 
 /// Deadlines of the router's periodic work.
 pub(super) struct Timers {
-    /// Whether a state change requires a run before the next tick.
+    /// Whether a state change requires the router's timers to run before the next tick.
     is_urgent: bool,
     last: Instant,
     tick: Instant,
@@ -68,7 +70,7 @@ impl Timers {
         }
     }
 
-    /// Schedules a run before the next tick.
+    /// Makes the router's timers run soon, without waiting for the next tick.
     pub(super) fn run_soon(&mut self) {
         self.is_urgent = true;
     }
@@ -78,7 +80,7 @@ impl Timers {
     }
 
     /// Schedules NACK generation no later than `at`.
-    pub(super) fn nack_by(&mut self, at: Instant) {
+    pub(super) fn schedule_nack(&mut self, at: Instant) {
         self.nack = Some(self.nack.map_or(at, |nack| nack.min(at)));
     }
 
@@ -117,7 +119,7 @@ impl Router {
     pub(super) fn run_timers<W: Wire>(&mut self, now: Instant, ticks_until: Instant, wire: &mut W) {
         let is_tick = ticks_until >= self.timers.tick;
         if is_tick {
-            self.timers.tick = last_tick(self.epoch, ticks_until) + TICK;
+            self.timers.tick = last_tick(self.started_at, ticks_until) + TICK;
         }
         let is_urgent = self.timers.is_urgent && now >= self.timers.last + RUN_INTERVAL_MIN;
         if is_tick || is_urgent {
@@ -164,7 +166,7 @@ impl Router {
                 layer.stream.update_rates(now);
             }
             track.select(now);
-            track.report_wanted(now, &mut self.events);
+            track.report_desired_quality(now, &mut self.events);
             let status = (track.live_layers(), track.is_muted);
             if std::mem::replace(&mut track.last_status, status) != status {
                 for outbound in &mut track.outbound {
@@ -248,17 +250,18 @@ impl Router {
                     }
                 }
                 if let Some(at) = stream.nack.deadline() {
-                    self.timers.nack_by(at);
+                    self.timers.schedule_nack(at);
                 }
             }
         }
     }
 
-    /// Sends due blank packets to the subscribers of muted tracks.
+    /// Sends any Opus silence or video padding packets that are due for subscribers of muted
+    /// tracks.
     fn send_blanks<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in self.tracks.iter_mut().filter(|(_, track)| track.is_muted) {
             for subscription in &mut track.subscriptions {
-                subscription.send_blank(now, self.epoch, wire);
+                subscription.send_blank(now, self.started_at, wire);
             }
         }
     }
@@ -274,8 +277,8 @@ impl Router {
             let Some(arrivals) = &mut peer.arrivals else {
                 continue;
             };
-            // Bound the feedback per tick. Two packets already cover more arrivals than a tick
-            // normally has.
+            // Send at most four TWCC feedback packets per tick, which is over twice the normal
+            // need.
             for _ in 0..4 {
                 if !arrivals.is_pending() {
                     break;
@@ -350,7 +353,7 @@ impl Router {
             if link.is_removed {
                 continue;
             }
-            let mut wants = [NO_WANT; WANTS_MAX];
+            let mut wants = [EMPTY_LAYER_REQUEST; LAYER_REQUESTS_MAX];
             let mut count = 0;
             for (_, track) in &mut self.tracks {
                 let Some(want) = poll_layer_request(now, *node, track) else {
@@ -358,13 +361,13 @@ impl Router {
                 };
                 wants[count] = want;
                 count += 1;
-                if count == WANTS_MAX {
-                    link.send(wire, |buffer| write_wants(buffer, &wants));
+                if count == LAYER_REQUESTS_MAX {
+                    link.send(wire, |buffer| write_layer_requests(buffer, &wants));
                     count = 0;
                 }
             }
             if count > 0 {
-                link.send(wire, |buffer| write_wants(buffer, &wants[..count]));
+                link.send(wire, |buffer| write_layer_requests(buffer, &wants[..count]));
             }
         }
     }
@@ -453,8 +456,8 @@ impl Router {
             }
             let mut sent = 0;
             let mut fraction_lost = 0;
-            // Candidates: lower the track with the highest bitrate, or raise the track with the
-            // lowest cap.
+            // Find the track with the highest bitrate, which is downgraded on congestion, and the
+            // track with the lowest quality cap, which is upgraded on recovery.
             let mut highest: Option<(u64, usize)> = None;
             let mut lowest: Option<(Quality, usize)> = None;
             for section in &peer.sections {
@@ -507,8 +510,8 @@ impl Router {
     }
 }
 
-/// Returns the track kind, a peer's subscription and its layer's bitrate, if a layer is being
-/// forwarded.
+/// Returns the track's kind, the subscription of `peer`, and the bitrate of the forwarded layer.
+/// Returns `None` if no layer is forwarded to `peer`.
 fn active_subscription(
     track: &mut Track,
     peer: PeerId,
@@ -519,7 +522,7 @@ fn active_subscription(
     Some((track.kind, subscription, layer.stream.bitrate))
 }
 
-const NO_WANT: Want = Want {
+const EMPTY_LAYER_REQUEST: LayerRequest = LayerRequest {
     track: crate::relay::message::TrackRef { hash: 0, epoch: 0 },
     layers: 0,
     key_frames: 0,
@@ -528,13 +531,13 @@ const NO_WANT: Want = Want {
 };
 
 /// Returns the layer request for a track relayed from `node`, if one is due.
-fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<Want> {
+fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<LayerRequest> {
     if track.source != TrackSource::Relay(node) {
         return None;
     }
     let needed = track.needed_layers();
     let initial = track.initial_layers();
-    let best = track.best_wanted();
+    let best = track.highest_desired_quality();
     let is_started = track.is_started;
     let inbound = track.inbound.as_mut()?;
     let layers = match inbound.live {
@@ -550,17 +553,27 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<W
         }
         let is_urgent = layer.stream.key_frames.is_urgent();
         if layers & bit != 0 && layer.stream.key_frames.take_due(now) {
-            key_frames |= if is_urgent { bit | IN_HASTE } else { bit };
+            key_frames |= if is_urgent {
+                bit | KEY_FRAME_URGENT
+            } else {
+                bit
+            };
             inbound.is_urgent |= is_urgent;
         }
     }
     let is_periodic = now >= inbound.request_at;
     let is_waiting = layers != 0 && !is_started;
     if is_waiting && is_periodic {
-        // Repeat key frame requests: the upstream node may have lacked the route for the first one.
+        // Repeat pending key frame requests. The upstream node ignores requests that arrive before
+        // it knows the route.
         for (index, layer) in track.layers.iter().enumerate() {
             if layers & 1 << index != 0 && layer.stream.key_frames.is_pending() {
-                key_frames |= 1 << index | if inbound.is_urgent { IN_HASTE } else { 0 };
+                key_frames |= 1 << index
+                    | if inbound.is_urgent {
+                        KEY_FRAME_URGENT
+                    } else {
+                        0
+                    };
             }
         }
     }
@@ -569,11 +582,12 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<W
     }
     inbound.request_at = now
         + if is_waiting {
-            let interval = WANT_INTERVAL_FIRST * (1 << inbound.retries.min(WANT_DOUBLINGS));
+            let interval =
+                LAYER_REQUEST_RETRY_MIN * (1 << inbound.retries.min(LAYER_REQUEST_DOUBLINGS));
             inbound.retries = inbound.retries.saturating_add(1);
             interval
         } else {
-            WANT_INTERVAL
+            LAYER_REQUEST_INTERVAL
         };
     inbound.requested = layers;
     let mut fraction_lost = 0;
@@ -585,7 +599,7 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<W
         };
         fraction_lost = fraction_lost.max(lost);
     }
-    Some(Want {
+    Some(LayerRequest {
         track: track.reference,
         layers,
         key_frames,

@@ -6,7 +6,7 @@ use super::*;
 use crate::forward::parameters::ExtensionIds;
 use crate::forward::track::REORDER_CLIENT;
 use crate::receive::nack::Origin;
-use crate::receive::stream::{Arrival, Numbering};
+use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::rtp::extension::ForwardedExtensions;
 use crate::rtp::packet::Header;
 
@@ -72,12 +72,12 @@ impl Fixture {
     fn receive(&mut self, sequence: u16, payload: &[u8]) {
         self.now += Duration::from_millis(3);
         let arrival = Arrival {
-            numbering: Numbering::Wire(sequence),
+            numbering: SequenceNumber::Wire(sequence),
             timestamp: u32::from(sequence) * 10,
             marker: true,
             codec: Codec::Vp8,
             clock_rate: 90_000,
-            carried: ForwardedExtensions::default(),
+            extensions: ForwardedExtensions::default(),
             origin: Origin::Unknown,
             arrived: self.now,
         };
@@ -92,13 +92,13 @@ impl Fixture {
                 .forward(&packet, &mut self.wire.sink(PeerId(1)));
         } else if let Some(start) = accepted.key_frame_start {
             let stream = &self.stream;
-            let epoch = self.now;
+            let started_at = self.now;
             self.subscription.switch(
                 2,
                 stream,
                 None,
                 start,
-                epoch,
+                started_at,
                 &mut self.wire.sink(PeerId(1)),
             );
         }
@@ -107,11 +107,11 @@ impl Fixture {
     fn nack(&mut self, sequence: u16) {
         self.now += Duration::from_millis(500);
         let ring = &self.stream.ring;
-        let epoch = self.now;
+        let started_at = self.now;
         self.subscription.retransmit(
             self.now,
             sequence,
-            epoch,
+            started_at,
             Bitrate(1_000_000),
             |_, _| Some(ring),
             &mut self.wire,
@@ -169,7 +169,7 @@ fn padding_after_a_sequence_gap_is_forwarded() {
 }
 
 #[test]
-fn late_packet_uses_the_sequence_offset_of_its_segment() {
+fn late_packet_fills_its_sequence_number_gap_despite_dropped_padding() {
     let mut fixture = Fixture::new(None);
     fixture.receive(1_000, &KEY);
     fixture.receive(1_002, &DELTA);

@@ -11,7 +11,7 @@ impl Track {
     /// Returns the traffic since the track was created.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
-        let mut traffic = self.ended;
+        let mut traffic = self.removed_traffic;
         traffic.add_layers(&self.layers);
         for subscription in &self.subscriptions {
             traffic.add_subscription(subscription);
@@ -25,7 +25,7 @@ impl Track {
     /// Removes a peer's subscription and keeps its traffic counts.
     pub fn remove_subscription(&mut self, peer: PeerId) {
         if let Ok(index) = self.find_subscription(peer) {
-            self.ended
+            self.removed_traffic
                 .add_subscription(&self.subscriptions.remove(index));
         }
     }
@@ -33,7 +33,7 @@ impl Track {
     /// Removes the relay to a node and keeps its traffic counts.
     pub fn remove_outbound(&mut self, node: NodeId) {
         for relay in self.outbound.extract_if(.., |relay| relay.node == node) {
-            self.ended.add_relay(&relay);
+            self.removed_traffic.add_relay(&relay);
         }
     }
 }

@@ -15,8 +15,8 @@ use rtc_shared::TransportProtocol;
 use super::{Dtls, HANDSHAKE_TIMEOUT, PEER, Phase, record};
 use crate::peer::contain::contain;
 
-/// Maximum number of times that rtc-dtls rebuilds a flight. Later retransmissions reuse the stored
-/// datagrams.
+/// Maximum number of times that rtc-dtls re-encodes a handshake flight for retransmission. Later
+/// retransmissions reuse the stored datagrams.
 const REBUILDS_MAX: u32 = 7;
 
 /// Retransmission state for the DTLS client role.
@@ -89,7 +89,8 @@ impl Dtls {
             && active.rebuilds < REBUILDS_MAX
         {
             active.rebuilds += 1;
-            // The library's 1 ms timer has expired by now. Errors surface with the next record.
+            // rtc-dtls has a 1 ms retransmission timer, so this call makes it rebuild the flight.
+            // An error is ignored here, and surfaces with the next incoming record.
             let _ = contain("dtls", || endpoint.handle_timeout(PEER, now));
             let rebuilt = drain_transmits(endpoint);
             if !rebuilt.is_empty() {

@@ -77,8 +77,8 @@ pub struct Certificate {
     inner: rtc_dtls::crypto::Certificate,
     provider: Arc<dyn RTCCryptoProvider>,
     fingerprint: Fingerprint,
-    /// One configuration per SRTP profile, so that the node selects the profile instead of
-    /// rtc-dtls.
+    /// Server handshake configurations, each limited to one SRTP profile. The node selects the
+    /// profile by choosing among them.
     gcm: Arc<HandshakeConfig>,
     cm: Arc<HandshakeConfig>,
     data_only: Arc<HandshakeConfig>,
@@ -125,7 +125,8 @@ impl Certificate {
         let provider: Arc<dyn RTCCryptoProvider> = Arc::new(AwsLcRsProvider::new());
         let inner = rtc_dtls::crypto::Certificate::from_pem(&text, provider.crypto())
             .map_err(|error| CertificateError::Pem(error.to_string()))?;
-        // The DER encoding contains the raw public key, so a substring search suffices.
+        // Check that the key matches the certificate, whose DER encoding must contain the raw
+        // public key.
         let key = inner.private_key.signing_key.public_key().bytes;
         let der = inner.certificate.first().map(|der| der.as_ref());
         if !der.is_some_and(|der| der.windows(key.len()).any(|part| part == key)) {
@@ -194,7 +195,8 @@ impl Certificate {
                 .with_extended_master_secret(ExtendedMasterSecretType::Require)
                 // The name is arbitrary, because WebRTC authenticates by fingerprint.
                 .with_server_name("flotilla".to_owned())
-                // `Flight` schedules retransmissions, so the library's timer must always be due.
+                // `Flight` decides when to retransmit. With this short interval, rtc-dtls
+                // retransmits whenever its timeout handler is called.
                 .with_flight_interval(Duration::from_millis(1))
                 .build(is_active, None)
                 .map(Arc::new)

@@ -9,7 +9,7 @@ const USE_SRTP: u16 = 14;
 /// Maximum number of extensions parsed.
 const EXTENSIONS_MAX: usize = 64;
 
-/// IANA's number of a profile.
+/// Returns the IANA identifier of an SRTP protection profile.
 pub(super) const fn profile_number(profile: Profile) -> u16 {
     match profile {
         Profile::Aes128CmSha1_80 => 0x0001,
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn profiles_are_found_among_extensions() {
+    fn srtp_profiles_are_parsed_among_other_extensions() {
         let message = hello(&[
             0, 23, 0, 0, 0, 14, 0, 9, 0, 6, 0, 8, 0, 7, 0, 1, 0, 0, 10, 0, 1, 5,
         ]);

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 
 use crate::discard::Discard;
 
-/// Bytes of a record header.
+/// Length of a DTLS record header in bytes.
 const HEADER_LEN: usize = 13;
-/// Bytes of a handshake header.
+/// Length of a DTLS handshake header in bytes.
 const HANDSHAKE_HEADER_LEN: usize = 12;
 /// Maximum handshake message length in bytes. Certificate chains have a few kB.
 const MESSAGE_LEN_MAX: usize = 32 * 1024;
@@ -113,7 +113,8 @@ pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8
     record
 }
 
-/// Renumbers the plaintext records of an outgoing datagram. Their numbers are not authenticated.
+/// Assigns new sequence numbers to the plaintext records of an outgoing datagram. This is possible
+/// because plaintext records are not authenticated.
 pub(super) fn renumber(datagram: &mut [u8], next: &mut u64) {
     let mut rest = datagram;
     while let Some(header) = rest.first_chunk_mut::<HEADER_LEN>() {
@@ -129,7 +130,7 @@ pub(super) fn renumber(datagram: &mut [u8], next: &mut u64) {
 /// Reassembles handshake messages from fragments.
 #[derive(Default)]
 pub(super) struct Reassembly {
-    /// Number of the message at the front of `messages`.
+    /// Handshake sequence number (`message_seq`) of the first entry in `messages`.
     next: u16,
     messages: VecDeque<Option<PartialMessage>>,
 }
@@ -143,8 +144,8 @@ struct PartialMessage {
 }
 
 impl Reassembly {
-    /// Adds the fragments of a handshake record. Returns true if one retransmits a message that was
-    /// already popped.
+    /// Adds the fragments of a handshake record. Returns true if any fragment belongs to a message
+    /// that `pop` already returned, which indicates a retransmission.
     pub(super) fn push(&mut self, mut payload: &[u8]) -> Result<bool, Discard> {
         let mut repeated = false;
         while !payload.is_empty() {
@@ -199,7 +200,8 @@ impl Reassembly {
         Ok(false)
     }
 
-    /// The next message if it is complete, as one fragment with its header.
+    /// Removes and returns the next handshake message if it is complete, encoded as a single
+    /// fragment with its header.
     pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
         let complete = self.messages.front()?.as_ref()?.is_complete();
         if !complete {
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn several_fragments_share_a_record() {
+    fn fragments_in_one_record_are_all_reassembled() {
         let mut reassembly = Reassembly::default();
         let mut record = fragment(0, 3, 1, b"bc");
         record.extend(fragment(1, 0, 0, b""));
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_split_and_checked() {
+    fn datagram_is_split_into_validated_records() {
         let mut datagram = write(ContentType::Handshake, 1, b"abc");
         datagram.extend(write(ContentType::ApplicationData, 2, b"d"));
         datagram.extend([0; 5]);

@@ -10,7 +10,7 @@ use zeroize::Zeroize;
 
 use super::Fingerprint;
 
-/// Record numbers have 48 bits (RFC 6347 §4.1).
+/// Highest DTLS record sequence number, which has 48 bits (RFC 6347 §4.1).
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// The DTLS epoch after the handshake. Renegotiation is not supported.
 const EPOCH: u16 = 1;
@@ -19,7 +19,7 @@ const EPOCH: u16 = 1;
 /// before it is stored or sent.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct DtlsSnapshot {
-    /// IANA's number.
+    /// IANA identifier of the negotiated cipher suite.
     #[n(0)]
     cipher_suite: u16,
     #[n(1)]
@@ -30,10 +30,10 @@ pub struct DtlsSnapshot {
     client_random: [u8; 32],
     #[cbor(n(4), with = "minicbor::bytes")]
     master_secret: [u8; 48],
-    /// Number of the next record to send.
+    /// Sequence number of the next outgoing DTLS record.
     #[n(5)]
     sequence: u64,
-    /// SHA-256 of the certificate of the client, whichever DTLS role it has.
+    /// SHA-256 fingerprint of the remote WebRTC client's certificate, regardless of its DTLS role.
     #[cbor(n(6), with = "minicbor::bytes")]
     client: [u8; 32],
     /// The node is the DTLS client.
@@ -140,7 +140,7 @@ impl DtlsSnapshot {
         Fingerprint(self.client)
     }
 
-    /// Number of the next record to send.
+    /// Returns the sequence number of the next outgoing DTLS record.
     pub(crate) const fn sequence(&self) -> u64 {
         self.sequence
     }

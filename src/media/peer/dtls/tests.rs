@@ -290,7 +290,7 @@ fn start_active(now: Instant, mtu: usize, loss: f64, seed: u64) -> Net {
 }
 
 #[test]
-fn active_handshake_survives_loss() {
+fn handshake_as_dtls_client_survives_packet_loss() {
     for (percent, p95_max) in [(0, 150), (5, 700), (20, 3000)] {
         let mut times = Vec::new();
         for seed in 0..200 {
@@ -307,7 +307,7 @@ fn active_handshake_survives_loss() {
 }
 
 #[test]
-fn active_handshake_derives_matching_srtp_keys() {
+fn handshake_as_dtls_client_derives_matching_srtp_keys() {
     let mut net = start_active(crate::test_epoch(), 1200, 0.0, 1);
     net.connect().expect("connects");
     let client = net.client.endpoint.get_connection_state(PEER);
@@ -321,7 +321,7 @@ fn active_handshake_derives_matching_srtp_keys() {
         .export_keying_material(EXPORTER_LABEL, &[], profile.material_len())
         .expect("exports");
     let (mut theirs, mut their_receiver) =
-        srtp::server_ends(profile, material.as_ref()).expect("length is right");
+        srtp::server_contexts(profile, material.as_ref()).expect("length is right");
     let (mut ours, mut receiver) = net.server.srtp().expect("connected");
     let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
     packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
@@ -333,7 +333,7 @@ fn active_handshake_derives_matching_srtp_keys() {
 }
 
 #[test]
-fn active_session_is_restored_on_another_node() {
+fn dtls_client_session_is_restored_on_another_node() {
     let mut net = start_active(crate::test_epoch(), 1200, 0.0, 1);
     net.connect().expect("connects");
     net.server.send(net.now, b"before").expect("connected");
@@ -397,7 +397,7 @@ fn server_prefers_the_gcm_srtp_profile() {
             .export_keying_material(EXPORTER_LABEL, &[], len)
             .expect("exports");
         let (mut sender, _) =
-            srtp::server_ends(profile, material.as_ref()).expect("length is right");
+            srtp::server_contexts(profile, material.as_ref()).expect("length is right");
         let (mut ours, _) = net.server.srtp().expect("connected");
         let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
         packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
@@ -560,7 +560,7 @@ fn session_is_restored_on_another_node() {
 }
 
 #[test]
-fn snapshot_matches_the_library_state() {
+fn snapshot_matches_the_state_exported_by_rtc_dtls() {
     let mut net = connected(&BOTH, 1200);
     let exported = |net: &Net| {
         let Phase::Connected(endpoint) = &net.server.phase else {
@@ -606,7 +606,7 @@ fn broken_snapshots_are_refused() {
 #[test]
 fn lost_last_flight_is_retransmitted() {
     let mut net = connected(&BOTH, 1200);
-    // Simulate a lost last flight: the client keeps retransmitting its own.
+    // Replay the client's last datagram, as if the server's final flight had been lost.
     let repeated = net.seen.last().expect("connected").clone();
     let mut sent = 0;
     for _ in 0..200 {

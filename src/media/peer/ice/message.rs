@@ -25,7 +25,7 @@ use crate::discard::Discard;
 use crate::framing::FRAME_LEN_MAX;
 use crate::peer::contain::contain;
 
-/// Bytes of a STUN header.
+/// Length of a STUN header in bytes.
 const HEADER_LEN: usize = 20;
 /// Maximum request length in bytes. ICE checks have about 120.
 const MESSAGE_LEN_MAX: usize = 1280;

@@ -153,7 +153,11 @@ fn latest_nomination_selects_the_path() {
             .handle(now, address(port), &Check::new(&local, false).bytes())
             .expect("valid");
     }
-    assert!(agent.knows(address(2)) && agent.knows(address(29)) && !agent.knows(address(10)));
+    assert!(
+        agent.is_validated(address(2))
+            && agent.is_validated(address(29))
+            && !agent.is_validated(address(10))
+    );
 }
 
 #[test]
@@ -279,7 +283,7 @@ fn agent_fails_after_the_connect_timeout() {
 }
 
 #[test]
-fn a_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
+fn ice_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
     let now = crate::test_epoch();
     let (mut agent, old, mut rng) = agent(now);
     agent
@@ -325,7 +329,7 @@ fn unfinished_restarts_retire_the_oldest_credentials() {
 }
 
 #[test]
-fn request_ufrag_accepts_only_complete_requests() {
+fn ufrag_is_extracted_only_from_complete_binding_requests() {
     let now = crate::test_epoch();
     let (agent, local, _) = agent(now);
     let request = Check::new(agent.local(), true).bytes();
@@ -398,7 +402,7 @@ fn restored_agent_keeps_credentials_and_nominated_path() {
     let mut after = IceAgent::restore(now, timeouts, &path.with_local(3));
     let new_path = Path::new(client, PathKind::Udp(3));
     assert_eq!(after.remote(), Some(new_path));
-    assert!(after.knows(new_path) && !after.knows(client.into()));
+    assert!(after.is_validated(new_path) && !after.is_validated(client.into()));
     assert_eq!(
         after.ufrags().collect::<Vec<_>>(),
         [credentials.ufrag.as_str()]

@@ -229,7 +229,8 @@ impl Negotiation {
         {
             let was = std::mem::replace(&mut old.slot, Slot::Free { since: 0 });
             section.slot = match was {
-                // The client no longer receives on this section, so the track needs another one.
+                // The client no longer receives on this section. Free it, so that the track moves
+                // to another section.
                 Slot::Bound(_) if !section.direction.receives() || section.receive.is_some() => {
                     Slot::Free {
                         since: self.version,
@@ -338,7 +339,10 @@ impl Negotiation {
 
     /// Clears the outstanding section request if the client now has enough sections.
     fn fulfil_request(&mut self) {
-        let (audio, video) = (self.slots(Kind::Audio), self.slots(Kind::Video));
+        let (audio, video) = (
+            self.count_receiving_sections(Kind::Audio),
+            self.count_receiving_sections(Kind::Video),
+        );
         if self
             .requested
             .as_ref()
@@ -349,14 +353,15 @@ impl Negotiation {
     }
 
     /// Counts the sections on which the client receives this media kind.
-    fn slots(&self, kind: Kind) -> usize {
+    fn count_receiving_sections(&self, kind: Kind) -> usize {
         self.sections
             .iter()
-            .filter(|section| section.is_slot(kind))
+            .filter(|section| section.only_receives(kind))
             .count()
     }
 
-    /// Returns the section request for a v1 client, unless one is outstanding or none is needed.
+    /// Returns a request that the v1 client offer more media sections. Returns `None` if a request
+    /// is already pending or no new offer is needed.
     pub(super) fn sections_needed(&mut self, now: Instant) -> Option<Due> {
         if self.sections.is_empty() || self.requested.is_some() {
             return None;
@@ -401,8 +406,8 @@ impl Negotiation {
             .requested_sections_max
             .max(self.sections.len() + audio + video);
         self.requested = Some(SectionRequest {
-            audio_total: self.slots(Kind::Audio) + audio,
-            video_total: self.slots(Kind::Video) + video,
+            audio_total: self.count_receiving_sections(Kind::Audio) + audio,
+            video_total: self.count_receiving_sections(Kind::Video) + video,
             until: now + SECTIONS_TIMEOUT,
         });
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);

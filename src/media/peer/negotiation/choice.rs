@@ -44,7 +44,8 @@ impl CodecPreference {
         if track.kind == Kind::Video {
             return Self { mime, opus: None };
         }
-        // The node cannot split RED payloads that are end-to-end encrypted.
+        // The node cannot extract Opus from an end-to-end encrypted RED payload, so such tracks do
+        // not use RED.
         let may_be_red = !track.disable_red && track.encryption == Encryption::None;
         let asks_for_red = mime.is_empty()
             || mime == Format::Red.mime()
@@ -172,7 +173,7 @@ impl Negotiation {
     /// first, so this also works for clients that answer with a single codec.
     pub(super) fn record_missing_codecs(&mut self) {
         for section in &self.sections {
-            let format = self.carried(section).and_then(|sub| sub.format);
+            let format = self.subscription_on(section).and_then(|sub| sub.format);
             if let Some(format) = format.filter(|format| !section.has_codec(Some(*format)))
                 && !self.missing_codecs.contains(&format.mime())
             {
@@ -186,8 +187,8 @@ impl Negotiation {
     pub(super) fn check_codecs(&mut self, now: Instant) {
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
-            let carried = self.carried(section);
-            if carried.is_some_and(|sub| !section.has_codec(sub.format)) {
+            let subscription_on = self.subscription_on(section);
+            if subscription_on.is_some_and(|sub| !section.has_codec(sub.format)) {
                 self.sections[index].slot = Slot::Draining;
                 self.schedule_negotiation(now);
             }
@@ -225,13 +226,13 @@ impl Negotiation {
         let mut sections = self
             .sections
             .iter()
-            .filter(|section| section.is_slot(sub.kind))
+            .filter(|section| section.only_receives(sub.kind))
             .peekable();
         sections.peek().is_none() || sections.any(|section| section.has_codec(sub.format))
     }
 
     /// Returns the subscription that is sent on a section, if any.
-    fn carried(&self, section: &Section) -> Option<&Subscription> {
+    fn subscription_on(&self, section: &Section) -> Option<&Subscription> {
         let Slot::Bound(assignment) = &section.slot else {
             return None;
         };
@@ -249,10 +250,11 @@ impl Section {
         }
     }
 
-    /// Returns the payload types for the SDP, with the sent track's codec first.
+    /// Returns the codecs to list in the SDP, with the sent track's codec first.
     ///
-    /// Subscribers use REMB, so only publishing sections get transport-cc feedback. All sections
-    /// keep its header extension, because Chromium would otherwise omit it from later sections.
+    /// Only publishing sections get transport-cc feedback, because subscribers use REMB. All
+    /// sections keep the transport-cc header extension, because Chromium would otherwise omit it
+    /// from later sections.
     pub(super) fn written_codecs(&self, sent: Option<&Subscription>) -> Vec<Accepted> {
         let mut codecs = self.codecs.clone();
         let opus = self.receive.as_ref().and_then(|receive| receive.opus);

@@ -19,7 +19,7 @@ pub(super) struct Outstanding {
     pub(super) until: Instant,
 }
 
-/// The section for data channels, always the first.
+/// Creates the SDP section for data channels, which comes first in the engine's offers.
 pub(super) fn data_section() -> Section {
     Section {
         mid: "0".to_owned(),
@@ -64,7 +64,8 @@ impl Negotiation {
         self.assign(rng);
         self.version += 1;
         self.negotiate_at = None;
-        // The initial data-only offer must not delay the first tracks.
+        // Rate-limit only after an offer with media, so that the initial data-only offer does not
+        // delay the first tracks.
         let has_tracks = self.sections.iter().any(|s| s.media.kind().is_some());
         self.paced_until = has_tracks.then_some(now + OFFER_INTERVAL_MIN);
         let id = self.next_offer;
@@ -143,12 +144,12 @@ impl Negotiation {
         self.outstanding = None;
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
-            let carried = !matches!(section.slot, Slot::Free { .. });
+            let subscription_on = !matches!(section.slot, Slot::Free { .. });
             if let Some(theirs) = description.section(&section.mid, index) {
                 self.apply_answered_section(now, index, theirs);
             }
             let section = &self.sections[index];
-            if carried && matches!(section.slot, Slot::Free { .. }) {
+            if subscription_on && matches!(section.slot, Slot::Free { .. }) {
                 self.reusable_at
                     .push((section.mid.clone(), now + REUSE_DELAY));
             }
@@ -200,8 +201,8 @@ impl Negotiation {
                 }
             }
             Slot::Draining => {
-                // If the track was unsubscribed after this offer, the section drains until the
-                // next.
+                // Free the section only if the answer deactivates it. A track that was unsubscribed
+                // after the offer needs another offer.
                 if theirs.direction == Direction::Inactive || section.rejected {
                     section.slot = Slot::Free {
                         since: self.version,

@@ -18,8 +18,9 @@ use crate::peer::sdp::codec::{self, Accepted};
 use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Msid, SsrcPair};
 
-/// Delay before binding by media kind alone. A lower value risks taking the section of another
-/// track whose publication is not committed yet.
+/// Delay before a published track without a matching msid is bound to any section of its media
+/// kind. A lower value risks using the section of another track whose publication is not committed
+/// yet.
 const BIND_BY_KIND_DELAY: Duration = Duration::from_millis(500);
 
 /// A track that the peer publishes.
@@ -27,7 +28,7 @@ const BIND_BY_KIND_DELAY: Duration = Duration::from_millis(500);
 pub(super) struct Publication {
     pub(super) track: Box<Track>,
     pub(super) since: Instant,
-    /// The encodings last returned by `take_described`.
+    /// The encodings last returned by `take_changed_encodings`.
     described: Vec<TrackCodec>,
     pub(super) state: BindState,
 }
@@ -37,9 +38,11 @@ pub(super) struct Publication {
 pub(super) enum BindState {
     /// Waiting for a section.
     Pending,
-    /// Bound or superseded. If no section carries the track, it is reported as ended.
+    /// The track was bound to a section, or superseded by a newer publication. It is reported as
+    /// ended once no section carries it.
     Bound,
-    /// The client ended the track. Only a section with its cid can bind it again.
+    /// The client ended the track. It is bound again only if a section's msid matches its client
+    /// track id (cid).
     Ended,
 }
 
@@ -66,7 +69,8 @@ pub(super) struct Receive {
 pub(super) struct Binding {
     pub(super) track: TrackSid,
     pub(super) codec: usize,
-    /// Whether the match was by cid or mid, rather than by media kind.
+    /// Whether the track matched the section by client track id (cid) or mid, rather than only by
+    /// media kind.
     is_exact: bool,
 }
 
@@ -176,7 +180,8 @@ impl Negotiation {
     /// Binds publications to sections. Returns whether any binding changed.
     pub(super) fn bind(&mut self, now: Instant) -> bool {
         let before = self.bindings();
-        // After a takeover, the replicated track record applies until the client's next offer.
+        // After a takeover, use the mids in the replicated track records until the client sends its
+        // next offer.
         if self.awaiting_resume {
             self.bind_by_mid();
         }
@@ -393,7 +398,7 @@ impl Negotiation {
     }
 
     /// Returns the tracks whose encodings changed since the last call.
-    pub fn take_described(&mut self) -> Vec<(TrackSid, Vec<TrackCodec>)> {
+    pub fn take_changed_encodings(&mut self) -> Vec<(TrackSid, Vec<TrackCodec>)> {
         let sections = &self.sections;
         let mut changed = Vec::new();
         for (sid, publication) in &mut self.published {
@@ -554,7 +559,8 @@ fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a s
             .filter_map(|rid| Some((known(rid)?, rid.as_str())))
             .collect()
     } else {
-        // A single layer is `High`. Several layers count up from `Low`.
+        // A lone layer gets the quality `High`. Multiple layers get ascending qualities, starting
+        // at `Low`.
         let skip = ASCENDING.len().saturating_sub(rids.len());
         let ascending = ASCENDING
             .into_iter()
@@ -568,8 +574,8 @@ fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a s
     found
 }
 
-/// Copies sizes and bitrates from the announced layers. A missing size is the track's size, halved
-/// for each layer below the top.
+/// Copies resolutions and bitrates from the layers that the client announced. The default
+/// resolution is the track's, halved for each layer below the highest.
 fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Layer> {
     let count = layers.len();
     for (index, layer) in layers.iter_mut().enumerate() {

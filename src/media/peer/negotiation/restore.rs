@@ -22,7 +22,7 @@ use crate::takeover::snapshot::SentStream;
 
 /// How long a restored section waits for a subscription to its track. A higher value delays
 /// releasing the sections of removed tracks.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long restored sections wait for the client to resume after a transparent takeover. Exceeds
 /// the time that a participant may stay without a signal connection.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
@@ -65,7 +65,7 @@ impl Negotiation {
                 PeerRole::Single => this.restore_answered(now, offer, answer, rng)?,
             }
             this.version = 1;
-            this.claim_deadline = Some(now + CLAIM_TIMEOUT);
+            this.resubscribe_deadline = Some(now + RESUBSCRIBE_TIMEOUT);
         }
         Ok(this)
     }
@@ -107,13 +107,14 @@ impl Negotiation {
                 assignment.is_negotiated = true;
             }
         }
-        // The remaining subscriptions arrive only when the client resumes.
-        this.claim_deadline = Some(now + RESUME_TIMEOUT);
+        // Keep the restored sections until the client resumes, because its remaining subscriptions
+        // arrive only then.
+        this.resubscribe_deadline = Some(now + RESUME_TIMEOUT);
         Ok(this)
     }
 
-    /// Handles the client's resume after a transparent takeover. Returns whether its descriptions,
-    /// if any, have the same sections as the restored state.
+    /// Handles the client's resume on an already restored connection. Returns whether the client's
+    /// offer and answer, if given, have the same media sections as the restored state.
     #[must_use]
     pub fn resume_restored(
         &mut self,
@@ -126,7 +127,7 @@ impl Negotiation {
                 theirs.eq(self.sections.iter().map(|section| &section.mid))
             })
         });
-        self.claim_deadline = Some(now + CLAIM_TIMEOUT);
+        self.resubscribe_deadline = Some(now + RESUBSCRIBE_TIMEOUT);
         has_same
     }
 
@@ -234,7 +235,7 @@ impl Negotiation {
         let fits = section
             .media
             .kind()
-            .is_some_and(|kind| section.is_slot(kind));
+            .is_some_and(|kind| section.only_receives(kind));
         if !fits || self.is_assigned(&track) {
             return;
         }
@@ -252,7 +253,7 @@ impl Negotiation {
     /// track's metadata arrives.
     #[must_use]
     pub fn restored_kind(&self, track: &TrackSid) -> Option<Kind> {
-        self.claim_deadline?;
+        self.resubscribe_deadline?;
         self.sections
             .iter()
             .find(|section| {
@@ -261,12 +262,13 @@ impl Negotiation {
             .and_then(|section| section.media.kind())
     }
 
-    /// After the claim deadline, releases the restored sections that have no subscription.
-    pub(super) fn release_unclaimed(&mut self, now: Instant) {
-        if self.claim_deadline.is_none_or(|at| now < at) {
+    /// Releases the restored media sections whose track is still not subscribed at
+    /// `resubscribe_deadline`.
+    pub(super) fn release_unsubscribed(&mut self, now: Instant) {
+        if self.resubscribe_deadline.is_none_or(|at| now < at) {
             return;
         }
-        self.claim_deadline = None;
+        self.resubscribe_deadline = None;
         let subscriptions = &self.subscriptions;
         let mut is_released = false;
         for section in &mut self.sections {
@@ -296,7 +298,7 @@ fn check_answer(offer: &Description, answer: &Description) -> Result<(), Negotia
     Ok(())
 }
 
-/// Converts a section of the previous home's offer.
+/// Builds the negotiation state of a media section from the previous home's SDP offer.
 fn offered_section(ours: sdp::Section) -> Section {
     let kind = ours.media.kind();
     let codecs = kind
@@ -327,7 +329,8 @@ fn offered_section(ours: sdp::Section) -> Section {
         codecs,
         extensions,
         receive: None,
-        // Nonzero, because the section may have carried a track before the takeover.
+        // `since: 0` would mean never used, but the section may have carried a track before the
+        // takeover.
         slot: Slot::Free { since: 1 },
     }
 }

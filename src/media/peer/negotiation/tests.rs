@@ -293,7 +293,7 @@ fn section_request_is_repeated_only_after_its_timeout() {
 }
 
 #[test]
-fn a_section_is_inactive_once_before_it_carries_another_track() {
+fn section_is_negotiated_inactive_before_it_carries_another_track() {
     let mut fixture = Fixture::new(PeerRole::Single);
     for (index, kind) in [Kind::Video; 3].into_iter().enumerate() {
         fixture.subscribe(&format!("TR_VC{index}"), kind);
@@ -343,7 +343,7 @@ fn unsupported_codec_triggers_no_section_request() {
 }
 
 #[test]
-fn late_codec_selects_payload_type_without_renegotiation() {
+fn codec_set_after_the_answer_needs_no_renegotiation() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let sid = TrackSid::from("TR_VC1");
     fixture
@@ -363,7 +363,7 @@ fn late_codec_selects_payload_type_without_renegotiation() {
 }
 
 #[test]
-fn publication_binds_before_or_after_its_offer() {
+fn track_is_bound_whether_published_before_or_after_the_offer() {
     let all = [Quality::Low, Quality::Medium, Quality::High];
     let mut fixture = Fixture::new(PeerRole::Single);
     let video = track("TR_VC", Kind::Video, JS_VIDEO_CID, &all);
@@ -384,7 +384,11 @@ fn publication_binds_before_or_after_its_offer() {
     assert_eq!(received[0].codecs.len(), 1);
     assert_eq!(received[1].ssrcs, [(2_480_357_381, None)]);
     assert_eq!(received[1].extensions.audio_level, Some(1));
-    let described: BTreeMap<_, _> = fixture.negotiation.take_described().into_iter().collect();
+    let described: BTreeMap<_, _> = fixture
+        .negotiation
+        .take_changed_encodings()
+        .into_iter()
+        .collect();
     let codec = &described[&"TR_VC".into()][0];
     assert_eq!(
         (codec.mime.as_str(), codec.mid.as_str()),
@@ -407,11 +411,11 @@ fn publication_binds_before_or_after_its_offer() {
     let codec = &described[&"TR_AM".into()][0];
     assert_eq!(codec.layers[0].ssrc, 2_480_357_381);
     assert!(codec.fmtp.contains("useinbandfec=1"));
-    assert!(fixture.negotiation.take_described().is_empty());
+    assert!(fixture.negotiation.take_changed_encodings().is_empty());
 }
 
 #[test]
-fn republishing_a_cid_ends_the_older_unbound_track() {
+fn publishing_the_same_client_track_id_ends_the_older_unbound_track() {
     let mut fixture = Fixture::new(PeerRole::Single);
     for sid in ["TR_VC1", "TR_VC2"] {
         let video = track(sid, Kind::Video, JS_VIDEO_CID, &[]);
@@ -437,17 +441,17 @@ fn learned_ssrcs_survive_renegotiation() {
     );
     fixture.negotiation.publish(fixture.now, video);
     fixture.offer(captures::JS_V1_VIDEO);
-    let (_, mut codecs) = fixture.negotiation.take_described().remove(0);
+    let (_, mut codecs) = fixture.negotiation.take_changed_encodings().remove(0);
     codecs[0].layers[2].ssrc = 4242;
     fixture.negotiation.learn(&sid, &codecs);
     assert_eq!(
-        fixture.negotiation.take_described()[0].1[0].layers[2].ssrc,
+        fixture.negotiation.take_changed_encodings()[0].1[0].layers[2].ssrc,
         4242
     );
     codecs[0].layers[2].repair_ssrc = 4343;
     fixture.negotiation.learn(&sid, &codecs);
     fixture.offer(captures::JS_V1_BOTH);
-    let (_, codecs) = fixture.negotiation.take_described().remove(0);
+    let (_, codecs) = fixture.negotiation.take_changed_encodings().remove(0);
     assert_eq!(
         (codecs[0].layers[2].ssrc, codecs[0].layers[2].repair_ssrc),
         (4242, 4343)
@@ -461,7 +465,7 @@ fn rids_q_and_h_map_to_low_and_medium() {
     let video = track("TR_VC", Kind::Video, cid, &[Quality::Low, Quality::Medium]);
     fixture.negotiation.publish(fixture.now, video);
     fixture.offer(captures::PY_V0_OFFER);
-    let (_, codecs) = fixture.negotiation.take_described().remove(0);
+    let (_, codecs) = fixture.negotiation.take_changed_encodings().remove(0);
     let layers: Vec<_> = codecs[0]
         .layers
         .iter()
@@ -471,7 +475,7 @@ fn rids_q_and_h_map_to_low_and_medium() {
 }
 
 #[test]
-fn unmatched_publication_binds_by_kind_after_a_delay() {
+fn track_without_matching_msid_is_bound_by_media_kind_after_a_delay() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.offer(captures::JS_V1_BOTH);
     let unmatched = track("TR_V1", Kind::Video, "some-other-id", &[Quality::High]);
@@ -513,7 +517,7 @@ fn a_stopped_section_ends_its_track() {
     // Offering the same cid again rebinds the track.
     fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(fixture.negotiation.receive_sections().len(), 1);
-    assert_eq!(fixture.negotiation.take_described().len(), 1);
+    assert_eq!(fixture.negotiation.take_changed_encodings().len(), 1);
     // A stopped transceiver has port 0.
     let (head, tail) = captures::JS_V1_BOTH
         .rsplit_once("m=audio 9")
@@ -539,7 +543,7 @@ fn a_stopped_section_ends_its_track() {
 }
 
 #[test]
-fn new_ufrag_restarts_ice_and_new_certificate_is_rejected() {
+fn later_offer_may_change_the_ufrag_but_not_the_certificate() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let first = fixture
         .negotiation

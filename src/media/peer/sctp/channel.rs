@@ -22,7 +22,7 @@ pub(super) const fn label(channel: Channel) -> &'static str {
 }
 
 /// Returns the channel with the DCEP label `text`.
-pub(super) fn labelled(text: &[u8]) -> Option<Channel> {
+pub(super) fn from_label(text: &[u8]) -> Option<Channel> {
     [Channel::Reliable, Channel::Lossy, Channel::DataTrack]
         .into_iter()
         .find(|channel| label(*channel).as_bytes() == text)
@@ -37,8 +37,8 @@ pub(super) struct Outgoing {
     state: State,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// Backlog shares of the newest queued messages. Holding them applies backpressure to the
-    /// senders.
+    /// Guards that count the newest queued messages in their senders' backlogs, which applies
+    /// backpressure to those senders.
     shares: VecDeque<Option<Share>>,
     /// Total bytes dequeued.
     written: u64,
@@ -129,7 +129,7 @@ impl Outgoing {
     }
 
     /// Releases the backpressure on senders. Their messages stay queued.
-    pub(super) fn let_senders_go(&mut self) {
+    pub(super) fn release_senders(&mut self) {
         self.shares.clear();
     }
 
@@ -206,7 +206,7 @@ mod tests {
         slow_below_bps: 0,
         lossy_bytes_max: 1000,
         hold_max: std::time::Duration::ZERO,
-        reach: None,
+        reachability: None,
     };
 
     #[test]
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_shares_are_held_until_dequeue_release_or_drop() {
+    fn queued_message_counts_in_sender_backlog_until_released() {
         let backlog = crate::backlog::Backlog::default();
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         let push = |outgoing: &mut Outgoing, is_shared: bool| {
@@ -242,7 +242,7 @@ mod tests {
             assert_eq!(backlog.bytes(), left * one);
         }
         assert_eq!(push(&mut outgoing, true), one);
-        outgoing.let_senders_go();
+        outgoing.release_senders();
         assert_eq!((backlog.bytes(), outgoing.is_waiting()), (0, true));
         assert_eq!(push(&mut outgoing, true), one);
         outgoing.skip();
@@ -272,8 +272,8 @@ mod tests {
     #[test]
     fn channel_labels_round_trip() {
         for channel in [Channel::Reliable, Channel::Lossy, Channel::DataTrack] {
-            assert_eq!(labelled(label(channel).as_bytes()), Some(channel));
+            assert_eq!(from_label(label(channel).as_bytes()), Some(channel));
         }
-        assert_eq!(labelled(b"_other"), None);
+        assert_eq!(from_label(b"_other"), None);
     }
 }

@@ -4,7 +4,8 @@
 
 /// Protobuf field number of `DataPacket.sequence`.
 const SEQUENCE: u64 = 16;
-/// Maximum number of fields to scan. A packet has about a dozen, plus one per destination.
+/// Maximum number of protobuf fields to scan. A `DataPacket` has about a dozen, plus one per
+/// destination.
 const FIELDS_MAX: usize = 1024;
 
 /// Returns the sequence number of a complete `DataPacket`, or `None` if it is unset or the packet
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequence_is_parsed_among_other_fields() {
+    fn sequence_number_is_parsed_among_other_protobuf_fields() {
         // Fields: kind, identity, a three-byte user packet, sequence 300, and a fixed32.
         let packet = [
             8, 1, 0x22, 2, b'a', b'b', 0x12, 3, 1, 2, 3, 0x80, 1, 0xac, 2, 0x0d, 0, 0, 0, 0,

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::discard::Discard;
 
-/// Bytes of the common header: ports, verification tag, checksum.
+/// Length in bytes of the SCTP common header: ports, verification tag and checksum.
 pub(super) const HEADER_LEN: usize = 12;
 /// Byte range of the checksum in the common header.
 pub(super) const CHECKSUM: std::ops::Range<usize> = 8..12;
@@ -16,8 +16,8 @@ const CHUNKS_MAX: usize = 64;
 const ABORT: u8 = 6;
 /// Accepted chunk types: DATA through SHUTDOWN ACK, COOKIE ECHO, COOKIE ACK, SHUTDOWN COMPLETE,
 /// RE-CONFIG and FORWARD TSN. HEARTBEAT ACK is excluded, because we send no HEARTBEAT.
-const KNOWN: [u8; 13] = [0, 1, 2, 3, 4, ABORT, 7, 8, 10, 11, 14, 130, 192];
-/// HEARTBEAT ACK and ERROR chunks are skipped, and the rest of the packet is still processed.
+const SUPPORTED_CHUNK_TYPES: [u8; 13] = [0, 1, 2, 3, 4, ABORT, 7, 8, 10, 11, 14, 130, 192];
+/// Types of the chunks that are skipped while the rest of their packet is still processed.
 const HEARTBEAT_ACK: u8 = 5;
 const ERROR: u8 = 9;
 
@@ -42,13 +42,13 @@ pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
         }
         // The last chunk may lack its padding.
         let end = (at + len.next_multiple_of(4)).min(packet.len());
-        let known = KNOWN.contains(&kind);
+        let known = SUPPORTED_CHUNK_TYPES.contains(&kind);
         let has_causes = kind == ABORT && len > CHUNK_HEADER_LEN;
         if (!known || has_causes) && kept.is_none() {
             kept = Some(BytesMut::from(packet.get(..at).unwrap_or_default()));
         }
         match &mut kept {
-            // An ABORT ends the association regardless of its error causes.
+            // Strip the error causes, because an ABORT ends the association regardless of them.
             Some(kept) if has_causes => kept.extend_from_slice(&[ABORT, flags, 0, 4]),
             Some(kept) if known => {
                 kept.extend_from_slice(packet.get(at..end).unwrap_or_default());
@@ -56,8 +56,8 @@ pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
             _ => {}
         }
         // The highest bit of an unknown chunk type means "skip and continue" (RFC 9260 §3.2).
-        let is_restored = known || kind & 0x80 != 0 || matches!(kind, HEARTBEAT_ACK | ERROR);
-        if !is_restored {
+        let should_continue = known || kind & 0x80 != 0 || matches!(kind, HEARTBEAT_ACK | ERROR);
+        if !should_continue {
             break;
         }
         at = end;
@@ -65,19 +65,19 @@ pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
     let Some(mut kept) = kept else {
         return Ok(Some(packet));
     };
-    if kept.len() == HEADER_LEN || !has_checksum(&packet) {
+    if kept.len() == HEADER_LEN || !has_valid_checksum(&packet) {
         return Ok(None);
     }
     let checksum = checksum(&kept).to_le_bytes();
-    if let Some(place) = kept.get_mut(CHECKSUM) {
-        place.copy_from_slice(&checksum);
+    if let Some(field) = kept.get_mut(CHECKSUM) {
+        field.copy_from_slice(&checksum);
     }
     Ok(Some(kept.freeze()))
 }
 
-/// Returns whether the packet's checksum is valid. DTLS already ensures integrity; this check keeps
-/// a recomputed checksum from masking an invalid one.
-pub(super) fn has_checksum(packet: &[u8]) -> bool {
+/// Returns whether the packet's CRC32c is valid. Call it before rewriting a packet, because
+/// recomputing the checksum would hide an invalid one.
+pub(super) fn has_valid_checksum(packet: &[u8]) -> bool {
     packet.get(CHECKSUM) == Some(&checksum(packet).to_le_bytes())
 }
 
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn sanitize_removes_unsupported_chunks() {
+    fn unsupported_chunks_are_removed_from_packets() {
         let whole = packet(&[(0, b"data"), (3, b"sacks")]);
         assert_eq!(sanitize(whole.clone()), Ok(Some(whole)));
         let mixed = packet(&[
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn sanitize_rejects_malformed_packets() {
+    fn malformed_packets_are_rejected() {
         assert_eq!(sanitize(packet(&[])), Err(Discard::Truncated));
         assert_eq!(
             sanitize(packet(&[(0, &[][..]); CHUNKS_MAX + 1])),

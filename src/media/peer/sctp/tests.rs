@@ -1,7 +1,7 @@
 //! Data channel tests with an rtc-sctp client, a lossy simulated network and a virtual clock,
 //! without DTLS.
 
-mod pace;
+mod backpressure;
 mod restart;
 mod restore;
 
@@ -126,7 +126,7 @@ impl Client {
         self.drive(now);
     }
 
-    /// Opens a channel in-band.
+    /// Opens a data channel by sending a DCEP OPEN.
     pub(crate) fn open(&mut self, now: Instant, id: u16, channel: Channel) {
         let reliable = channel == Channel::Reliable;
         self.streams.push((id, reliable));
@@ -385,12 +385,12 @@ fn message_is_acknowledged_after_replication_or_timeout() {
     net.run(|net| net.server.hold.deadline().is_some());
     assert_eq!(net.received.len(), 1);
     assert_eq!(acknowledged(&net), before, "the SACK is still held");
-    net.server.safe(net.now, 1);
+    net.server.mark_replicated(net.now, 1);
     net.flush();
     let first = acknowledged(&net);
     assert_eq!(first, before.map(|tsn| tsn.wrapping_add(1)));
 
-    // The second message is never marked safe, so its SACK waits for the timeout.
+    // The second message is never marked as replicated, so its SACK waits for the timeout.
     net.client.send(net.now, 2, b"two");
     net.run(|net| net.server.hold.deadline().is_some());
     let by = net.server.hold.deadline();
@@ -658,7 +658,7 @@ fn client_can_start_a_new_association() {
 }
 
 #[test]
-fn connects_and_opens_under_loss() {
+fn data_channels_open_despite_packet_loss() {
     for seed in 0..30 {
         let mut net = Net::new(ChannelPlan::Server, 0.2);
         net.rng = ChaCha8Rng::seed_from_u64(seed);

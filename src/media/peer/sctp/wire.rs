@@ -1,6 +1,5 @@
-//! Chunks inside packets, read and written in place (RFC 9260 §3). What the ledger reads, the
-//! translator changes and the continuation forges goes through here; limits are those of `packet`,
-//! which has checked every packet that comes in.
+//! Reads and writes SCTP chunks in place (RFC 9260 §3), for flow control and takeover. `packet` has
+//! already validated all incoming packets.
 
 use bytes::{Bytes, BytesMut};
 
@@ -18,36 +17,37 @@ pub(super) const COOKIE_ACK: u8 = 11;
 pub(super) const RE_CONFIG: u8 = 130;
 pub(super) const FORWARD_TSN: u8 = 192;
 
-/// Flags of DATA: the message ends here, begins here, and may overtake others.
+/// The E, B and U flags of a DATA chunk (RFC 9260 §3.3.1).
 pub(super) const END: u8 = 1;
 pub(super) const BEGIN: u8 = 2;
 pub(super) const UNORDERED: u8 = 4;
-/// Flag of DATA: acknowledge without a delay (RFC 7053).
+/// The I flag of a DATA chunk, which requests an immediate SACK (RFC 7053).
 pub(super) const IMMEDIATE: u8 = 8;
 
-/// Parameters of RE-CONFIG (RFC 6525 §4): its own numbers come first in each.
+/// RE-CONFIG parameter types (RFC 6525 §4). Each value starts with a request or response sequence
+/// number.
 pub(super) const RESET_OUTGOING: u16 = 13;
 pub(super) const RESET_INCOMING: u16 = 14;
 pub(super) const RESET_RESPONSE: u16 = 16;
 
-/// Type, flags and length.
+/// Size of a chunk header: type, flags and length.
 pub(super) const CHUNK_HEADER_LEN: usize = 4;
-/// Where a packet carries its receiver's tag.
+/// Offset of the verification tag in the common header.
 const TAG_AT: usize = 4;
-/// SCTP's port inside DTLS, by convention, at both ends.
+/// The default SCTP port over DTLS, used by both endpoints.
 const PORT: u16 = 5000;
 
-/// Whether `a` comes before `b` (RFC 1982).
+/// Returns whether `a` precedes `b` in serial number arithmetic (RFC 1982).
 pub(super) const fn is_before(a: u32, b: u32) -> bool {
     a != b && b.wrapping_sub(a) < 1 << 31
 }
 
-/// As [`is_before`], for stream sequence numbers.
+/// Returns whether the stream sequence number `a` precedes `b` (RFC 1982).
 pub(super) const fn is_before_16(a: u16, b: u16) -> bool {
     a != b && b.wrapping_sub(a) < 1 << 15
 }
 
-/// A chunk's place in its packet.
+/// A view of one chunk in a packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chunk<'a> {
     pub(super) kind: u8,
@@ -57,7 +57,7 @@ pub(super) struct Chunk<'a> {
 }
 
 impl Chunk<'_> {
-    /// A number of the chunk, counted from its header.
+    /// Reads a big-endian `u32` at offset `at` from the start of the chunk header.
     pub(super) fn u32(&self, at: usize) -> Option<u32> {
         u32_at(self.bytes, at)
     }
@@ -67,7 +67,7 @@ impl Chunk<'_> {
     }
 }
 
-/// A DATA chunk's numbers.
+/// The header fields of a DATA chunk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Data {
     pub(super) tsn: u32,
@@ -77,12 +77,12 @@ pub(super) struct Data {
 }
 
 impl Data {
-    /// Where a DATA chunk has its numbers.
+    /// Field offsets in a DATA chunk.
     pub(super) const TSN_AT: usize = 4;
     pub(super) const SSN_AT: usize = 10;
     pub(super) const PAYLOAD_AT: usize = 16;
 
-    /// The DATA chunk that these bytes are, and its numbers.
+    /// Parses `bytes` as a DATA chunk.
     pub(super) fn parse(bytes: &[u8]) -> Option<(Chunk<'_>, Self)> {
         let chunk = parse(bytes)?;
         Some((chunk, Self::of(&chunk)?))
@@ -123,32 +123,32 @@ pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_be_bytes(*bytes))
 }
 
-/// Overwrites a number; nothing happens where there is none.
+/// Writes a big-endian `u16` at offset `at`. Does nothing if out of bounds.
 pub(super) fn set_u16(bytes: &mut [u8], at: usize, value: u16) {
-    if let Some(place) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
-        *place = value.to_be_bytes();
+    if let Some(field) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
+        *field = value.to_be_bytes();
     }
 }
 
 pub(super) fn set_u32(bytes: &mut [u8], at: usize, value: u32) {
-    if let Some(place) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
-        *place = value.to_be_bytes();
+    if let Some(field) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
+        *field = value.to_be_bytes();
     }
 }
 
-/// Adds to a number, modulo its width.
+/// Adds `offset` to the big-endian `u32` at `at`, wrapping on overflow.
 pub(super) fn add_u32(bytes: &mut [u8], at: usize, offset: u32) {
     if let Some(value) = u32_at(bytes, at) {
         set_u32(bytes, at, value.wrapping_add(offset));
     }
 }
 
-/// The tag in a packet's header.
+/// Returns the packet's verification tag.
 pub(super) fn tag(packet: &[u8]) -> Option<u32> {
     u32_at(packet, TAG_AT)
 }
 
-/// A packet's chunks, up to the first that is not whole.
+/// Iterates over a packet's chunks, stopping at the first truncated one.
 pub(super) fn chunks(packet: &[u8]) -> impl Iterator<Item = Chunk<'_>> {
     let mut rest = packet.get(HEADER_LEN..).unwrap_or_default();
     std::iter::from_fn(move || {
@@ -163,13 +163,13 @@ pub(super) fn chunks(packet: &[u8]) -> impl Iterator<Item = Chunk<'_>> {
     })
 }
 
-/// Bytes that are one chunk.
+/// Parses `bytes` as a single chunk.
 pub(super) fn parse(bytes: &[u8]) -> Option<Chunk<'_>> {
     let &[kind, flags, ..] = bytes.first_chunk::<CHUNK_HEADER_LEN>()?;
     Some(Chunk { kind, flags, bytes })
 }
 
-/// Type, place from the chunk's header on, and length of each parameter behind a chunk's fixed part.
+/// Yields the type, offset and length of each parameter after the chunk's first `fixed` bytes.
 pub(super) fn parameters(
     chunk: &[u8],
     fixed: usize,
@@ -191,7 +191,7 @@ pub(super) fn parameters(
 pub(super) struct Packet(BytesMut);
 
 impl Packet {
-    /// An empty packet to the end that has this tag.
+    /// Creates an empty packet with the verification tag `tag`.
     pub(super) fn new(tag: u32) -> Self {
         let mut bytes = BytesMut::with_capacity(64);
         bytes.extend_from_slice(&PORT.to_be_bytes());
@@ -201,8 +201,8 @@ impl Packet {
         Self(bytes)
     }
 
-    /// An empty packet with the header of another, to the end that has this tag.
-    pub(super) fn like(packet: &[u8], tag: u32) -> Self {
+    /// Creates an empty packet with the ports of `packet` and the verification tag `tag`.
+    pub(super) fn with_ports_of(packet: &[u8], tag: u32) -> Self {
         let mut bytes = BytesMut::with_capacity(packet.len().next_multiple_of(4));
         bytes.extend_from_slice(packet.get(..HEADER_LEN).unwrap_or_default());
         set_u32(&mut bytes, TAG_AT, tag);
@@ -218,7 +218,7 @@ impl Packet {
         self.pad();
     }
 
-    /// Appends a chunk as it is, for the caller to change.
+    /// Appends a copy of `chunk` and returns it for modification.
     pub(super) fn copy(&mut self, chunk: &[u8]) -> &mut [u8] {
         let at = self.0.len();
         self.0.extend_from_slice(chunk);
@@ -226,14 +226,14 @@ impl Packet {
         self.0.get_mut(at..at + chunk.len()).unwrap_or_default()
     }
 
-    /// The packet with its checksum; `None` if it has no chunk.
-    pub(super) fn seal(mut self) -> Option<Bytes> {
+    /// Writes the checksum and returns the packet, or `None` if it has no chunks.
+    pub(super) fn finish(mut self) -> Option<Bytes> {
         if self.0.len() <= HEADER_LEN {
             return None;
         }
         let checksum = checksum(&self.0).to_le_bytes();
-        if let Some(place) = self.0.get_mut(CHECKSUM) {
-            place.copy_from_slice(&checksum);
+        if let Some(field) = self.0.get_mut(CHECKSUM) {
+            field.copy_from_slice(&checksum);
         }
         Some(self.0.freeze())
     }

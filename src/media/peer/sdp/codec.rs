@@ -22,9 +22,9 @@ pub enum Format {
     Vp8,
     /// H.264 in packetization mode 1.
     H264(Profile),
-    /// VP9, not negotiated.
+    /// VP9, which the engine recognizes but never negotiates.
     Vp9,
-    /// AV1, not negotiated.
+    /// AV1, which the engine recognizes but never negotiates.
     Av1,
 }
 
@@ -33,11 +33,11 @@ pub enum Format {
 pub enum Profile {
     /// Constrained baseline, which every decoder supports.
     ConstrainedBaseline,
-    /// Baseline.
+    /// The H.264 Baseline profile.
     Baseline,
-    /// Main.
+    /// The H.264 Main profile.
     Main,
-    /// High and constrained high.
+    /// The H.264 High and Constrained High profiles.
     High,
 }
 
@@ -285,10 +285,12 @@ pub fn narrow(offered: &[Accepted], mime: &str) -> Vec<Accepted> {
         .cloned()
         .collect();
     if mime == Format::Red.mime() && !codecs.is_empty() {
-        // Packets too large for RED come as plain Opus.
+        // Also accept Opus, because publishers send packets that are too large for RED as plain
+        // Opus.
         codecs.extend(narrow(offered, Format::Opus.mime()));
     }
-    // Phones offer the high profile first, which not every receiver can decode.
+    // Put H.264 Baseline first. Phones prefer the High profile, which not every receiver can
+    // decode.
     codecs.sort_by_key(|codec| match codec.format {
         Format::H264(Profile::Main) => 1,
         Format::H264(Profile::High) => 2,

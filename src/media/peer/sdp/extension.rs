@@ -13,7 +13,7 @@ pub enum Extension {
     Rid,
     /// Simulcast layer that a retransmission belongs to (RFC 8852).
     RepairedRid,
-    /// Loudness (RFC 6464).
+    /// Audio level of a packet (RFC 6464).
     AudioLevel,
     /// Absolute send time, for REMB.
     AbsSendTime,

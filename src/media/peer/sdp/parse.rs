@@ -36,7 +36,7 @@ pub enum ParseError {
     /// A per-section or per-line limit is exceeded.
     #[error("line {line}: too many {what}")]
     LimitExceeded {
-        /// Line number from 1.
+        /// The 1-based line number.
         line: usize,
         /// The items that exceed the limit.
         what: &'static str,
@@ -47,7 +47,7 @@ pub enum ParseError {
     /// Malformed line.
     #[error("line {line}: malformed {what}")]
     Malformed {
-        /// Line number from 1.
+        /// The 1-based line number.
         line: usize,
         /// The malformed element.
         what: &'static str,
@@ -86,7 +86,7 @@ pub fn parse(text: &str) -> Result<Description, ParseError> {
 #[derive(Default)]
 struct Parser {
     line: usize,
-    /// Lines and candidates since the last section began.
+    /// Number of lines parsed in the current section.
     lines: usize,
     candidates: usize,
     versioned: bool,

@@ -193,7 +193,7 @@ fn fid_group_pairs_media_and_rtx_ssrcs() {
 }
 
 #[test]
-fn simulcast_keeps_first_alternatives_with_declared_rids() {
+fn simulcast_parser_keeps_the_first_rid_of_each_stream_if_declared() {
     let description = with(
         "m=video 9 UDP/TLS/RTP/SAVPF 96\na=mid:v\na=rid:a send pt=96\na=rid:b send\na=rid:c recv\n\
          a=simulcast:recv c send ~b,a;a;zzz\n",
@@ -423,7 +423,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn corrupted_captures_never_panic(
+    fn corrupted_sdp_does_not_panic_the_parser(
         which in 0..captures::ALL.len(),
         edits in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0_u8..4), 1..20),
     ) {

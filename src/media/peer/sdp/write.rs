@@ -50,9 +50,9 @@ pub enum Body {
     Rejected {
         /// The offered media type.
         media: Media,
-        /// The offer's protocol.
+        /// The transport protocol of the offered `m=` line.
         protocol: String,
-        /// The offer's first format.
+        /// The first format of the offered `m=` line.
         format: String,
     },
     /// Data channels.
@@ -71,7 +71,7 @@ pub enum Body {
 pub struct MediaBody {
     /// Audio or video.
     pub media: Media,
-    /// The offer's protocol.
+    /// The transport protocol of the `m=` line, as in the SDP offer.
     pub protocol: String,
     /// The direction from the engine's point of view.
     pub direction: Direction,

@@ -1,5 +1,5 @@
-//! The two ciphers of SRTP, GCM over ring and all else over aws-lc: key derivation, nonces, sealing and opening in place.
-//! Nothing here knows of windows or streams. RFC 3711 §4, RFC 7714 §8-11.
+//! SRTP key derivation, nonces, and in-place encryption (RFC 3711 §4, RFC 7714 §8-11). GCM uses
+//! ring; all other primitives use aws-lc. The caller tracks indices and replay windows.
 
 use aws_lc_rs::cipher::{AES_128, EncryptingKey, EncryptionContext, UnboundCipherKey};
 use aws_lc_rs::constant_time::verify_slices_are_equal;
@@ -7,21 +7,22 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::iv::FixedLength;
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-use super::{ENCRYPTED, KEY_LEN, Profile, RtpHead};
+use super::{ENCRYPTED, KEY_LEN, Profile, RtpHeader};
 use crate::discard::Discard;
 
-/// Bytes of a GCM tag.
+/// Length of a GCM authentication tag in bytes.
 const GCM_TAG_LEN: usize = 16;
-/// Bytes kept of an HMAC-SHA1.
+/// Length of the truncated HMAC-SHA1 tag in bytes.
 const SHA1_TAG_LEN: usize = 10;
-/// Bytes of the word with the SRTCP index.
+/// Length in bytes of the SRTCP field that holds the E flag and the index.
 const INDEX_WORD_LEN: usize = 4;
-/// Bytes of an RTCP packet that stay in the clear.
+/// Length in bytes of the unencrypted header of an SRTCP packet.
 const RTCP_HEAD_LEN: usize = 8;
-/// Bytes of an HMAC-SHA1 key.
+/// Length of an HMAC-SHA1 key in bytes.
 const AUTH_KEY_LEN: usize = 20;
 
-/// The session keys derived from a master key and salt; no key derivation rate, as in DTLS-SRTP.
+/// The SRTP and SRTCP session keys. They are derived only once, because DTLS-SRTP has a key
+/// derivation rate of zero.
 pub(super) struct SessionKeys {
     profile: Profile,
     rtp: Keys,
@@ -35,7 +36,7 @@ struct Keys {
 }
 
 impl SessionKeys {
-    /// `None` if a length is wrong.
+    /// Derives the session keys. Returns `None` if `key` or `salt` has the wrong length.
     pub(super) fn derive(profile: Profile, key: &[u8], salt: &[u8]) -> Option<Self> {
         if key.len() != KEY_LEN || salt.len() != profile.salt_len() {
             return None;
@@ -74,18 +75,18 @@ fn generate<const N: usize>(
     Some(out)
 }
 
-/// One direction's ciphers.
+/// The SRTP and SRTCP ciphers for either sending or receiving.
 #[expect(
     clippy::large_enum_variant,
-    reason = "nearly every client has it, and each packet reads it"
+    reason = "GCM is the common variant, and every packet reads its key"
 )]
 pub(super) enum Cipher {
     Gcm {
         rtp: GcmKey,
-        /// Boxed: no media packet reads it.
+        /// The SRTCP key. It is boxed, because the RTP hot path does not read it.
         rtcp: Box<GcmKey>,
     },
-    /// Boxed: the hash states of its keys take kilobytes.
+    /// AES-CM with HMAC-SHA1. The keys are boxed, because their HMAC states occupy kilobytes.
     Cm(Box<CmKeys>),
 }
 
@@ -119,11 +120,11 @@ impl Cipher {
         self.rtp_overhead() + INDEX_WORD_LEN
     }
 
-    /// Seals the packet of `len` bytes at the front of `buf`.
+    /// Encrypts and authenticates the RTP packet in `buf[..len]` in place.
     pub(super) fn seal_rtp(
         &self,
         buf: &mut [u8],
-        head: RtpHead,
+        head: RtpHeader,
         len: usize,
         index: u64,
     ) -> Option<usize> {
@@ -152,11 +153,11 @@ impl Cipher {
         }
     }
 
-    /// Opens the packet that fills `buf`.
+    /// Authenticates and decrypts the SRTP packet in `buf` in place.
     pub(super) fn open_rtp(
         &self,
         buf: &mut [u8],
-        head: RtpHead,
+        head: RtpHeader,
         index: u64,
     ) -> Result<usize, Discard> {
         match self {
@@ -187,7 +188,7 @@ impl Cipher {
         }
     }
 
-    /// Seals the RTCP packet of `len` bytes at the front of `buf`.
+    /// Encrypts and authenticates the RTCP packet in `buf[..len]` in place.
     pub(super) fn seal_rtcp(
         &self,
         buf: &mut [u8],
@@ -225,7 +226,7 @@ impl Cipher {
         }
     }
 
-    /// The word with the encrypted flag and the index of an SRTCP packet.
+    /// Returns the 32-bit field of an SRTCP packet that holds the E flag and the index.
     pub(super) fn rtcp_index_word(&self, packet: &[u8]) -> Option<u32> {
         let after = match self {
             Self::Gcm { .. } => 0,
@@ -239,7 +240,8 @@ impl Cipher {
         Some(u32::from_be_bytes(word.try_into().ok()?))
     }
 
-    /// Opens the SRTCP packet that fills `buf`; `word` is its [`Cipher::rtcp_index_word`].
+    /// Authenticates and decrypts the SRTCP packet in `buf`. `word` is its
+    /// [`Cipher::rtcp_index_word`].
     pub(super) fn open_rtcp(&self, buf: &mut [u8], ssrc: u32, word: u32) -> Result<usize, Discard> {
         let index = word & !ENCRYPTED;
         match self {
@@ -278,13 +280,13 @@ impl Cipher {
     }
 }
 
-/// The rollover counter of an index, as HMAC takes it in.
+/// Returns the rollover counter of `index` as big-endian bytes for the HMAC.
 fn rollover(index: u64) -> [u8; 4] {
     let [_, _, r0, r1, r2, r3, _, _] = index.to_be_bytes();
     [r0, r1, r2, r3]
 }
 
-/// What GCM authenticates of an RTCP packet besides the payload (RFC 7714 §9.2).
+/// Returns the associated data of an SRTCP packet (RFC 7714 §9.2).
 fn gcm_rtcp_aad(header: &[u8], word: [u8; 4]) -> Option<[u8; 12]> {
     let mut aad = [0; 12];
     let (front, back) = aad.split_at_mut(RTCP_HEAD_LEN);
@@ -296,7 +298,7 @@ fn gcm_rtcp_aad(header: &[u8], word: [u8; 4]) -> Option<[u8; 12]> {
 /// AES-GCM with its salt.
 pub(super) struct GcmKey {
     key: LessSafeKey,
-    /// In the upper 96 bits.
+    /// The session salt, in the upper 96 bits.
     salt: u128,
 }
 
@@ -311,13 +313,15 @@ impl GcmKey {
         })
     }
 
-    /// RFC 7714 §8.1: two zero bytes, SSRC, rollover counter, sequence number; all over the salt.
+    /// Returns the SRTP nonce: two zero bytes, SSRC, ROC and sequence number, XORed with the salt
+    /// (RFC 7714 §8.1).
     fn rtp_nonce(&self, ssrc: u32, index: u64) -> Nonce {
         let plain = u128::from(ssrc) << 48 | u128::from(index & 0xffff_ffff_ffff);
         self.nonce(plain)
     }
 
-    /// RFC 7714 §9.1: two zero bytes, SSRC, two zero bytes, index.
+    /// Returns the SRTCP nonce: two zero bytes, SSRC, two zero bytes and index, XORed with the salt
+    /// (RFC 7714 §9.1).
     fn rtcp_nonce(&self, ssrc: u32, index: u32) -> Nonce {
         self.nonce(u128::from(ssrc) << 48 | u128::from(index))
     }
@@ -356,7 +360,8 @@ impl CmKey {
         Some(())
     }
 
-    /// Tag over a packet and what follows it unsent.
+    /// Computes the authentication tag over `packet` and `suffix`, which is the ROC or the SRTCP
+    /// index word.
     fn tag(&self, packet: &[u8], suffix: &[u8; 4]) -> [u8; SHA1_TAG_LEN] {
         let mut context = hmac::Context::with_key(&self.auth);
         context.update(packet);
@@ -389,7 +394,7 @@ mod tests {
 
     /// RFC 3711 Appendix B.3.
     #[test]
-    fn key_derivation_of_rfc_3711() {
+    fn key_derivation_matches_rfc_3711_vector() {
         let keys = SessionKeys::derive(
             Profile::Aes128CmSha1_80,
             &hex("E1F97A0D3E018BE0D64FA32C06DE4139"),
@@ -406,7 +411,7 @@ mod tests {
 
     /// RFC 3711 Appendix B.2.
     #[test]
-    fn keystream_of_rfc_3711() {
+    fn keystream_matches_rfc_3711_vector() {
         let key = CmKey::new(&Keys {
             key: array("2B7E151628AED2A6ABF7158809CF4F3C"),
             auth: [0; 20],
@@ -442,7 +447,7 @@ mod tests {
 
     /// RFC 7714 §16.1.
     #[test]
-    fn rtp_packet_of_rfc_7714() {
+    fn srtp_packet_matches_rfc_7714_vector() {
         let plain = hex(
             "8040f17b 8041f8d3 5501a0b2 47616c6c 69612065 7374206f 6d6e6973 20646976
              69736120 696e2070 61727465 73207472 6573",
@@ -452,7 +457,7 @@ mod tests {
              0d294e6f 42a5f47a 51c7d19b 36de3adf 8833899d 7f27beb1 6a9152cf 765ee439 0cce",
         );
         let cipher = rfc_7714();
-        let head = RtpHead::parse(&plain).expect("is RTP");
+        let head = RtpHeader::parse(&plain).expect("is RTP");
         let mut buf = plain.clone();
         buf.resize(plain.len() + GCM_TAG_LEN, 0);
         let len = cipher.seal_rtp(&mut buf, head, plain.len(), 0xf17b);
@@ -464,7 +469,7 @@ mod tests {
 
     /// RFC 7714 §17.1.
     #[test]
-    fn rtcp_packet_of_rfc_7714() {
+    fn srtcp_packet_matches_rfc_7714_vector() {
         let plain = hex(
             "81c8000d 4d617273 4e545031 4e545032 52545020 0000042a 0000e930 4c756e61
              deadbeef deadbeef deadbeef deadbeef deadbeef",

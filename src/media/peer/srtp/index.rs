@@ -1,18 +1,18 @@
-//! Which packet indices of which SSRC were seen: a window per SSRC, in a dense table.
-//! Used by both directions of SRTP: received indices must not come twice (replay), sent ones must
-//! not be used twice (a nonce). RFC 3711 §3.3.1-3.3.2.
+//! Sliding windows of SRTP packet indices, one per SSRC (RFC 3711 §3.3.1-3.3.2). The receiver uses
+//! them for replay protection, and the sender to prevent nonce reuse.
 
 use smallvec::{SmallVec, smallvec};
 
-/// Indices that a window covers. More tolerates later retransmissions without RTX, which carry the
-/// index of the original: two seconds of a 5 Mbit/s layer.
+/// Size of the replay window in packets: two seconds at 5 Mbit/s. It limits the age of
+/// retransmissions without RTX, which reuse the original packet index.
 const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
-/// Indices that are told apart for certain; the word being filled costs up to one word.
+/// Usable size of the replay window in packets. It excludes the newest 64-bit bitmap word, which is
+/// only partly filled.
 const SPAN: u64 = WINDOW - 64;
 
-/// Seen indices of one SSRC below its highest one. Advancing clears words, so that an index
-/// touches one cache line beside the head.
+/// A ring bitmap of one SSRC's recent packet indices. Advancing clears words instead of shifting
+/// them, so a packet touches one cache line of the bitmap.
 #[derive(Clone, Default)]
 pub(super) struct Window {
     /// Highest index seen, plus one; 0 if none.
@@ -26,19 +26,21 @@ impl Window {
         self.next.checked_sub(1)
     }
 
-    /// The index that a sequence number most likely stands for: the nearest to the highest seen.
+    /// Estimates the packet index of `sequence` as the one nearest to the highest seen.
     pub(super) fn index_of(&self, sequence: u16) -> u64 {
         let Some(highest) = self.highest() else {
             return u64::from(sequence);
         };
         let distance = sequence.wrapping_sub(highest as u16).cast_signed();
-        // Nothing precedes rollover 0: what seems to can only be far ahead.
+        // If the nearest index would be negative, assume a forward jump with a rollover counter of
+        // 0.
         highest
             .checked_add_signed(i64::from(distance))
             .unwrap_or(u64::from(sequence))
     }
 
-    /// As [`Window::index_of`], but `None` where only a guess would do: ahead by half the numbers.
+    /// Returns the packet index for sending `sequence`, or `None` if the nearest one is outside the
+    /// 48-bit range.
     pub(super) fn index_to_send(&self, sequence: u16) -> Option<u64> {
         let Some(highest) = self.highest() else {
             return Some(u64::from(sequence));
@@ -49,7 +51,7 @@ impl Window {
             .filter(|index| index >> 48 == 0)
     }
 
-    /// Whether an index was not seen and is not too old to tell.
+    /// Returns whether `index` is unseen and not older than the window.
     pub(super) fn is_new(&self, index: u64) -> bool {
         if index >= self.next {
             return true;
@@ -57,7 +59,7 @@ impl Window {
         index + SPAN >= self.next && self.bits[word(index)] & bit(index) == 0
     }
 
-    /// Notes an index; false if it was not new.
+    /// Marks `index` as seen. Returns false if it is a duplicate or too old.
     pub(super) fn accept(&mut self, index: u64) -> bool {
         if !self.is_new(index) {
             return false;
@@ -68,7 +70,8 @@ impl Window {
         true
     }
 
-    /// Takes everything up to and including `index` for seen; no effect below the highest.
+    /// Marks all indices through `index` as seen. Does nothing unless `index` exceeds the highest
+    /// seen.
     pub(super) fn advance(&mut self, index: u64) {
         if index >= self.next {
             self.bits = [u64::MAX; WORDS];
@@ -81,7 +84,7 @@ impl Window {
         }
     }
 
-    /// Clears the words between the highest index and a higher one.
+    /// Clears the bitmap words that the window reuses when it advances to `index`.
     fn clear_up_to(&mut self, index: u64) {
         let Some(highest) = self.highest() else {
             return;
@@ -104,17 +107,17 @@ const fn bit(index: u64) -> u64 {
     1 << (index % 64)
 }
 
-/// Streams that lie beside the keys and need no memory of their own: a viewer's audio and video.
+/// Number of streams stored without heap allocation: enough for one audio and one video track.
 const INLINE: usize = 2;
 
-/// State per SSRC: values side by side, found through open addressing over a power of two of slots
-/// that is at most half full. A packet's look-up is one multiplication and, mostly, one probe.
+/// A map from SSRC to densely stored values. Its open-addressing index has a power-of-two size and
+/// is at most half full. A lookup usually takes one multiplication and one probe.
 pub(super) struct Streams<V> {
     values: SmallVec<[Stream<V>; INLINE]>,
-    /// SSRC and place in `values` plus one; 0 is empty.
+    /// Each slot holds an SSRC and its 1-based index into `values`. Index 0 marks an empty slot.
     slots: SmallVec<[(u32, u32); 2 * INLINE]>,
     max: usize,
-    /// Counts uses, to find the value used least recently.
+    /// A logical clock for LRU eviction, incremented by each `touch`.
     clock: u64,
 }
 
@@ -138,7 +141,8 @@ impl<V: Default> Streams<V> {
         self.find(ssrc).map(|at| &self.values[at].value)
     }
 
-    /// The value of an SSRC, new if need be; `None` if it would be one too many or must not be.
+    /// Returns the value for `ssrc`, inserting a default if absent. Returns `None` for a new SSRC
+    /// if it is forbidden or the table is full.
     pub(super) fn get_or_insert(
         &mut self,
         ssrc: u32,
@@ -152,8 +156,8 @@ impl<V: Default> Streams<V> {
         Some(&mut self.values[at].value)
     }
 
-    /// The value of an SSRC, new if need be, in the place of the one used least recently if there
-    /// are too many.
+    /// Returns the value for `ssrc`, inserting a default if absent. A full table evicts the least
+    /// recently used entry.
     pub(super) fn touch(&mut self, ssrc: u32) -> &mut V {
         let at = match self.find(ssrc) {
             Some(at) => at,
@@ -170,7 +174,7 @@ impl<V: Default> Streams<V> {
         self.values.len()
     }
 
-    /// Counts every use of [`Streams::touch`].
+    /// Returns the number of calls to [`Streams::touch`].
     pub(super) const fn clock(&self) -> u64 {
         self.clock
     }
@@ -192,7 +196,7 @@ impl<V: Default> Streams<V> {
         }
     }
 
-    /// First slot to look at: the high bits of a multiplication mix all bits of the SSRC.
+    /// Returns the first slot to probe, using multiplicative hashing.
     fn start(&self, ssrc: u32) -> usize {
         let mixed = ssrc.wrapping_mul(0x9e37_79b1);
         (mixed >> (32 - self.slots.len().trailing_zeros())) as usize
@@ -248,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_refuses_what_it_saw_and_what_is_too_old() {
+    fn window_rejects_duplicate_and_too_old_indices() {
         let mut window = Window::default();
         assert!(window.accept(5));
         assert!(!window.accept(5));
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn window_agrees_with_a_set() {
+    fn window_matches_a_hash_set_model() {
         use rand::{Rng, SeedableRng};
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(7);
         let (mut window, mut seen) = (Window::default(), std::collections::HashSet::new());
@@ -280,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn advanced_window_takes_only_what_follows() {
+    fn window_accepts_only_higher_indices_after_advancing() {
         for index in [0, 62, 63, 64, 70_000] {
             let mut window = Window::default();
             window.accept(0);
@@ -294,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn index_follows_the_nearest_rollover() {
+    fn index_estimate_uses_the_nearest_rollover_counter() {
         let mut window = Window::default();
         window.accept(65_530);
         assert_eq!(window.index_of(65_531), 65_531);
@@ -305,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sent_before_the_first_rollover() {
+    fn sender_rejects_an_index_with_a_negative_rollover_counter() {
         let mut window = Window::default();
         window.accept(0);
         assert_eq!(window.index_to_send(65_535), None);
@@ -313,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_grow_and_forget_the_oldest() {
+    fn stream_table_evicts_the_least_recently_used_ssrc() {
         let mut streams = Streams::<u32>::new(100);
         for ssrc in 0..100_u32 {
             *streams.touch(ssrc.wrapping_mul(0x1_0001)) = ssrc;

@@ -1,5 +1,4 @@
-//! Both ends against each other and against rtc-srtp; what must be refused; that packets of any
-//! content do no harm.
+//! Tests of SRTP round trips, interoperability with rtc-srtp, takeover, and invalid packets.
 
 use proptest::prelude::*;
 use rtc_crypto::providers::AwsLcRsCrypto;
@@ -17,10 +16,10 @@ fn material(profile: Profile) -> Vec<u8> {
         .collect()
 }
 
-/// Sender of the client and receiver of the server.
+/// Returns the client's SRTP sender and the server's matching receiver.
 fn pair(profile: Profile) -> (SrtpSender, SrtpReceiver) {
     let material = material(profile);
-    let (_, receiver) = server_ends(profile, &material).expect("length is right");
+    let (_, receiver) = server_contexts(profile, &material).expect("length is right");
     let salt = &material[32..32 + profile.salt_len()];
     let sender = SrtpSender::new(profile, &material[..16], salt).expect("length is right");
     (sender, receiver)
@@ -136,7 +135,7 @@ fn replays_and_forgeries_are_refused() {
 }
 
 #[test]
-fn no_index_is_sent_twice() {
+fn sender_never_uses_a_packet_index_twice() {
     let (mut sender, _) = pair(Profile::Aes128Gcm);
     let mut buf = rtp(1, 100, b"first");
     let len = buf.len();
@@ -164,7 +163,7 @@ fn no_index_is_sent_twice() {
 }
 
 #[test]
-fn a_repetition_is_the_same_packet_and_never_runs_ahead() {
+fn retransmission_has_the_same_ciphertext_as_the_original() {
     for profile in PROFILES {
         let (mut sender, _) = pair(profile);
         let again = |sender: &mut SrtpSender, packet: &[u8]| {
@@ -179,7 +178,7 @@ fn a_repetition_is_the_same_packet_and_never_runs_ahead() {
         seal(&mut sender, &rtp(1, 1, b"three"));
         assert_eq!(again(&mut sender, &packet), Some(first));
         assert_eq!(again(&mut sender, &rtp(1, 2, b"four")), None);
-        // One that was never sent is used up by it.
+        // Retransmitting a packet that was never sent consumes its index.
         assert!(again(&mut sender, &rtp(1, 0, b"two")).is_some());
         let mut buf = rtp(1, 0, b"2");
         let len = buf.len();
@@ -189,7 +188,7 @@ fn a_repetition_is_the_same_packet_and_never_runs_ahead() {
 }
 
 #[test]
-fn a_session_continues_at_another_sender_with_new_sources() {
+fn imported_sender_rejects_ssrcs_of_the_previous_home() {
     let (mut old, mut receiver) = pair(Profile::Aes128Gcm);
     for sequence in 65_000..65_500 {
         let mut sealed = seal(&mut old, &rtp(7, sequence, b"x"));
@@ -209,72 +208,74 @@ fn a_session_continues_at_another_sender_with_new_sources() {
     assert_eq!(new.ssrc_count(), 2);
 }
 
-/// What another node's sender does when it goes on with a stream, over rollovers, hop after hop: never an
-/// index of before, and the receiver follows.
+/// Across repeated takeovers and rollovers, no index is reused and the receiver decrypts every
+/// packet.
 #[test]
-fn a_stream_goes_on_at_another_sender_beyond_what_may_have_been_sent() {
-    const JUMP: u64 = 1 << 13;
+fn restored_sender_never_reuses_an_index() {
+    const SRTP_INDEX_SKIP: u64 = 1 << 13;
     for profile in PROFILES {
         let (mut sender, mut receiver) = pair(profile);
         let mut indices = std::collections::BTreeSet::new();
         let mut sequence = 30_000_u16;
-        // The one before the first.
-        let mut told = 29_999;
+        // The index before the first packet.
+        let mut checkpointed = 29_999;
         for _hop in 0..12 {
-            told = sender.index(42).unwrap_or(told);
+            checkpointed = sender.index(42).unwrap_or(checkpointed);
             sender.lower_limit(
                 42,
                 IndexLimit {
-                    rtp: told + JUMP,
+                    rtp: checkpointed + SRTP_INDEX_SKIP,
                     rtcp: 0,
                 },
             );
-            // More than is allowed: it stops by itself.
-            for _ in 0..JUMP + 50 {
-                let packet = rtp(42, sequence, b"sound");
+            // Try to send beyond the packet index limit. The sender must refuse.
+            for _ in 0..SRTP_INDEX_SKIP + 50 {
+                let packet = rtp(42, sequence, b"audio");
                 let mut buf = packet.clone();
                 buf.resize(packet.len() + RTP_OVERHEAD_MAX, 0);
                 let Some(len) = sender.protect_rtp(&mut buf, packet.len()) else {
                     break;
                 };
-                let index = sender.index(42).expect("it was sent under");
-                assert!(indices.insert(index), "{index} comes twice");
-                let opened = receiver.unprotect_rtp(&mut buf[..len]).expect("it follows");
+                let index = sender.index(42).expect("SSRC has an index");
+                assert!(indices.insert(index), "{index} was reused");
+                let opened = receiver
+                    .unprotect_rtp(&mut buf[..len])
+                    .expect("receiver decrypts");
                 assert_eq!(buf[..opened], packet);
                 sequence = sequence.wrapping_add(1);
             }
-            // Another sender that knows of nothing after the checkpoint.
+            // The next sender knows only the checkpointed index.
             let (mut next, _) = pair(profile);
             next.forbid(&[7, 42]);
-            next.restore(42, told + JUMP);
-            sequence = ((told + JUMP) as u16).wrapping_add(1);
+            next.restore(42, checkpointed + SRTP_INDEX_SKIP);
+            sequence = ((checkpointed + SRTP_INDEX_SKIP) as u16).wrapping_add(1);
             sender = next;
         }
         assert!(
             indices.last().is_some_and(|last| last >> 16 > 0),
             "it rolled over"
         );
-        let mut other = rtp(7, 1, b"sound");
+        let mut other = rtp(7, 1, b"audio");
         other.resize(other.len() + RTP_OVERHEAD_MAX, 0);
         let len = other.len() - RTP_OVERHEAD_MAX;
         assert_eq!(
             sender.protect_rtp(&mut other, len),
             None,
-            "it is not gone on with"
+            "SSRC 7 was not restored"
         );
     }
 }
 
 #[test]
-fn a_session_continues_at_another_receiver() {
+fn restored_receiver_keeps_rollover_counter_and_replay_protection() {
     let (mut sender, mut old) = pair(Profile::Aes128Gcm);
     let mut last = Vec::new();
-    // Over a rollover, so that the count matters.
+    // Cross a rollover, so that the ROC matters.
     for number in 65_000..66_000_u32 {
         last = seal(&mut sender, &rtp(7, number as u16, b"x"));
         old.unprotect_rtp(&mut last.clone()).expect("opens");
-        let is_news = number == 65_000 || number == 65_536;
-        assert_eq!(old.take_news(), is_news, "{number}");
+        let is_changed = number == 65_000 || number == 65_536;
+        assert_eq!(old.take_roc_changed(), is_changed, "{number}");
     }
     let mut report = rtcp(7);
     report.resize(12 + RTCP_OVERHEAD_MAX, 0);
@@ -296,11 +297,11 @@ fn a_session_continues_at_another_receiver() {
         let mut sealed = seal(&mut sender, &rtp(7, number as u16, b"x"));
         new.unprotect_rtp(&mut sealed).expect("opens");
     }
-    assert!(!new.take_news());
+    assert!(!new.take_roc_changed());
 }
 
 #[test]
-fn agrees_with_rtc_srtp() {
+fn srtp_interoperates_with_the_rtc_srtp_crate() {
     for (profile, theirs) in [
         (Profile::Aes128Gcm, ProtectionProfile::AeadAes128Gcm),
         (
@@ -351,7 +352,7 @@ fn agrees_with_rtc_srtp() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn arbitrary_packets_do_no_harm(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), first in 0x80_u8..0xc0) {
+    fn arbitrary_packets_do_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), first in 0x80_u8..0xc0) {
         if let Some(byte) = bytes.first_mut() {
             *byte = first;
         }

@@ -1,5 +1,5 @@
-//! A whole connection in memory: ICE checks, a DTLS client, SRTP and data channels on one side, a
-//! [`Transport`] on the other, over a network that loses datagrams, on a virtual clock.
+//! Tests of a [`Transport`] against an in-memory ICE, DTLS and SCTP client, with a lossy simulated
+//! network and a virtual clock.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ fn address(port: u16) -> Path {
     std::net::SocketAddr::from(([192, 0, 2, 7], port)).into()
 }
 
-/// A browser.
+/// A simulated WebRTC client.
 struct Client {
     address: Path,
     server: Credentials,
@@ -65,7 +65,7 @@ struct Call {
 }
 
 impl Call {
-    /// A client in this DTLS role.
+    /// Creates a call whose client has the DTLS role `setup`.
     fn new(setup: Setup, plan: ChannelPlan, loss: f64, seed: u64) -> Self {
         let now = crate::test_epoch();
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -116,7 +116,7 @@ impl Call {
                 client.dtls.send(self.now, &packet);
             }
         }
-        // As a browser: no DTLS before a path is known to work.
+        // Like a browser, send DTLS only after a connectivity check has succeeded.
         while client.answered
             && let Some(datagram) = client.dtls.out.pop_front()
         {
@@ -167,7 +167,7 @@ impl Call {
         }
     }
 
-    /// Runs until `done`; false if it was not within `limit`.
+    /// Runs until `done` is true. Returns false if `limit` elapses first.
     fn run(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.now + limit;
         self.flush();
@@ -249,7 +249,7 @@ fn remote(client: &dtls::tests::Client) -> RemoteParameters {
 }
 
 #[test]
-fn a_transport_moves_to_its_thread_and_a_certificate_is_shared() {
+fn transport_is_send_and_certificate_is_sync() {
     fn moves<T: Send>() {}
     fn is_shared<T: Send + Sync>() {}
     moves::<Transport>();
@@ -257,7 +257,7 @@ fn a_transport_moves_to_its_thread_and_a_certificate_is_shared() {
 }
 
 #[test]
-fn connects_and_echoes_data() {
+fn transport_delivers_data_channel_messages_in_both_directions() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     assert_eq!(call.connections(), 1);
@@ -284,7 +284,7 @@ fn connects_and_echoes_data() {
 }
 
 #[test]
-fn a_client_that_waits_is_greeted_on_its_path() {
+fn passive_client_gets_client_hello_once_ice_has_a_path() {
     let mut call = Call::new(Setup::Passive, ChannelPlan::Server, 0.0, 1);
     assert_eq!(call.server.setup(), Setup::Active);
     assert!(call.server.poll_transmit().is_none(), "no path yet");
@@ -299,7 +299,7 @@ fn a_client_that_waits_is_greeted_on_its_path() {
 }
 
 #[test]
-fn the_dtls_role_stays_over_descriptions_restarts_and_nodes() {
+fn dtls_role_survives_renegotiation_ice_restart_and_takeover() {
     for (theirs, ours) in [
         (Setup::Passive, Setup::Active),
         (Setup::Active, Setup::Passive),
@@ -336,7 +336,7 @@ fn the_dtls_role_stays_over_descriptions_restarts_and_nodes() {
 }
 
 #[test]
-fn connects_under_loss() {
+fn transport_connects_despite_packet_loss() {
     let mut times = Vec::new();
     for seed in 0..50 {
         let theirs = if seed % 2 == 0 {
@@ -346,7 +346,7 @@ fn connects_under_loss() {
         };
         let mut call = Call::new(theirs, ChannelPlan::Server, 0.2, seed);
         let start = call.now;
-        // The library's first retransmission of data comes after 3 s and doubles.
+        // rtc-sctp's retransmission timeout starts at 3 s and doubles.
         let done = call.run(Duration::from_secs(60), |call| call.opened.len() == 3);
         assert!(done, "seed {seed}");
         assert_eq!((call.connections(), call.failure()), (1, None));
@@ -357,7 +357,7 @@ fn connects_under_loss() {
 }
 
 #[test]
-fn media_keys_are_there_on_both_sides() {
+fn srtp_keys_differ_per_direction() {
     let mut call = Call::connected(ChannelPlan::Client);
     let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
     packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
@@ -372,7 +372,7 @@ fn media_keys_are_there_on_both_sides() {
 }
 
 #[test]
-fn an_ice_restart_moves_without_a_handshake() {
+fn ice_restart_changes_path_without_a_dtls_handshake() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let before = call.client.server.clone();
@@ -410,7 +410,7 @@ fn an_ice_restart_moves_without_a_handshake() {
 }
 
 #[test]
-fn a_client_that_falls_silent_fails_and_may_come_back() {
+fn ice_restart_recovers_from_an_ice_timeout() {
     let mut call = Call::connected(ChannelPlan::Client);
     call.client.checks = false;
     let start = call.now;
@@ -428,7 +428,7 @@ fn a_client_that_falls_silent_fails_and_may_come_back() {
 }
 
 #[test]
-fn an_idle_transport_waits_for_its_next_check_only() {
+fn idle_transport_has_only_the_consent_timer() {
     let mut call = Call::connected(ChannelPlan::Server);
     call.run(Duration::from_secs(9), |_| false);
     call.client.checks = false;
@@ -438,7 +438,7 @@ fn an_idle_transport_waits_for_its_next_check_only() {
 }
 
 #[test]
-fn datagrams_of_strangers_are_refused() {
+fn datagrams_from_unknown_addresses_are_rejected() {
     let mut call = Call::connected(ChannelPlan::Client);
     let datagram = [23, 0xfe, 0xfd, 0, 1, 0, 0, 0, 0, 0, 9, 0, 1, 0];
     let refused = call.server.handle_dtls(call.now, address(1), &datagram);
@@ -451,7 +451,7 @@ fn datagrams_of_strangers_are_refused() {
 }
 
 #[test]
-fn descriptions_that_do_not_fit_are_refused() {
+fn changed_remote_fingerprint_is_rejected() {
     let mut call = Call::connected(ChannelPlan::Client);
     let good = remote(&call.client.dtls);
     let other = RemoteParameters {
@@ -466,7 +466,7 @@ fn descriptions_that_do_not_fit_are_refused() {
 }
 
 #[test]
-fn a_session_continues_on_another_node() {
+fn imported_transport_connects_without_reusing_ssrcs() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let mut packet = [0x80, 96, 0, 9, 0, 0, 0, 1, 0, 0, 0, 77, 5, 5, 5, 5].to_vec();
@@ -477,7 +477,7 @@ fn a_session_continues_on_another_node() {
         .protect_rtp(&mut packet, 16);
     let snapshot = call.server.export().expect("connected");
     assert_eq!(snapshot.sent(), [77]);
-    assert_eq!(snapshot.shown(), plan_fingerprint());
+    assert_eq!(snapshot.local_fingerprint(), plan_fingerprint());
     let bytes = encode(&snapshot);
     assert!(bytes.len() < 250, "{}", bytes.len());
     let snapshot = decode(&bytes).expect("reads");
@@ -506,14 +506,14 @@ fn a_session_continues_on_another_node() {
     call.client.server = call.server.local_credentials().clone();
     call.client.next_check = call.now;
     call.opened.clear();
-    // A client that lost nothing keeps its DTLS; this one begins its data channels anew.
+    // The client keeps its DTLS session but starts a new SCTP association.
     call.client.sctp = Some(sctp::tests::Client::new(call.now));
     assert!(call.run(Duration::from_secs(5), |call| call.opened.len() == 3));
     assert!(call.server.is_connected() && call.failure().is_none());
 }
 
 #[test]
-fn closing_is_told_or_silent() {
+fn close_sends_a_dtls_alert_only_if_requested() {
     for alert in [true, false] {
         let mut call = Call::connected(ChannelPlan::Client);
         call.server.close(call.now, alert);
@@ -526,7 +526,7 @@ fn closing_is_told_or_silent() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
     #[test]
-    fn arbitrary_datagrams_do_no_harm(datagrams in proptest::collection::vec(
+    fn arbitrary_datagrams_do_not_disturb_the_connection(datagrams in proptest::collection::vec(
         proptest::collection::vec(any::<u8>(), 0..120), 1..10)) {
         thread_local! {
             static CALL: std::cell::RefCell<Option<Call>> = const { std::cell::RefCell::new(None) };

@@ -1,15 +1,16 @@
-//! Numbering, duplicates, restarts, key frames and metering of one layer.
+//! Tests of one layer's receive stream: sequence numbers, duplicates, restarts, key frames and rate
+//! measurement.
 
 use super::*;
 
 fn arrival(now: Instant, sequence: u16) -> Arrival {
     Arrival {
-        numbering: Numbering::Wire(sequence),
+        numbering: SequenceNumber::Wire(sequence),
         timestamp: 0,
         marker: false,
         codec: Codec::Vp8,
         clock_rate: 90_000,
-        carried: ForwardedExtensions::default(),
+        extensions: ForwardedExtensions::default(),
         origin: Origin::Unknown,
         arrived: now,
     }
@@ -29,7 +30,7 @@ const DELTA: [u8; 8] = [0x90, 0x80, 0x05, 0x31, 0, 0, 0, 0];
 const KEY: [u8; 8] = [0x90, 0x80, 0x05, 0x30, 0, 0, 0x9d, 0x01];
 
 #[test]
-fn sequence_extends_across_wraparound_and_gaps_are_tracked() {
+fn missing_packets_are_tracked_across_sequence_number_wraparound() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16| {
@@ -42,15 +43,15 @@ fn sequence_extends_across_wraparound_and_gaps_are_tracked() {
     assert_eq!(take(1), Err(Discard::Duplicate));
     assert_eq!(take(65_535), Ok(131_071));
     assert_eq!(take(65_533), Ok(131_069));
-    assert!(stream.lacks(0));
-    assert!(!stream.lacks(1));
+    assert!(stream.has_gap_at(0));
+    assert!(!stream.has_gap_at(1));
     assert!(!stream.nack.is_empty());
     assert_eq!(stream.counters.packets, 4);
     assert_eq!(stream.counters.duplicates, 1);
 }
 
 #[test]
-fn retransmission_fills_the_gap_and_samples_rtt() {
+fn retransmission_of_a_missing_packet_yields_an_rtt_sample() {
     let now = crate::test_epoch();
     let mut stream = stream();
     for sequence in [10, 12, 13, 14] {
@@ -78,7 +79,7 @@ fn retransmission_fills_the_gap_and_samples_rtt() {
 }
 
 #[test]
-fn sequence_discontinuity_starts_a_new_generation() {
+fn sequence_number_discontinuity_restarts_the_stream() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16| stream.receive(now, &arrival(now, sequence), &DELTA, true);
@@ -95,14 +96,14 @@ fn sequence_discontinuity_starts_a_new_generation() {
 }
 
 #[test]
-fn expected_gap_is_not_nacked() {
+fn sequence_number_gap_after_an_intentional_pause_is_not_nacked() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut numbered = arrival(now, 0);
-    numbered.numbering = Numbering::Extended(100_000);
+    numbered.numbering = SequenceNumber::Extended(100_000);
     stream.receive(now, &numbered, &DELTA, true).expect("first");
     stream.expects_gap = true;
-    numbered.numbering = Numbering::Extended(200_000);
+    numbered.numbering = SequenceNumber::Extended(200_000);
     stream.receive(now, &numbered, &DELTA, true).expect("far");
     assert!(stream.nack.is_empty());
     assert_eq!(stream.generation, 0);
@@ -147,7 +148,7 @@ fn h264_key_frame_starts_at_its_parameter_sets() {
 }
 
 #[test]
-fn the_ring_grows_with_the_packet_rate_up_to_its_bound() {
+fn ring_buffer_grows_with_the_packet_rate_up_to_its_limit() {
     let start = crate::test_epoch();
     let mut stream = stream();
     let mut now = start;

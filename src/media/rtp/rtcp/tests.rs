@@ -28,7 +28,7 @@ fn accepted_by_rtc_rtcp(bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn reports_round_trip() {
+fn rtcp_sender_and_receiver_reports_round_trip() {
     let block = ReportBlock {
         ssrc: 5,
         fraction_lost: 200,

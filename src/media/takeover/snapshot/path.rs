@@ -12,68 +12,72 @@ use minicbor::{Decode, Decoder, Encode, decode};
 use crate::command::Settings;
 use crate::path::{Local, Path, PathKind};
 
-/// Most streams; a client has at most 250 subscriptions.
+/// Maximum number of streams in a path snapshot. A client has at most 250 subscriptions.
 pub(crate) const STREAMS_MAX: usize = 512;
-/// Generations of credentials, as [`crate::peer::ice`] keeps.
+/// Maximum number of ICE credential generations, as in [`crate::peer::ice`].
 const GENERATIONS_MAX: usize = 3;
 
-/// Number of SRTP indices that a new home skips on each restored SSRC.
+/// Number of SRTP packet indices that a new home skips on each restored SSRC.
 ///
-/// [Send credit](crate::takeover::credit) keeps the previous home within this range. A receiver follows
-/// a step below 2^15 (RFC 3711 §3.3.1), which allows three consecutive takeovers without a packet.
-pub const JUMP: u64 = 1 << 13;
+/// [Send credit](crate::takeover::credit) stops the previous home from using more indices than this
+/// after a checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), so three takeovers
+/// may occur between two received packets.
+pub const SRTP_INDEX_SKIP: u64 = 1 << 13;
 
 /// Number of SRTCP indices that a new home skips.
-pub const RTCP_JUMP: u32 = 1 << 16;
+pub const SRTCP_INDEX_SKIP: u32 = 1 << 16;
 
-/// A client's path, its ICE credentials, and the position of each stream that it receives.
+/// A client's network path, its ICE credentials, and the RTP state of each stream sent to it.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PathSnapshot {
-    /// Our user fragments and passwords, newest first.
+    /// Local ICE username fragments and passwords, newest first.
     #[n(0)]
     pub(crate) credentials: Vec<(String, String)>,
-    /// The client's user fragment.
+    /// The client's ICE username fragment.
     #[n(1)]
     pub(crate) client_ufrag: Option<String>,
-    /// Where the client is.
+    /// The client's address.
     #[n(2)]
     pub(crate) client: SocketAddr,
-    /// The node's end of the path.
+    /// The transport and local address that the node uses for this client.
     #[cbor(n(3), with = "local_number")]
     pub(crate) kind: PathKind,
     /// The streams that the client receives.
     #[n(4)]
     pub(crate) streams: Vec<SentStream>,
-    /// The floating IP at the node's end of the path. The shell sets it in checkpoints.
+    /// The floating IP that the client sends to. The node fills it in after the engine emits a
+    /// checkpoint.
     #[n(5)]
     pub floating_ip: Option<IpAddr>,
-    /// The only node that may restore this path from a checkpoint, and only in this liveness epoch.
+    /// The only node that may restore this path from a checkpoint, with the liveness epoch in which
+    /// it may do so.
     #[n(6)]
     pub successor: Option<(NodeId, LivenessEpoch)>,
 }
 
-/// One subscription as its client knows it.
+/// The outbound RTP state of one subscription.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct SentStream {
-    /// Track.
+    /// The subscribed track.
     #[n(0)]
     pub track: TrackSid,
-    /// SSRC.
+    /// The media SSRC.
     #[n(1)]
     pub ssrc: u32,
     /// SSRC of retransmissions.
     #[n(2)]
     pub repair_ssrc: u32,
-    /// Highest SRTP index sent, or the one before the first.
+    /// The highest SRTP packet index sent. Before the first packet, it is the initial index minus
+    /// one.
     #[n(3)]
     pub index: u64,
-    /// The same of retransmissions.
+    /// The highest SRTP index of the retransmission stream.
     #[n(4)]
     pub repair_index: u64,
-    /// Newest timestamp sent.
+    /// The newest RTP timestamp sent.
     #[n(5)]
     pub timestamp: u32,
-    /// When that was, in milliseconds before the checkpoint; `None`: nothing was sent.
+    /// Milliseconds between the last packet and the checkpoint, or `None` if nothing was sent.
     #[n(6)]
     pub age_ms: Option<u32>,
     /// Last VP8 picture id sent.
@@ -82,7 +86,7 @@ pub struct SentStream {
     /// Last TL0PICIDX sent.
     #[n(8)]
     pub tl0: u8,
-    /// What is wanted of the track.
+    /// The subscriber's track settings.
     #[n(9)]
     pub settings: Settings,
 }
@@ -94,21 +98,22 @@ impl PathSnapshot {
         Path::new(self.client, self.kind)
     }
 
-    /// Number of the node's end of that path; `None` if the path is proxied.
+    /// Returns the index of the path's local address, or `None` if the path is proxied.
     #[must_use]
     pub const fn local(&self) -> Option<Local> {
         self.kind.local()
     }
 
-    /// Sets the number that the floating IP has on the new home.
+    /// Sets the local address index that the floating IP has on the new home.
     #[must_use]
     pub fn with_local(mut self, local: Local) -> Self {
         self.kind = PathKind::Udp(local);
         self
     }
 
-    /// Advances the streams' clocks by the snapshot's age. Overestimate the age, because receivers
-    /// drop media with timestamps that they have already played.
+    /// Adds `by`, the snapshot's age, to each stream's time since its last packet. Callers should
+    /// overestimate the age, because receivers drop media with RTP timestamps that they have
+    /// already played.
     #[must_use]
     pub fn aged(mut self, by: Duration) -> Self {
         let by = u32::try_from(by.as_millis()).unwrap_or(u32::MAX);
@@ -118,8 +123,8 @@ impl PathSnapshot {
         self
     }
 
-    fn is_sane(&self) -> bool {
-        let index_max = (1 << 48) - 1 - JUMP;
+    fn is_valid(&self) -> bool {
+        let index_max = (1 << 48) - 1 - SRTP_INDEX_SKIP;
         let in_range = |index: u64| index <= index_max;
         (1..=GENERATIONS_MAX).contains(&self.credentials.len())
             && self.streams.len() <= STREAMS_MAX
@@ -132,7 +137,7 @@ impl PathSnapshot {
 impl std::fmt::Debug for PathSnapshot {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
-            .debug_struct("Passage")
+            .debug_struct("PathSnapshot")
             .field("kind", &self.kind)
             .field("streams", &self.streams.len())
             .finish_non_exhaustive()
@@ -145,12 +150,12 @@ pub(super) fn decode_valid<C>(
     _: &mut C,
 ) -> Result<Option<PathSnapshot>, decode::Error> {
     match decoder.decode::<Option<PathSnapshot>>()? {
-        Some(path) if !path.is_sane() => Err(decode::Error::message("invalid path snapshot")),
+        Some(path) if !path.is_valid() => Err(decode::Error::message("invalid path snapshot")),
         path => Ok(path),
     }
 }
 
-/// Encodes a [`PathKind`] as its [`Local`] number, which identifies it to other nodes.
+/// Encodes a [`PathKind`] as the index of its local address ([`Local`]).
 mod local_number {
     use minicbor::encode::{Error, Write};
     use minicbor::{Decoder, Encoder};

@@ -8,12 +8,12 @@ use crate::command::Settings;
 use crate::path::PathKind;
 use crate::peer::dtls::Fingerprint;
 
-/// A CBOR array of encoded fields. The position of a field is its number.
+/// Builds a CBOR array of encoded fields. Each field's array index is its field number.
 fn record(fields: &[&[u8]]) -> Vec<u8> {
     [vec![0x80 + fields.len() as u8], fields.concat()].concat()
 }
 
-/// A CBOR byte string of at least 24 equal bytes.
+/// Encodes `len` copies of `byte` as a CBOR byte string. `len` must be at least 24.
 fn repeated(byte: u8, len: u8) -> Vec<u8> {
     [vec![0x58, len], vec![byte; len.into()]].concat()
 }
@@ -36,9 +36,9 @@ fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
         &client,
         FALSE,
     ]);
-    let shown = repeated(3, 32);
+    let local_fingerprint = repeated(3, 32);
     let (sent, received) = ([0x82, 7, 0x18, 128], [0x81, 0x82, 9, 0x1a, 0, 1, 0, 0]);
-    let mut values: Vec<&[u8]> = vec![&dtls, &shown, &sent, &[5], &received, &[0x80]];
+    let mut values: Vec<&[u8]> = vec![&dtls, &local_fingerprint, &sent, &[5], &received, &[0x80]];
     values.extend(association);
     record(&values)
 }
@@ -65,6 +65,7 @@ fn snapshot() -> ConnectionSnapshot {
             kind: PathKind::Udp(2),
             streams: vec![stream],
             floating_ip: Some([192, 0, 2, 1].into()),
+            successor: None,
         }),
         descriptions: Some(Descriptions {
             offer: "o".into(),
@@ -85,14 +86,14 @@ fn the_transport_encoding_is_stable() {
     assert_eq!(transport.fields().rtcp_sent, 5);
     assert_eq!(transport.fields().dtls.sequence(), 300);
     assert_eq!(transport.fields().sctp, None);
-    assert_eq!(transport.shown(), Fingerprint([3; 32]));
+    assert_eq!(transport.local_fingerprint(), Fingerprint([3; 32]));
     assert_eq!(encode(&transport), encoded_transport(None));
     let text = format!("{transport:?}");
     assert!(text.len() < 120, "Debug must hide the keys: {text}");
 }
 
 #[test]
-fn the_association_encoding_is_stable_and_needs_a_tag() {
+fn sctp_association_encoding_is_stable() {
     let with_tag = |tag| {
         let (counts, streams) = ([0x82, 3, 4], [0x81, 0x82, 9, 10]);
         let state = record(&[
@@ -156,14 +157,18 @@ fn the_connection_encoding_is_stable() {
 }
 
 #[test]
-fn unknown_fields_are_skipped_and_optional_parts_may_be_absent() {
+fn decoding_tolerates_unknown_and_missing_optional_fields() {
     let with_new_field = |mut record: Vec<u8>| {
         record[0] += 1;
         record.extend(b"\x82\x63new\x01");
         record
     };
     let transport = with_new_field(encoded_transport(Some(NULL)));
-    let path = with_new_field(encode(&snapshot().path));
+    // The absent successor becomes an explicit null when a later field follows.
+    let mut path = encode(&snapshot().path);
+    path[0] += 1;
+    path.extend(NULL);
+    let path = with_new_field(path);
     let descriptions = with_new_field(encode(&snapshot().descriptions));
     let newer = with_new_field(record(&[&transport, &path, &descriptions]));
     assert_eq!(decode(&newer), Ok(snapshot()));
@@ -195,7 +200,7 @@ fn transport_values_out_of_range_are_refused() {
 }
 
 #[test]
-fn a_path_without_credentials_or_unused_indices_is_refused() {
+fn path_with_no_credentials_or_exhausted_srtp_indices_is_rejected() {
     let changes: [fn(&mut PathSnapshot); 2] = [
         |path| path.credentials.clear(),
         |path| path.streams[0].index = (1 << 48) - 2,

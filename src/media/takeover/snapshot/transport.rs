@@ -5,14 +5,14 @@ use minicbor::{Decode, Decoder, Encode, decode};
 use crate::peer::dtls::{DtlsSnapshot, Fingerprint};
 use crate::peer::sctp::AssociationState;
 
-/// Most SSRCs of each kind that a snapshot names; the transport forgets or refuses more as well.
+/// Maximum number of SSRCs in each list of a snapshot. The transport tracks no more than this.
 pub(crate) const STREAMS_MAX: usize = 1024;
-/// RTP indices have 48 bits, SRTCP indices 31.
+/// Highest valid packet indices: 48 bits for SRTP and 31 bits for SRTCP.
 const RTP_INDEX_MAX: u64 = (1 << 48) - 1;
 const RTCP_INDEX_MAX: u64 = (1 << 31) - 1;
 
-/// An established transport that can continue on another node. It holds keys: never to be written in
-/// the clear. About 200 bytes, and ten for each stream.
+/// The state of an established transport: about 200 bytes, plus ten per stream. It contains keys,
+/// so it must never be stored or sent unencrypted.
 #[derive(Clone, PartialEq, Eq, Encode)]
 #[cbor(transparent)]
 pub struct TransportSnapshot(Fields);
@@ -23,20 +23,20 @@ pub(crate) struct Fields {
     /// The DTLS session.
     #[n(0)]
     pub(crate) dtls: DtlsSnapshot,
-    /// SHA-256 of the certificate that the client was shown. It is shown no other, or it would begin
-    /// a handshake.
+    /// SHA-256 fingerprint of the certificate presented to the client. A different one would
+    /// trigger a new handshake.
     #[cbor(n(1), with = "minicbor::bytes")]
-    pub(crate) shown: [u8; 32],
-    /// SSRCs that were sent under. None is used again: that is how no two packets ever get one nonce.
+    pub(crate) local_fingerprint: [u8; 32],
+    /// SSRCs already used for sending. They are never allocated again, which prevents nonce reuse.
     #[n(2)]
     pub(crate) sent: Vec<u32>,
     /// Highest SRTCP index sent.
     #[n(3)]
     pub(crate) rtcp_sent: u32,
-    /// SSRC and highest index received.
+    /// The highest SRTP packet index received on each SSRC.
     #[n(4)]
     pub(crate) received: Vec<(u32, u64)>,
-    /// The same for SRTCP.
+    /// SSRC and highest SRTCP index received.
     #[n(5)]
     pub(crate) rtcp_received: Vec<(u32, u64)>,
     /// The data channels' association.
@@ -54,7 +54,7 @@ impl<'b, C> Decode<'b, C> for TransportSnapshot {
         ];
         let sane = lens.iter().all(|len| *len <= STREAMS_MAX)
             && u64::from(fields.rtcp_sent) <= RTCP_INDEX_MAX
-            && fields.sctp.as_ref().is_none_or(AssociationState::is_sane)
+            && fields.sctp.as_ref().is_none_or(AssociationState::is_valid)
             && fields
                 .received
                 .iter()
@@ -72,25 +72,26 @@ impl<'b, C> Decode<'b, C> for TransportSnapshot {
 }
 
 impl TransportSnapshot {
-    /// Advances to the DTLS record numbers of the home after `moves` moves. Each home has 2^28 numbers,
-    /// so two homes that restore the same snapshot use different nonces.
+    /// Advances the DTLS record sequence number to the range reserved for the new home. `moves`
+    /// counts the participant's changes of home. Each range has 2^28 numbers, so two homes that
+    /// restore the same snapshot use different nonces.
     pub fn select_record_range(&mut self, moves: u32) {
         self.0.dtls.advance_to(u64::from(moves) << 28);
     }
 
-    /// The certificate that the client was shown.
+    /// Returns the fingerprint of the certificate presented to the client.
     #[must_use]
-    pub fn shown(&self) -> Fingerprint {
-        Fingerprint(self.0.shown)
+    pub fn local_fingerprint(&self) -> Fingerprint {
+        Fingerprint(self.0.local_fingerprint)
     }
 
-    /// SSRCs that were sent under, with these keys.
+    /// Returns the SSRCs already used for sending with these keys.
     #[must_use]
     pub fn sent(&self) -> &[u32] {
         &self.0.sent
     }
 
-    /// SSRC and highest index received of each stream.
+    /// Returns each incoming SSRC with its highest received SRTP packet index.
     #[must_use]
     pub fn received(&self) -> &[(u32, u64)] {
         &self.0.received

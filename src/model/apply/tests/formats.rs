@@ -1,5 +1,4 @@
-//! Nodes whose programs read different versions: nothing gets into the log or a snapshot that one of
-//! them could not read.
+//! Tests that every node of a mixed-version cluster can read all log entries and snapshots.
 
 use proptest::prelude::*;
 
@@ -17,7 +16,7 @@ fn reading(id: u64, log: u8) -> Node {
 }
 
 #[test]
-fn the_lowest_node_says_what_may_be_in_the_log() {
+fn node_that_cannot_read_the_log_format_is_refused() {
     let mut replica = Replica {
         state: State::default(),
         now: 0,
@@ -29,13 +28,13 @@ fn the_lowest_node_says_what_may_be_in_the_log() {
     let refused = replica.refused(Command::PutNode(reading(2, 103)));
     let text = "this cluster's log has version 104, node 2 reads up to 103";
     assert_eq!(refused, Rejection::NotPermitted(text.to_owned()));
-    // Its own program cannot be taken back either, once there may be something new in the log.
+    // A downgrade is refused too, because the log may already hold newer entries.
     let refused = replica.refused(Command::PutNode(reading(1, 103)));
     assert!(matches!(refused, Rejection::NotPermitted(_)));
 }
 
 #[test]
-fn an_upgrade_can_be_taken_back_until_its_last_node() {
+fn downgrade_is_allowed_until_all_nodes_are_upgraded() {
     let mut replica = Replica::new();
     assert_eq!(replica.state.log_version(), VERSION);
     for id in [1, 2] {
@@ -50,7 +49,8 @@ fn an_upgrade_can_be_taken_back_until_its_last_node() {
     assert!(matches!(refused, Rejection::NotPermitted(_)));
 }
 
-/// Random commands, restarts with an old or a new program, and joins that need the new program.
+/// Generates random commands, node restarts with an old or new software version, and joins that
+/// only the new version can decode.
 fn steps() -> impl Strategy<Value = Vec<Command>> {
     let starts = (1u64..=4, prop::sample::select(&[VERSION, u8::MAX]))
         .prop_map(|(id, log)| Command::PutNode(reading(id, log)));
@@ -62,7 +62,7 @@ fn steps() -> impl Strategy<Value = Vec<Command>> {
 
 proptest! {
     #[test]
-    fn nothing_is_written_that_a_node_cannot_read(steps in steps()) {
+    fn entries_and_snapshots_are_readable_by_every_node(steps in steps()) {
         let mut replica = Replica { state: State::default(), now: 0, request: 0 };
         replica.done(Command::PutNode(reading(1, VERSION)));
         for command in steps {

@@ -1,4 +1,4 @@
-//! Nodes that are lost, come back, drain and go: who takes over, and that nobody leaves.
+//! Tests of participant takeover when nodes are lost, restart, drain or are removed.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ fn lost(node: u64, boot: u64) -> Command {
 }
 
 #[test]
-fn a_lost_nodes_participants_move_to_their_standby() {
+fn participants_of_a_lost_node_move_to_their_standby() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -24,15 +24,15 @@ fn a_lost_nodes_participants_move_to_their_standby() {
         format!("a moved to {standby}"),
         "routes".to_owned(),
     ];
-    assert_eq!(told(&events), expected);
+    assert_eq!(describe(&events), expected);
     let after = replica.participant("r", "a");
     assert_eq!((after.home, &after.sid), (standby, &before.sid));
     assert!(after.epoch > before.epoch);
     assert_eq!(after.tracks, before.tracks);
 
-    // Said again, it changes nothing, and nobody is placed there any more.
+    // A repeated `NodeLost` changes nothing, and the lost node accepts no joins.
     let (_, events) = replica.done(lost(1, 1));
-    assert_eq!(told(&events), [""; 0]);
+    assert_eq!(describe(&events), [""; 0]);
     assert_eq!(replica.refused(join("r", "c", 1)), Rejection::NodeNotFound);
     let resume = Command::SetNodeState {
         node: NodeId(1),
@@ -40,19 +40,19 @@ fn a_lost_nodes_participants_move_to_their_standby() {
     };
     assert_eq!(replica.refused(resume), Rejection::NodeNotFound);
 
-    // Once it has written its record it serves again; who moved stays moved.
+    // The node serves again after `PutNode`. Moved participants stay at their new home.
     let (_, events) = replica.done(Command::PutNode(node(1, 1)));
-    assert_eq!(told(&events), ["node 1 changed"]);
+    assert_eq!(describe(&events), ["node 1 changed"]);
     replica.done(join("r", "c", 1));
     assert_eq!(replica.participant("r", "a").home, standby);
 
-    // Now the standby goes, too.
+    // The standby is lost too.
     let before = replica.participant("r", "a").clone();
     let next = replica.state.standby(&before).expect("two others serve");
     let (_, events) = replica.done(lost(standby.0, 1));
     expected[0] = format!("node {standby} changed");
     expected[1] = format!("a moved to {next}");
-    assert_eq!(told(&events)[..2], expected[..2]);
+    assert_eq!(describe(&events)[..2], expected[..2]);
 }
 
 fn epoch(replica: &Replica, id: u64) -> LivenessEpoch {
@@ -60,7 +60,7 @@ fn epoch(replica: &Replica, id: u64) -> LivenessEpoch {
 }
 
 #[test]
-fn node_lost_is_refused_after_a_new_liveness_epoch() {
+fn node_lost_command_with_a_stale_liveness_epoch_is_refused() {
     let mut replica = Replica::new();
 
     replica.done(join("r", "a", 1));
@@ -78,25 +78,25 @@ fn node_lost_is_refused_after_a_new_liveness_epoch() {
     let first = epoch(&replica, 1);
     assert_eq!(replica.refused(returns(7)), Rejection::StaleEpoch);
     let (_, events) = replica.done(returns(1));
-    assert_eq!(told(&events), ["node 1 changed"]);
+    assert_eq!(describe(&events), ["node 1 changed"]);
     let second = epoch(&replica, 1);
     assert!(second > first);
     assert_eq!(replica.refused(lost(first)), Rejection::StaleEpoch);
     assert_eq!(replica.participant("r", "a").home, NodeId(1));
 
-    // Its record, said again, begins nothing.
+    // An unchanged `PutNode` keeps the liveness epoch.
     replica.done(Command::PutNode(node(1, 1)));
     assert_eq!(epoch(&replica, 1), second);
     replica.done(lost(second));
     assert_ne!(replica.participant("r", "a").home, NodeId(1));
     assert_eq!(replica.refused(returns(1)), Rejection::NodeNotFound);
 
-    // Whoever was lost returns by its record.
+    // A lost node begins a new liveness epoch with `PutNode`.
     replica.done(Command::PutNode(node(1, 1)));
     assert!(epoch(&replica, 1) > second);
     assert_eq!(replica.refused(lost(second)), Rejection::StaleEpoch);
     replica.done(Command::PutNode(node(1, 2)));
-    assert_eq!(epoch(&replica, 1).returns, 0, "of another start");
+    assert_eq!(epoch(&replica, 1).returns, 0, "a new boot resets the count");
 }
 
 fn put_with_ips(id: u64, boot: u64, addresses: &[[u8; 4]]) -> Command {
@@ -107,12 +107,16 @@ fn put_with_ips(id: u64, boot: u64, addresses: &[[u8; 4]]) -> Command {
 }
 
 fn addresses(replica: &Replica, id: u64) -> Vec<std::net::IpAddr> {
-    let node = replica.state.nodes.get(&NodeId(id)).expect("it is there");
+    let node = replica
+        .state
+        .nodes
+        .get(&NodeId(id))
+        .expect("the node exists");
     node.floating_ips.clone()
 }
 
 #[test]
-fn where_the_address_moves_one_node_takes_everybody() {
+fn node_that_inherits_a_floating_ip_takes_over_all_participants() {
     let mut replica = Replica::new();
     for id in 1..=3 {
         replica.done(put_with_ips(id, 1, &[[10, 0, 0, id as u8]]));
@@ -135,7 +139,7 @@ fn where_the_address_moves_one_node_takes_everybody() {
     };
     let (_, events) = replica.done(lost_to(1, successor));
     assert_eq!(
-        told(&events)[..2],
+        describe(&events)[..2],
         [
             "node 1 changed".to_owned(),
             format!("node {successor} changed")
@@ -149,7 +153,8 @@ fn where_the_address_moves_one_node_takes_everybody() {
     assert_eq!(addresses(&replica, successor.0), [own, first]);
     assert!(addresses(&replica, 1).is_empty());
 
-    // The owner comes back: both name the address until the successor lets it go.
+    // Node 1 returns. Its floating IP is listed on both nodes until the node that took it over
+    // releases it.
     replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     assert_eq!(addresses(&replica, 1), [first]);
     let release = |boot| Command::ReleaseAddresses {
@@ -161,10 +166,10 @@ fn where_the_address_moves_one_node_takes_everybody() {
     replica.done(release(1));
     assert_eq!(addresses(&replica, successor.0), [own]);
     let (_, events) = replica.done(release(1));
-    assert_eq!(told(&events), [""; 0]);
+    assert_eq!(describe(&events), [""; 0]);
 
-    // Who takes over has the addresses of whom it had taken over, too. Whoever cannot take them leaves
-    // them to the standbys.
+    // The successor also inherits the floating IPs that the lost node had taken over. If `NodeLost`
+    // names an invalid successor, participants move to their standbys.
     replica.done(lost_to(1, successor));
     let last = replica
         .state
@@ -179,12 +184,12 @@ fn where_the_address_moves_one_node_takes_everybody() {
     assert_eq!(
         addresses(&replica, last.0).len(),
         3,
-        "nobody has taken them"
+        "the floating IPs have no successor"
     );
 }
 
 #[test]
-fn a_floating_ip_moves_only_to_a_node_that_has_one() {
+fn floating_ip_moves_only_to_a_node_with_its_own_floating_ip() {
     let mut replica = Replica::new();
     replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     replica.done(join("r", "a", 1));
@@ -194,7 +199,7 @@ fn a_floating_ip_moves_only_to_a_node_that_has_one() {
 }
 
 #[test]
-fn without_another_node_everybody_stays() {
+fn participants_without_a_standby_stay_on_the_lost_node() {
     let mut replica = Replica::new();
     for id in [2, 3] {
         replica.done(Command::SetNodeState {
@@ -204,19 +209,19 @@ fn without_another_node_everybody_stays() {
     }
     replica.done(join("r", "a", 1));
     let (_, events) = replica.done(lost(1, 1));
-    assert_eq!(told(&events), ["node 1 changed"]);
+    assert_eq!(describe(&events), ["node 1 changed"]);
     assert_eq!(replica.participant("r", "a").home, NodeId(1));
-    // As soon as somebody can take over, the repeated verdict moves them.
+    // Once a standby is available, a repeated `NodeLost` moves the participant.
     replica.done(Command::SetNodeState {
         node: NodeId(3),
         state: NodeState::Serving,
     });
     let (_, events) = replica.done(lost(1, 1));
-    assert_eq!(told(&events), ["a moved to 3"]);
+    assert_eq!(describe(&events), ["a moved to 3"]);
 }
 
 #[test]
-fn a_new_start_keeps_its_participants_under_a_new_epoch() {
+fn restarted_node_keeps_its_participants_under_a_new_epoch() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -224,16 +229,16 @@ fn a_new_start_keeps_its_participants_under_a_new_epoch() {
     let before = replica.participant("r", "a").clone();
     let (_, events) = replica.done(Command::PutNode(node(1, 2)));
     let expected = ["node 1 changed", "a moved to 1", "routes"];
-    assert_eq!(told(&events), expected);
+    assert_eq!(describe(&events), expected);
     let after = replica.participant("r", "a");
     assert_eq!((after.home, &after.sid), (NodeId(1), &before.sid));
     assert!(after.epoch > before.epoch);
     let (_, events) = replica.done(Command::PutNode(node(1, 2)));
-    assert_eq!(told(&events), [""; 0]);
+    assert_eq!(describe(&events), [""; 0]);
 }
 
 #[test]
-fn a_removed_nodes_participants_move_unless_it_was_the_last() {
+fn participants_of_a_removed_node_move_unless_no_node_remains() {
     let mut replica = Replica::new();
     replica.done(join("r", "b", 2));
     let standby = replica.state.standby(replica.participant("r", "b"));
@@ -241,17 +246,20 @@ fn a_removed_nodes_participants_move_unless_it_was_the_last() {
     let remove = |id| Command::RemoveNode { node: NodeId(id) };
     let (_, events) = replica.done(remove(2));
     let moved = format!("b moved to {standby}");
-    assert_eq!(told(&events), [moved.as_str(), "node 2 removed"]);
+    assert_eq!(describe(&events), [moved.as_str(), "node 2 removed"]);
     assert_eq!(replica.refused(remove(2)), Rejection::NodeNotFound);
     let other = if standby == NodeId(1) { 3 } else { 1 };
     replica.done(remove(other));
     let (_, events) = replica.done(remove(standby.0));
     let removed = format!("node {standby} removed");
-    assert_eq!(told(&events), ["b left: ServerShutdown", removed.as_str()]);
+    assert_eq!(
+        describe(&events),
+        ["b left: ServerShutdown", removed.as_str()]
+    );
 }
 
 #[test]
-fn the_standby_serves_in_the_same_region() {
+fn standby_is_a_serving_node_of_the_same_region() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     let mut far = node(2, 1);
@@ -263,19 +271,19 @@ fn the_standby_serves_in_the_same_region() {
         node: NodeId(3),
         state: NodeState::Draining,
     });
-    assert_eq!(told(&events), ["node 3 changed"]);
+    assert_eq!(describe(&events), ["node 3 changed"]);
     assert_eq!(standby(&replica), None);
 }
 
 #[test]
-fn five_nodes_keep_a_checkpoint_twice() {
+fn participant_has_two_standbys_with_five_or_more_nodes() {
     let standbys = |nodes: u64| {
-        let (state, crowd) = crowd(nodes, 1, 7);
-        let participant = &crowd[0];
+        let (state, population) = population(nodes, 1, 7);
+        let participant = &population[0];
         let standbys: Vec<NodeId> = state.standbys(participant).collect();
         assert_eq!(standbys.first().copied(), state.standby(participant));
         assert!(!standbys.contains(&participant.home));
-        // Who follows when the standby is gone, too.
+        // Find the next standby after the first standby is lost.
         let mut without = state.clone();
         without.apply(&LoggedCommand {
             at: UnixMillis(1),
@@ -292,33 +300,33 @@ fn five_nodes_keep_a_checkpoint_twice() {
     assert_eq!(standbys(7), (2, true));
 }
 
-/// A state with these nodes, and participants who are all at node 1.
-fn crowd(nodes: u64, participants: u32, seed: u64) -> (State, Vec<Participant>) {
+/// Returns a state with `nodes` nodes, and participants whose home is node 1.
+fn population(nodes: u64, participants: u32, seed: u64) -> (State, Vec<Participant>) {
     let mut replica = Replica::new();
     for id in 4..=nodes {
         replica.done(Command::PutNode(node(id, 1)));
     }
     replica.done(join("r", "a", 1));
     let model = replica.participant("r", "a").clone();
-    let crowd = (0..participants).map(|number| {
+    let population = (0..participants).map(|number| {
         let mut participant = Participant::clone(&model);
         participant.sid = ParticipantSid(format!("PA_{seed:x}{number}"));
         participant
     });
-    (replica.state.clone(), crowd.collect())
+    (replica.state.clone(), population.collect())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
-    /// With a thousand participants per standby, the share of each is within a fifth of the mean:
-    /// more than six standard deviations.
+    /// Each node is the standby of 1000 participants on average. The tolerance of 20% is more than
+    /// six standard deviations.
     #[test]
     fn standbys_are_spread_evenly(nodes in 3u64..9, seed in any::<u64>()) {
         let standbys = nodes - 1;
-        let (state, crowd) = crowd(nodes, 1000 * standbys as u32, seed);
+        let (state, population) = population(nodes, 1000 * standbys as u32, seed);
         let mut shares: BTreeMap<NodeId, i32> = BTreeMap::new();
-        for participant in &crowd {
+        for participant in &population {
             let standby = state.standby(participant).expect("others serve");
             prop_assert_ne!(standby, participant.home);
             *shares.entry(standby).or_default() += 1;
@@ -329,13 +337,14 @@ proptest! {
         }
     }
 
-    /// A node that goes moves only those whose standby it was; one that comes takes only for itself.
+    /// Losing a node affects only the participants that had it as standby. When the node returns,
+    /// they get it as standby again.
     #[test]
-    fn standbys_stay_when_other_nodes_change(nodes in 4u64..9, gone in 2u64..9, seed in any::<u64>()) {
+    fn standby_is_stable_when_other_nodes_change(nodes in 4u64..9, gone in 2u64..9, seed in any::<u64>()) {
         prop_assume!(gone <= nodes);
-        let (mut state, crowd) = crowd(nodes, 300, seed);
+        let (mut state, population) = population(nodes, 300, seed);
         let standbys = |state: &State| -> Vec<_> {
-            crowd.iter().map(|participant| state.standby(participant)).collect()
+            population.iter().map(|participant| state.standby(participant)).collect()
         };
         let before = standbys(&state);
         state.apply(&LoggedCommand {

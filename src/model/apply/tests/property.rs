@@ -1,4 +1,5 @@
-//! Whatever the commands: replicas agree, snapshots lose nothing, and the invariants hold.
+//! Property tests with random commands: replicas agree, snapshots are complete, and the invariants
+//! hold.
 
 use proptest::prelude::*;
 
@@ -16,7 +17,7 @@ fn identities() -> impl Strategy<Value = Identity> {
     prop::sample::select(vec!["a", "b", "c", "d"]).prop_map(Identity::from)
 }
 
-/// Two sessions per identity, so that some commands are late.
+/// Generates two sids per identity, so that some commands are stale.
 fn sids() -> impl Strategy<Value = ParticipantSid> {
     prop::sample::select(vec!["PA_1", "PA_2"]).prop_map(ParticipantSid::from)
 }
@@ -41,16 +42,16 @@ fn permissions() -> impl Strategy<Value = Permission> {
 }
 
 fn joins() -> impl Strategy<Value = Command> {
-    let who = (rooms(), identities(), sids(), homes());
-    let how = (
+    let target = (rooms(), identities(), sids(), homes());
+    let options = (
         permissions(),
         any::<bool>(),
         any::<bool>(),
         0u32..4,
         0u64..3,
     );
-    (who, how).prop_map(|((room, identity, sid, home), how)| {
-        let (permission, auto_subscribe, may_create, max_participants, issued) = how;
+    (target, options).prop_map(|((room, identity, sid, home), options)| {
+        let (permission, auto_subscribe, may_create, max_participants, issued) = options;
         let mut join = join_of(room.as_str(), identity.as_str(), home.0);
         join.sid = sid;
         join.permission = permission;
@@ -74,7 +75,7 @@ fn published() -> impl Strategy<Value = Box<Track>> {
 }
 
 fn of_participants() -> impl Strategy<Value = Command> {
-    let who = || (rooms(), identities());
+    let target = || (rooms(), identities());
     let session = || (rooms(), identities(), sids());
     prop_oneof![
         session().prop_map(|(room, identity, sid)| Command::Activate {
@@ -82,17 +83,20 @@ fn of_participants() -> impl Strategy<Value = Command> {
             identity,
             sid
         }),
-        (who(), prop::option::of(sids()), prop::option::of(0u64..3)).prop_map(
-            |((room, identity), sid, revoke)| Command::Leave {
+        (
+            target(),
+            prop::option::of(sids()),
+            prop::option::of(0u64..3)
+        )
+            .prop_map(|((room, identity), sid, revoke)| Command::Leave {
                 room,
                 identity,
                 sid,
                 reason: LeaveReason::ClientInitiated,
                 revoke_before: revoke.map(UnixMillis),
                 epoch: None
-            }
-        ),
-        (who(), sids(), 0u64..12).prop_map(|((room, identity), sid, epoch)| Command::Leave {
+            }),
+        (target(), sids(), 0u64..12).prop_map(|((room, identity), sid, epoch)| Command::Leave {
             room,
             identity,
             sid: Some(sid),
@@ -100,7 +104,7 @@ fn of_participants() -> impl Strategy<Value = Command> {
             reason: LeaveReason::MediaFailure,
             revoke_before: None
         }),
-        (who(), prop::option::of(permissions()), "[ab]{0,1}").prop_map(
+        (target(), prop::option::of(permissions()), "[ab]{0,1}").prop_map(
             |((room, identity), permission, text)| Command::UpdateParticipant {
                 room,
                 identity,
@@ -128,7 +132,7 @@ fn of_participants() -> impl Strategy<Value = Command> {
                 track,
             }
         }),
-        (who(), track_sids()).prop_map(|((room, identity), track)| Command::UnpublishTrack {
+        (target(), track_sids()).prop_map(|((room, identity), track)| Command::UnpublishTrack {
             room,
             identity,
             track,
@@ -143,7 +147,7 @@ fn of_participants() -> impl Strategy<Value = Command> {
                 bytes_max: 12,
             }
         }),
-        (who(), track_sids(), any::<bool>()).prop_map(|((room, identity), track, muted)| {
+        (target(), track_sids(), any::<bool>()).prop_map(|((room, identity), track, muted)| {
             Command::SetTrackMuted {
                 room,
                 identity,
@@ -155,17 +159,19 @@ fn of_participants() -> impl Strategy<Value = Command> {
 }
 
 fn of_subscriptions() -> impl Strategy<Value = Command> {
-    let who = || (rooms(), identities());
-    let wishes = prop::collection::btree_map(track_sids(), any::<bool>(), 0..4);
+    let target = || (rooms(), identities());
+    let subscriptions = prop::collection::btree_map(track_sids(), any::<bool>(), 0..4);
     let tracks = prop::option::of(prop::collection::btree_set(track_sids(), 0..3));
     let allowed = prop::collection::btree_map(identities(), tracks, 0..3);
     prop_oneof![
-        (who(), wishes).prop_map(|((room, identity), tracks)| Command::UpdateSubscriptions {
-            room,
-            identity,
-            tracks,
+        (target(), subscriptions).prop_map(|((room, identity), tracks)| {
+            Command::UpdateSubscriptions {
+                room,
+                identity,
+                tracks,
+            }
         }),
-        (who(), any::<bool>(), allowed).prop_map(
+        (target(), any::<bool>(), allowed).prop_map(
             |((room, identity), all_participants, allowed)| Command::SetSubscriptionPermission {
                 room,
                 identity,
@@ -245,7 +251,7 @@ fn of_nodes_and_rooms() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// All sorts of commands.
+/// Generates random commands for participants, subscriptions, nodes and rooms.
 pub(super) fn commands() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => joins(),
@@ -255,8 +261,7 @@ pub(super) fn commands() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Commands with the milliseconds since the one before, and whether the request id of an earlier
-/// one is used again.
+/// Generates a log with random time gaps, in which some entries are retries of earlier requests.
 fn entries() -> impl Strategy<Value = Vec<LoggedCommand>> {
     let step = (commands(), 0u64..15_000, 0u8..12);
     prop::collection::vec(step, 1..120).prop_map(|steps| {
@@ -326,11 +331,10 @@ fn check_invariants(state: &State) {
     assert_eq!(state.next_deadline(), deadlines.into_iter().min());
 }
 
-/// Versions of one incarnation of a room only grow, and rooms differ exactly if their versions do.
-/// Every change has an event, except a subscription permission that concerns nobody present, and data that
-/// others ask for.
+/// Checks that each change to a room increases its version and emits an event. Data blobs and
+/// subscription permissions may change without an event.
 fn check_versions(before: &State, after: &State, entry: &LoggedCommand, applied: &Applied) {
-    let told: BTreeSet<&RoomName> = applied
+    let with_events: BTreeSet<&RoomName> = applied
         .events
         .iter()
         .filter_map(|event| match event {
@@ -340,23 +344,23 @@ fn check_versions(before: &State, after: &State, entry: &LoggedCommand, applied:
         .collect();
     for (name, room) in &after.rooms {
         let Some(earlier) = before.rooms.get(name) else {
-            assert!(told.contains(name));
+            assert!(with_events.contains(name));
             continue;
         };
         if earlier == room {
-            assert!(!told.contains(name));
+            assert!(!with_events.contains(name));
         } else {
             assert!(room.version > earlier.version);
             let silent = matches!(
                 entry.command,
                 Command::SetSubscriptionPermission { .. } | Command::StoreDataBlob { .. }
             );
-            assert!(told.contains(name) || silent);
+            assert!(with_events.contains(name) || silent);
         }
     }
 }
 
-/// Everybody who is in a room, with what must survive a takeover.
+/// Returns the sid and tracks of every participant, which must survive a takeover.
 fn present(state: &State) -> BTreeMap<(RoomName, Identity), (ParticipantSid, Vec<TrackSid>)> {
     let mut present = BTreeMap::new();
     for room in state.rooms.values() {
@@ -369,8 +373,9 @@ fn present(state: &State) -> BTreeMap<(RoomName, Identity), (ParticipantSid, Vec
     present
 }
 
-/// Nobody leaves because a node is lost, starts again or is removed while others can take over; who
-/// moved has a higher epoch, and where another node serves, nobody stays behind.
+/// Checks the state after a node's loss, restart or removal. If another node is serving, every
+/// participant must stay in its room and have a live home. Moved participants must have a higher
+/// epoch.
 fn check_takeover(before: &State, after: &State, entry: &LoggedCommand) {
     let mut named = None;
     let node = match &entry.command {
@@ -409,7 +414,7 @@ fn check_takeover(before: &State, after: &State, entry: &LoggedCommand) {
         for participant in room.participants.values() {
             let earlier = &before.rooms.get(&room.name).expect("there is no new room");
             let earlier = earlier.participants.get(&participant.identity);
-            let earlier = earlier.expect("nobody joins by it");
+            let earlier = earlier.expect("a takeover adds no participant");
             let moved = earlier.home != participant.home;
             assert!(!moved || earlier.home == node);
             assert!(!moved || participant.epoch > earlier.epoch);
@@ -432,14 +437,14 @@ proptest! {
         let (mut one, mut other) = (start(), start());
         for entry in &entries {
             let before = one.clone();
-            let known = one.requests.answer(entry.request).is_some();
+            let known = one.requests.cached(entry.request).is_some();
             let applied = one.apply(entry);
             let decoded = decode_entry(&encode_entry(entry)).expect("decodes");
             prop_assert_eq!(&decoded, entry);
             prop_assert_eq!(&applied, &other.apply(&decoded));
             check_invariants(&one);
             check_versions(&before, &one, entry, &applied);
-            if let Some(reply) = before.reply_if_met(&entry.command)
+            if let Some(reply) = before.reply_if_noop(&entry.command)
                 && !known
             {
                 prop_assert_eq!(&applied.result, &Ok(reply));
@@ -460,7 +465,7 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_and_the_tail_equal_the_log(entries in entries(), cut in any::<prop::sample::Index>()) {
+    fn snapshot_plus_log_tail_equals_full_replay(entries in entries(), cut in any::<prop::sample::Index>()) {
         let cut = cut.index(entries.len());
         let mut whole = start();
         let mut snapshot = Vec::new();

@@ -1,10 +1,10 @@
-//! Routes after each kind of change, beside what the definition says.
+//! Compares incremental route updates with a full recomputation after each kind of change.
 
 use super::*;
 use crate::placement;
 use crate::room::Route;
 
-/// `from>to` of a track's routes.
+/// Returns a track's routes, each formatted as `from>to`.
 fn routes(replica: &Replica, track: &str) -> Vec<String> {
     let room = replica.room("r");
     assert_eq!(room.routes, placement::routes(room));
@@ -13,7 +13,7 @@ fn routes(replica: &Replica, track: &str) -> Vec<String> {
     routes.into_iter().flatten().map(text).collect()
 }
 
-fn wish(identity: &str, track: &str, wanted: bool) -> Command {
+fn subscribe(identity: &str, track: &str, wanted: bool) -> Command {
     Command::UpdateSubscriptions {
         room: "r".into(),
         identity: identity.into(),
@@ -22,29 +22,29 @@ fn wish(identity: &str, track: &str, wanted: bool) -> Command {
 }
 
 #[test]
-fn a_track_goes_once_to_each_node_with_a_subscriber() {
+fn track_is_routed_once_to_each_node_with_a_subscriber() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
     assert_eq!(routes(&replica, "TR_1"), [""; 0]);
     let (_, events) = replica.done(join("r", "b", 2));
-    assert_eq!(told(&events), ["b joined", "routes"]);
+    assert_eq!(describe(&events), ["b joined", "routes"]);
     let (_, events) = replica.done(join("r", "c", 2));
-    assert_eq!(told(&events), ["c joined"]);
+    assert_eq!(describe(&events), ["c joined"]);
     replica.done(join("r", "d", 3));
     assert_eq!(routes(&replica, "TR_1"), ["1>2", "1>3"]);
 
     replica.done(leave("r", "b"));
     assert_eq!(routes(&replica, "TR_1"), ["1>2", "1>3"]);
     let (_, events) = replica.done(leave("r", "c"));
-    assert_eq!(told(&events), ["c left: ClientInitiated", "routes"]);
+    assert_eq!(describe(&events), ["c left: ClientInitiated", "routes"]);
     assert_eq!(routes(&replica, "TR_1"), ["1>3"]);
     replica.done(leave("r", "a"));
     assert_eq!(routes(&replica, "TR_1"), [""; 0]);
 }
 
 #[test]
-fn routes_wait_for_the_announcement() {
+fn track_is_not_routed_until_announced() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 2));
@@ -62,12 +62,12 @@ fn routes_wait_for_the_announcement() {
         sid: "PA_a".into(),
         track: Box::new(track("TR_1", Source::Camera, true)),
     });
-    assert_eq!(told(&events), ["TR_1 changed", "routes"]);
+    assert_eq!(describe(&events), ["TR_1 changed", "routes"]);
     assert_eq!(routes(&replica, "TR_1"), ["1>2"]);
 }
 
 #[test]
-fn wishes_and_permissions_open_and_close_routes() {
+fn subscriptions_and_permissions_add_and_remove_routes() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -76,22 +76,25 @@ fn wishes_and_permissions_open_and_close_routes() {
     selective.auto_subscribe = false;
     replica.done(Command::Join(Box::new(selective)));
 
-    let (_, events) = replica.done(wish("b", "TR_1", false));
-    assert_eq!(told(&events), ["b looks again", "routes"]);
+    let (_, events) = replica.done(subscribe("b", "TR_1", false));
+    assert_eq!(describe(&events), ["b subscriptions changed", "routes"]);
     assert_eq!(routes(&replica, "TR_1"), [""; 0]);
-    replica.done(wish("c", "TR_1", true));
+    replica.done(subscribe("c", "TR_1", true));
     assert_eq!(routes(&replica, "TR_1"), ["1>2"]);
-    let (_, events) = replica.done(wish("c", "TR_1", true));
-    assert_eq!(told(&events), [""; 0]);
-    replica.done(wish("b", "TR_1", true));
+    let (_, events) = replica.done(subscribe("c", "TR_1", true));
+    assert_eq!(describe(&events), [""; 0]);
+    replica.done(subscribe("b", "TR_1", true));
     let explicit = &replica.participant("r", "b").subscriptions.explicit;
-    assert!(explicit.is_empty(), "what is automatic takes no space");
-    replica.done(wish("c", "TR_1", false));
+    assert!(
+        explicit.is_empty(),
+        "a subscription that equals `auto` is not stored"
+    );
+    replica.done(subscribe("c", "TR_1", false));
     assert_eq!(routes(&replica, "TR_1"), ["1>2"]);
 
-    let mut deaf = permission();
-    deaf.can_subscribe = false;
-    replica.done(permit("r", "b", deaf));
+    let mut no_subscribe = permission();
+    no_subscribe.can_subscribe = false;
+    replica.done(permit("r", "b", no_subscribe));
     assert_eq!(routes(&replica, "TR_1"), [""; 0]);
     replica.done(permit("r", "b", permission()));
     assert_eq!(routes(&replica, "TR_1"), ["1>2"]);
@@ -107,7 +110,7 @@ fn wishes_and_permissions_open_and_close_routes() {
 }
 
 #[test]
-fn a_moved_publisher_takes_its_routes_along_in_its_new_epoch() {
+fn routes_of_a_moved_publisher_use_its_new_home_and_epoch() {
     let mut replica = Replica::new();
     for (identity, home) in [("a", 1), ("b", 2), ("c", 3)] {
         replica.done(join("r", identity, home));
@@ -125,16 +128,16 @@ fn a_moved_publisher_takes_its_routes_along_in_its_new_epoch() {
     replica.done(moved(&replica, "a", 2));
     assert_eq!(routes(&replica, "TR_1"), ["2>3"]);
     let epoch = replica.participant("r", "a").epoch;
-    let carried = replica.room("r").routes[&TrackSid::from("TR_1")].first();
-    assert_eq!(carried.map(|route| route.epoch), Some(epoch));
+    let kind = replica.room("r").routes[&TrackSid::from("TR_1")].first();
+    assert_eq!(kind.map(|route| route.epoch), Some(epoch));
     replica.done(moved(&replica, "b", 1));
     assert_eq!(routes(&replica, "TR_1"), ["2>1", "2>3"]);
     assert_eq!(replica.room("r").homes.len(), 3);
 }
 
-/// A room with thousands of people is no place for a look at everybody for everybody.
+/// Route updates must stay fast in a room with thousands of participants.
 #[test]
-fn a_room_of_3000_is_filled_and_emptied() {
+fn routes_stay_correct_in_a_room_of_3000_participants() {
     let mut replica = Replica::new();
     for number in 0..3000 {
         replica.done(join("r", &number.to_string(), number % 3 + 1));

@@ -1,4 +1,4 @@
-//! Jobs through the loss of workers and nodes, the outbox, and forwarded participants.
+//! Tests of agent job scheduling, the webhook outbox and forwarded participants.
 
 use super::*;
 use crate::agent::{AgentCommand, Job, JobPhase, JobUpdate, Load};
@@ -8,7 +8,8 @@ use crate::fixture::services::{
 };
 
 impl Replica {
-    /// With workers `w1` and `w2` at those nodes, participant `a` in room `r`, and a job that `w1` is offered.
+    /// Creates workers `w1` and `w2` on nodes 1 and 2, participant `a` in room `r`, and a job
+    /// offered to `w1`.
     fn with_job() -> Self {
         let mut replica = Self::new();
 
@@ -23,7 +24,7 @@ impl Replica {
 
     fn with_agent() -> Self {
         let mut replica = Self::with_job();
-        replica.say("w1", JobUpdate::Accepted("agent".into()));
+        replica.update_job("w1", JobUpdate::Accepted("agent".into()));
         replica.all([
             Command::Join(Box::new(join_of_agent("r", &replica.job(), 3))),
             activate("r", "agent"),
@@ -42,14 +43,15 @@ impl Replica {
         job
     }
 
-    fn say(&mut self, worker: &str, update: JobUpdate) {
+    fn update_job(&mut self, worker: &str, update: JobUpdate) {
         self.done(report(worker, &self.job(), update));
     }
 
-    /// Meets the next deadline. Returns the milliseconds until it.
+    /// Advances the clock to the next deadline and applies `Expire`. Returns the elapsed
+    /// milliseconds.
     fn wait(&mut self) -> u64 {
         let waited = self.state.next_deadline().expect("a deadline").0 - self.now;
-        self.pass(waited);
+        self.advance_ms(waited);
         self.done(Command::Expire);
         waited
     }
@@ -60,7 +62,7 @@ fn disconnect(worker: &str) -> Command {
 }
 
 #[test]
-fn a_job_runs_again_only_when_its_worker_and_its_agent_are_gone() {
+fn job_is_retried_only_when_both_worker_and_agent_are_gone() {
     let mut replica = Replica::with_agent();
     let first = replica.job();
     replica.done(disconnect("w1"));
@@ -82,17 +84,17 @@ fn a_job_runs_again_only_when_its_worker_and_its_agent_are_gone() {
 }
 
 #[test]
-fn a_worker_keeps_its_job_when_its_node_is_lost() {
+fn agent_worker_keeps_its_job_by_reconnecting_after_a_node_loss() {
     let mut replica = Replica::with_agent();
     replica.done(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     assert_eq!(replica.job().phase, JobPhase::Detached("w1".into()));
     replica.done(add_worker("again", &node(3, 1)));
-    replica.say("again", JobUpdate::Running);
+    replica.update_job("again", JobUpdate::Running);
     assert_eq!(
         (replica.job().attempt, replica.job().phase),
         (1, JobPhase::Running("again".into()))
     );
-    replica.say("again", JobUpdate::Failed("crashed".to_owned()));
+    replica.update_job("again", JobUpdate::Failed("crashed".to_owned()));
     assert_eq!(
         (replica.job().attempt, replica.room("r").participants.len()),
         (2, 1)
@@ -107,12 +109,12 @@ fn a_job_whose_agent_was_removed_does_not_run_again() {
 }
 
 #[test]
-fn workers_that_accept_and_do_nothing_get_six_attempts() {
+fn job_that_never_starts_fails_after_six_attempts() {
     let mut replica = Replica::with_job();
     let mut waits = Vec::new();
     while !replica.job().has_ended() {
         if let JobPhase::Offered(worker) = replica.job().phase {
-            replica.say(worker.as_str(), JobUpdate::Accepted("agent".into()));
+            replica.update_job(worker.as_str(), JobUpdate::Accepted("agent".into()));
         }
         waits.push(replica.wait() / 1000);
     }
@@ -120,7 +122,7 @@ fn workers_that_accept_and_do_nothing_get_six_attempts() {
 }
 
 #[test]
-fn an_offer_goes_round_and_is_given_up() {
+fn agent_job_fails_when_no_worker_accepts_it() {
     let mut replica = Replica::with_job();
     assert_eq!(replica.wait(), 10_000);
     assert_eq!(
@@ -131,7 +133,7 @@ fn an_offer_goes_round_and_is_given_up() {
         )),
         Rejection::StaleSession
     );
-    replica.say("w2", JobUpdate::Declined);
+    replica.update_job("w2", JobUpdate::Declined);
     assert!((0..30).any(|_| replica.wait() > 0 && replica.job().has_ended()));
     assert_eq!(
         replica.job().phase,
@@ -140,7 +142,7 @@ fn an_offer_goes_round_and_is_given_up() {
 }
 
 #[test]
-fn jobs_go_to_the_least_load_and_wait_for_full_workers() {
+fn jobs_go_to_the_least_loaded_worker_and_wait_if_all_are_full() {
     let mut replica = Replica::with_job();
     let load = |worker: &str, percent, is_full| {
         AgentCommand::SetLoad(
@@ -171,7 +173,7 @@ fn jobs_go_to_the_least_load_and_wait_for_full_workers() {
 }
 
 #[test]
-fn an_agent_keeps_no_room_open_and_the_rooms_events_are_in_order() {
+fn webhooks_are_queued_in_order_when_a_room_with_only_an_agent_closes() {
     let mut replica = Replica::with_agent();
     replica.all([
         join("r", "b", 1).with_setup(setup()),
@@ -189,7 +191,7 @@ fn an_agent_keeps_no_room_open_and_the_rooms_events_are_in_order() {
 }
 
 #[test]
-fn a_url_keeps_its_events_while_any_node_names_it() {
+fn webhook_queue_is_kept_while_any_node_configures_its_url() {
     let mut replica = Replica::new();
     replica.all([
         configure(NodeId(1), &["u"]),
@@ -209,7 +211,7 @@ fn a_url_keeps_its_events_while_any_node_names_it() {
 }
 
 #[test]
-fn a_full_outbox_drops_the_oldest_events_of_the_longest_queue() {
+fn full_webhook_outbox_drops_the_oldest_events_of_the_longest_queue() {
     let mut replica = Replica::with_job();
     let before = queued(&replica.state, "room");
     replica.done(configure(NodeId(1), &["dead"]));
@@ -232,7 +234,7 @@ fn a_full_outbox_drops_the_oldest_events_of_the_longest_queue() {
 }
 
 #[test]
-fn one_room_pushes_no_events_out_of_the_outbox() {
+fn room_over_its_webhook_quota_drops_only_its_own_new_events() {
     let mut replica = Replica::with_job();
     let metadata = "m".repeat(1 << 20);
     replica.done(Command::SetRoomMetadata {
@@ -253,7 +255,7 @@ fn one_room_pushes_no_events_out_of_the_outbox() {
 }
 
 #[test]
-fn dead_urls_of_rooms_cost_the_configured_url_nothing() {
+fn webhook_receiver_limit_evicts_per_room_receivers_but_not_configured_ones() {
     let mut replica = Replica::new();
     replica.done(configure(NodeId(1), &["main"]));
     for room in 0..130 {
@@ -267,9 +269,9 @@ fn dead_urls_of_rooms_cost_the_configured_url_nothing() {
 }
 
 #[test]
-fn a_reconnect_does_not_start_a_finished_job_again() {
+fn client_reconnect_does_not_restart_a_finished_agent_job() {
     let mut replica = Replica::with_agent();
-    replica.say("w1", JobUpdate::Succeeded);
+    replica.update_job("w1", JobUpdate::Succeeded);
     for (identity, is_repeated) in [("b", true), ("c", false)] {
         let setup = crate::room::RoomSetup {
             is_repeated,
@@ -281,7 +283,7 @@ fn a_reconnect_does_not_start_a_finished_job_again() {
 }
 
 #[test]
-fn a_room_with_all_its_dispatches_takes_participants() {
+fn join_succeeds_when_the_room_is_at_its_dispatch_limit() {
     let mut replica = Replica::new();
     for number in 0..70 {
         let mut setup = setup();
@@ -293,7 +295,7 @@ fn a_room_with_all_its_dispatches_takes_participants() {
 }
 
 #[test]
-fn an_update_neither_grants_nor_withdraws_the_agent_permission() {
+fn participant_update_cannot_change_the_agent_permission() {
     let mut replica = Replica::with_agent();
     for (identity, agent) in [("a", true), ("agent", false)] {
         let permission = Some(Permission {
@@ -319,18 +321,18 @@ fn an_update_neither_grants_nor_withdraws_the_agent_permission() {
 }
 
 #[test]
-fn time_without_a_worker_is_no_refusal() {
+fn job_assignment_timeout_excludes_time_without_workers() {
     let mut replica = Replica::with_job();
     replica.all([disconnect("w1"), disconnect("w2")]);
     replica.wait();
-    replica.pass(3_600_000);
+    replica.advance_ms(3_600_000);
     replica.done(add_worker("late", &node(1, 1)));
-    replica.say("late", JobUpdate::Declined);
+    replica.update_job("late", JobUpdate::Declined);
     assert_eq!(replica.job().phase, JobPhase::Pending);
 }
 
 #[test]
-fn a_forwarded_participant_follows_its_original() {
+fn forwarded_copy_follows_changes_of_the_original_participant() {
     let mut replica = Replica::new();
     replica.all([
         join("r", "a", 1),

@@ -1,9 +1,9 @@
-//! Tracks published, changed and taken away.
+//! Tests of publishing, updating and unpublishing tracks.
 
 use super::*;
 
 #[test]
-fn publishing_needs_permission_and_a_new_sid() {
+fn publishing_needs_permission_and_an_unused_track_sid() {
     let mut replica = Replica::new();
     let mut camera_only = join_of("r", "a", 1);
     camera_only.permission.can_publish_sources = BTreeSet::from([Source::Camera]);
@@ -14,7 +14,7 @@ fn publishing_needs_permission_and_a_new_sid() {
     replica.done(join("r", "c", 1));
 
     let (first, events) = replica.done(publish("r", "a", "TR_1", Source::Camera));
-    assert_eq!(told(&events), ["TR_1 published"]);
+    assert_eq!(describe(&events), ["TR_1 published"]);
     let (again, events) = replica.done(publish("r", "a", "TR_1", Source::Camera));
     assert_eq!((again, events), (first, vec![]));
     let refused = replica.refused(publish("r", "a", "TR_2", Source::Microphone));
@@ -32,7 +32,7 @@ fn publishing_needs_permission_and_a_new_sid() {
 }
 
 #[test]
-fn updating_a_track_leaves_mute_kind_and_source_alone() {
+fn track_update_preserves_mute_state_kind_and_source() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -43,9 +43,9 @@ fn updating_a_track_leaves_mute_kind_and_source_alone() {
         muted,
     };
     let (_, events) = replica.done(muted(true));
-    assert_eq!(told(&events), ["TR_1 changed"]);
+    assert_eq!(describe(&events), ["TR_1 changed"]);
     let (_, events) = replica.done(muted(true));
-    assert_eq!(told(&events), [""; 0]);
+    assert_eq!(describe(&events), [""; 0]);
     let mut changed = track("TR_1", Source::ScreenShare, true);
     changed.kind = Kind::Audio;
     changed.name = "new".to_owned();
@@ -66,12 +66,12 @@ fn updating_a_track_leaves_mute_kind_and_source_alone() {
         identity: "a".into(),
         track: "TR_1".into(),
     });
-    assert_eq!(told(&events), ["TR_1 unpublished"]);
+    assert_eq!(describe(&events), ["TR_1 unpublished"]);
     assert_eq!(replica.refused(muted(false)), Rejection::TrackNotFound);
 }
 
 #[test]
-fn a_narrower_permission_unpublishes() {
+fn restricting_permissions_unpublishes_disallowed_tracks() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -80,7 +80,7 @@ fn a_narrower_permission_unpublishes() {
     permission.can_publish_sources = BTreeSet::from([Source::Microphone]);
     permission.can_subscribe = false;
     let (_, events) = replica.done(permit("r", "a", permission));
-    let expected = ["TR_1 unpublished", "a updated", "a looks again"];
-    assert_eq!(told(&events), expected);
+    let expected = ["TR_1 unpublished", "a updated", "a subscriptions changed"];
+    assert_eq!(describe(&events), expected);
     assert_eq!(replica.participant("r", "a").tracks.len(), 1);
 }

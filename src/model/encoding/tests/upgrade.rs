@@ -1,13 +1,14 @@
-//! Adds a field to a stored type during a rolling upgrade.
+//! Tests adding a field to a stored type during a rolling upgrade.
 //!
-//! In tests, [`Client`] has one more field, of version [`NEW`]. A join carries it into the state.
+//! In tests, [`Client`] has an extra field of encoding version [`NEW`]. A join command stores that
+//! field in the state.
 
 use super::*;
 use crate::participant::Client;
 
 const NEW: u8 = 255;
 
-/// [`Client`] as a program without the new field encodes it.
+/// The encoded layout of [`Client`] in a binary that lacks the new field.
 type OldClient = (i32, String, u32, i32, Vec<i32>, String, String, bool, bool);
 
 struct Member {
@@ -38,7 +39,8 @@ impl Cluster {
         &self.0[0].state
     }
 
-    /// Passes a command through the version gate, applies it everywhere, and compares the state hashes.
+    /// Checks that all nodes can read a command, applies it on every replica, and compares the
+    /// state hashes.
     fn propose(&mut self, command: Command) -> Result<Vec<u8>, UpgradePending> {
         let request = RequestId(u128::from(self.state().revision.0) + 1);
         let entry = LoggedCommand {
@@ -57,7 +59,8 @@ impl Cluster {
         Ok(frame)
     }
 
-    /// Restarts a node with another program, from a snapshot of node 1.
+    /// Restarts a node from a snapshot of node 1, as a binary that reads encoding versions up to
+    /// `reads`.
     fn restart(&mut self, id: u64, reads: u8) {
         let member =
             Member::load(reads, &encode_snapshot(self.state())).expect("reads the snapshot");
@@ -82,9 +85,9 @@ const PENDING: Result<Vec<u8>, UpgradePending> = Err(UpgradePending {
 });
 
 #[test]
-fn a_field_is_added_during_a_rolling_upgrade() {
+fn new_field_is_accepted_only_after_all_nodes_are_upgraded() {
     let mut cluster = Cluster::new();
-    // Node 2 is downgraded once on the way.
+    // Node 2 is downgraded once during the upgrade.
     for (id, reads) in [(1, NEW), (2, NEW), (2, VERSION), (2, NEW)] {
         cluster.restart(id, reads);
         assert_eq!(cluster.propose(join_with_new_field()), PENDING);
@@ -109,7 +112,8 @@ fn a_field_is_added_during_a_rolling_upgrade() {
         );
     }
 
-    // An old program refuses the field. Skipping it would make the replicas diverge.
+    // An old binary refuses an entry with the new field. Skipping the field would make the replicas
+    // diverge.
     let refused = Some(DecodeError::UnknownVersion { found: NEW });
     assert_eq!(decode_entry(&entry).err(), refused);
     assert_eq!(
@@ -129,7 +133,7 @@ fn an_absent_field_changes_neither_encoding_nor_hash() {
 }
 
 #[test]
-fn a_new_field_waits_for_the_nodes_of_other_regions() {
+fn new_field_is_refused_until_other_regions_are_upgraded() {
     let mut cluster = Cluster::new();
     (1..=3).for_each(|id| cluster.restart(id, NEW));
     let far = Region::from("far");
@@ -193,11 +197,11 @@ fn new_commands_and_command_fields_raise_the_frame_version() {
     }
 }
 
-/// An untagged field would pass the gate, and old nodes would skip it.
+/// An untagged field would pass the version check, and old nodes would skip it.
 #[test]
 fn every_new_field_has_a_version_tag() {
-    /// Numbered fields and variants of [`VERSION_MIN`].
-    const UNTAGGED: usize = 654;
+    /// Number of fields and variants that exist in [`VERSION_MIN`], and so need no version tag.
+    const UNTAGGED: usize = 657;
     let files = std::fs::read_dir(env!("CARGO_MANIFEST_DIR")).expect("the crate's folder exists");
     let sources: String = files
         .filter_map(|file| std::fs::read_to_string(file.ok()?.path()).ok())

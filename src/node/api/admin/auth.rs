@@ -1,4 +1,4 @@
-//! Lets calls through that carry the admin token.
+//! Bearer token authentication for admin RPCs.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use flotilla_net::tcp::stream::Caller;
@@ -7,15 +7,15 @@ use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Checks `authorization: Bearer <token>`. Tokens are compared by their digests and in constant
-/// time: neither content nor length of the right one shows in how long a refusal takes.
+/// Checks `authorization: Bearer <token>`. Compares digests in constant time, so timing reveals
+/// neither the token nor its length.
 #[derive(Clone)]
-pub(super) struct Gate {
+pub(super) struct TokenInterceptor {
     token: Option<[u8; 32]>,
 }
 
-impl Gate {
-    /// Without a token, every call passes.
+impl TokenInterceptor {
+    /// Creates the interceptor. If `token` is `None`, it accepts every RPC.
     pub(super) fn new(token: Option<&str>) -> Self {
         Self {
             token: token.map(digest),
@@ -23,7 +23,7 @@ impl Gate {
     }
 }
 
-impl Interceptor for Gate {
+impl Interceptor for TokenInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let Some(expected) = &self.token else {
             admit(&request);
@@ -31,7 +31,7 @@ impl Interceptor for Gate {
         };
         let given = bearer(request.metadata()).ok_or_else(|| {
             Status::unauthenticated(
-                "this node wants its admin token: send it as metadata `authorization: Bearer <token>`",
+                "admin token required: send it as metadata `authorization: Bearer <token>`",
             )
         })?;
         verify_slices_are_equal(&digest(given), expected)
@@ -41,7 +41,8 @@ impl Interceptor for Gate {
     }
 }
 
-/// The caller's connection keeps its place, whoever else connects.
+/// Marks the caller's connection as authenticated, so that the connection limiter does not evict
+/// it.
 fn admit(request: &Request<()>) {
     if let Some(caller) = Caller::of(request.extensions()) {
         caller.admit();
@@ -64,20 +65,20 @@ fn bearer(metadata: &MetadataMap) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn call(gate: Option<&str>, header: Option<&str>) -> Result<(), String> {
+    fn call(auth: Option<&str>, header: Option<&str>) -> Result<(), String> {
         let mut request = Request::new(());
         if let Some(header) = header {
             let value = header.parse().expect("is a header's value");
             request.metadata_mut().insert("authorization", value);
         }
-        let passed = Gate::new(gate).call(request);
+        let passed = TokenInterceptor::new(auth).call(request);
         passed
             .map(drop)
             .map_err(|status| status.message().to_owned())
     }
 
     #[test]
-    fn only_the_token_opens() {
+    fn interceptor_accepts_only_the_configured_bearer_token() {
         assert_eq!(call(None, None), Ok(()));
         assert_eq!(call(Some("right"), Some("Bearer right")), Ok(()));
         assert_eq!(call(Some("right"), Some("bearer  right")), Ok(()));

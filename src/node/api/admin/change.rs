@@ -1,4 +1,4 @@
-//! What operators have the cluster do.
+//! Admin RPCs that change the cluster.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use tonic::Status;
 use tracing::info;
 
 use super::read::log_id;
-use super::service::{AdminService, needed};
+use super::service::{AdminService, required};
 use super::{error, proto};
 use crate::regions::Remote;
 
-/// Longest wait for a snapshot.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked for.
+/// Timeout for building a Raft snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Poll interval while waiting for a Raft snapshot or log purge to finish.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(20);
 
 impl AdminService {
@@ -31,14 +31,14 @@ impl AdminService {
         let triggered = group.trigger_snapshot().await;
         triggered.map_err(|error| error::of_proposal(&error))?;
         let snapshot = self
-            .reached("snapshot", wanted, |status| status.snapshot)
+            .wait_for_position("snapshot", wanted, |status| status.snapshot)
             .await?;
         if request.purge_log
             && let Some(snapshot) = snapshot
         {
             let purged = group.purge_log(snapshot.index).await;
             purged.map_err(|error| error::of_proposal(&error))?;
-            self.reached("purge of the log", Some(snapshot), |status| status.purged)
+            self.wait_for_position("purge of the log", Some(snapshot), |status| status.purged)
                 .await?;
             info!(
                 up_to = snapshot.index,
@@ -52,15 +52,15 @@ impl AdminService {
         })
     }
 
-    /// Waits until the group on this node is that far. Gives how far it is.
-    async fn reached(
+    /// Waits until the log position selected by `of` reaches `wanted`, and returns that position.
+    async fn wait_for_position(
         &self,
         what: &str,
         wanted: Option<Position>,
         of: impl Fn(&GroupView) -> Option<Position>,
     ) -> Result<Option<Position>, Status> {
         let group = &self.context.group;
-        let reached = tokio::time::timeout(SNAPSHOT_MAX, async {
+        let wait_for_position = tokio::time::timeout(SNAPSHOT_TIMEOUT, async {
             loop {
                 let at = of(&group.status());
                 if at >= wanted {
@@ -69,9 +69,9 @@ impl AdminService {
                 tokio::time::sleep(SNAPSHOT_POLL).await;
             }
         });
-        reached
-            .await
-            .map_err(|_| Status::deadline_exceeded(format!("no {what} within {SNAPSHOT_MAX:?}")))
+        wait_for_position.await.map_err(|_| {
+            Status::deadline_exceeded(format!("no {what} within {SNAPSHOT_TIMEOUT:?}"))
+        })
     }
 
     pub(super) async fn move_leader(
@@ -90,12 +90,12 @@ impl AdminService {
         })
     }
 
-    pub(super) async fn admit_node(
+    pub(super) async fn add_learner(
         &self,
         request: proto::AddNodeRequest,
     ) -> Result<proto::AddNodeResponse, Status> {
         let node = node_id(request.node)?;
-        let address = needed("cluster_address", &request.cluster_address)?.to_owned();
+        let address = required("cluster_address", &request.cluster_address)?.to_owned();
         if request.incarnation == 0 {
             return Err(Status::invalid_argument(
                 "incarnation is needed: the file `incarnation` in the node's data folder holds it. \
@@ -149,8 +149,9 @@ impl AdminService {
         Ok(())
     }
 
-    /// Out of the group first: from then on it can no longer write itself into the state again.
-    pub(super) async fn dismiss_node(
+    /// Removes a node from the Raft group and then from the replicated state. This order keeps the
+    /// node from registering again.
+    pub(super) async fn remove_member(
         &self,
         request: proto::RemoveNodeRequest,
     ) -> Result<proto::RemoveNodeResponse, Status> {
@@ -190,7 +191,7 @@ impl AdminService {
         &self,
         request: proto::CloseRoomRequest,
     ) -> Result<proto::CloseRoomResponse, Status> {
-        let room = RoomName::from(needed("room", &request.room)?);
+        let room = RoomName::from(required("room", &request.room)?);
         let closed = self
             .propose(Command::DeleteRoom { room: room.clone() })
             .await;
@@ -202,12 +203,12 @@ impl AdminService {
         })
     }
 
-    pub(super) async fn expel(
+    pub(super) async fn evict_participant(
         &self,
         request: proto::RemoveParticipantRequest,
     ) -> Result<proto::RemoveParticipantResponse, Status> {
-        let room = RoomName::from(needed("room", &request.room)?);
-        let identity = Identity::from(needed("identity", &request.identity)?);
+        let room = RoomName::from(required("room", &request.room)?);
+        let identity = Identity::from(required("identity", &request.identity)?);
         let leave = Command::Leave {
             room: room.clone(),
             identity,
@@ -225,7 +226,7 @@ impl AdminService {
         })
     }
 
-    /// Tokens are dated in seconds: the second that has begun is over for them.
+    /// Returns the start of the next second, because token timestamps are whole seconds.
     fn next_second(&self) -> UnixMillis {
         let seconds = self.context.group.time().0 / 1000;
         UnixMillis((seconds + 1) * 1000)

@@ -1,4 +1,4 @@
-//! The model's records as messages.
+//! Converts the model's records to admin protobuf messages.
 
 use flotilla_model::State;
 use flotilla_model::cluster::{Node, NodeState};
@@ -11,11 +11,11 @@ use flotilla_model::track::{Kind, Source, Track};
 
 use super::proto;
 use super::proto::event::What;
-use super::relay_stats::Live;
+use super::relay_stats::LiveRelayStats;
 use crate::takeover::history::TakeoverRecord;
 
-/// Most routes told with a change of a room's routes.
-const ROUTES_TOLD_MAX: usize = 1000;
+/// Maximum number of routes listed in a `RoutesChanged` event.
+const EVENT_ROUTES_MAX: usize = 1000;
 
 pub(super) fn takeover(takeover: &TakeoverRecord) -> proto::Takeover {
     proto::Takeover {
@@ -150,7 +150,7 @@ fn permission(permission: &Permission) -> proto::Permission {
     }
 }
 
-/// A track without its routes, as its publisher shows it.
+/// Converts a track, leaving its routes empty.
 pub(super) fn track(publisher: &Participant, track: &Track) -> proto::Track {
     let codec = |codec: &flotilla_model::track::TrackCodec| proto::Codec {
         mime: codec.mime_type().to_owned(),
@@ -184,10 +184,10 @@ pub(super) fn track(publisher: &Participant, track: &Track) -> proto::Track {
     }
 }
 
-/// A node's own view of relays.
+/// The relay counters of one node.
 pub(super) struct Counters<'a> {
     pub(super) node: NodeId,
-    pub(super) live: &'a Live,
+    pub(super) live: &'a LiveRelayStats,
 }
 
 /// The routes of one track, with counters if given.
@@ -218,13 +218,13 @@ pub(super) fn routes(
         live: counters.and_then(|counters| counters.live.route(counters.node, sid, route)),
     };
     let mut relays: Vec<_> = state.relays(room, sid).iter().map(route).collect();
-    // Pages of routes go by the receiving node.
+    // Pagination needs routes sorted by the receiving node.
     relays.sort_by_key(|route| route.to);
     relays
 }
 
-/// An event as of the state right after its change; `None` if what it is about went in the same
-/// change.
+/// Converts an event, given the state after its change. Returns `None` if the same change removed
+/// the event's room or node.
 pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
     let (room, version, what) = match event {
         Event::NodeChanged(id) => {
@@ -305,18 +305,18 @@ fn routes_after(state: &State, room: &Room) -> proto::Routes {
         .keys()
         .map(|sid| state.relays(room, sid).len())
         .sum();
-    let mut told = proto::Routes {
+    let mut message = proto::Routes {
         routes: Vec::new(),
         count: count(total),
     };
-    if total <= ROUTES_TOLD_MAX {
-        told.routes = room
+    if total <= EVENT_ROUTES_MAX {
+        message.routes = room
             .routes
             .keys()
             .flat_map(|sid| routes(state, room, sid, None))
             .collect();
     }
-    told
+    message
 }
 
 fn kind(kind: Kind) -> proto::TrackKind {
@@ -354,7 +354,7 @@ fn leave_reason(reason: LeaveReason) -> proto::LeaveReason {
     }
 }
 
-/// Counts in the state are limited far below this.
+/// Converts a count to `u32`, saturating on overflow.
 fn count(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

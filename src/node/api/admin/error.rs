@@ -1,4 +1,4 @@
-//! What went wrong, as a gRPC status: the code says whose fault it is, the text what to do.
+//! Maps Raft and model errors to gRPC statuses.
 
 use flotilla_model::command::Rejection;
 use flotilla_raft::{ChangeError, FeedError, Lagged, ProposeError, ReadError};
@@ -11,7 +11,7 @@ pub(super) fn of_proposal(error: &ProposeError) -> Status {
         ProposeError::Timeout { .. } => Code::DeadlineExceeded,
         ProposeError::Overloaded => Code::ResourceExhausted,
         ProposeError::TooLarge { .. } => Code::InvalidArgument,
-        ProposeError::Refused(_) | ProposeError::NotYet { .. } => Code::FailedPrecondition,
+        ProposeError::Refused(_) | ProposeError::UpgradePending { .. } => Code::FailedPrecondition,
     };
     Status::new(code, error.to_string())
 }

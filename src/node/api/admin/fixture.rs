@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{AdminAccess, AdminContext, AdminError, serve};
-use crate::mesh::{Mesh, Own};
+use crate::mesh::{LocalNode, Mesh};
 use crate::shard::paths::PathService;
 use crate::takeover::history::History;
 use crate::telemetry::Metrics;
@@ -26,7 +26,7 @@ use crate::telemetry::Metrics;
 /// The admin token that the port accepts.
 pub const TOKEN: &str = "the admin token";
 
-/// A node of one, with an admin port.
+/// A single-node cluster with an admin port.
 pub struct Port {
     /// The Raft group.
     pub group: Group,
@@ -61,7 +61,7 @@ impl Port {
             metrics.for_ports(),
         );
         let takeovers = History::new(NodeId(1), metrics);
-        let own = Own {
+        let own = LocalNode {
             node: NodeId(1),
             boot: flotilla_model::id::BootId(1),
             cluster_id: String::new(),
@@ -95,14 +95,14 @@ impl Port {
         }
     }
 
-    /// A room with `a` on node 1, who publishes `TR_1`, and `b` on node 2.
+    /// Creates a room with `a` on node 1, publishing `TR_1`, and `b` on node 2.
     pub async fn call(&self) {
         propose(&self.group, join("call", "a", 1)).await;
         propose(&self.group, join("call", "b", 2)).await;
         propose(&self.group, publish("call", "a", "TR_1")).await;
     }
 
-    /// Node 1 crashes: `a` moves to node 2, and the record of takeovers has it.
+    /// Declares node 1 lost, which moves `a` to node 2, and records the takeover.
     pub async fn lose_node_1(&self) {
         let before = self.group.state();
         let lost = Command::node_lost(NodeId(1), node(1).boot, LossCause::Crashed);
@@ -127,7 +127,7 @@ pub(super) async fn propose(group: &Group, command: Command) {
     proposed.expect("is carried out");
 }
 
-/// The relay of `TR_1` to node 2, as node 1's engine counts it.
+/// Returns fake engine statistics in which node 1 relays `TR_1` to node 2.
 fn stats() -> Stats {
     Stats {
         relays: vec![RelayStats {

@@ -1,4 +1,4 @@
-//! Long lists in parts that fit into a gRPC message.
+//! Pagination of list responses.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,17 +7,17 @@ use tonic::Status;
 
 use super::proto;
 
-/// Entries in a page that names no size.
+/// Default number of entries per page.
 const ENTRIES_DEFAULT: usize = 1000;
-/// Most entries in a page.
+/// Maximum number of entries per page.
 const ENTRIES_MAX: usize = 10_000;
-/// A page ends before it grows over this. gRPC clients take 4 MiB by default; an entry alone has at
-/// most half of that.
+/// Maximum page size: half of the 4 MiB that gRPC clients accept by default. Any single entry fits.
 pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Between the parts of a key; no name contains it, and if one did only a page's border would move.
+/// Separator between the parts of the sort key in a page token. If a name contains this character,
+/// only the page boundary shifts.
 const SEPARATOR: char = '\u{0}';
 
-/// Which part of a list is asked for.
+/// The requested page of a list.
 pub(super) struct Pager {
     entries_max: usize,
     after: Option<Vec<String>>,
@@ -34,7 +34,8 @@ impl Pager {
         Ok(Self { entries_max, after })
     }
 
-    /// Whether an entry lies after where the page begins. Keys must come in ascending order.
+    /// Whether an entry's sort key is greater than the key in the page token. The list must be in
+    /// ascending key order.
     pub(super) fn is_after(&self, key: &[&str]) -> bool {
         let Some(after) = &self.after else {
             return true;
@@ -45,8 +46,8 @@ impl Pager {
             .is_gt()
     }
 
-    /// The page, and the token of the next one; empty if this is the last. Entries are made only
-    /// as far as they are needed.
+    /// Collects a page lazily. Also returns the next page's token, which is empty after the last
+    /// page.
     pub(super) fn take<T: Message>(
         &self,
         entries: impl Iterator<Item = (Vec<String>, T)>,
@@ -78,11 +79,11 @@ fn decode(token: &str) -> Result<Vec<String>, Status> {
     Ok(text.split(SEPARATOR).map(str::to_owned).collect())
 }
 
-/// Reads what says which page is asked for, and follows the tokens to the end: for the fuzz target
-/// `admin_page`. The first byte says how many entries there are.
+/// Fuzz target `admin_page`: decodes a page request and follows the tokens to the end. The first
+/// byte is the number of entries.
 ///
 /// # Panics
-/// If an entry after the beginning is left out, or comes twice or out of order.
+/// Panics if an entry is skipped, duplicated or out of order.
 #[cfg(feature = "fuzzing")]
 pub fn check_page(bytes: &[u8]) {
     let Some((count, bytes)) = bytes.split_first() else {
@@ -171,20 +172,20 @@ mod tests {
     }
 
     #[test]
-    fn pages_have_every_entry_once() {
+    fn pagination_returns_every_entry_exactly_once() {
         let names: Vec<String> = (0..50).map(|number| format!("room {number:02}")).collect();
         for size in [1, 7, 50] {
             let pages = pages(&names, size);
             assert!(pages.iter().all(|page| page.len() <= size as usize));
             assert_eq!(pages.concat(), names);
         }
-        // By size alone: 20 entries of 100 kB fit.
+        // With the default page size, the byte limit applies: a page holds 20 entries of 100 kB.
         assert_eq!(pages(&names, 0).len(), 3);
         assert_eq!(pages(&[], 0), [Vec::<String>::new()]);
     }
 
     #[test]
-    fn a_token_of_somebody_else_is_refused() {
+    fn malformed_page_token_is_rejected() {
         let page = proto::Page {
             size: 0,
             token: "not a token!".to_owned(),

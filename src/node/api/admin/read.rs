@@ -1,4 +1,4 @@
-//! What the cluster looks like.
+//! Read-only admin RPCs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use flotilla_raft::{Applied, Change, MemberStatus, Position, Role, Status as Gro
 use tonic::Status;
 
 use super::page::Pager;
-use super::relay_stats::Live;
-use super::service::{AdminService, needed};
+use super::relay_stats::LiveRelayStats;
+use super::service::{AdminService, required};
 use super::{convert, proto};
 use crate::mesh::proto::PathInUse;
 use crate::takeover::history::TakeoverRecord;
@@ -62,7 +62,7 @@ impl AdminService {
         &self,
         request: proto::GetRoomRequest,
     ) -> Result<proto::GetRoomResponse, Status> {
-        let name = needed("room", &request.room)?;
+        let name = required("room", &request.room)?;
         let applied = self.applied(request.consistency).await?;
         Ok(proto::GetRoomResponse {
             position: self.position(&applied),
@@ -74,7 +74,7 @@ impl AdminService {
         &self,
         request: proto::ListParticipantsRequest,
     ) -> Result<proto::ListParticipantsResponse, Status> {
-        let name = needed("room", &request.room)?;
+        let name = required("room", &request.room)?;
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let room = find(&applied, name)?;
@@ -107,7 +107,7 @@ impl AdminService {
         &self,
         request: proto::ListTracksRequest,
     ) -> Result<proto::ListTracksResponse, Status> {
-        let name = needed("room", &request.room)?;
+        let name = required("room", &request.room)?;
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let room = find(&applied, name)?;
@@ -116,9 +116,9 @@ impl AdminService {
         let published = room.tracks();
         let published = published.filter(|(_, track)| pager.is_after(&[track.sid.as_str()]));
         let (tracks, next_page_token) = pager.take(published.map(|(publisher, track)| {
-            let mut shown = convert::track(publisher, track);
-            shown.routes = convert::routes(&applied.state, room, &track.sid, Some(&counters));
-            (vec![track.sid.to_string()], shown)
+            let mut converted = convert::track(publisher, track);
+            converted.routes = convert::routes(&applied.state, room, &track.sid, Some(&counters));
+            (vec![track.sid.to_string()], converted)
         }));
         Ok(proto::ListTracksResponse {
             position: self.position(&applied),
@@ -133,7 +133,7 @@ impl AdminService {
         request: &proto::ListTakeoversRequest,
     ) -> Result<proto::ListTakeoversResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
-        // As text the numbers keep their order.
+        // Zero-pad, so that string order equals numeric order.
         let key = |takeover: &TakeoverRecord| format!("{:020}", takeover.number);
         let all = self.context.takeovers.list(None);
         let all = all
@@ -167,7 +167,7 @@ impl AdminService {
             let tracks =
                 tracks.flat_map(|sid| convert::routes(&applied.state, room, sid, Some(&counters)));
             tracks.map(|route| {
-                // Numbers of equal length, so that they sort as texts.
+                // Zero-pad, so that string order equals numeric order.
                 let to = format!("{:020}", route.to);
                 (vec![route.room.clone(), route.track.clone(), to], route)
             })
@@ -202,7 +202,7 @@ impl AdminService {
         })
     }
 
-    /// The state after a log entry, if what led to it is kept.
+    /// Returns the replicated state as of a log index, if the change feed still retains that index.
     fn applied_at(&self, index: u64) -> Result<Applied, Status> {
         let newest = self.context.group.applied();
         let newest_index = newest.log_index.unwrap_or(0);
@@ -222,11 +222,11 @@ impl AdminService {
         Ok(as_of(&change, index))
     }
 
-    async fn live(&self) -> Live {
-        Live::of(&(self.context.media)().await)
+    async fn live(&self) -> LiveRelayStats {
+        LiveRelayStats::of(&(self.context.media)().await)
     }
 
-    fn counters<'a>(&self, live: &'a Live) -> convert::Counters<'a> {
+    fn counters<'a>(&self, live: &'a LiveRelayStats) -> convert::Counters<'a> {
         convert::Counters {
             node: self.context.node,
             live,

@@ -1,4 +1,4 @@
-//! Regions: what operators see of them, and their status.
+//! Admin RPCs that list regions and set their status.
 
 use flotilla_model::State;
 use flotilla_model::id::{Region, Revision};
@@ -6,7 +6,7 @@ use flotilla_model::region::{RegionCommand, RegionStatus};
 use tonic::Status;
 use tracing::info;
 
-use super::service::{AdminService, needed};
+use super::service::{AdminService, required};
 use super::{error, proto};
 
 impl AdminService {
@@ -61,7 +61,7 @@ impl AdminService {
         &self,
         request: &proto::SetRegionStatusRequest,
     ) -> Result<proto::SetRegionStatusResponse, Status> {
-        let region = Region::from(needed("region", &request.region)?);
+        let region = Region::from(required("region", &request.region)?);
         let status = match request.status() {
             proto::RegionStatus::Serving => RegionStatus::Serving,
             proto::RegionStatus::Failed => RegionStatus::Failed,
@@ -95,7 +95,7 @@ impl AdminService {
     }
 }
 
-/// What the state says of a region.
+/// Builds a region's message from the replicated state.
 fn region(state: &State, name: &Region) -> proto::Region {
     let record = state.regions.records.get(name);
     let report = state.regions.reports.get(name).cloned().unwrap_or_default();

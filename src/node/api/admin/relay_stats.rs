@@ -1,4 +1,4 @@
-//! What this node's media engines count about relays.
+//! Relay counters from this node's media engines.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use flotilla_model::track::Quality;
 
 use super::proto;
 
-/// Counters by track and the node at the other end.
+/// Relay counters, keyed by track and by the node at the relay's other end.
 #[derive(Default)]
-pub(super) struct Live {
+pub(super) struct LiveRelayStats {
     sent: BTreeMap<(TrackSid, NodeId), proto::RelayCounters>,
     received: BTreeMap<(TrackSid, NodeId), proto::RelayCounters>,
 }
 
-impl Live {
-    /// From the engines of all shards.
+impl LiveRelayStats {
+    /// Collects the counters of all shards.
     pub(super) fn of(shards: &[Stats]) -> Self {
         let mut live = Self::default();
         for stats in shards {
@@ -35,7 +35,7 @@ impl Live {
         live
     }
 
-    /// Counters of a route if `node` is at one of its ends and the relay runs.
+    /// Returns a route's counters, if `node` is its sender or receiver and the relay is running.
     pub(super) fn route(
         &self,
         node: NodeId,

@@ -1,4 +1,4 @@
-//! The service's entry points: each hands over to the file that knows the subject.
+//! The gRPC methods of the admin service. Each delegates to a sibling module.
 
 use flotilla_raft::Applied;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ pub(super) struct AdminService {
 }
 
 impl AdminService {
-    /// `stopping` turns true when streams have to end.
+    /// Creates the service. Watch streams end when `stopping` becomes true.
     pub(super) fn new(context: AdminContext, stopping: watch::Receiver<bool>) -> Self {
         Self {
             context,
@@ -25,8 +25,8 @@ impl AdminService {
         }
     }
 
-    /// The state to answer from. After a confirmed read the newest applied one serves as well: it
-    /// is the same or newer, and its place in the log is known.
+    /// Returns the applied state. Unless `consistency` allows stale reads, it first waits for a
+    /// linearizable read.
     pub(super) async fn applied(&self, consistency: i32) -> Result<Applied, Status> {
         match proto::Consistency::try_from(consistency) {
             Ok(proto::Consistency::Stale) => {}
@@ -48,14 +48,14 @@ impl AdminService {
         })
     }
 
-    /// Where the log is now; after a change of ours, at or behind it.
+    /// Returns the current log position, which includes every completed local proposal.
     pub(super) fn position_now(&self) -> Option<proto::Position> {
         self.position(&self.context.group.applied())
     }
 }
 
-/// Refuses a request without something it needs.
-pub(super) fn needed<'a>(what: &str, value: &'a str) -> Result<&'a str, Status> {
+/// Rejects an empty required field.
+pub(super) fn required<'a>(what: &str, value: &'a str) -> Result<&'a str, Status> {
     if value.is_empty() {
         return Err(Status::invalid_argument(format!("{what} is needed")));
     }
@@ -161,7 +161,7 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::AddNodeRequest>,
     ) -> Result<Response<proto::AddNodeResponse>, Status> {
-        self.admit_node(request.into_inner())
+        self.add_learner(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -200,7 +200,7 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::RemoveNodeRequest>,
     ) -> Result<Response<proto::RemoveNodeResponse>, Status> {
-        self.dismiss_node(request.into_inner())
+        self.remove_member(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -216,6 +216,8 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::RemoveParticipantRequest>,
     ) -> Result<Response<proto::RemoveParticipantResponse>, Status> {
-        self.expel(request.into_inner()).await.map(Response::new)
+        self.evict_participant(request.into_inner())
+            .await
+            .map(Response::new)
     }
 }

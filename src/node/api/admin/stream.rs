@@ -1,9 +1,8 @@
-//! Watch streams: the state, then every change of it in order and without a gap.
+//! Watch streams: a snapshot, then every change in order.
 //!
-//! One task per stream reads the group's feed and fills a short queue. A watcher that reads too
-//! slowly is held up by the queue until the feed no longer keeps what it needs; then its stream
-//! ends with OUT_OF_RANGE and it begins again. When a room is quiet, `Progress` moves the revision
-//! at which a broken stream resumes.
+//! One task per stream copies the group's feed into a bounded queue. If a slow watcher falls behind
+//! the feed's retention, its stream ends with OUT_OF_RANGE. While a room is quiet, `Progress`
+//! advances the revision at which a stream can resume.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,31 +22,31 @@ use super::proto::watch_response::Message;
 use super::service::AdminService;
 use super::{convert, error, proto};
 
-/// Streams at once on one node; more are refused.
+/// Maximum number of concurrent streams per node.
 const STREAMS_MAX: usize = 256;
-/// Messages waiting for a watcher; when full, the stream's task waits.
+/// Capacity of a watch stream's send queue, in messages. A full queue blocks the stream's task.
 const QUEUE_MAX: usize = 64;
-/// How often a quiet stream tells how far it is.
+/// Interval between `Progress` messages on a quiet stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a watcher may take to make room for the last word.
-const FAREWELL_MAX: Duration = Duration::from_secs(1);
-/// Looks for a state and the feed behind it.
-const BEGIN_TRIES: usize = 5;
+/// Timeout for queueing a stream's final status.
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum attempts to read the state and open the change feed at the same revision.
+const START_ATTEMPTS: usize = 5;
 
-/// What a watcher reads.
+/// The response stream of a watch.
 pub(super) type Changes = ReceiverStream<Result<proto::WatchResponse, Status>>;
 
-/// How many streams there may be, and when they end.
+/// The concurrency limit and shutdown signal of watch streams.
 pub(super) struct Streams {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     stopping: watch::Receiver<bool>,
 }
 
 impl Streams {
     pub(super) fn new(stopping: watch::Receiver<bool>) -> Self {
         Self {
-            places: Arc::new(Semaphore::new(STREAMS_MAX)),
+            permits: Arc::new(Semaphore::new(STREAMS_MAX)),
             stopping,
         }
     }
@@ -55,8 +54,8 @@ impl Streams {
 
 impl AdminService {
     pub(super) fn changes(&self, request: proto::WatchRequest) -> Result<Changes, Status> {
-        let place = Arc::clone(&self.streams.places).try_acquire_owned();
-        let place = place.map_err(|_| {
+        let permit = Arc::clone(&self.streams.permits).try_acquire_owned();
+        let permit = permit.map_err(|_| {
             Status::resource_exhausted(format!("{STREAMS_MAX} watch streams are open already"))
         })?;
         let room = (!request.room.is_empty()).then(|| RoomName::from(request.room));
@@ -85,17 +84,17 @@ impl AdminService {
             feed,
             messages,
             stopping: self.streams.stopping.clone(),
-            _place: place,
+            _permit: permit,
         };
         tokio::spawn(watcher.run(snapshot));
         Ok(ReceiverStream::new(queue))
     }
 }
 
-/// A feed that begins at a state of which the place in the log is known. What is applied can be
-/// replaced by a snapshot between the two looks; then they are taken again.
+/// Returns the applied state and a feed that starts there. Retries if a Raft snapshot is installed
+/// between the two reads.
 fn begin(group: &Group) -> Result<(Feed, Applied), Status> {
-    for _ in 0..BEGIN_TRIES {
+    for _ in 0..START_ATTEMPTS {
         let start = group.applied();
         if let Ok(feed) = group.feed_since(start.state.revision) {
             return Ok((feed, start));
@@ -110,14 +109,13 @@ struct Watcher {
     feed: Feed,
     messages: mpsc::Sender<Result<proto::WatchResponse, Status>>,
     stopping: watch::Receiver<bool>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// The watcher is gone.
-struct Gone;
+struct Disconnected;
 
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
-    // An error means that the port is closed already.
+    // An error means that the admin server has already stopped.
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }
 
@@ -128,15 +126,18 @@ impl Watcher {
         let why = tokio::select! {
             followed = self.follow(snapshot) => followed,
             () = stopped(&mut stopping) => Ok(Status::unavailable("the node stops")),
-            () = messages.closed() => Err(Gone),
+            () = messages.closed() => Err(Disconnected),
         };
         if let Ok(why) = why {
-            let _ = tokio::time::timeout(FAREWELL_MAX, messages.send(Err(why))).await;
+            let _ = tokio::time::timeout(FINAL_STATUS_TIMEOUT, messages.send(Err(why))).await;
         }
     }
 
-    /// Sends what happens until the feed ends, and returns why it did.
-    async fn follow(&mut self, snapshot: VecDeque<proto::Snapshot>) -> Result<Status, Gone> {
+    /// Sends the snapshot and then changes until the feed ends. Returns the final status.
+    async fn follow(
+        &mut self,
+        snapshot: VecDeque<proto::Snapshot>,
+    ) -> Result<Status, Disconnected> {
         for part in snapshot {
             self.send(Message::Snapshot(part)).await?;
         }
@@ -147,9 +148,9 @@ impl Watcher {
                 next = self.feed.next() => match next {
                     Err(error) => return Ok(error::of_feed(&error)),
                     Ok(change) => match self.change(&change) {
-                        Some(told) => {
+                        Some(message) => {
                             skipped = None;
-                            self.send(Message::Change(told)).await?;
+                            self.send(Message::Change(message)).await?;
                         }
                         None => skipped = self.position(&change),
                     },
@@ -164,19 +165,22 @@ impl Watcher {
         }
     }
 
-    async fn send(&self, message: Message) -> Result<(), Gone> {
+    async fn send(&self, message: Message) -> Result<(), Disconnected> {
         let response = proto::WatchResponse {
             message: Some(message),
         };
-        self.messages.send(Ok(response)).await.map_err(|_| Gone)
+        self.messages
+            .send(Ok(response))
+            .await
+            .map_err(|_| Disconnected)
     }
 
-    /// What the watcher is told of a change; `None` if nothing in it is of interest.
+    /// Converts a change. Returns `None` if no event matches the watcher's filter.
     fn change(&self, change: &Change) -> Option<proto::Change> {
         let events: Vec<proto::Event> = change
             .events
             .iter()
-            .filter(|event| self.is_of_interest(event))
+            .filter(|event| self.matches_filter(event))
             .filter_map(|event| convert::event(event, &change.state))
             .collect();
         (!events.is_empty()).then(|| proto::Change {
@@ -185,7 +189,7 @@ impl Watcher {
         })
     }
 
-    fn is_of_interest(&self, event: &Event) -> bool {
+    fn matches_filter(&self, event: &Event) -> bool {
         match (&self.room, event) {
             (None, _) => true,
             (Some(watched), Event::Room { room, .. }) => room == watched,
@@ -203,7 +207,7 @@ impl Watcher {
     }
 }
 
-/// The state in parts that fit into messages; `more` is set on all but the last.
+/// Splits the state into snapshot messages within the size limit. All but the last have `more` set.
 fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot> {
     let mut parts = Parts::default();
     match room {
@@ -219,16 +223,19 @@ fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot>
         }
         Some(name) => {
             if let Some(room) = state.rooms.get(name) {
-                let shown = convert::room(room);
-                parts.part(shown.encoded_len()).rooms.push(shown);
+                let converted = convert::room(room);
+                parts.part(converted.encoded_len()).rooms.push(converted);
                 for participant in room.participants.values() {
-                    let shown = convert::participant(participant);
-                    parts.part(shown.encoded_len()).participants.push(shown);
+                    let converted = convert::participant(participant);
+                    parts
+                        .part(converted.encoded_len())
+                        .participants
+                        .push(converted);
                 }
                 for (publisher, track) in room.tracks() {
-                    let mut shown = convert::track(publisher, track);
-                    shown.routes = convert::routes(state, room, &track.sid, None);
-                    parts.part(shown.encoded_len()).tracks.push(shown);
+                    let mut converted = convert::track(publisher, track);
+                    converted.routes = convert::routes(state, room, &track.sid, None);
+                    parts.part(converted.encoded_len()).tracks.push(converted);
                 }
             }
         }
@@ -244,7 +251,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// The part that takes the next entry of this size.
+    /// Returns the snapshot message for the next entry of `bytes` bytes. Starts a new message if
+    /// the current one is full.
     fn part(&mut self, bytes: usize) -> &mut proto::Snapshot {
         self.bytes += bytes;
         if self.bytes > BYTES_MAX && self.bytes > bytes {

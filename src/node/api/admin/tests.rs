@@ -1,4 +1,4 @@
-//! A real group with a real admin port, asked over gRPC.
+//! Tests of the admin service over gRPC, against a real Raft group.
 
 mod changes;
 mod reads;
@@ -15,7 +15,7 @@ use super::fixture::{Port, TOKEN, join, propose, publish};
 use super::proto;
 use super::proto::admin_client::AdminClient;
 
-type Asking =
+type TestClient =
     AdminClient<InterceptedService<Channel, fn(Request<()>) -> Result<Request<()>, Status>>>;
 
 impl Port {
@@ -25,7 +25,7 @@ impl Port {
         endpoint.connect().await.expect("connects")
     }
 
-    async fn client(&self) -> Asking {
+    async fn client(&self) -> TestClient {
         AdminClient::with_interceptor(self.channel().await, authorize)
     }
 }

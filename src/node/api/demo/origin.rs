@@ -1,5 +1,4 @@
-//! Guards the demo page's API: pages of this cluster and programs may use it. Other web pages may not, although
-//! they run in a browser on the same machine.
+//! Origin check for the demo API. It admits this cluster's pages and non-browser clients only.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 
 use super::super::Shared;
 
-/// Refuses requests that the pages of others send, and lets those of this cluster read the answers.
+/// Rejects requests from foreign origins, and adds CORS headers for this cluster's pages.
 pub(super) async fn check(
     State(shared): State<Arc<Shared>>,
     request: Request,
@@ -23,7 +22,7 @@ pub(super) async fn check(
         ports: [Some(shared.config.port), shared.config.shared_port],
     };
     let origin = request.headers().get(header::ORIGIN).cloned();
-    if !pages.may_ask(request.headers()) {
+    if !pages.is_allowed(request.headers()) {
         let text = "only the demo page of this cluster may ask this; open it by an IP address or localhost, \
                     or set cluster.client_url to the URL that you use";
         return (StatusCode::FORBIDDEN, text).into_response();
@@ -46,52 +45,54 @@ struct Pages<'a> {
 }
 
 impl Pages<'_> {
-    fn may_ask(&self, headers: &HeaderMap) -> bool {
+    fn is_allowed(&self, headers: &HeaderMap) -> bool {
         let text = |name| {
             let value: Option<&HeaderValue> = headers.get(name);
             value.map(|value| value.to_str().unwrap_or("?"))
         };
-        let asked = match text(header::HOST).map(|host| place(&format!("http://{host}"))) {
-            Some(Some((host, _))) => host,
-            Some(None) => return false,
-            None => String::new(),
-        };
-        // Any other name may lead here only for the moment (DNS rebinding).
-        if !asked.is_empty() && !is_address(&asked) && !self.is_known(&asked) {
+        let request_host =
+            match text(header::HOST).map(|host| host_and_port(&format!("http://{host}"))) {
+                Some(Some((host, _))) => host,
+                Some(None) => return false,
+                None => String::new(),
+            };
+        // An unknown host name may be a DNS rebinding attack.
+        if !request_host.is_empty() && !is_address(&request_host) && !self.is_known(&request_host) {
             return false;
         }
         match (text(header::ORIGIN), text(SEC_FETCH_SITE)) {
-            // The page that was loaded from here, under whichever port a container maps to this one.
+            // `Origin` matches `Host`. This also holds if a container maps the port to another
+            // number.
             (Some(origin), _) if is_same(origin, text(header::HOST)) => true,
-            (Some(origin), _) => self.is_own(origin, &asked),
+            (Some(origin), _) => self.is_own(origin, &request_host),
             (None, Some(site)) => matches!(site, "same-origin" | "none"),
-            // A program, or an old browser with a request of the page itself.
+            // A non-browser client, or a same-origin request from an old browser.
             (None, None) => true,
         }
     }
 
-    /// Whether a page of `origin` is the demo page of this cluster. `asked` is the host that the request names.
-    fn is_own(&self, origin: &str, asked: &str) -> bool {
-        let Some((host, port)) = place(origin) else {
+    /// Whether `origin` is a demo page of this cluster.
+    fn is_own(&self, origin: &str, request_host: &str) -> bool {
+        let Some((host, port)) = host_and_port(origin) else {
             return false;
         };
-        let is_page_port =
-            self.ports.contains(&Some(port)) || self.places().any(|(_, of_node)| of_node == port);
-        is_page_port && (host == asked || is_loopback(&host) || self.is_known(&host))
+        let is_page_port = self.ports.contains(&Some(port))
+            || self.node_authorities().any(|(_, of_node)| of_node == port);
+        is_page_port && (host == request_host || is_loopback(&host) || self.is_known(&host))
     }
 
     fn is_known(&self, host: &str) -> bool {
-        self.places().any(|(of_node, _)| of_node == host)
+        self.node_authorities().any(|(of_node, _)| of_node == host)
     }
 
-    fn places(&self) -> impl Iterator<Item = (String, u16)> {
-        self.urls.iter().filter_map(|url| place(url))
+    fn node_authorities(&self) -> impl Iterator<Item = (String, u16)> {
+        self.urls.iter().filter_map(|url| host_and_port(url))
     }
 }
 
 const SEC_FETCH_SITE: header::HeaderName = header::HeaderName::from_static("sec-fetch-site");
 
-/// Whether a page's origin is the host and port that its request names.
+/// Whether the `Origin` header has the same host and port as the `Host` header.
 fn is_same(origin: &str, host: Option<&str>) -> bool {
     let page = origin.split_once("://").map(|(_, page)| page);
     page.zip(host)
@@ -99,7 +100,7 @@ fn is_same(origin: &str, host: Option<&str>) -> bool {
 }
 
 /// Host and port of a URL.
-fn place(url: &str) -> Option<(String, u16)> {
+fn host_and_port(url: &str) -> Option<(String, u16)> {
     let url: Uri = url.parse().ok()?;
     let is_encrypted = matches!(url.scheme_str(), Some("https" | "wss"));
     let host = url.host()?.to_ascii_lowercase();
@@ -130,12 +131,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pages_of_the_cluster_and_programs_may_ask() {
+    fn foreign_origins_and_unknown_hosts_are_rejected() {
         let pages = Pages {
             urls: vec!["http://127.0.0.1:7884", "https://demo.example.com"],
             ports: [Some(7881), Some(7880)],
         };
-        for (host, origin, site, may_ask) in [
+        for (host, origin, site, is_allowed) in [
             (
                 "127.0.0.1:7884",
                 Some("http://127.0.0.1:7880"),
@@ -204,8 +205,8 @@ mod tests {
                 }
             }
             assert_eq!(
-                pages.may_ask(&headers),
-                may_ask,
+                pages.is_allowed(&headers),
+                is_allowed,
                 "{host} {origin:?} {site:?}"
             );
         }

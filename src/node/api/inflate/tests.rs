@@ -1,4 +1,4 @@
-//! What the WebSocket library sees of a client that compresses.
+//! Tests of `permessage-deflate` decompression below the WebSocket library.
 
 use std::io::Write as _;
 
@@ -29,7 +29,7 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// As RFC 7692 §7.2.1 has it.
+/// Compresses a payload as in RFC 7692 §7.2.1.
 fn deflated(payload: &[u8]) -> Vec<u8> {
     let mut encoder = DeflateEncoder::new(Vec::new(), Level::default());
     encoder.write_all(payload).expect("memory takes everything");
@@ -47,30 +47,30 @@ fn offer(text: &'static str) -> HeaderMap {
         .collect()
 }
 
-/// What the library reads of these bytes, which arrive a few at a time.
-async fn seen(sent: Vec<u8>) -> Vec<Message> {
+/// Sends the bytes in small chunks, and returns the messages that the library reads.
+async fn decoded_messages(sent: Vec<u8>) -> Vec<Message> {
     let (mut client, server) = tokio::io::duplex(7_000);
-    let agreed = Compression::default();
-    agreed.0.set(BYTES_MAX).expect("is new");
-    let server = Inflated::new(server, agreed);
+    let compression = Compression::default();
+    compression.0.set(BYTES_MAX).expect("is new");
+    let server = Inflated::new(server, compression);
     let sending = tokio::spawn(async move {
-        // The library may have closed before it has read everything.
+        // Ignore write errors: the WebSocket library may close before it has read all input.
         let _ = client.write_all(&sent).await;
         let _ = client.shutdown().await;
         tokio::io::copy(&mut client, &mut tokio::io::sink()).await
     });
     let server = WebSocketStream::from_raw_socket(server, Role::Server, None).await;
-    let seen = server.take_while(|read| std::future::ready(read.is_ok()));
-    let seen = seen
+    let decoded_messages = server.take_while(|read| std::future::ready(read.is_ok()));
+    let decoded_messages = decoded_messages
         .filter_map(|read| std::future::ready(read.ok()))
         .collect()
         .await;
     sending.abort();
-    seen
+    decoded_messages
 }
 
 #[tokio::test]
-async fn compressed_messages_arrive_like_others() {
+async fn compressed_and_plain_messages_arrive_in_order() {
     let large = vec![7; BYTES_MAX];
     let compressed = deflated(&large);
     let (begin, end) = compressed.split_at(compressed.len() / 2);
@@ -94,11 +94,11 @@ async fn compressed_messages_arrive_like_others() {
         Message::text("text"),
         Message::binary(&b""[..]),
     ];
-    assert!(seen(sent.concat()).await == expected);
+    assert!(decoded_messages(sent.concat()).await == expected);
 }
 
 #[tokio::test]
-async fn what_is_too_large_closes_with_a_code() {
+async fn oversized_or_corrupt_message_gets_the_matching_close_code() {
     for (payload, code) in [
         (deflated(&vec![7; BYTES_MAX + 1]), POLICY),
         (deflated(&vec![7; 1000 * BYTES_MAX]), POLICY),
@@ -109,17 +109,20 @@ async fn what_is_too_large_closes_with_a_code() {
             frame(FINAL | COMPRESSED | 2, &payload),
             frame(FINAL | 2, b"ignored"),
         ];
-        let seen = seen(sent.concat()).await;
-        let [Message::Close(Some(close))] = &seen[..] else {
-            panic!("{} messages instead of a close frame", seen.len());
+        let decoded_messages = decoded_messages(sent.concat()).await;
+        let [Message::Close(Some(close))] = &decoded_messages[..] else {
+            panic!(
+                "{} messages instead of a close frame",
+                decoded_messages.len()
+            );
         };
         assert_eq!(u16::from(close.code), code);
     }
 }
 
 #[test]
-fn only_what_is_understood_is_agreed_on() {
-    for (text, is_taken) in [
+fn deflate_offers_are_accepted_only_with_supported_parameters() {
+    for (text, is_accepted) in [
         ("permessage-deflate", true),
         ("permessage-deflate; client_max_window_bits", true),
         ("other, permessage-deflate; client_max_window_bits=12", true),
@@ -130,18 +133,18 @@ fn only_what_is_understood_is_agreed_on() {
         ),
         ("x-webkit-deflate-frame", false),
     ] {
-        assert_eq!(is_offered(&offer(text)), is_taken, "{text}");
+        assert_eq!(is_offered(&offer(text)), is_accepted, "{text}");
     }
     assert!(!is_offered(&HeaderMap::new()));
 }
 
 /// Small messages that inflate to large ones are read no faster than [`RATE`].
 #[tokio::test(start_paused = true)]
-async fn a_client_pays_for_what_it_makes_inflate() {
+async fn inflated_bytes_are_rate_limited() {
     let begun = Instant::now();
     let message = frame(FINAL | COMPRESSED | 2, &deflated(&vec![7; BYTES_MAX]));
     let count = 100;
-    assert_eq!(seen(message.repeat(count)).await.len(), count);
+    assert_eq!(decoded_messages(message.repeat(count)).await.len(), count);
     let bytes = (count * BYTES_MAX) as f64;
     let least = Duration::from_secs_f64(bytes / RATE) - BURST;
     assert!(begun.elapsed() + Duration::from_secs(1) > least);

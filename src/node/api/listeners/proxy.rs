@@ -1,4 +1,4 @@
-//! The header with which a trusted proxy names its client: HAProxy's PROXY protocol, versions 1 and 2.
+//! Parses the header of HAProxy's PROXY protocol, versions 1 and 2.
 
 use std::net::SocketAddr;
 
@@ -8,12 +8,13 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::shard::closed::Closed;
 
-/// The longest line of version 1.
-const LINE_MAX: usize = 107;
-/// The most addresses and extensions that are taken in version 2.
-const BODY_MAX: u16 = 4096;
+/// Maximum length of a PROXY protocol v1 header, in bytes.
+const V1_HEADER_MAX: usize = 107;
+/// Maximum bytes of addresses and extensions in a PROXY protocol v2 header.
+const V2_BODY_MAX: u16 = 4096;
 
-/// Reads the header and no byte beyond it. `None`: the proxy speaks for itself, as in a health check.
+/// Reads exactly the header and returns the client's address. Returns `None` for the proxy's own
+/// connections, such as health checks.
 pub(super) async fn read_header(
     io: &mut (impl AsyncRead + Unpin),
 ) -> Result<Option<SocketAddr>, Closed> {
@@ -22,7 +23,7 @@ pub(super) async fn read_header(
     let addresses = if header.starts_with(v2::PROTOCOL_PREFIX) {
         let len = io.read_u16().await?;
         header.extend(len.to_be_bytes());
-        io.take(len.min(BODY_MAX).into())
+        io.take(len.min(V2_BODY_MAX).into())
             .read_to_end(&mut header)
             .await?;
         let header = v2::Header::try_from(&header[..]).map_err(|_| Closed::ProxyHeader)?;
@@ -32,7 +33,10 @@ pub(super) async fn read_header(
             _ => v1::Addresses::Unknown,
         }
     } else {
-        while header.starts_with(b"PROXY ") && !header.ends_with(b"\n") && header.len() < LINE_MAX {
+        while header.starts_with(b"PROXY ")
+            && !header.ends_with(b"\n")
+            && header.len() < V1_HEADER_MAX
+        {
             header.push(io.read_u8().await?);
         }
         if !header.is_ascii() || !header.ends_with(b"\r\n") {
@@ -56,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_versions_name_the_client_and_leave_the_rest() {
+    async fn proxy_v1_and_v2_yield_the_client_address_without_consuming_payload() {
         let binary = |rest: &[u8]| [v2::PROTOCOL_PREFIX, rest].concat();
         for (header, client) in [
             (

@@ -1,4 +1,4 @@
-//! The certificates that clients see: read from files, read again when those change, and chosen by name.
+//! TLS certificates for clients: reloaded when their files change, and selected by SNI.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flotilla_config::TlsFiles;
 use flotilla_net::tcp::stream::Stream;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject as _;
@@ -24,11 +24,11 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The fatal alert `unrecognized_name` (RFC 6066 §3).
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
-/// The first one is for clients that ask for no name.
+/// The node's TLS certificates. The first one serves clients without SNI.
 pub struct Certificates(Vec<(TlsFiles, watch::Sender<TlsIdentity>)>);
 
 struct TlsIdentity {
-    /// Never empty.
+    /// The certificate chain. Never empty.
     chain: Vec<CertificateDer<'static>>,
     config: Arc<ServerConfig>,
 }
@@ -49,7 +49,7 @@ impl TlsIdentity {
         .with_no_client_auth()
         .with_single_cert(chain.clone(), key)
         .with_context(|| format!("{chain_path} cannot be used with the key in {key_path}"))?;
-        // RFC 7443. Most TURN clients name no protocol.
+        // ALPN ids (RFC 7443). Most TURN clients send none.
         config.alpn_protocols = ["http/1.1", "http/1.0", "stun.turn"].map(Vec::from).into();
         Ok(Self {
             chain,
@@ -66,10 +66,10 @@ impl TlsIdentity {
 }
 
 impl Certificates {
-    /// Reads them for the first time.
+    /// Loads the certificates.
     ///
     /// # Errors
-    /// A file cannot be read, or a key is not its certificate's.
+    /// Fails if a file cannot be read, or a key does not match its certificate.
     pub fn read(all: &[TlsFiles]) -> anyhow::Result<Arc<Self>> {
         let all = all
             .iter()
@@ -77,7 +77,7 @@ impl Certificates {
         Ok(Arc::new(Self(all.collect::<anyhow::Result<_>>()?)))
     }
 
-    /// The settings for a client that asks for this name; `None` if no certificate has it.
+    /// Returns the TLS configuration for an SNI name, or `None` if no certificate matches.
     #[must_use]
     pub fn config_for(&self, name: Option<&str>) -> Option<Arc<ServerConfig>> {
         let mut all = self.0.iter().map(|(_, identity)| identity.borrow());
@@ -85,12 +85,13 @@ impl Certificates {
             .map(|one| one.config.clone())
     }
 
-    /// Follows the files until the task is dropped. Files that cannot be used leave the last good pair in use.
+    /// Reloads changed files until the task is dropped. After an error, the last valid certificate
+    /// stays in use.
     pub async fn reload(self: Arc<Self>) -> anyhow::Result<()> {
-        let mut look = beat(RELOAD_INTERVAL);
+        let mut interval = aligned_interval(RELOAD_INTERVAL);
         let mut were_bad = vec![false; self.0.len()];
         loop {
-            look.tick().await;
+            interval.tick().await;
             for ((files, identity), was_bad) in self.0.iter().zip(&mut were_bad) {
                 let to_read = files.clone();
                 let read = tokio::task::spawn_blocking(move || TlsIdentity::read(&to_read)).await?;

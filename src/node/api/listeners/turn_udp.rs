@@ -1,6 +1,6 @@
-//! The UDP port of TURN. One task receives for all shards; each shard sends for itself.
+//! TURN's UDP port. One task receives for all shards, and each shard sends directly.
 //!
-//! Nothing is kept of a client before it has an allocation. Its first datagram for an engine moves the
+//! A client without an allocation has no state here. Its first datagram for an engine moves the
 //! allocation to that engine's shard.
 
 use std::collections::HashMap;
@@ -13,29 +13,30 @@ use flotilla_media::path::{Carrier, ConnectionId};
 use flotilla_media::turn::TurnError;
 use flotilla_net::tcp::limiter::host_of;
 use flotilla_net::udp::canonical;
-use flotilla_raft::beat::beat;
+use flotilla_raft::interval::aligned_interval;
 
 use super::Acceptor;
-use crate::shard::Order;
+use crate::shard::ShardCommand;
 use crate::shard::connection::{Connection, Protocol, Transport};
 use crate::shard::turn::{Reservation, TurnClient, TurnServer, TurnStep};
 
-/// Messages per second from one host's ports without an allocation. Their source may be forged, and the
-/// answers would then flood that host.
-const STRANGER_MESSAGES_MAX: u32 = 200;
-/// Hosts that are counted in a second. Further ones get no answer.
-const STRANGERS_MAX: usize = 64 * 1024;
+/// Maximum messages per second from one host's clients that have no TURN allocation. This limits
+/// reflection attacks with a forged source address.
+const UNALLOCATED_MESSAGES_MAX: u32 = 200;
+/// Maximum number of hosts that the rate limiter tracks per second. Further hosts get no response.
+const UNALLOCATED_HOSTS_MAX: usize = 64 * 1024;
 
 struct TurnPort {
     acceptor: Arc<Acceptor>,
     server: Arc<TurnServer>,
     socket: Arc<UdpSocket>,
-    /// Allocations that have sent no datagram yet.
+    /// TURN allocations that have relayed no datagram yet, and so have no shard.
     unused: HashMap<SocketAddr, (ConnectionId, Box<TurnClient>)>,
-    /// The others, with their shards.
+    /// Allocations that have moved to a shard, with the shard's index.
     moved: HashMap<SocketAddr, (ConnectionId, usize, Weak<Reservation>)>,
-    strangers: HashMap<IpAddr, u32>,
-    /// For the next allocation. A flood of strangers must not use the ids up.
+    unallocated_messages: HashMap<IpAddr, u32>,
+    /// Connection id for the next TURN allocation. It advances only when an allocation succeeds, so
+    /// unauthenticated floods cannot exhaust ids.
     next_id: ConnectionId,
 }
 
@@ -56,18 +57,18 @@ pub async fn serve(
         socket: Arc::new(socket),
         unused: HashMap::new(),
         moved: HashMap::new(),
-        strangers: HashMap::new(),
+        unallocated_messages: HashMap::new(),
     };
-    let (mut buffer, mut second) = ([0; FRAME_LEN_MAX], beat(Duration::from_secs(1)));
+    let (mut buffer, mut second) = ([0; FRAME_LEN_MAX], aligned_interval(Duration::from_secs(1)));
     loop {
         tokio::select! {
             received = receiver.recv_from(&mut buffer) => {
-                // An error is about an earlier datagram that did not arrive.
+                // Ignore receive errors: they report an earlier undelivered datagram.
                 if let Ok((len, from)) = received && let Err(error) = port.handle(from, &buffer[..len]) {
                     port.server.count(error);
                 }
             }
-            _ = second.tick() => port.forget(Instant::now()),
+            _ = second.tick() => port.expire(Instant::now()),
         }
     }
 }
@@ -82,9 +83,10 @@ impl TurnPort {
         }
         let (id, mut client) = match self.unused.remove(&from) {
             Some(known) => known,
-            // Media for an allocation that is gone must not use up the host's share of requests.
+            // Reject media for an expired allocation here, so that it does not count against the
+            // host's request rate limit.
             None if !is_request(message) => return Err(TurnError::AllocationMismatch),
-            None => self.stranger(canonical(from))?,
+            None => self.new_client(canonical(from))?,
         };
         let now = Instant::now();
         match client.handle(now, message) {
@@ -93,10 +95,11 @@ impl TurnPort {
                 let transport = Transport::Udp(self.socket.clone(), from);
                 let connection =
                     Connection::new(id, transport, Protocol::Turn(client), message.to_vec());
-                let is_taken = self.acceptor.shards[shard].offer(Order::Connection(connection));
+                let is_taken =
+                    self.acceptor.shards[shard].offer(ShardCommand::Connection(connection));
                 return is_taken.then_some(()).ok_or(TurnError::NoCapacity);
             }
-            // The client asks again if the answer is lost.
+            // The client retransmits if the response is lost.
             TurnStep::Reply(reply) => _ = self.socket.send_to(&reply, from),
             TurnStep::Discard => {}
         }
@@ -109,10 +112,16 @@ impl TurnPort {
         Ok(())
     }
 
-    fn stranger(&mut self, from: SocketAddr) -> Result<(ConnectionId, Box<TurnClient>), TurnError> {
-        if self.strangers.len() < STRANGERS_MAX
-            && let count = self.strangers.entry(host_of(from.ip())).or_default()
-            && *count < STRANGER_MESSAGES_MAX
+    fn new_client(
+        &mut self,
+        from: SocketAddr,
+    ) -> Result<(ConnectionId, Box<TurnClient>), TurnError> {
+        if self.unallocated_messages.len() < UNALLOCATED_HOSTS_MAX
+            && let count = self
+                .unallocated_messages
+                .entry(host_of(from.ip()))
+                .or_default()
+            && *count < UNALLOCATED_MESSAGES_MAX
         {
             *count += 1;
             let id = self.next_id;
@@ -121,15 +130,15 @@ impl TurnPort {
         Err(TurnError::TooManyRequests)
     }
 
-    fn forget(&mut self, now: Instant) {
-        self.strangers.clear();
+    fn expire(&mut self, now: Instant) {
+        self.unallocated_messages.clear();
         self.unused.retain(|_, (_, client)| !client.has_ended(now));
         self.moved
             .retain(|_, (.., reservation)| reservation.strong_count() > 0);
     }
 }
 
-/// Whether a message is STUN with both class bits clear (RFC 8489 §5).
+/// Whether a message is a STUN request: both class bits are clear (RFC 8489 §5).
 fn is_request(message: &[u8]) -> bool {
     message
         .first_chunk()
@@ -141,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn media_of_a_former_allocation_is_no_request() {
+    fn turn_indications_and_channel_data_are_not_stun_requests() {
         let (allocate, send_indication, channel_data) = ([0, 3], [0, 0x16], [0x40, 0]);
         assert!(is_request(&allocate));
         assert!(!is_request(&send_indication) && !is_request(&channel_data) && !is_request(&[0]));

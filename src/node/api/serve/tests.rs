@@ -1,4 +1,4 @@
-//! Ports over real sockets, with clients that do less than they should.
+//! Tests of HTTP connection limits and timeouts, with misbehaving clients on real sockets.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -22,19 +22,19 @@ use super::*;
 use crate::api;
 use crate::telemetry::Metrics;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Server {
     address: SocketAddr,
     metrics: Arc<Metrics>,
     limiter: ConnectionLimiter,
-    /// Binary messages to `/socket`.
-    heard: Arc<Mutex<Vec<Bytes>>>,
+    /// The binary WebSocket messages that the server received at `/socket`.
+    received: Arc<Mutex<Vec<Bytes>>>,
 }
 
 impl Server {
-    /// Answers `/` at once, `/refused` before the body, `/large` with much, `/never` not at all, and
-    /// `/socket` with an echo of text.
+    /// Starts a server. `/refused` responds before reading the body, `/large` sends 64 MiB,
+    /// `/never` hangs, and `/socket` echoes text.
     async fn start(connections: usize, limits: &NodeLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("is bound");
@@ -54,8 +54,8 @@ impl Server {
             limits.timeouts(),
             counters,
         );
-        let heard = Arc::new(Mutex::new(Vec::new()));
-        let of_socket = heard.clone();
+        let received = Arc::new(Mutex::new(Vec::new()));
+        let of_socket = received.clone();
         let echo = async move |upgrade: WebSocketUpgrade| {
             upgrade.on_upgrade(async move |mut socket| {
                 while let Some(Ok(message)) = socket.recv().await {
@@ -83,7 +83,7 @@ impl Server {
             address,
             metrics,
             limiter,
-            heard,
+            received,
         }
     }
 
@@ -91,13 +91,13 @@ impl Server {
         TcpStream::connect(self.address).await.expect("connects")
     }
 
-    /// Sends this much and returns what comes back until the connection ends.
-    async fn ask(&self, request: &str) -> String {
+    /// Sends a raw request and reads the response until the connection closes.
+    async fn exchange(&self, request: &str) -> String {
         let mut stream = self.connect().await;
         let _ = stream.write_all(request.as_bytes()).await;
         let mut answer = Vec::new();
         let reading = stream.read_to_end(&mut answer);
-        let _ = tokio::time::timeout(PATIENCE, reading).await.expect("ends");
+        let _ = tokio::time::timeout(TIMEOUT, reading).await.expect("ends");
         String::from_utf8(answer).expect("text")
     }
 
@@ -107,7 +107,7 @@ impl Server {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting)
+        tokio::time::timeout(TIMEOUT, waiting)
             .await
             .expect("in time");
     }
@@ -118,7 +118,7 @@ impl Server {
     }
 }
 
-fn hasty() -> NodeLimits {
+fn short_timeouts() -> NodeLimits {
     NodeLimits {
         request_timeout: Duration::from_millis(300),
         read_timeout: Duration::from_millis(300),
@@ -136,15 +136,15 @@ async fn idle_connections_do_not_lock_clients_out() {
         idle.push(server.connect().await);
     }
     for _ in 0..20 {
-        assert!(server.ask(LAST).await.ends_with("here"));
+        assert!(server.exchange(LAST).await.ends_with("here"));
     }
-    // Those that made room are gone, and told apart from those that ended by themselves.
+    // Idle connections were evicted, and the metrics count them with the reason `made_room`.
     server.until(|server| server.limiter.open() <= 10).await;
     assert!(server.closed("made_room") >= 90);
 }
 
 #[tokio::test]
-async fn a_full_port_says_so() {
+async fn port_at_its_connection_limit_responds_503() {
     let server = Server::start(2, &NodeLimits::default()).await;
     let mut busy = Vec::new();
     for _ in 0..2 {
@@ -153,25 +153,26 @@ async fn a_full_port_says_so() {
         stream.write_all(request).await.expect("is sent");
         busy.push(stream);
     }
-    // Until their requests have been read, they could still make room.
+    // Wait until the server has read both requests. Until then, the connections are idle and could
+    // be evicted.
     server
         .until(|server| server.limiter.open() == 2 && server.limiter.idle() == 0)
         .await;
-    let answer = server.ask(LAST).await;
+    let answer = server.exchange(LAST).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
     assert!(answer.ends_with("or use another node"), "{answer}");
     let refused = &server.metrics.connections_refused;
     assert_eq!(refused.with_label_values(&["http", "connections"]).get(), 1);
     drop(busy);
     server.until(|server| server.limiter.open() == 0).await;
-    assert!(server.ask(LAST).await.ends_with("here"));
+    assert!(server.exchange(LAST).await.ends_with("here"));
 }
 
 #[tokio::test]
-async fn headers_that_never_end_end_the_connection() {
-    let server = Server::start(10, &hasty()).await;
+async fn incomplete_headers_time_out() {
+    let server = Server::start(10, &short_timeouts()).await;
     for begun in ["", "GET / HTT", "GET / HTTP/1.1\r\nhost: x\r\n"] {
-        assert_eq!(server.ask(begun).await, "", "{begun:?}");
+        assert_eq!(server.exchange(begun).await, "", "{begun:?}");
     }
     server
         .until(|server| server.closed("headers_too_slow") == 3)
@@ -180,11 +181,11 @@ async fn headers_that_never_end_end_the_connection() {
 }
 
 #[tokio::test]
-async fn a_client_that_stops_reading_is_cut_off_and_a_slow_one_is_not() {
-    let server = Server::start(10, &hasty()).await;
+async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
+    let server = Server::start(10, &short_timeouts()).await;
     let request = b"GET /large HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
-    let mut deaf = server.connect().await;
-    deaf.write_all(request).await.expect("is sent");
+    let mut stalled = server.connect().await;
+    stalled.write_all(request).await.expect("is sent");
     server
         .until(|server| server.closed("not_reading") == 1)
         .await;
@@ -193,7 +194,7 @@ async fn a_client_that_stops_reading_is_cut_off_and_a_slow_one_is_not() {
     slow.write_all(request).await.expect("is sent");
     let (mut part, mut read) = (vec![0; 4 << 20], 0);
     loop {
-        let count = slow.read(&mut part).await.expect("goes on");
+        let count = slow.read(&mut part).await.expect("stays open");
         if count == 0 {
             break;
         }
@@ -205,32 +206,32 @@ async fn a_client_that_stops_reading_is_cut_off_and_a_slow_one_is_not() {
 }
 
 #[tokio::test]
-async fn a_quiet_websocket_stays_open() {
-    let server = Server::start(1, &hasty()).await;
+async fn idle_websocket_outlives_the_http_timeouts() {
+    let server = Server::start(1, &short_timeouts()).await;
     let url = format!("ws://{}/socket", server.address);
     let (mut socket, _) = tokio_tungstenite::client_async(url, server.connect().await)
         .await
         .expect("upgrades");
     tokio::time::sleep(Duration::from_millis(700)).await;
-    // Nor does it make room.
-    assert!(server.ask(LAST).await.starts_with("HTTP/1.1 503 "));
+    // The WebSocket is not evicted for a new connection.
+    assert!(server.exchange(LAST).await.starts_with("HTTP/1.1 503 "));
     socket
         .send(Message::text("still here"))
         .await
         .expect("open");
-    let echo = tokio::time::timeout(PATIENCE, socket.next()).await;
+    let echo = tokio::time::timeout(TIMEOUT, socket.next()).await;
     let echo = echo.expect("in time").expect("open").expect("a message");
     assert_eq!(echo, Message::text("still here"));
 }
 
 #[tokio::test]
-async fn the_last_message_of_a_client_that_leaves_arrives() {
+async fn message_sent_just_before_the_client_disconnects_is_received() {
     let server = Server::start(10, &NodeLimits::default()).await;
     let url = format!("ws://{}/socket", server.address);
     let stream = server.connect().await;
     let client = tokio_tungstenite::client_async(url, stream).await;
     let (mut client, _) = client.expect("upgrades");
-    // By now the server's kernel expects to send an answer along with each acknowledgement.
+    // Exchange enough messages for the server's kernel to switch to delayed ACKs.
     for _ in 0..20 {
         client.send(Message::text("ping")).await.expect("sent");
         client.next().await.expect("open").expect("an echo");
@@ -239,18 +240,19 @@ async fn the_last_message_of_a_client_that_leaves_arrives() {
     client.get_ref().peek(&mut [0]).await.expect("arrives");
     client.send(Message::binary("first")).await.expect("sent");
     server
-        .until(|server| server.heard.lock().expect("whole").len() == 1)
+        .until(|server| server.received.lock().expect("whole").len() == 1)
         .await;
-    // The client's kernel keeps this until the first is acknowledged, or throws it away when the connection closes.
+    // The client's kernel buffers `last` until `first` is acknowledged. With a delayed ACK, closing
+    // the socket would discard `last`.
     client.send(Message::binary("last")).await.expect("sent");
     drop(client);
     server
-        .until(|server| server.heard.lock().expect("whole").len() == 2)
+        .until(|server| server.received.lock().expect("whole").len() == 2)
         .await;
 }
 
 #[tokio::test]
-async fn large_headers_share_a_memory() {
+async fn large_headers_count_against_the_request_memory_budget() {
     let limits = NodeLimits {
         max_request_memory: 40_000,
         ..NodeLimits::default()
@@ -260,18 +262,26 @@ async fn large_headers_share_a_memory() {
         let name = "x".repeat(bytes);
         format!("GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ntoken: {name}\r\n\r\n")
     };
-    assert!(server.ask(&with_header(30_000)).await.ends_with("here"));
     assert!(
-        server.ask(&with_header(30_000)).await.ends_with("here"),
+        server
+            .exchange(&with_header(30_000))
+            .await
+            .ends_with("here")
+    );
+    assert!(
+        server
+            .exchange(&with_header(30_000))
+            .await
+            .ends_with("here"),
         "is given back"
     );
-    assert_eq!(server.ask(&with_header(200_000)).await, "");
+    assert_eq!(server.exchange(&with_header(200_000)).await, "");
     assert_eq!(server.closed("request_memory"), 1);
 }
 
-/// Clients that keep connections send the next request on the same one.
+/// A keep-alive client sends its next request on the connection of the refused request.
 #[tokio::test]
-async fn a_refused_request_does_not_cost_the_connection() {
+async fn connection_is_reusable_after_a_refused_request() {
     let server = Server::start(10, &NodeLimits::default()).await;
     let mut stream = server.connect().await;
     let head = b"POST /refused HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n";
@@ -290,10 +300,10 @@ async fn a_refused_request_does_not_cost_the_connection() {
 }
 
 #[tokio::test]
-async fn headers_have_an_end() {
+async fn oversized_headers_close_the_connection() {
     let server = Server::start(10, &NodeLimits::default()).await;
     let endless = format!("GET / HTTP/1.1\r\ntoken: {}", "x".repeat(2 << 20));
-    server.ask(&endless).await;
+    server.exchange(&endless).await;
     server
         .until(|server| server.closed("headers_too_large") == 1)
         .await;

@@ -27,32 +27,34 @@ use tracing::warn;
 use crate::clock::wall_clock_ms;
 use crate::session::Sessions;
 
-/// For one attempt, as with LiveKit.
-const ATTEMPT_MAX: Duration = Duration::from_secs(10);
-/// An answer's body is read only so that its connection can be used again.
-const BODY_TIME_MAX: Duration = Duration::from_millis(200);
+/// Timeout for one delivery attempt, as in LiveKit.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for draining a response body, which is read only to keep the connection reusable.
+const BODY_TIMEOUT: Duration = Duration::from_millis(200);
 const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Below the 5 s after which common servers close an idle connection.
-const IDLE_MAX: Duration = Duration::from_secs(4);
-/// An older event is given up.
+/// Idle timeout of pooled connections. It is below the 5 s after which common servers close them.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum age of a webhook event in milliseconds. Older events are dropped.
 const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
-/// Posts under way to all receivers that only rooms name. They must not use up the file handles.
+/// Maximum concurrent requests to per-room webhook URLs, so that they cannot exhaust file
+/// descriptors.
 const ROOM_POSTS_MAX: usize = 128;
 
 type HttpClient = Client<HttpsConnector<HttpConnector<Resolver>>, Body>;
 
-/// Posts events.
+/// Sends webhook events as HTTP POST requests.
 pub struct Poster {
     sessions: Arc<Sessions>,
     resolver: Resolver,
-    /// For receivers that answer, and for those that fail.
+    /// Separate concurrency limits for healthy and failing receivers.
     room_posts: [Semaphore; 2],
-    /// Made at the first post, because it reads the system's certificates.
+    /// The HTTP client. It is created on first use, because that loads the system's root
+    /// certificates.
     client: OnceLock<HttpClient>,
 }
 
 impl Poster {
-    /// `own`: the node's addresses as clients see them.
+    /// Creates a poster. `own` lists the node's public addresses.
     #[must_use]
     pub fn new(sessions: Arc<Sessions>, config: &Webhooks, own: &[IpAddr]) -> Arc<Self> {
         let resolver = Resolver {
@@ -67,8 +69,8 @@ impl Poster {
         })
     }
 
-    /// Waits for a post's turn. Receivers of the configuration never wait.
-    pub(super) async fn place(
+    /// Waits for a concurrency permit. Receivers from the node's configuration need none.
+    pub(super) async fn acquire_permit(
         &self,
         receiver: &Receiver,
         is_failing: bool,
@@ -88,7 +90,8 @@ impl Poster {
             .ok()
     }
 
-    /// `Ok`: the event is delivered or given up. `Err`: try again, not before this time.
+    /// Posts an event. Returns `Ok` if it is delivered or dropped, otherwise the minimum retry
+    /// delay.
     pub(super) async fn post(
         &self,
         receiver: &Receiver,
@@ -121,7 +124,7 @@ impl Poster {
             .with_label_values(&[outcome])
             .inc();
         if !why.is_empty() {
-            // Paths and queries often hold secrets.
+            // Log only the host: a URL's path and query often contain secrets.
             let url = receiver.url.parse::<Uri>().unwrap_or_default();
             warn!(host = url.host(), room = %event.room, why, is_retried = result.is_err(), "a webhook was not delivered");
         }
@@ -135,7 +138,7 @@ impl Poster {
     ) -> anyhow::Result<response::Parts> {
         let (settings, config) = (&self.resolver.config, &self.sessions.config);
         let url: Uri = receiver.url.parse()?;
-        // The connector resolves only names.
+        // IP literals bypass the resolver, so check them here.
         if let Some(ip) = Webhooks::literal_address(&url) {
             self.resolver.check(ip)?;
         }
@@ -159,7 +162,7 @@ impl Poster {
             )
             .body(body.into())?;
         let answer = timeout(
-            ATTEMPT_MAX,
+            ATTEMPT_TIMEOUT,
             self.client
                 .get_or_init(|| client(self.resolver.clone()))
                 .request(request),
@@ -167,7 +170,7 @@ impl Poster {
         .await;
         let (answer, body) = answer.ok().context("no answer within 10 s")??.into_parts();
         let _ = timeout(
-            BODY_TIME_MAX,
+            BODY_TIMEOUT,
             axum::body::to_bytes(Body::new(body), BODY_BYTES_MAX),
         )
         .await;
@@ -188,7 +191,7 @@ fn client(resolver: Resolver) -> HttpClient {
     let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(ATTEMPT_MAX));
+    tcp.set_connect_timeout(Some(ATTEMPT_TIMEOUT));
     let connector = HttpsConnectorBuilder::new()
         .with_tls_config(tls)
         .https_or_http()
@@ -196,11 +199,11 @@ fn client(resolver: Resolver) -> HttpClient {
         .wrap_connector(tcp);
     Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_MAX)
+        .pool_idle_timeout(IDLE_TIMEOUT)
         .build(connector)
 }
 
-/// Checks the addresses that a connection will really use.
+/// DNS resolver that filters out forbidden addresses.
 #[derive(Clone)]
 struct Resolver {
     config: Arc<Webhooks>,

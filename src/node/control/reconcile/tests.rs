@@ -1,4 +1,4 @@
-//! A log is applied, and three nodes' reconcilers follow it.
+//! Tests of the reconciler, against a state with three nodes.
 
 use flotilla_model::cluster::Node;
 use flotilla_model::command::{Command as Change, LoggedCommand};
@@ -14,11 +14,11 @@ struct Log {
     reconciler: Reconciler,
 }
 
-/// What an engine's orders come to, as short texts.
-fn told(orders: &[ShardOrder]) -> Vec<String> {
-    orders
+/// Formats actions as short strings.
+fn describe(actions: &[ReconcileAction]) -> Vec<String> {
+    actions
         .iter()
-        .map(|order| match &order.command {
+        .map(|action| match &action.command {
             Command::SetLink { node, boot, .. } => format!("link {node}/{boot}"),
             Command::RemoveLink { node } => format!("unlink {node}"),
             Command::RelayTo { track, node } => format!("{track} to {node}"),
@@ -54,7 +54,7 @@ impl Log {
         };
         let applied = self.state.apply(&entry);
         applied.result.expect("is carried out");
-        told(&self.reconciler.change(&applied.events, &self.state))
+        describe(&self.reconciler.change(&applied.events, &self.state))
     }
 
     fn put_node(&mut self, id: u64, boot: u64) -> Vec<String> {
@@ -90,10 +90,10 @@ impl Log {
 const NOTHING: [&str; 0] = [];
 
 #[test]
-fn links_follow_the_nodes_records() {
+fn relay_links_are_updated_when_a_node_restarts_or_is_removed() {
     let mut log = Log::new(1);
-    let orders = log.reconciler.everything(&log.state.clone());
-    assert_eq!(told(&orders), NOTHING, "told already");
+    let actions = log.reconciler.reconcile_all(&log.state.clone());
+    assert_eq!(describe(&actions), NOTHING, "already applied");
     assert_eq!(log.put_node(2, 7), ["link 2/7"]);
     assert_eq!(
         log.apply(Change::RemoveNode { node: NodeId(3) }),
@@ -102,11 +102,11 @@ fn links_follow_the_nodes_records() {
 }
 
 #[test]
-fn both_ends_of_a_route_are_told_once() {
+fn both_ends_of_a_route_are_configured_once() {
     let (mut origin, mut receiver, mut other) = (Log::new(1), Log::new(2), Log::new(3));
     for log in [&mut origin, &mut receiver, &mut other] {
         assert_eq!(log.join("a", 1), NOTHING);
-        assert_eq!(log.publish("a"), NOTHING, "nobody elsewhere wants it");
+        assert_eq!(log.publish("a"), NOTHING, "no remote subscriber");
     }
     assert_eq!(origin.join("b", 2), ["TR_a to 2"]);
     assert_eq!(receiver.join("b", 2), ["TR_a from 1"]);
@@ -121,7 +121,7 @@ fn both_ends_of_a_route_are_told_once() {
         "the publisher's session does it"
     );
     for log in [&mut origin, &mut receiver] {
-        assert_eq!(log.leave("b"), NOTHING, "somebody there still wants it");
+        assert_eq!(log.leave("b"), NOTHING, "a remote subscriber remains");
     }
     assert_eq!(origin.leave("b2"), ["stop TR_a to 2"]);
     assert_eq!(receiver.leave("b2"), ["end TR_a"]);
@@ -140,7 +140,7 @@ fn a_publisher_that_leaves_ends_its_relays() {
 }
 
 #[test]
-fn a_new_engine_is_told_everything_again() {
+fn restarted_engine_gets_all_links_and_relays_again() {
     let mut log = Log::new(2);
     log.join("a", 1);
     log.join("b", 2);
@@ -149,14 +149,14 @@ fn a_new_engine_is_told_everything_again() {
     log.reconciler.forget_shard(0);
     let state = log.state.clone();
     assert_eq!(
-        told(&log.reconciler.everything(&state)),
+        describe(&log.reconciler.reconcile_all(&state)),
         ["link 1/1", "link 3/1", "TR_a from 1", "TR_a muted: true"]
     );
-    assert_eq!(told(&log.reconciler.everything(&state)), NOTHING);
+    assert_eq!(describe(&log.reconciler.reconcile_all(&state)), NOTHING);
 }
 
 #[test]
-fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
+fn relay_teardown_is_delayed_only_while_the_track_exists_unused() {
     let mut log = Log::new(1);
     log.join("alice", 2);
     log.publish("alice");
@@ -186,16 +186,16 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
         room.participants[&Identity::from("bob")].epoch.0
     };
     let away = epoch(&log);
-    let orders = moved(&mut log, away, 3);
-    assert_eq!(told(&orders), ["end TR_alice"]);
-    assert!(Reconciler::may_wait(&orders[0], &log.state));
-    assert!(!log.reconciler.is_wanted_again(&orders[0], &log.state));
+    let actions = moved(&mut log, away, 3);
+    assert_eq!(describe(&actions), ["end TR_alice"]);
+    assert!(Reconciler::may_delay(&actions[0], &log.state));
+    assert!(!log.reconciler.is_wanted_again(&actions[0], &log.state));
     let back = epoch(&log);
     let again = moved(&mut log, back, 1);
-    assert_eq!(told(&again), ["TR_alice from 2"]);
-    assert!(!Reconciler::may_wait(&again[0], &log.state));
-    assert!(log.reconciler.is_wanted_again(&orders[0], &log.state));
-    // Nothing is left of a track that ended.
+    assert_eq!(describe(&again), ["TR_alice from 2"]);
+    assert!(!Reconciler::may_delay(&again[0], &log.state));
+    assert!(log.reconciler.is_wanted_again(&actions[0], &log.state));
+    // The relay of an ended track stops without delay.
     log.request += 1;
     let entry = LoggedCommand {
         at: UnixMillis(1_000_000),
@@ -211,22 +211,22 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
         origin: None,
     };
     let applied = log.state.apply(&entry);
-    let orders = log.reconciler.change(&applied.events, &log.state);
-    assert_eq!(told(&orders), ["end TR_alice"]);
-    assert!(!Reconciler::may_wait(&orders[0], &log.state));
+    let actions = log.reconciler.change(&applied.events, &log.state);
+    assert_eq!(describe(&actions), ["end TR_alice"]);
+    assert!(!Reconciler::may_delay(&actions[0], &log.state));
 }
 
 #[test]
-fn shards_link_with_this_start_while_the_log_names_the_one_before() {
+fn shard_links_use_the_current_boot_id_before_registration() {
     let log = Log::new(1);
     let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); 2];
     let restarted = Reconciler::with_addresses(NodeId(1), BootId(2), addresses);
-    let wanted = Told {
+    let wanted = ShardRelays {
         outgoing: [("TR_anna".into(), sibling(1))].into(),
-        ..Told::default()
+        ..ShardRelays::default()
     };
-    let mut orders = Vec::new();
-    let relays = [&Told::default(), &wanted];
-    restarted.compare((&"r".into(), 0), relays, &log.state, &mut orders);
-    assert_eq!(told(&orders)[0], format!("link {}/2", sibling(1)));
+    let mut actions = Vec::new();
+    let relays = [&ShardRelays::default(), &wanted];
+    restarted.compare((&"r".into(), 0), relays, &log.state, &mut actions);
+    assert_eq!(describe(&actions)[0], format!("link {}/2", sibling(1)));
 }

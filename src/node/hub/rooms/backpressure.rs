@@ -3,7 +3,7 @@
 //! ```text
 //! sender's node ─ Data ─► receivers' node: RemoteSender counts unread bytes
 //!       ▲                        │ high or low watermark crossed
-//!       └──────── Pace ◄─────────┘ the sender's window stays closed until a resume or a timeout
+//!       └──── Backpressure ◄─────┘ the sender's window stays closed until a resume or a timeout
 //! ```
 //! Receivers on the sender's own node hold shares of its backlog directly.
 
@@ -17,15 +17,15 @@ use super::{Outgoing, Rooms};
 use crate::mesh::{Body, proto};
 
 /// High watermark: unread bytes at which a remote sender is paused.
-const PAUSE_FROM: usize = Backlog::FULL / 2;
+const HIGH_WATERMARK: usize = Backlog::FULL / 2;
 /// Low watermark: unread bytes at which a remote sender resumes. It is above 0 so that receivers
 /// stay busy while the resume is in flight.
-const GO_ON_FROM: usize = Backlog::FULL / 8;
+const LOW_WATERMARK: usize = Backlog::FULL / 8;
 /// Interval for refreshing a pause at the sender's node.
-const REPEAT: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a pause that is not refreshed, because the receivers' node failed or its message was
 /// lost.
-const FORGET: Duration = Duration::from_secs(3);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Backpressure state for a sender on another node.
 pub(super) struct RemoteSender {
@@ -53,18 +53,18 @@ impl RemoteSender {
     }
 
     /// Returns the update due for the sender's node, if any: true to pause, false to resume.
-    fn news(&mut self, now: Instant) -> Option<bool> {
+    fn due_update(&mut self, now: Instant) -> Option<bool> {
         let bytes = self.backlog.bytes();
         match self.paused {
-            None if bytes >= PAUSE_FROM => {
+            None if bytes >= HIGH_WATERMARK => {
                 self.paused = Some(now);
                 Some(true)
             }
-            Some(_) if bytes <= GO_ON_FROM => {
+            Some(_) if bytes <= LOW_WATERMARK => {
                 self.paused = None;
                 Some(false)
             }
-            Some(at) if now.saturating_duration_since(at) >= REPEAT => {
+            Some(at) if now.saturating_duration_since(at) >= REFRESH_INTERVAL => {
                 self.paused = Some(now);
                 Some(true)
             }
@@ -77,13 +77,14 @@ impl RemoteSender {
 #[derive(Default)]
 pub(super) struct PausedBy {
     backlog: Option<Backlog>,
-    /// For each node, the time of its last pause and the share that keeps the sender's window
-    /// closed.
+    /// For each pausing node, the time of its last pause request and a backlog reservation that
+    /// blocks the sender.
     nodes: BTreeMap<NodeId, (Instant, Share)>,
 }
 
 impl PausedBy {
-    /// Learns the sender's backlog from one of its messages.
+    /// Stores a handle to the backlog that `share` belongs to, so that later pauses can block the
+    /// sender.
     pub(super) fn note_backlog(&mut self, share: &Share) {
         self.backlog = Some(share.backlog().clone());
     }
@@ -97,7 +98,7 @@ impl PausedBy {
 
     /// Removes expired pauses and returns whether any remains.
     fn is_paused(&mut self, now: Instant) -> bool {
-        let is_new = |at: &Instant| now.saturating_duration_since(*at) < FORGET;
+        let is_new = |at: &Instant| now.saturating_duration_since(*at) < PAUSE_TIMEOUT;
         self.nodes.retain(|_, (at, _)| is_new(at));
         !self.nodes.is_empty()
     }
@@ -105,20 +106,25 @@ impl PausedBy {
 
 impl Rooms {
     /// Sends a pause or resume to a remote sender's node if its backlog requires one.
-    pub(super) fn pace_sender(&mut self, now: Instant, name: &RoomName, sid: &ParticipantSid) {
+    pub(super) fn update_backpressure(
+        &mut self,
+        now: Instant,
+        name: &RoomName,
+        sid: &ParticipantSid,
+    ) {
         let local = self.rooms.get_mut(name);
         let Some(sender) = local.and_then(|local| local.remote_senders.get_mut(sid)) else {
             return;
         };
-        let (home, news) = (sender.home, sender.news(now));
+        let (home, due_update) = (sender.home, sender.due_update(now));
         let is_paused = sender.paused.is_some();
-        if let Some(wait) = news {
-            let pace = proto::Pace {
+        if let Some(wait) = due_update {
+            let update = proto::Backpressure {
                 room: name.0.clone(),
                 sid: sid.0.clone(),
                 wait,
             };
-            let outgoing = Outgoing::new(&self.state, home, Body::Pace(pace), true);
+            let outgoing = Outgoing::new(&self.state, home, Body::Backpressure(update), true);
             self.outgoing.push(outgoing);
         }
         if is_paused {
@@ -127,12 +133,17 @@ impl Rooms {
     }
 
     /// Handles another node's request to pause or resume a local sender.
-    pub(super) fn take_pace(&mut self, now: Instant, from: NodeId, pace: proto::Pace) {
-        let key = (RoomName(pace.room), ParticipantSid(pace.sid));
+    pub(super) fn handle_backpressure(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        update: proto::Backpressure,
+    ) {
+        let key = (RoomName(update.room), ParticipantSid(update.sid));
         let local = self.rooms.get_mut(&key.0);
         let session = local.and_then(|local| local.sessions.get_mut(&key.1));
         if let Some(session) = session {
-            session.paused_by.set(now, from, pace.wait);
+            session.paused_by.set(now, from, update.wait);
             self.paused_local.insert(key);
         }
     }
@@ -143,9 +154,9 @@ impl Rooms {
     }
 
     /// Refreshes or ends the pauses of all local and remote senders.
-    pub fn pace(&mut self, now: Instant) {
+    pub fn poll_backpressure(&mut self, now: Instant) {
         for (name, sid) in std::mem::take(&mut self.paused_remote) {
-            self.pace_sender(now, &name, &sid);
+            self.update_backpressure(now, &name, &sid);
         }
         let rooms = &mut self.rooms;
         self.paused_local.retain(|(name, sid)| {

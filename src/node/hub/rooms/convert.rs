@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use flotilla_model::id::{Identity, ParticipantSid, Revision, RoomName};
-use flotilla_signal::data::{DataOut, Sent};
+use flotilla_signal::data::{CachedMessage, DataOut};
 use flotilla_signal::media::Channel;
 
 use crate::mesh::proto;
@@ -11,7 +11,7 @@ use crate::mesh::proto;
 pub(in crate::hub) fn to_proto(
     now: Instant,
     room: &RoomName,
-    sent: &Sent,
+    sent: &CachedMessage,
     only: Option<&ParticipantSid>,
     revision: Revision,
 ) -> proto::Data {

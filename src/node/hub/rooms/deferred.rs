@@ -13,25 +13,25 @@ use crate::mesh::proto;
 
 /// Deferred messages from one node, oldest first.
 #[derive(Default)]
-pub(super) struct Ahead {
-    waiting: VecDeque<(Instant, Waiting)>,
+pub(super) struct DeferredQueue {
+    waiting: VecDeque<(Instant, Deferred)>,
     bytes: usize,
 }
 
 /// A message that is deferred until this node reaches the sender's revision.
-pub(super) enum Waiting {
+pub(super) enum Deferred {
     Data(proto::Data),
-    Wanted(proto::Wanted),
+    ReplayRequest(proto::ReplayRequest),
     /// The end of a replay. It needs no revision, but must not overtake the replayed messages.
-    Answered(BootId, proto::Answered),
+    ReplayEnd(BootId, proto::ReplayEnd),
 }
 
-impl Waiting {
+impl Deferred {
     const fn revision(&self) -> u64 {
         match self {
             Self::Data(data) => data.revision,
-            Self::Wanted(wanted) => wanted.revision,
-            Self::Answered(..) => 0,
+            Self::ReplayRequest(request) => request.revision,
+            Self::ReplayEnd(..) => 0,
         }
     }
 
@@ -39,31 +39,31 @@ impl Waiting {
     fn len(&self) -> usize {
         match self {
             Self::Data(data) => data.payload.len(),
-            Self::Wanted(wanted) => wanted.encoded_len(),
-            Self::Answered(_, answered) => answered.encoded_len(),
+            Self::ReplayRequest(request) => request.encoded_len(),
+            Self::ReplayEnd(_, end) => end.encoded_len(),
         }
     }
 }
 
 /// Maximum deferred bytes per node. Above it, the oldest messages are handled with the current
 /// state.
-const AHEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Timeout for deferring a message from another region, which may fail before exporting the
-/// revision.
-const IMPORT_MAX: Duration = Duration::from_secs(1);
+const DEFERRED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum time to defer a message from another region. That region may fail before this node has
+/// imported the message's revision.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Ahead {
-    pub(super) fn push(&mut self, now: Instant, waiting: Waiting) {
+impl DeferredQueue {
+    pub(super) fn push(&mut self, now: Instant, waiting: Deferred) {
         self.bytes += waiting.len();
         self.waiting.push_back((now, waiting));
     }
 
     /// Pops the oldest message if `revision` covers it or the queue exceeds its limit. If `now` is
-    /// given, also pops a message older than [`IMPORT_MAX`].
-    pub(super) fn pop(&mut self, revision: u64, now: Option<Instant>) -> Option<Waiting> {
+    /// given, also pops a message older than [`IMPORT_TIMEOUT`].
+    pub(super) fn pop(&mut self, revision: u64, now: Option<Instant>) -> Option<Deferred> {
         let (since, first) = self.waiting.front()?;
-        let is_due = first.revision() <= revision || now >= Some(*since + IMPORT_MAX);
-        if !is_due && self.bytes <= AHEAD_BYTES_MAX {
+        let is_due = first.revision() <= revision || now >= Some(*since + IMPORT_TIMEOUT);
+        if !is_due && self.bytes <= DEFERRED_BYTES_MAX {
             return None;
         }
         let (_, waiting) = self.waiting.pop_front()?;

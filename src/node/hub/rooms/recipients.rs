@@ -12,11 +12,11 @@ use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
 
-use super::{LocalRoom, Missed};
+use super::{DropCounts, LocalRoom};
 use crate::inbox::Message;
 
-/// Returns the other nodes that host a recipient of the message, or the RPC call that it responds
-/// to.
+/// Returns the other nodes that need the message: its recipients' homes, or the caller's node for
+/// an RPC response.
 pub(super) fn nodes_of_audience(
     state: &State,
     name: &RoomName,
@@ -59,15 +59,15 @@ pub(super) fn nodes_for(
 
 /// Delivers a message to its local recipients and returns the drop counts.
 ///
-/// A session taken over after `sent_at` accepts a sequenced message only if it is next in order.
-/// Otherwise it relies on the replay.
+/// A session taken over after `sent_at` accepts a sequenced message only if the message is next in
+/// order. The sender's node replays the other messages later.
 pub(super) fn deliver(
     (local, room): (&LocalRoom, Option<&Room>),
     message: &Arc<DataOut>,
     sent_at: Revision,
     share: Option<&Share>,
-) -> Missed {
-    let (mut missed, is_for) = (Missed::default(), message.audience(room));
+) -> DropCounts {
+    let (mut missed, is_for) = (DropCounts::default(), message.audience(room));
     for session in local.sessions.values() {
         if !session.joined || !is_for(&session.identity) {
             continue;
@@ -88,7 +88,7 @@ pub(super) fn deliver(
     missed
 }
 
-impl std::ops::AddAssign for Missed {
+impl std::ops::AddAssign for DropCounts {
     fn add_assign(&mut self, other: Self) {
         self.reliable += other.reliable;
         self.lossy += other.lossy;

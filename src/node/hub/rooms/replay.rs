@@ -16,7 +16,7 @@ use flotilla_model::id::{
     BootId, Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis,
 };
 use flotilla_model::participant::Participant;
-use flotilla_signal::data::{Cache, Sent};
+use flotilla_signal::data::{Cache, CachedMessage};
 use tracing::trace;
 
 use super::{LocalSession, Outgoing, Rooms, to_proto};
@@ -25,27 +25,29 @@ use crate::mesh::{Body, proto};
 
 /// Maximum number of sequence ranges per sender and cache in a replay request. Messages in omitted
 /// ranges are replayed as duplicates.
-const RUNS_PER_SENDER: usize = 16;
+const RANGES_PER_SENDER: usize = 16;
 /// Maximum total number of sequence ranges in a replay request.
-const RUNS_MAX: usize = 1024;
+const RANGES_MAX: usize = 1024;
 
 /// The node and boot that a message came from. A restart empties that node's replay caches.
 pub(super) type Origin = (NodeId, BootId);
 
 /// The reason for sending replay requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Why {
-    /// The participant moved from the given node. All local caches have been replayed to it.
+enum ReplayCause {
+    /// The participant moved here from the given node, and has already received this node's cached
+    /// messages.
     Moved(NodeId),
-    /// The given node is lost. Its locally cached messages have been replayed.
+    /// The given node is lost. This node has already replayed the messages that it cached from that
+    /// node.
     Lost(NodeId),
-    /// The given node was lost during the earlier requests and has recovered. It was unaware of the
-    /// move, so its messages may not have been delivered.
-    Back(NodeId),
+    /// The given node has recovered. It was lost when the participant moved, so it got no replay
+    /// request and its messages may be missing.
+    Recovered(NodeId),
 }
 
 /// Sends cached messages to local sessions or other nodes.
-struct Again<'a> {
+struct Replayer<'a> {
     now: Instant,
     node: NodeId,
     state: &'a State,
@@ -53,18 +55,18 @@ struct Again<'a> {
     outgoing: &'a mut Vec<Outgoing>,
 }
 
-impl Again<'_> {
+impl Replayer<'_> {
     /// Replays a message to one participant, local or remote. `sessions` are the room's local
     /// sessions.
     fn send(
         &mut self,
         name: &RoomName,
-        sent: &Sent,
+        sent: &CachedMessage,
         to: &Participant,
         sessions: &BTreeMap<ParticipantSid, LocalSession>,
     ) {
         if to.home != self.node {
-            self.hand_on(name, sent, to.home, &to.sid);
+            self.send_to_node(name, sent, to.home, &to.sid);
         } else if let Some(session) = sessions.get(&to.sid) {
             let message = Arc::clone(&sent.message);
             session.inbox.pass(Message::Data(message, None));
@@ -72,7 +74,13 @@ impl Again<'_> {
     }
 
     /// Sends a message to node `to`, addressed only to participant `only`.
-    fn hand_on(&mut self, name: &RoomName, sent: &Sent, to: NodeId, only: &ParticipantSid) {
+    fn send_to_node(
+        &mut self,
+        name: &RoomName,
+        sent: &CachedMessage,
+        to: NodeId,
+        only: &ParticipantSid,
+    ) {
         let data = to_proto(self.now, name, sent, Some(only), self.revision);
         let outgoing = Outgoing::new(self.state, to, Body::Data(data), true);
         self.outgoing.push(outgoing);
@@ -81,8 +89,8 @@ impl Again<'_> {
 
 impl Rooms {
     /// Returns a replayer, which borrows all of `self`.
-    fn again(&mut self, now: Instant) -> Again<'_> {
-        Again {
+    fn replayer(&mut self, now: Instant) -> Replayer<'_> {
+        Replayer {
             now,
             node: self.node,
             state: &self.state,
@@ -105,7 +113,7 @@ impl Rooms {
     ) {
         let is_here = joined.home == self.node;
         let revision = self.revision;
-        let mut again = Again {
+        let mut replayer = Replayer {
             now,
             node: self.node,
             state: &self.state,
@@ -127,7 +135,7 @@ impl Rooms {
             let is_there = sender.is_some_and(|sender| sender.sid == message.from);
             let is_since = now.saturating_duration_since(sent.at) <= age;
             if is_there && is_since && message.is_for(&joined.identity) {
-                again.send(name, sent, joined, &local.sessions);
+                replayer.send(name, sent, joined, &local.sessions);
             }
         }
         if let Some(session) = local.sessions.get_mut(&joined.sid) {
@@ -137,8 +145,8 @@ impl Rooms {
         }
     }
 
-    /// Replays to a new client that inherited a sid `age` ago. Older messages are excluded, since
-    /// it cannot tell which ones the previous client received.
+    /// Replays cached messages to a client that rejoined `age` ago under an existing sid. Older
+    /// messages are skipped, because the previous client may have received them.
     pub(super) fn replay_rejoined(
         &mut self,
         now: Instant,
@@ -172,14 +180,14 @@ impl Rooms {
             .moved
             .insert(moved.identity.clone(), (moved.sid.clone(), now));
         if is_here {
-            self.replay_kept(now, name, moved, former, None);
+            self.replay_cached(now, name, moved, former, None);
             let local = self.rooms.get_mut(name);
             let session = local.and_then(|local| local.sessions.get_mut(&moved.sid));
             if let Some(session) = session {
                 session.joined = true;
                 session.since = self.revision;
             }
-            self.ask(name, moved, Why::Moved(former));
+            self.request_replay(name, moved, ReplayCause::Moved(former));
         }
     }
 
@@ -188,13 +196,13 @@ impl Rooms {
     /// The new home replays all its caches. So does the previous home, because a sender's home may
     /// be unreachable but not yet declared lost. Other nodes replay messages of their local
     /// senders, and messages whose originating node has restarted or no longer serves the sender.
-    fn replay_kept(
+    fn replay_cached(
         &mut self,
         now: Instant,
         name: &RoomName,
         moved: &Participant,
         former: NodeId,
-        has: Option<&Runs<'_>>,
+        has: Option<&SequenceRanges<'_>>,
     ) {
         let (state, revision) = (self.state.clone(), self.revision);
         let room = state.rooms.get(name);
@@ -202,39 +210,39 @@ impl Rooms {
             return;
         };
         let is_here = moved.home == self.node;
-        let gives_all = is_here || former == self.node;
+        let replays_all = is_here || former == self.node;
         let rejoined = local.rejoined.get(&moved.sid).copied();
-        let is_due = |sent: &Sent| {
+        let is_due = |sent: &CachedMessage| {
             let message = &sent.message;
             let is_there = has.is_some_and(|has| has.contain(&message.from, message.sequence));
             is_for(sent, moved, rejoined) && !is_there
         };
-        let mut kept: Vec<Sent> = Vec::new();
+        let mut cached: Vec<CachedMessage> = Vec::new();
         for ((origin, boot), cache) in &mut local.moves {
-            let has_it_still = boot_of(&state, *origin) == *boot;
+            let origin_can_replay = boot_of(&state, *origin) == *boot;
             for sent in cache.replay(now) {
                 let message = &sent.message;
                 let sender = room.and_then(|room| room.participants.get(&message.from_identity));
-                let is_ours = gives_all
+                let is_ours = replays_all
                     || *origin == self.node
                     || *origin == former
-                    || !has_it_still
+                    || !origin_can_replay
                     || sender.is_none_or(|sender| sender.home != *origin);
                 if is_ours && is_due(sent) {
-                    kept.push(sent.clone());
+                    cached.push(sent.clone());
                 }
             }
         }
-        for ((origin, boot), cache) in &mut local.again {
+        for ((origin, boot), cache) in &mut local.replayed {
             let record = state.node(*origin);
-            let has_it_still =
+            let origin_can_replay =
                 record.is_some_and(|record| record.boot == *boot && !record.state.is_lost());
-            if gives_all || *origin == former || !has_it_still {
+            if replays_all || *origin == former || !origin_can_replay {
                 let due = cache.replay(now);
-                kept.extend(due.filter(|sent| is_due(sent)).cloned());
+                cached.extend(due.filter(|sent| is_due(sent)).cloned());
             }
         }
-        let mut again = Again {
+        let mut replayer = Replayer {
             now,
             node: self.node,
             state: &state,
@@ -242,82 +250,91 @@ impl Rooms {
             outgoing: &mut self.outgoing,
         };
         let mut known = BTreeSet::new();
-        for sent in &kept {
+        for sent in &cached {
             let message = &sent.message;
             if known.insert((&message.from, message.sequence)) {
-                again.send(name, sent, moved, &local.sessions);
+                replayer.send(name, sent, moved, &local.sessions);
             }
         }
     }
 
     /// Requests a replay from other nodes for a local participant. The request lists the sequence
     /// ranges that this node already has.
-    fn ask(&mut self, name: &RoomName, moved: &Participant, why: Why) {
+    fn request_replay(&mut self, name: &RoomName, moved: &Participant, cause: ReplayCause) {
         let Some(local) = self.rooms.get_mut(name) else {
             return;
         };
-        self.last_question += 1;
-        let again = matches!(why, Why::Moved(_)).then_some(&local.again);
-        let caches = local.moves.iter().chain(again.into_iter().flatten());
-        let caches = caches.filter(|((origin, _), _)| why != Why::Back(*origin));
-        let runs = caches.flat_map(|(_, cache)| cache.runs(RUNS_PER_SENDER));
-        let has = runs.take(RUNS_MAX).map(|(from, first, last)| proto::Run {
-            from: from.0.clone(),
-            first,
-            last,
-        });
-        let (Why::Moved(former) | Why::Lost(former) | Why::Back(former)) = why;
-        let wanted = proto::Wanted {
+        self.last_request_id += 1;
+        let replayed = matches!(cause, ReplayCause::Moved(_)).then_some(&local.replayed);
+        let caches = local.moves.iter().chain(replayed.into_iter().flatten());
+        let caches = caches.filter(|((origin, _), _)| cause != ReplayCause::Recovered(*origin));
+        let runs = caches.flat_map(|(_, cache)| cache.sequence_ranges(RANGES_PER_SENDER));
+        let has = runs
+            .take(RANGES_MAX)
+            .map(|(from, first, last)| proto::SequenceRange {
+                from: from.0.clone(),
+                first,
+                last,
+            });
+        let (ReplayCause::Moved(former)
+        | ReplayCause::Lost(former)
+        | ReplayCause::Recovered(former)) = cause;
+        let request = proto::ReplayRequest {
             room: name.0.clone(),
             sid: moved.sid.0.clone(),
             identity: moved.identity.0.clone(),
             former: former.0,
             revision: self.revision.0,
             has: has.collect(),
-            question: self.last_question,
+            request_id: self.last_request_id,
         };
         let mut session = local.sessions.get_mut(&moved.sid);
-        for record in self.state.nodes_around(name, former) {
+        for record in self.state.takeover_sources(name, former) {
             let node = &record.id;
-            let is_meant = match why {
-                Why::Back(back) => *node == back,
-                Why::Moved(_) | Why::Lost(_) => *node != self.node,
+            let is_meant = match cause {
+                ReplayCause::Recovered(back) => *node == back,
+                ReplayCause::Moved(_) | ReplayCause::Lost(_) => *node != self.node,
             };
             if is_meant && !record.state.is_lost() {
-                let body = Body::Wanted(wanted.clone());
+                let body = Body::ReplayRequest(request.clone());
                 let outgoing = Outgoing::new(&self.state, *node, body, true);
                 self.outgoing.push(outgoing);
                 if let Some(session) = &mut session {
-                    let question = (record.boot, wanted.question);
-                    session.change_questions(|open| open.extend([(*node, question)]));
+                    let pending = (record.boot, request.request_id);
+                    session.update_replay_requests(|open| open.extend([(*node, pending)]));
                 }
             }
         }
     }
 
     /// Handles a replay request: sends the missing messages, then the end marker.
-    pub(super) fn answer(&mut self, now: Instant, from: NodeId, wanted: proto::Wanted) {
-        let name = RoomName(wanted.room.clone());
+    pub(super) fn handle_replay_request(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        request: proto::ReplayRequest,
+    ) {
+        let name = RoomName(request.room.clone());
         let state = Arc::clone(&self.state);
         let present = state.rooms.get(&name).and_then(|room| {
-            let identity = Identity(wanted.identity.clone());
+            let identity = Identity(request.identity.clone());
             room.participants.get(&identity)
         });
         // If the participant has moved again, its next home sends its own request.
-        if let Some(moved) = present.filter(|p| p.sid.0 == wanted.sid && p.home == from) {
-            let has = Runs::of(&wanted.has);
-            self.replay_kept(now, &name, moved, NodeId(wanted.former), Some(&has));
+        if let Some(moved) = present.filter(|p| p.sid.0 == request.sid && p.home == from) {
+            let has = SequenceRanges::of(&request.has);
+            self.replay_cached(now, &name, moved, NodeId(request.former), Some(&has));
         }
 
-        let end = Body::Answered(proto::Answered {
-            room: wanted.room,
-            sid: wanted.sid,
-            question: wanted.question,
+        let end = Body::ReplayEnd(proto::ReplayEnd {
+            room: request.room,
+            sid: request.sid,
+            request_id: request.request_id,
         });
         self.outgoing.push(Outgoing::new(&state, from, end, true));
     }
 
-    /// Replays to participants that joined or moved during a gap in the change feed.
+    /// Replays cached messages to participants whose join or move the change feed skipped.
     pub(super) fn replay_missed(&mut self, now: Instant, wall: UnixMillis, before: &State) {
         let state = Arc::clone(&self.state);
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
@@ -341,9 +358,9 @@ impl Rooms {
         }
     }
 
-    /// Replays the messages of a lost or restarted node to recently moved participants. The node
-    /// may have failed, without replaying them, well before the log recorded it.
-    pub(super) fn replay_forgotten(&mut self, now: Instant, node: NodeId, before: &State) {
+    /// Replays the cached messages of a lost or restarted node to recently moved participants. That
+    /// node may already have been down when they requested a replay from it.
+    pub(super) fn replay_for_failed_node(&mut self, now: Instant, node: NodeId, before: &State) {
         let state = Arc::clone(&self.state);
         let Some(known) = before.node(node) else {
             return;
@@ -355,30 +372,30 @@ impl Rooms {
         match record.filter(|record| record.boot == known.boot) {
             Some(record) if known.state.is_lost() => {
                 if !record.state.is_lost() {
-                    self.ask_back(now, node);
+                    self.request_from_recovered(now, node);
                 }
                 return;
             }
             Some(record) if !record.state.is_lost() => return,
             _ => {}
         }
-        self.keep_elsewhere(now, node, before);
+        self.copy_to_standbys(now, node, before);
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
                 self.replay_of(now, &name, &moved, (node, known.boot));
-                self.ask(&name, &moved, Why::Lost(node));
+                self.request_replay(&name, &moved, ReplayCause::Lost(node));
             }
         }
     }
 
-    /// Forwards a late message from a lost node to recently moved participants. The lost node
-    /// cannot replay it, and their replay requests preceded its arrival.
-    pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &Sent) {
+    /// Forwards a late message from a lost node to recently moved participants. The message arrived
+    /// after their replay, and the lost node cannot replay it.
+    pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &CachedMessage) {
         let recent = self.recently_moved(now);
         let Some(local) = self.rooms.get(name) else {
             return;
         };
-        let mut again = Again {
+        let mut replayer = Replayer {
             now,
             node: self.node,
             state: &self.state,
@@ -388,23 +405,23 @@ impl Rooms {
         for (room, moved) in recent {
             let rejoined = local.rejoined.get(&moved.sid).copied();
             if room == *name && is_for(sent, &moved, rejoined) {
-                again.send(name, sent, &moved, &local.sessions);
+                replayer.send(name, sent, &moved, &local.sessions);
             }
         }
     }
 
     /// Sends replay requests to a recovered node, which was skipped while it was lost.
-    fn ask_back(&mut self, now: Instant, node: NodeId) {
+    fn request_from_recovered(&mut self, now: Instant, node: NodeId) {
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
-                self.ask(&name, &moved, Why::Back(node));
+                self.request_replay(&name, &moved, ReplayCause::Recovered(node));
             }
         }
     }
 
     /// Returns the participants that recently changed home and are still in their rooms.
     fn recently_moved(&self, now: Instant) -> Vec<(RoomName, Arc<Participant>)> {
-        let recently = |at: &Instant| now.saturating_duration_since(*at) < Cache::MOVE_AGE_MAX;
+        let recently = |at: &Instant| now.saturating_duration_since(*at) < Cache::TAKEOVER_AGE_MAX;
         let mut found = Vec::new();
         for (name, local) in &self.rooms {
             let Some(room) = self.state.rooms.get(name) else {
@@ -426,7 +443,7 @@ impl Rooms {
         let Some(local) = self.rooms.get_mut(name) else {
             return;
         };
-        let mut again = Again {
+        let mut replayer = Replayer {
             now,
             node: self.node,
             state: &state,
@@ -434,19 +451,19 @@ impl Rooms {
             outgoing: &mut self.outgoing,
         };
         let rejoined = local.rejoined.get(&moved.sid).copied();
-        for caches in [&mut local.moves, &mut local.again] {
+        for caches in [&mut local.moves, &mut local.replayed] {
             let cache = caches.get_mut(&origin).into_iter();
             for sent in cache.flat_map(|cache| cache.replay(now)) {
                 if is_for(sent, moved, rejoined) {
-                    again.send(name, sent, moved, &local.sessions);
+                    replayer.send(name, sent, moved, &local.sessions);
                 }
             }
         }
     }
 
-    /// Copies cached messages to the senders' standbys, for rooms whose only other home was `gone`.
-    /// This covers messages sent before the failure was detected.
-    fn keep_elsewhere(&mut self, now: Instant, gone: NodeId, before: &State) {
+    /// Copies cached messages to the senders' standbys, in rooms that spanned only this node and
+    /// the failed node `gone`. Otherwise those messages would exist on one node only.
+    fn copy_to_standbys(&mut self, now: Instant, gone: NodeId, before: &State) {
         let own = self.origin(self.node);
         let is_alone = |name: &&RoomName| {
             let room = self.state.rooms.get(*name);
@@ -458,13 +475,13 @@ impl Rooms {
         for name in names {
             let local = self.rooms.get_mut(&name);
             let sent = local.and_then(|local| local.moves.get_mut(&own));
-            let sent: Vec<Sent> = sent
+            let sent: Vec<CachedMessage> = sent
                 .map(|cache| cache.replay(now).cloned().collect())
                 .unwrap_or_default();
             for sent in &sent {
-                if let Some(keeper) = self.keeper(&name, &sent.message) {
-                    self.again(now)
-                        .hand_on(&name, sent, keeper, &sent.message.from);
+                if let Some(standby) = self.standby(&name, &sent.message) {
+                    self.replayer(now)
+                        .send_to_node(&name, sent, standby, &sent.message.from);
                 }
             }
         }
@@ -477,10 +494,10 @@ impl Rooms {
 }
 
 /// Sequence ranges, by sender, that the requesting node already has.
-struct Runs<'a>(BTreeMap<&'a str, Vec<(u32, u32)>>);
+struct SequenceRanges<'a>(BTreeMap<&'a str, Vec<(u32, u32)>>);
 
-impl<'a> Runs<'a> {
-    fn of(has: &'a [proto::Run]) -> Self {
+impl<'a> SequenceRanges<'a> {
+    fn of(has: &'a [proto::SequenceRange]) -> Self {
         let mut runs: BTreeMap<&str, Vec<(u32, u32)>> = BTreeMap::new();
         for run in has {
             let of_sender = runs.entry(&run.from).or_default();
@@ -496,9 +513,9 @@ impl<'a> Runs<'a> {
     }
 }
 
-/// Returns whether a message is addressed to `to`, is not its own, and was sent after its current
-/// client joined.
-fn is_for(sent: &Sent, to: &Participant, rejoined: Option<Instant>) -> bool {
+/// Returns whether to replay a message to participant `to`. It must come from another participant,
+/// be addressed to `to`, and be newer than the client's join.
+fn is_for(sent: &CachedMessage, to: &Participant, rejoined: Option<Instant>) -> bool {
     sent.message.from != to.sid
         && sent.message.is_for(&to.identity)
         && !sent.is_before(to.joined_at)

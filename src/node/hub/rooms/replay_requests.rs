@@ -1,7 +1,7 @@
-//! Tracks outstanding replay requests ([`proto::Wanted`]).
+//! Tracks outstanding replay requests ([`proto::ReplayRequest`]).
 //!
 //! While any is outstanding, a moved session buffers the messages that follow a sequence gap. A
-//! request completes with [`proto::Answered`], or is cancelled if its node is lost or restarts.
+//! request completes with [`proto::ReplayEnd`], or is cancelled if its node is lost or restarts.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use crate::inbox::Message;
 use crate::mesh::proto;
 
 /// The boot id and request id of the latest outstanding request to each node.
-pub(super) type Questions = BTreeMap<NodeId, (BootId, u64)>;
+pub(super) type ReplayRequests = BTreeMap<NodeId, (BootId, u64)>;
 
 impl LocalSession {
     /// Updates the outstanding requests. Notifies the session when the set becomes empty or
     /// non-empty.
-    pub(super) fn change_questions(&mut self, change: impl FnOnce(&mut Questions)) {
-        let was_waiting = !self.questions.is_empty();
-        change(&mut self.questions);
-        let is_waiting = !self.questions.is_empty();
+    pub(super) fn update_replay_requests(&mut self, change: impl FnOnce(&mut ReplayRequests)) {
+        let was_waiting = !self.replay_requests.is_empty();
+        change(&mut self.replay_requests);
+        let is_waiting = !self.replay_requests.is_empty();
         if is_waiting != was_waiting {
-            self.inbox.deliver(Message::RepeatsPending(is_waiting));
+            self.inbox.deliver(Message::ReplaysPending(is_waiting));
         }
     }
 }
@@ -30,27 +30,33 @@ impl LocalSession {
 impl Rooms {
     /// Completes a replay request. A response from a later boot of the node is ignored, since its
     /// caches are empty. That request stays outstanding until the log records the restart.
-    pub(super) fn close_question(&mut self, from: NodeId, boot: BootId, answered: proto::Answered) {
-        let (room, sid) = (RoomName(answered.room), ParticipantSid(answered.sid));
+    pub(super) fn complete_replay_request(
+        &mut self,
+        from: NodeId,
+        boot: BootId,
+        end: proto::ReplayEnd,
+    ) {
+        let (room, sid) = (RoomName(end.room), ParticipantSid(end.sid));
         let local = self.rooms.get_mut(&room);
         if let Some(session) = local.and_then(|local| local.sessions.get_mut(&sid)) {
-            session.change_questions(|open| {
-                open.retain(|node, asked| (*node, *asked) != (from, (boot, answered.question)));
+            session.update_replay_requests(|open| {
+                open.retain(|node, request| (*node, *request) != (from, (boot, end.request_id)));
             });
         }
     }
 
-    /// Cancels requests to lost or restarted nodes. Send the replacement requests first, so that
-    /// the session never stops buffering in between.
-    pub(super) fn close_void_questions(&mut self) {
+    /// Cancels replay requests to lost or restarted nodes. Callers must first send the replacement
+    /// requests, so that sessions keep buffering out-of-order messages.
+    pub(super) fn cancel_stale_replay_requests(&mut self) {
         let can_answer = |node: NodeId, boot: BootId| {
             let record = self.state.node(node);
             record.is_some_and(|record| record.boot == boot && !record.state.is_lost())
         };
         let rooms = self.rooms.values_mut();
         for session in rooms.flat_map(|local| local.sessions.values_mut()) {
-            session
-                .change_questions(|open| open.retain(|node, (boot, _)| can_answer(*node, *boot)));
+            session.update_replay_requests(|open| {
+                open.retain(|node, (boot, _)| can_answer(*node, *boot))
+            });
         }
     }
 }

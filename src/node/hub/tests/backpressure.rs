@@ -9,8 +9,8 @@ struct Pair {
     now: Instant,
     one: Rooms,
     two: Rooms,
-    _anna: Outlet,
-    ben: Outlet,
+    _anna: InboxReceiver,
+    ben: InboxReceiver,
     /// Anna's send backlog.
     backlog: Backlog,
     sent: u32,
@@ -20,15 +20,15 @@ impl Pair {
     fn new() -> Self {
         let now = Instant::now();
         let (world, [mut one, mut two, _]) = three_nodes(&[("ben", 2), ("cleo", 3)]);
-        let seat = |rooms: &mut Rooms, name: &str| {
-            let (inbox, outlet) = Inbox::new();
+        let register = |rooms: &mut Rooms, name: &str| {
+            let (inbox, receiver) = Inbox::new();
             let sid = ParticipantSid(format!("PA_{name}"));
             rooms.register(&"r".into(), &sid, &name.into(), &inbox);
             rooms.restart(now, WALL, Arc::new(world.state.clone()));
             rooms.take_outgoing();
-            outlet
+            receiver
         };
-        let (anna, ben) = (seat(&mut one, "anna"), seat(&mut two, "ben"));
+        let (anna, ben) = (register(&mut one, "anna"), register(&mut two, "ben"));
         Self {
             now,
             one,
@@ -42,11 +42,11 @@ impl Pair {
 
     /// Delivers the outgoing messages of both nodes.
     fn exchange(&mut self) {
-        hand_over(1, &mut self.one, &mut [(2, &mut self.two)], |_| true);
-        hand_over(2, &mut self.two, &mut [(1, &mut self.one)], |_| true);
+        deliver_outgoing(1, &mut self.one, &mut [(2, &mut self.two)], |_| true);
+        deliver_outgoing(2, &mut self.two, &mut [(1, &mut self.one)], |_| true);
     }
 
-    /// Anna sends until her window is closed.
+    /// Sends messages from anna until backpressure blocks her.
     fn send_until_full(&mut self) {
         while self.backlog.bytes() < Backlog::FULL {
             self.sent += 1;
@@ -61,9 +61,9 @@ impl Pair {
         }
     }
 
-    fn pace(&mut self) {
-        self.two.pace(self.now);
-        self.one.pace(self.now);
+    fn poll_backpressure(&mut self) {
+        self.two.poll_backpressure(self.now);
+        self.one.poll_backpressure(self.now);
         self.exchange();
     }
 }
@@ -74,7 +74,7 @@ async fn sender_is_paused_until_remote_receivers_catch_up() {
     let mut read = 0;
     for _ in 0..3 {
         pair.send_until_full();
-        pair.pace();
+        pair.poll_backpressure();
         assert!(
             pair.backlog.bytes() >= Backlog::FULL,
             "ben has read nothing"
@@ -85,7 +85,7 @@ async fn sender_is_paused_until_remote_receivers_catch_up() {
                 assert_eq!(data.sequence, read);
             }
         }
-        pair.pace();
+        pair.poll_backpressure();
         assert_eq!(pair.backlog.bytes(), 0);
     }
     assert_eq!(read, pair.sent, "nothing was lost");
@@ -97,12 +97,13 @@ async fn sender_pause_expires_unless_refreshed() {
     pair.send_until_full();
     for _ in 0..10 {
         pair.now += Duration::from_secs(1);
-        pair.pace();
+        pair.poll_backpressure();
         assert!(
             pair.backlog.bytes() >= Backlog::FULL,
             "the pause is repeated"
         );
     }
-    pair.one.pace(pair.now + Duration::from_secs(4));
+    pair.one
+        .poll_backpressure(pair.now + Duration::from_secs(4));
     assert_eq!(pair.backlog.bytes(), 0);
 }

@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn after_three_messages(world: &World) -> (Rooms, Instant) {
     let (mut rooms, mut now) = (world.rooms_at(NodeId(1)), Instant::now());
     for sequence in 1..=3 {
-        say(&mut rooms, now, message("anna", sequence, &[]));
+        send_data(&mut rooms, now, message("anna", sequence, &[]));
         now += SECOND;
     }
     rooms.take_outgoing();
@@ -22,13 +22,13 @@ fn numbers(rooms: &mut Rooms) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn join_replays_only_messages_sent_since_the_join() {
+async fn joining_client_is_replayed_only_messages_sent_since_its_join() {
     for (late_ms, expected) in [(0, &[][..]), (1500, &[3]), (2500, &[2, 3])] {
         let mut world = World::new();
         let _anna = world.join("anna");
         let (mut rooms, now) = after_three_messages(&world);
         let joined = world.apply(fixture::join("r", "ben", 2));
-        rooms.pass_on(now, WALL.after(late_ms), &joined);
+        rooms.dispatch_change(now, WALL.after(late_ms), &joined);
         assert_eq!(numbers(&mut rooms), expected, "{late_ms} ms late");
     }
 }
@@ -40,17 +40,17 @@ async fn rejoin_never_replays_the_previous_clients_messages() {
     world.apply(fixture::join("r", "ben", 2));
     let (mut rooms, now) = after_three_messages(&world);
     let rejoin = Command::Rejoin(Box::new(fixture::join_of("r", "ben", 3)));
-    rooms.pass_on(now, WALL.after(1500), &world.apply(rejoin));
+    rooms.dispatch_change(now, WALL.after(1500), &world.apply(rejoin));
     assert_eq!(numbers(&mut rooms), [3]);
 
     let moves = vec![world.to("ben", 2)];
-    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     world.request_replay(&mut rooms, now, "ben", 3);
     assert_eq!(numbers(&mut rooms), [3], "also when it moves");
 }
 
 #[tokio::test]
-async fn move_replays_no_messages_from_before_the_join() {
+async fn moved_participant_gets_no_messages_from_before_its_join() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));
@@ -65,12 +65,12 @@ async fn move_replays_no_messages_from_before_the_join() {
             before: state.clone(),
             state: state.clone(),
         };
-        rooms.pass_on(now, WALL, &Arc::new(change));
-        say(&mut rooms, now, message("anna", sequence, &[]));
+        rooms.dispatch_change(now, WALL, &Arc::new(change));
+        send_data(&mut rooms, now, message("anna", sequence, &[]));
     }
     rooms.take_outgoing();
     let moves = vec![world.to("ben", 3)];
-    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     world.request_replay(&mut rooms, now, "ben", 2);
     assert_eq!(numbers(&mut rooms), [2]);
 }

@@ -4,36 +4,36 @@ use super::*;
 
 /// A message that the session received.
 #[derive(PartialEq, Eq, Debug)]
-enum Got {
+enum Received {
     Data(u32),
     Pending(bool),
 }
 
-fn got(outlet: &mut Outlet) -> Vec<Got> {
-    let messages = std::iter::from_fn(|| outlet.try_receive());
+fn received(receiver: &mut InboxReceiver) -> Vec<Received> {
+    let messages = std::iter::from_fn(|| receiver.try_receive());
     let known = messages.filter_map(|message| match message {
-        Message::Data(data, _) => Some(Got::Data(data.sequence)),
-        Message::RepeatsPending(is_pending) => Some(Got::Pending(is_pending)),
+        Message::Data(data, _) => Some(Received::Data(data.sequence)),
+        Message::ReplaysPending(is_pending) => Some(Received::Pending(is_pending)),
         _ => None,
     });
     known.collect()
 }
 
 /// Registers a session that takes ben over on this node.
-fn adopt_ben(rooms: &mut Rooms) -> Outlet {
-    let (inbox, outlet) = Inbox::new();
+fn adopt_ben(rooms: &mut Rooms) -> InboxReceiver {
+    let (inbox, receiver) = Inbox::new();
     let (room, sid, identity) = ("r".into(), "PA_ben".into(), "ben".into());
     assert!(rooms.register_adopting(Instant::now(), &room, &sid, &identity, &inbox));
-    outlet
+    receiver
 }
 
 /// Delivers the outgoing messages of node `from` to node 2.
-fn answer(from: u64, sender: &mut Rooms, two: &mut Rooms) {
-    hand_over(from, sender, &mut [(2, two)], |_| true);
+fn respond(from: u64, sender: &mut Rooms, two: &mut Rooms) {
+    deliver_outgoing(from, sender, &mut [(2, two)], |_| true);
 }
 
 /// Delivers node 1's outgoing messages to node 2 with the given boot id.
-fn answer_of_start(boot: u64, one: &mut Rooms, two: &mut Rooms) {
+fn respond_as_boot(boot: u64, one: &mut Rooms, two: &mut Rooms) {
     for out in one.take_outgoing() {
         let mut inbound = inbound(1, out.body);
         inbound.boot = BootId(boot);
@@ -42,39 +42,46 @@ fn answer_of_start(boot: u64, one: &mut Rooms, two: &mut Rooms) {
 }
 
 #[tokio::test]
-async fn replay_end_from_a_later_boot_is_ignored() {
+async fn replay_end_marker_from_a_restarted_node_is_ignored() {
     for (boot, waits) in [(1, false), (9, true)] {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
         let mut ben = adopt_ben(&mut two);
         ben_moves(&mut world, Instant::now(), 2, [&mut two, &mut three]);
         let mut one = world.rooms_at(NodeId(1));
-        ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
-        answer(3, &mut three, &mut two);
-        answer_of_start(boot, &mut one, &mut two);
-        assert_eq!(got(&mut ben).last(), Some(&Got::Pending(waits)), "{boot}");
+        deliver_requests(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+        respond(3, &mut three, &mut two);
+        respond_as_boot(boot, &mut one, &mut two);
+        assert_eq!(
+            received(&mut ben).last(),
+            Some(&Received::Pending(waits)),
+            "{boot}"
+        );
     }
 }
 
 #[tokio::test]
-async fn replay_end_does_not_overtake_deferred_messages() {
+async fn replay_end_marker_does_not_overtake_deferred_messages() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3)]);
-    say(&mut one, now, message("anna", 1, &[]));
+    send_data(&mut one, now, message("anna", 1, &[]));
     one.take_outgoing();
     let mut ben = adopt_ben(&mut two);
     let moves = vec![world.to("ben", 2)];
     let moved = world.apply(Command::Rehome { moves });
     for rooms in [&mut one, &mut two, &mut three] {
-        rooms.pass_on(now, WALL, &moved);
+        rooms.dispatch_change(now, WALL, &moved);
     }
     let later = world.apply(fixture::join("r", "dora", 1));
-    one.pass_on(now, WALL, &later);
-    ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
-    answer(3, &mut three, &mut two);
-    answer(1, &mut one, &mut two);
-    assert_eq!(got(&mut ben), [Got::Pending(true)]);
-    two.pass_on(now, WALL, &later);
-    assert_eq!(got(&mut ben), [Got::Data(1), Got::Pending(false)]);
+    one.dispatch_change(now, WALL, &later);
+    deliver_requests(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+    respond(3, &mut three, &mut two);
+    respond(1, &mut one, &mut two);
+    assert_eq!(received(&mut ben), [Received::Pending(true)]);
+    two.dispatch_change(now, WALL, &later);
+    assert_eq!(
+        received(&mut ben),
+        [Received::Data(1), Received::Pending(false)]
+    );
 }
 
 #[tokio::test]
@@ -84,7 +91,7 @@ async fn replay_requests_are_reissued_when_a_node_is_lost_or_restarts() {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
         let mut ben = adopt_ben(&mut two);
         ben_moves(&mut world, now, 2, [&mut two, &mut three]);
-        ask(2, &mut two, &mut [(3, &mut three)]);
+        deliver_requests(2, &mut two, &mut [(3, &mut three)]);
         let gone = if restarts {
             world.start(1, 9)
         } else {
@@ -94,15 +101,19 @@ async fn replay_requests_are_reissued_when_a_node_is_lost_or_restarts() {
                 LossCause::Unreachable,
             ))
         };
-        two.pass_on(now, WALL, &gone);
-        three.pass_on(now, WALL, &gone);
+        two.dispatch_change(now, WALL, &gone);
+        three.dispatch_change(now, WALL, &gone);
         let mut one = world.rooms_at(NodeId(1));
-        answer(3, &mut three, &mut two);
-        assert_eq!(got(&mut ben), [Got::Pending(true)], "an older answer");
-        ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
-        answer_of_start(9, &mut one, &mut two);
-        answer(3, &mut three, &mut two);
-        assert_eq!(got(&mut ben), [Got::Pending(false)], "{restarts}");
+        respond(3, &mut three, &mut two);
+        assert_eq!(
+            received(&mut ben),
+            [Received::Pending(true)],
+            "an older answer"
+        );
+        deliver_requests(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+        respond_as_boot(9, &mut one, &mut two);
+        respond(3, &mut three, &mut two);
+        assert_eq!(received(&mut ben), [Received::Pending(false)], "{restarts}");
     }
 }
 
@@ -110,15 +121,18 @@ async fn replay_requests_are_reissued_when_a_node_is_lost_or_restarts() {
 async fn late_message_from_a_lost_node_reaches_a_moved_session() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
-    say(&mut one, now, message("anna", 1, &[]));
+    send_data(&mut one, now, message("anna", 1, &[]));
     let lost = world.apply(Command::node_lost(
         NodeId(1),
         BootId(1),
         LossCause::Unreachable,
     ));
-    two.pass_on(now, WALL, &lost);
+    two.dispatch_change(now, WALL, &lost);
     let mut ben = adopt_ben(&mut two);
     ben_moves(&mut world, now, 2, [&mut two, &mut three]);
-    answer(1, &mut one, &mut two);
-    assert_eq!(got(&mut ben), [Got::Pending(true), Got::Data(1)]);
+    respond(1, &mut one, &mut two);
+    assert_eq!(
+        received(&mut ben),
+        [Received::Pending(true), Received::Data(1)]
+    );
 }

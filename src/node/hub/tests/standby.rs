@@ -8,24 +8,24 @@ use crate::receipt::Receipt;
 async fn standby_caches_messages_of_a_single_node_room() {
     let mut world = World::new();
     let _anna = world.join("anna");
-    let keeper = world.state.successor(world.participant("anna"));
-    let keeper = keeper.expect("two others serve");
+    let standby = world.state.successor(world.participant("anna"));
+    let standby = standby.expect("two others serve");
     let mut rooms = world.rooms_at(NodeId(1));
     let now = Instant::now();
-    say(&mut rooms, now, message("anna", 1, &[]));
+    send_data(&mut rooms, now, message("anna", 1, &[]));
     assert_eq!(data_sent(&mut rooms), [], "no other recipients");
 
     // Find a participant whose standby differs from anna's.
     let other = ["b", "c", "d", "e", "f", "g"].into_iter().find(|name| {
         let _ = world.join(name);
-        world.state.successor(world.participant(name)) != Some(keeper)
+        world.state.successor(world.participant(name)) != Some(standby)
     });
     let other = other.expect("standbys are spread");
     let mut rooms = world.rooms_at(NodeId(1));
-    let mut kept = world.rooms_at(keeper);
+    let mut standby_rooms = world.rooms_at(standby);
     let is_safe = Arc::new(AtomicBool::new(false));
-    let told = is_safe.clone();
-    let receipt = Receipt::new(move || told.store(true, Ordering::Relaxed));
+    let flag = is_safe.clone();
+    let receipt = Receipt::new(move || flag.store(true, Ordering::Relaxed));
     let sent = message("anna", 2, &[]);
     let pending = Pending {
         receipt: Some(receipt),
@@ -34,29 +34,29 @@ async fn standby_caches_messages_of_a_single_node_room() {
     rooms.distribute(now, &"r".into(), sent, pending);
     assert!(!is_safe.load(Ordering::Relaxed), "not yet at the standby");
     for outgoing in rooms.take_outgoing() {
-        assert_eq!((outgoing.to, outgoing.reliable), (keeper, true));
-        kept.receive(now, inbound(1, outgoing.body));
+        assert_eq!((outgoing.to, outgoing.reliable), (standby, true));
+        standby_rooms.receive(now, inbound(1, outgoing.body));
     }
     assert!(is_safe.load(Ordering::Relaxed));
-    let held = kept.claim_reply(now, &"r".into(), &"PA_anna".into());
-    let numbers = (held.in_room, held.last_sequence, held.reached);
+    let reply = standby_rooms.claim_reply(now, &"r".into(), &"PA_anna".into());
+    let numbers = (reply.in_room, reply.last_sequence, reply.reached);
     assert_eq!(numbers, (false, 0, 2), "cached but not dispatched");
     let change = world.apply(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
-    kept.pass_on(now, WALL, &change);
+    standby_rooms.dispatch_change(now, WALL, &change);
     let home = world.participant(other).home;
-    world.request_replay(&mut kept, now, other, 1);
-    let again = data_sent(&mut kept);
+    world.request_replay(&mut standby_rooms, now, other, 1);
+    let again = data_sent(&mut standby_rooms);
     assert!(
         again.contains(&(home, 2, format!("PA_{other}"))),
         "{again:?}"
     );
-    kept.forget_old(now + Cache::MOVE_AGE_MAX + Duration::from_millis(1));
-    let moves = vec![world.to(other, keeper.0)];
-    kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    standby_rooms.evict_expired(now + Cache::TAKEOVER_AGE_MAX + Duration::from_millis(1));
+    let moves = vec![world.to(other, standby.0)];
+    standby_rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     let moves = vec![world.to(other, home.0)];
-    kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
-    world.request_replay(&mut kept, now, other, keeper.0);
-    assert_eq!(data_sent(&mut kept), [], "the cache has expired");
+    standby_rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
+    world.request_replay(&mut standby_rooms, now, other, standby.0);
+    assert_eq!(data_sent(&mut standby_rooms), [], "the cache has expired");
 }
 
 /// Node 2 caches messages that node 3 replayed to bert. It replays them on his next move, after
@@ -85,13 +85,13 @@ async fn replayed_messages_are_cached_for_a_second_move() {
     }
     let boot = world.state.nodes[&NodeId(3)].boot.0 + 100;
     let moves = vec![world.to("cleo", 3)];
-    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     world.request_replay(&mut rooms, now, "cleo", 1);
     assert_eq!(data_sent(&mut rooms), [], "node 3 still has its cache");
-    rooms.pass_on(now, WALL, &world.start(3, boot));
+    rooms.dispatch_change(now, WALL, &world.start(3, boot));
     data_sent(&mut rooms);
     let moves = vec![world.to("bert", 3)];
-    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     world.request_replay(&mut rooms, now, "bert", 2);
     let only = || "PA_bert".to_owned();
     assert_eq!(
@@ -102,24 +102,24 @@ async fn replayed_messages_are_cached_for_a_second_move() {
 
 /// Messages sent to the failed node before the failure was detected must reach another node.
 #[tokio::test]
-async fn messages_are_copied_to_the_standby_when_the_other_home_is_lost() {
+async fn messages_are_copied_to_the_standby_when_the_rooms_only_other_node_is_lost() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
-    let keeper = world.state.successor(world.participant("anna"));
-    let keeper = keeper.expect("two others serve");
-    let other = if keeper == NodeId(2) { 3 } else { 2 };
+    let standby = world.state.successor(world.participant("anna"));
+    let standby = standby.expect("two others serve");
+    let other = if standby == NodeId(2) { 3 } else { 2 };
     let moves = vec![world.to("bert", other)];
     world.apply(Command::Rehome { moves });
     let mut rooms = world.rooms_at(NodeId(1));
     let now = Instant::now();
-    say(&mut rooms, now, message("anna", 1, &[]));
+    send_data(&mut rooms, now, message("anna", 1, &[]));
     assert_eq!(data_sent(&mut rooms), [(NodeId(other), 1, String::new())]);
     let moves = vec![world.to("bert", 1)];
-    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     assert_eq!(data_sent(&mut rooms), [], "the other node has it");
     let moves = vec![world.to("bert", other)];
-    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     data_sent(&mut rooms);
     let lost = world.state.successor(world.participant("bert"));
     let change = world.apply(Command::node_lost(
@@ -127,19 +127,19 @@ async fn messages_are_copied_to_the_standby_when_the_other_home_is_lost() {
         BootId(other),
         LossCause::Crashed,
     ));
-    rooms.pass_on(now, WALL, &change);
+    rooms.dispatch_change(now, WALL, &change);
     if lost != Some(NodeId(1)) {
         world.request_replay(&mut rooms, now, "bert", other);
     }
     let sent = data_sent(&mut rooms);
     if lost == Some(NodeId(1)) {
         assert!(
-            sent.contains(&(keeper, 1, "PA_anna".to_owned())),
+            sent.contains(&(standby, 1, "PA_anna".to_owned())),
             "{sent:?}"
         );
     } else {
         assert!(
-            sent.contains(&(keeper, 1, "PA_bert".to_owned())),
+            sent.contains(&(standby, 1, "PA_bert".to_owned())),
             "{sent:?}"
         );
     }

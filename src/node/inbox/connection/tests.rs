@@ -12,7 +12,7 @@ use tokio_tungstenite::tungstenite;
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn response() -> SignalResponse {
     let pong = proto::Pong::default();
@@ -21,7 +21,7 @@ fn response() -> SignalResponse {
     }
 }
 
-fn farewell() -> Vec<u8> {
+fn leave_request() -> Vec<u8> {
     let leave = proto::LeaveRequest::default();
     SignalRequest {
         message: Some(signal_request::Message::Leave(leave)),
@@ -73,7 +73,7 @@ async fn client_is_disconnected_when_its_send_queue_overflows() {
     const MOST: usize = 1 << 20;
     let memory = Budget::new(0);
     let (_client, socket) = connect().await;
-    let (inbox, mut outlet) = Inbox::new();
+    let (inbox, mut receiver) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(MOST, memory.clone()));
     // Responses queue up only after several megabytes have filled the kernel buffers.
     let mut sent = 0;
@@ -83,7 +83,7 @@ async fn client_is_disconnected_when_its_send_queue_overflows() {
         assert!(sent < 1000, "the queue never overflowed");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let last = tokio::time::timeout(PATIENCE, outlet.receive())
+    let last = tokio::time::timeout(TIMEOUT, receiver.receive())
         .await
         .expect("the connection ends");
     assert!(
@@ -97,17 +97,17 @@ async fn client_is_disconnected_when_its_send_queue_overflows() {
 #[tokio::test]
 async fn single_oversized_response_does_not_disconnect_the_client() {
     let (mut client, socket) = connect().await;
-    let (inbox, _outlet) = Inbox::new();
+    let (inbox, _receiver) = Inbox::new();
     let ids = ConnectionIds::default();
     let connection = ids.open(socket, inbox, config(1000, Budget::new(1000)));
     assert!(connection.send(large(100_000)));
-    let frame = tokio::time::timeout(PATIENCE, client.next()).await;
+    let frame = tokio::time::timeout(TIMEOUT, client.next()).await;
     let frame = frame.expect("in time").expect("open").expect("a frame");
     assert!(frame.len() > 100_000);
 }
 
 #[tokio::test]
-async fn leave_is_received_despite_a_connection_reset() {
+async fn leave_request_is_received_despite_a_connection_reset() {
     let ids = ConnectionIds::default();
     let config = config(1 << 20, Budget::new(0));
     // The failing write races with reading the `Leave`. Repeat to cover both orders.
@@ -116,26 +116,30 @@ async fn leave_is_received_despite_a_connection_reset() {
         let unread = encode(&Codec::new(1 << 20), &response());
         socket.send(unread).await.expect("sent");
         let mut byte = [0];
-        client.get_ref().peek(&mut byte).await.expect("data arrived");
         client
-            .send(tungstenite::Message::Binary(farewell().into()))
+            .get_ref()
+            .peek(&mut byte)
+            .await
+            .expect("data arrived");
+        client
+            .send(tungstenite::Message::Binary(leave_request().into()))
             .await
             .expect("sent");
         // Closing with unread data resets the connection.
         drop(client);
 
-        let (inbox, mut outlet) = Inbox::new();
+        let (inbox, mut receiver) = Inbox::new();
         let connection = ids.open(socket, inbox, config.clone());
         let _ = connection.send(Box::new(response()));
         let _ = connection.send(Box::new(response()));
-        let first = tokio::time::timeout(PATIENCE, outlet.receive())
+        let first = tokio::time::timeout(TIMEOUT, receiver.receive())
             .await
             .expect("the connection ends")
             .expect("with a message");
         let left = matches!(&first, Message::Request { request, .. }
             if matches!(request.message, Some(signal_request::Message::Leave(_))));
         assert!(left, "round {round}: {first:?}");
-        let last = tokio::time::timeout(PATIENCE, outlet.receive())
+        let last = tokio::time::timeout(TIMEOUT, receiver.receive())
             .await
             .expect("the connection ends");
         assert!(
@@ -146,20 +150,24 @@ async fn leave_is_received_despite_a_connection_reset() {
 }
 
 #[tokio::test]
-async fn leave_is_received_while_the_server_closes_the_connection() {
+async fn leave_request_is_received_while_the_server_closes_the_connection() {
     let (mut client, socket) = connect().await;
-    let (inbox, mut outlet) = Inbox::new();
+    let (inbox, mut receiver) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(1 << 20, Budget::new(0)));
     connection.close();
     // The client sends `Leave` while the close frame is still unread.
     let mut byte = [0];
-    client.get_ref().peek(&mut byte).await.expect("data arrived");
     client
-        .send(tungstenite::Message::Binary(farewell().into()))
+        .get_ref()
+        .peek(&mut byte)
+        .await
+        .expect("data arrived");
+    client
+        .send(tungstenite::Message::Binary(leave_request().into()))
         .await
         .expect("sent");
     drop(client);
-    let first = tokio::time::timeout(PATIENCE, outlet.receive()).await;
+    let first = tokio::time::timeout(TIMEOUT, receiver.receive()).await;
     assert!(
         matches!(&first, Ok(Some(Message::Request { request, .. }))
             if matches!(request.message, Some(signal_request::Message::Leave(_)))),
@@ -168,9 +176,9 @@ async fn leave_is_received_while_the_server_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn ping_bypasses_the_session_only_while_it_is_idle() {
+async fn ping_bypasses_the_session_only_while_the_session_is_idle() {
     let (mut client, socket) = connect().await;
-    let (inbox, mut outlet) = Inbox::new();
+    let (inbox, mut receiver) = Inbox::new();
     let config = config(1 << 20, Budget::new(0));
     let connection = ConnectionIds::default().open(socket, inbox.clone(), config);
     let ping = |timestamp| {
@@ -178,19 +186,19 @@ async fn ping_bypasses_the_session_only_while_it_is_idle() {
         let message = Some(signal_request::Message::PingReq(ping));
         tungstenite::Message::Binary(SignalRequest { message }.encode_to_vec().into())
     };
-    let mut next = async || tokio::time::timeout(PATIENCE, outlet.receive()).await;
+    let mut next = async || tokio::time::timeout(TIMEOUT, receiver.receive()).await;
     let is_request = |message| matches!(message, Ok(Some(Message::Request { .. })));
 
     // No pong may precede the join or resume response.
-    tokio::time::sleep(QUIET).await;
+    tokio::time::sleep(PING_BYPASS_DELAY).await;
     client.send(ping(1)).await.expect("sent");
     assert!(is_request(next().await));
     assert!(connection.send(large(1)));
     client.next().await.expect("open").expect("a frame");
 
-    tokio::time::sleep(QUIET).await;
+    tokio::time::sleep(PING_BYPASS_DELAY).await;
     client.send(ping(2)).await.expect("sent");
-    let frame = tokio::time::timeout(PATIENCE, client.next()).await;
+    let frame = tokio::time::timeout(TIMEOUT, client.next()).await;
     let frame = frame.expect("in time").expect("open").expect("a frame");
     let answer = SignalResponse::decode(frame.into_data()).expect("a response");
     assert!(
@@ -198,16 +206,16 @@ async fn ping_bypasses_the_session_only_while_it_is_idle() {
             if pong.last_ping_timestamp == 2 && pong.timestamp > 0),
         "{answer:?}"
     );
-    assert!(inbox.keeps_up(), "the ping bypassed the session");
+    assert!(inbox.is_idle(), "the ping bypassed the session");
 
-    inbox.deliver(Message::LeaseHolds);
+    inbox.deliver(Message::LeaseRenewed);
     client.send(ping(3)).await.expect("sent");
     // The WebSocket pong proves that the server has read the preceding signal ping.
     let behind = tungstenite::Message::Ping(Default::default());
     client.send(behind).await.expect("sent");
     let frame = client.next().await.expect("open").expect("a frame");
     assert!(frame.is_pong(), "{frame:?}");
-    assert!(matches!(next().await, Ok(Some(Message::LeaseHolds))));
+    assert!(matches!(next().await, Ok(Some(Message::LeaseRenewed))));
     assert!(is_request(next().await));
 
     // The inbox is empty, but the session may still be handling the previous request.

@@ -39,7 +39,7 @@ fn participant(world: &World) -> &Participant {
 }
 
 #[test]
-fn parts_are_merged_and_older_epochs_are_ignored() {
+fn store_merges_partial_checkpoints_unless_their_epoch_is_older() {
     let (now, store) = (Instant::now(), Store::new(NodeId(1)));
     let parts = || store.checkpoint(&sid()).map(|stored| stored.parts);
     store.put(now, checkpoint(2, "keys", ""));
@@ -55,7 +55,7 @@ fn parts_are_merged_and_older_epochs_are_ignored() {
 
 /// An old checkpoint can lag the client by over 2¹⁵ packets, which breaks SRTP index estimation (RFC 3711 §3.3.1).
 #[test]
-fn a_claim_prefers_the_current_standby_to_a_former_one() {
+fn takeover_prefers_the_current_standbys_checkpoint_to_a_former_standbys() {
     let now = Instant::now();
     let [home, standby, former] = [1, 2, 3].map(|id| Store::new(NodeId(id)));
     let first = home.put_local(now, checkpoint(5, "first", ""));
@@ -76,13 +76,13 @@ fn a_claim_prefers_the_current_standby_to_a_former_one() {
         let chosen = chosen(stores);
         assert_eq!((&chosen.publisher[..], chosen.number), (&b"last"[..], 2));
     }
-    // Numbers restart in each epoch.
+    // Checkpoint numbers restart at 1 in each epoch.
     assert_eq!(home.put_local(now, checkpoint(6, "next", "")).number, 1);
     assert_eq!(chosen([&home, &standby]).epoch, 6);
 }
 
 #[test]
-fn a_checkpoint_that_arrives_after_the_departure_expires() {
+fn checkpoint_received_after_its_participant_left_expires() {
     let (now, store) = (Instant::now(), Store::new(NodeId(1)));
     store.put(now, checkpoint(1, "keys", ""));
     store.put_claim(now, &sid(), NodeId(2), Epoch(2));
@@ -111,7 +111,8 @@ fn a_checkpoint_expires_except_on_the_home_and_the_standby() {
     }
 }
 
-/// Node 3 has a checkpoint of node 1, and receives none from any later home.
+/// Node 3 stores a checkpoint from node 1, and receives no checkpoints from the participant's later
+/// homes.
 #[test]
 fn a_checkpoint_is_superseded_once_another_node_may_have_restored_it() {
     let is_superseded = |homes: &[u64], misses_events: bool| {

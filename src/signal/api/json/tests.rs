@@ -349,7 +349,7 @@ fn descriptors_cover_every_response_field() {
 }
 
 #[test]
-fn decoder_accepts_both_name_styles_and_all_value_forms() {
+fn json_decoder_accepts_snake_case_camel_case_and_alternative_value_encodings() {
     let create = |body| parsed::<proto::CreateRoomRequest>(&body);
     let named = |empty_timeout| {
         Ok(proto::CreateRoomRequest {

@@ -24,7 +24,7 @@ use livekit_protocol as proto;
 use minicbor::{Decode, Encode};
 
 use super::rejoin;
-use super::reorder::Early;
+use super::reorder::ReorderBuffer;
 use crate::config::SessionConfig;
 use crate::connect::Reconnect;
 use crate::data::DataOut;
@@ -34,7 +34,7 @@ use crate::session::core::{Core, Flow};
 use crate::session::live::Live;
 use crate::session::proposals::Purpose;
 use crate::session::publish::Published;
-use crate::session::subscribe::Wish;
+use crate::session::subscribe::TrackSettings;
 use crate::session::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave};
 use crate::token::Claims;
 
@@ -49,7 +49,7 @@ pub struct Adopting {
     pub participant: Arc<Participant>,
     /// Randomness for the session's ids.
     pub seed: [u8; 32],
-    /// Wall clock at `now`.
+    /// The wall clock time at which the takeover starts.
     pub wall: UnixMillis,
 }
 
@@ -58,7 +58,7 @@ pub struct Adopting {
 pub struct SessionSnapshot {
     /// The client's requested settings per subscribed track.
     #[n(0)]
-    wishes: BTreeMap<TrackSid, Wish>,
+    track_settings: BTreeMap<TrackSid, TrackSettings>,
 }
 
 /// Returns whether a client with this token may resume this participant's session on a new home.
@@ -73,7 +73,7 @@ pub fn may_adopt(
         && !participant.is_forwarded()
         && !participant
             .presence
-            .is_copy_before(claims.rejoins.unwrap_or(0))
+            .is_stale_import(claims.rejoins.unwrap_or(0))
         && !rejoin::is_replaced(claims, participant)
         && claims.joinable_room(Some(room)).is_ok()
         && reconnect
@@ -86,11 +86,12 @@ pub fn may_adopt(
 #[derive(Debug)]
 pub(in crate::session) struct Adoption {
     resuming: Resuming,
-    /// The epoch named in the latest `Rehome` proposal.
-    asked: Epoch,
+    /// The participant's epoch as given in the latest `Rehome` proposal. The proposal fails if this
+    /// epoch is stale.
+    proposed_epoch: Epoch,
     /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
-    /// Whether [`Output::Claim`] has been emitted.
+    /// Whether the session has requested its state from the other nodes with [`Output::Claim`].
     claiming: bool,
     /// Data messages received during the takeover. A full queue drops the oldest.
     data: VecDeque<Arc<DataOut>>,
@@ -100,12 +101,13 @@ pub(in crate::session) struct Adoption {
 }
 
 /// Lowest id of a negotiated data channel. Channels opened in-band have ids below 10.
-const FIXED_CHANNEL_MIN: u16 = 100;
+const NEGOTIATED_CHANNEL_ID_MIN: u16 = 100;
 /// Maximum number of data channels read from one `sync_state`.
 const CHANNELS_MAX: usize = 16;
 
 impl Session {
-    /// Starts a takeover. [`Self::poll`] returns the proposal.
+    /// Creates a session that takes over a participant from another node. [`Self::poll`] then
+    /// returns the `Rehome` command to propose.
     #[must_use]
     pub fn adopt(now: Instant, adopting: Adopting) -> Self {
         let Adopting {
@@ -126,18 +128,18 @@ impl Session {
             resuming.claims.clone(),
             (now, wall),
         );
-        core.know(&participant.client, "");
+        core.set_client(&participant.client, "");
         core.peers_pending = true;
         let mut adoption = Adoption {
             resuming,
-            asked: participant.epoch,
+            proposed_epoch: participant.epoch,
             newest: None,
             claiming: false,
             data: VecDeque::new(),
             data_bytes: 0,
             until,
         };
-        adoption.ask(&mut core, participant.epoch);
+        adoption.propose_rehome(&mut core, participant.epoch);
         Self {
             core,
             phase: Phase::Adopting(Box::new(adoption)),
@@ -152,7 +154,7 @@ impl Session {
             return None;
         };
         Some(SessionSnapshot {
-            wishes: live.subscribed.wishes().clone(),
+            track_settings: live.subscribed.track_settings().clone(),
         })
     }
 
@@ -202,8 +204,8 @@ impl Adoption {
         Flow::End(LeaveReason::SignalClose)
     }
 
-    fn ask(&mut self, core: &mut Core, epoch: Epoch) {
-        self.asked = epoch;
+    fn propose_rehome(&mut self, core: &mut Core, epoch: Epoch) {
+        self.proposed_epoch = epoch;
         let rehome = Rehome {
             room: core.room.clone(),
             identity: core.identity.clone(),
@@ -226,8 +228,9 @@ impl Adoption {
             // Wait for the `ParticipantMoved` event, which is ordered with the other room events.
             Ok(_) => Flow::Stay,
             Err(CommitError::Rejected(Rejection::StaleEpoch)) => {
-                // If the newer epoch is not known yet, its event triggers the retry.
-                self.ask_newest(core);
+                // Retry with the participant's current epoch. If this node does not know it yet,
+                // the room event with that epoch triggers the retry.
+                self.retry_rehome(core);
                 Flow::Stay
             }
             // This node was declared lost and cannot accept participants. The client tries another
@@ -248,14 +251,15 @@ impl Adoption {
         }
     }
 
-    /// Retries with the newest epoch, unless this node is already the home. Another epoch increment
-    /// would make the tracks' relays stale.
-    fn ask_newest(&mut self, core: &mut Core) {
+    /// Proposes `Rehome` again with the participant's newest epoch, unless this node is already the
+    /// home. A redundant `Rehome` would increment the epoch and invalidate the relays of the
+    /// participant's tracks.
+    fn retry_rehome(&mut self, core: &mut Core) {
         let present = self.present(core);
         let elsewhere = present.filter(|me| me.home != core.config.node);
         let epoch = elsewhere.map(|me| me.epoch);
-        if let Some(epoch) = epoch.filter(|epoch| *epoch > self.asked) {
-            self.ask(core, epoch);
+        if let Some(epoch) = epoch.filter(|epoch| *epoch > self.proposed_epoch) {
+            self.propose_rehome(core, epoch);
         }
     }
 
@@ -276,7 +280,7 @@ impl Adoption {
         } = change
             && participant.sid == core.sid
         {
-            return leave::dismiss(core, *reason);
+            return leave::handle_removed(core, *reason);
         }
         if let Some(room) = room {
             self.newest = Some(Arc::clone(room));
@@ -287,7 +291,8 @@ impl Adoption {
         } = change
             && participant.sid == core.sid
         {
-            // The room state can be newer than the event.
+            // The room state may already include a later move. Use the event's `replaced` epoch
+            // only if this event is the latest move.
             let is_last = self
                 .present(core)
                 .is_some_and(|me| me.epoch == participant.epoch);
@@ -300,7 +305,7 @@ impl Adoption {
         let Some(me) = self.present(core).map(Arc::clone) else {
             return;
         };
-        let is_ours = me.home == core.config.node && me.epoch > self.asked;
+        let is_ours = me.home == core.config.node && me.epoch > self.proposed_epoch;
         if is_ours && !self.claiming {
             self.claiming = true;
             core.output(Output::Claim {
@@ -308,7 +313,7 @@ impl Adoption {
                 replaced,
             });
         } else if !is_ours && !core.proposals.has(&Purpose::Adopt) {
-            self.ask_newest(core);
+            self.retry_rehome(core);
         }
     }
 
@@ -326,7 +331,7 @@ impl Adoption {
                     let me = room.participants.get(&core.identity);
                     me.is_some_and(|me| me.sid == core.sid)
                 }) else {
-                    return Ok(leave::dismiss(core, LeaveReason::Unknown));
+                    return Ok(leave::handle_removed(core, LeaveReason::Unknown));
                 };
                 self.newest = Some(Arc::clone(room));
                 self.handle_moved(core, None);
@@ -338,7 +343,7 @@ impl Adoption {
                     && let Some(oldest) = self.data.pop_front()
                 {
                     self.data_bytes -= oldest.payload.len();
-                    core.discards.overflown_data += 1;
+                    core.discards.overflowed_data += 1;
                 }
             }
             Input::Claimed(claimed) => return self.go_live(core, now, *claimed),
@@ -355,14 +360,14 @@ impl Adoption {
     ) -> Result<Flow, (Box<Live>, Flow)> {
         let present = self.present(core).map(Arc::clone);
         let (Some(room), Some(me)) = (self.newest.take(), present) else {
-            return Ok(leave::dismiss(core, LeaveReason::Unknown));
+            return Ok(leave::handle_removed(core, LeaveReason::Unknown));
         };
         if me.home != core.config.node {
             return Ok(leave::hand_over(core));
         }
         let mut live = Live::new(core, now, room, me);
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
-        live.early = Some(Early::new(now));
+        live.reorder_buffer = Some(ReorderBuffer::new(now));
         let flow = live.resume(core, now, self.resuming.clone());
         live.confirm_presence(core);
         Err((Box::new(live), flow))
@@ -373,27 +378,30 @@ impl Live {
     fn take_over(&mut self, claimed: Claimed, data: VecDeque<Arc<DataOut>>, bytes: usize) {
         let snapshot = claimed.snapshot.unwrap_or_default();
         self.published = Published::of(&self.me);
-        self.subscribed.set_wishes(snapshot.wishes);
-        // Restore only the client's send sequence. Messages to the client may have been lost with
-        // the previous home, so its receive state comes from `sync_state`.
+        self.subscribed.set_track_settings(snapshot.track_settings);
+        // Restore only the sequence numbers of messages from the client. Messages to the client may
+        // have been lost with the previous home, so the client reports those numbers in
+        // `SyncState`.
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
         let acknowledged = own(claimed.acknowledged);
-        // The JavaScript SDK treats 0 as unset and retransmits nothing.
+        // Avoid reporting sequence number 0 after a rejoin. The JavaScript SDK treats 0 as unset
+        // and would retransmit no messages.
         let first = acknowledged.min(claimed.last_sequence).min(1);
         self.channels
-            .go_on(own(claimed.last_sequence).max(first), acknowledged);
-        (self.held, self.held_bytes) = (data, bytes);
+            .restore(own(claimed.last_sequence).max(first), acknowledged);
+        (self.buffered, self.buffered_bytes) = (data, bytes);
     }
 
-    /// Buffers a data message until the client has reported its receive state.
+    /// Buffers a data message after a takeover, until the client has reported which messages it
+    /// already received.
     pub(in crate::session) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
-        self.held_bytes += message.payload.len();
-        self.held.push_back(message);
-        while self.held_bytes > core.config.limits.data_queue_bytes_max
-            && let Some(oldest) = self.held.pop_front()
+        self.buffered_bytes += message.payload.len();
+        self.buffered.push_back(message);
+        while self.buffered_bytes > core.config.limits.data_queue_bytes_max
+            && let Some(oldest) = self.buffered.pop_front()
         {
-            self.held_bytes -= oldest.payload.len();
-            core.discards.overflown_data += 1;
+            self.buffered_bytes -= oldest.payload.len();
+            core.discards.overflowed_data += 1;
         }
     }
 
@@ -409,10 +417,10 @@ impl Live {
         }
         core.peers_pending = false;
         let restore = restore(state, core.single, self.channels.acknowledged());
-        // The previous home may run another version, so infer the mode from the client's channel
-        // ids.
+        // Infer from the client's stream ids whether its data channels are pre-negotiated. The
+        // previous home may have run another server version and chosen differently.
         let negotiated_channels = match restore.channels.first() {
-            Some((.., id)) => core.single && *id >= FIXED_CHANNEL_MIN,
+            Some((.., id)) => core.single && *id >= NEGOTIATED_CHANNEL_ID_MIN,
             None => join::negotiates_channels(core),
         };
         core.media(media::Command::CreatePeers {
@@ -422,18 +430,18 @@ impl Live {
             restore: Some(Box::new(restore)),
         });
         self.publish_again(core);
-        self.subscribed.forget_told();
+        self.subscribed.clear_sent();
         self.subscribe_to_all(core);
         if !core.single {
             core.media(media::Command::RestartIce);
         }
-        self.held_bytes = 0;
-        let mut held: Vec<_> = std::mem::take(&mut self.held).into();
-        // Replayed messages may have arrived after newer ones. Unsorted, they would be dropped as
-        // duplicates.
-        held.sort_by_key(|message| message.sequence);
-        for message in held {
-            self.handle_data_of_others(core, &message);
+        self.buffered_bytes = 0;
+        let mut buffered: Vec<_> = std::mem::take(&mut self.buffered).into();
+        // Sort by sequence number, because replayed messages may have arrived after newer ones and
+        // would be dropped as duplicates.
+        buffered.sort_by_key(|message| message.sequence);
+        for message in buffered {
+            self.handle_room_data(core, &message);
         }
     }
 
@@ -478,15 +486,16 @@ fn restore(state: Option<&proto::SyncState>, single: bool, sequence: u32) -> Res
 }
 
 fn channels(state: &proto::SyncState) -> Vec<(Target, Channel, u16)> {
-    let said = state.data_channels.iter().take(CHANNELS_MAX);
-    let mut all: Vec<_> = said.filter_map(channel).collect();
+    let reported = state.data_channels.iter().take(CHANNELS_MAX);
+    let mut all: Vec<_> = reported.filter_map(channel).collect();
     for target in [Target::Publisher, Target::Subscriber] {
         let id = |channel| {
             all.iter()
                 .find(|one| (one.0, one.1) == (target, channel))
                 .map(|one| one.2)
         };
-        // The native SDKs do not list `_data_track`. It is opened right after the other two.
+        // Native SDKs omit the `_data_track` channel from `SyncState`. They open it right after the
+        // reliable and lossy channels, so infer its stream id from theirs.
         if let [Some(one), Some(other), None] =
             [Channel::Reliable, Channel::Lossy, Channel::DataTrack].map(id)
             && let step @ 1..=2 = one.abs_diff(other)

@@ -20,8 +20,8 @@ pub(in crate::session) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10
 #[must_use]
 pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
     participant.presence.rejoins < REJOINS_MAX
-        // A new client is unaware of the previous client's subscription restriction and would never
-        // lift it.
+        // Do not reuse the sid if the previous client restricted access to its tracks. The new
+        // client would inherit the restriction without knowing it, and would never lift it.
         && participant.subscription_permission.all_participants
         && !participant.is_forwarded()
         && claims.attributes.get(JOB_ATTRIBUTE) == participant.attributes.get(JOB_ATTRIBUTE)
@@ -29,7 +29,8 @@ pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
         && claims.permission().hidden == participant.permission.hidden
 }
 
-/// Whether a client that resumes was replaced by a newer one under the same sid.
+/// Returns whether a resuming client has been replaced by a newer client that joined with the same
+/// participant sid.
 pub(in crate::session) fn is_replaced(claims: &Claims, participant: &Participant) -> bool {
     let rejoins = participant.presence.rejoins;
     rejoins > 0 && claims.issued_at() < participant.token_issued_at

@@ -19,21 +19,23 @@ use crate::data::DataOut;
 use crate::session::core::Core;
 use crate::session::live::Live;
 
-/// Minimum reordering time after a takeover. A lost node's last messages arrive without a replay request.
-const SETTLES: Duration = Duration::from_millis(700);
-/// Maximum reordering time while a replay is pending. A higher value tolerates slower nodes, but
-/// further delays messages behind a permanent gap.
-const SETTLES_MAX: Duration = Duration::from_secs(5);
+/// Minimum time after a takeover during which data messages are reordered. It applies even if no
+/// replay is pending, because a failed node's last messages can arrive unrequested.
+const REORDER_WINDOW_MIN: Duration = Duration::from_millis(700);
+/// Maximum time after a takeover during which data messages are reordered while a replay is
+/// pending. A higher value tolerates slower nodes, but delays delivery if a missing message never
+/// arrives.
+const REORDER_WINDOW_MAX: Duration = Duration::from_secs(5);
 
 /// Out-of-order data messages buffered after a takeover.
 #[derive(Debug)]
-pub(in crate::session) struct Early {
+pub(in crate::session) struct ReorderBuffer {
     since: Instant,
     waiting: BTreeMap<(ParticipantSid, u32), Arc<DataOut>>,
     bytes: usize,
 }
 
-impl Early {
+impl ReorderBuffer {
     /// Creates the buffer for a takeover that completed at `now`.
     pub(in crate::session) fn new(now: Instant) -> Self {
         Self {
@@ -44,10 +46,10 @@ impl Early {
     }
 
     pub(in crate::session) fn deadline(&self, core: &Core) -> Instant {
-        let wait = if core.repeats_pending {
-            SETTLES_MAX
+        let wait = if core.replays_pending {
+            REORDER_WINDOW_MAX
         } else {
-            SETTLES
+            REORDER_WINDOW_MIN
         };
         self.since + wait
     }
@@ -69,39 +71,43 @@ impl Early {
 impl Live {
     /// Buffers a message if older messages of its sender may still arrive. Returns whether it was
     /// buffered.
-    pub(in crate::session) fn waits_for_older(
+    pub(in crate::session) fn buffer_if_out_of_order(
         &mut self,
         core: &mut Core,
         message: &Arc<DataOut>,
     ) -> bool {
         let last = self.channels.last_received(&message.from);
-        let Some(early) = &mut self.early else {
+        let Some(reorder_buffer) = &mut self.reorder_buffer else {
             return false;
         };
         if message.sequence <= last.saturating_add(1) {
             return false;
         }
-        early.push(message);
-        if early.bytes > core.config.limits.data_queue_bytes_max {
-            self.settle(core);
+        reorder_buffer.push(message);
+        if reorder_buffer.bytes > core.config.limits.data_queue_bytes_max {
+            self.flush_reorder_buffer(core);
         }
         true
     }
 
     /// Delivers the sender's buffered messages that are now in sequence.
     pub(in crate::session) fn release_next(&mut self, core: &mut Core, from: &ParticipantSid) {
-        while let Some(early) = &mut self.early {
+        while let Some(reorder_buffer) = &mut self.reorder_buffer {
             let next = self.channels.last_received(from).saturating_add(1);
-            let Some(message) = early.take(from, next) else {
+            let Some(message) = reorder_buffer.take(from, next) else {
                 return;
             };
             self.deliver_data(core, &message);
         }
     }
 
-    /// Stops reordering and delivers all buffered messages despite any gaps.
-    pub(in crate::session) fn settle(&mut self, core: &mut Core) {
-        let waiting = self.early.take().map(|early| early.waiting);
+    /// Stops reordering and delivers all buffered data messages, even if sequence numbers are
+    /// missing.
+    pub(in crate::session) fn flush_reorder_buffer(&mut self, core: &mut Core) {
+        let waiting = self
+            .reorder_buffer
+            .take()
+            .map(|reorder_buffer| reorder_buffer.waiting);
         for message in waiting.into_iter().flatten().map(|(_, message)| message) {
             self.deliver_data(core, &message);
         }

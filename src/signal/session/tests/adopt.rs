@@ -51,29 +51,29 @@ fn sync_state(tracks: &[&TrackSid]) -> proto::SyncState {
 #[test]
 fn takeover_restores_the_session_without_notifying_other_clients() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let camera = world.publish(alice, camera());
     let microphone = world.publish(alice, microphone());
     let of_bob = world.publish(bob, crate::session::testing::microphone());
-    world.ask(
+    world.send_request(
         alice,
-        Asked::Mute(proto::MuteTrackRequest {
+        ClientMessage::Mute(proto::MuteTrackRequest {
             sid: microphone.to_string(),
             muted: true,
         }),
     );
-    let sid = world.seats[alice].session.sid().clone();
-    world.seats[bob].take();
+    let sid = world.clients[alice].session.sid().clone();
+    world.clients[bob].take();
     let next = world.adopt("alice", parameters(true));
     assert_eq!(home(&world, "alice"), NodeId(2));
-    assert_eq!(*world.seats[next].session.sid(), sid);
+    assert_eq!(*world.clients[next].session.sid(), sid);
     assert!(matches!(
-        world.seats[alice].closed.last(),
+        world.clients[alice].closed.last(),
         Some(Close::Session { .. })
     ));
 
-    let replies = world.seats[next].take();
+    let replies = world.clients[next].take();
     assert!(matches!(&replies[0], Message::Reconnect(reconnect)
         if reconnect.server_info.is_some() && reconnect.last_message_seq == 7));
     let Message::Update(update) = &replies[1] else {
@@ -83,13 +83,13 @@ fn takeover_restores_the_session_without_notifying_other_clients() {
     names.sort_unstable();
     assert_eq!(names, ["alice", "bob"]);
     assert!(
-        world.seats[next].take_media().is_empty(),
+        world.clients[next].take_media().is_empty(),
         "no peers before sync_state"
     );
 
     let state = sync_state(&[&camera, &microphone]);
-    world.ask(next, Asked::SyncState(state));
-    let media = world.seats[next].take_media();
+    world.send_request(next, ClientMessage::SyncState(state));
+    let media = world.clients[next].take_media();
     let [
         media::Command::CreatePeers {
             single: true,
@@ -133,27 +133,27 @@ fn takeover_restores_the_session_without_notifying_other_clients() {
     both.sort_unstable();
     assert_eq!(published, both);
     assert_eq!((muted, subscribed), (vec![microphone], vec![of_bob]));
-    world.ask(next, Asked::Offer(offer(3)));
+    world.send_request(next, ClientMessage::Offer(offer(3)));
     assert!(matches!(
-        world.seats[next].take_media()[..],
+        world.clients[next].take_media()[..],
         [media::Command::Offer { id: 3, .. }]
     ));
-    assert!(world.seats[bob].take().is_empty(), "bob gets no update");
+    assert!(world.clients[bob].take().is_empty(), "bob gets no update");
     world.advance(Duration::from_secs(60));
     assert_eq!(world.room().participants.len(), 2);
-    assert!(world.seats[next].closed.is_empty());
+    assert!(world.clients[next].closed.is_empty());
 }
 
 #[test]
-fn dual_connection_takeover_restarts_ice_after_subscribing() {
+fn takeover_with_two_peer_connections_restarts_ice_after_restoring_subscriptions() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
-    let bob = world.enter("bob");
+    let bob = world.join_default("bob");
     let track = world.publish(bob, microphone());
     world.input(alice, Input::SignalClosed);
     let next = world.adopt("alice", parameters(false));
-    world.ask(next, Asked::SyncState(sync_state(&[])));
-    let media = world.seats[next].take_media();
+    world.send_request(next, ClientMessage::SyncState(sync_state(&[])));
+    let media = world.clients[next].take_media();
     assert!(
         matches!(&media[..], [
             media::Command::CreatePeers { single: false, restore: Some(_), .. },
@@ -165,14 +165,14 @@ fn dual_connection_takeover_restarts_ice_after_subscribing() {
 }
 
 #[test]
-fn takeover_without_sync_state_creates_new_peers() {
+fn takeover_without_sync_state_creates_new_peer_connections() {
     let mut world = World::new();
-    world.enter("alice");
+    world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
-    world.ask(next, Asked::Offer(offer(3)));
-    assert!(world.seats[next].take_media().is_empty());
+    world.send_request(next, ClientMessage::Offer(offer(3)));
+    assert!(world.clients[next].take_media().is_empty());
     world.advance(Duration::from_millis(250));
-    let media = world.seats[next].take_media();
+    let media = world.clients[next].take_media();
     assert!(
         matches!(&media[..], [
             media::Command::CreatePeers { restore: Some(restore), .. },
@@ -185,33 +185,33 @@ fn takeover_without_sync_state_creates_new_peers() {
 #[test]
 fn late_sync_state_restores_data_channels_once() {
     let mut world = World::new();
-    world.enter("alice");
+    world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
-    world.ask(next, Asked::Offer(offer(3)));
+    world.send_request(next, ClientMessage::Offer(offer(3)));
     world.advance(Duration::from_millis(250));
-    world.seats[next].take_media();
-    world.ask(next, Asked::SyncState(sync_state(&[])));
-    let media = world.seats[next].take_media();
+    world.clients[next].take_media();
+    world.send_request(next, ClientMessage::SyncState(sync_state(&[])));
+    let media = world.clients[next].take_media();
     let [media::Command::RestoreChannels { channels, .. }] = &media[..] else {
         panic!("unexpected: {media:?}");
     };
     assert_eq!(channels.len(), 2);
-    world.ask(next, Asked::SyncState(sync_state(&[])));
-    assert!(world.seats[next].take_media().is_empty());
+    world.send_request(next, ClientMessage::SyncState(sync_state(&[])));
+    assert!(world.clients[next].take_media().is_empty());
 }
 
 #[test]
-fn sync_state_after_the_offer_still_restores_the_peers() {
+fn takeover_restores_peer_connections_when_sync_state_follows_the_sdp_offer() {
     let mut world = World::new();
-    world.enter("alice");
+    world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
-    world.ask(next, Asked::Offer(offer(3)));
+    world.send_request(next, ClientMessage::Offer(offer(3)));
     let mut state = sync_state(&[]);
     // LiveKit's Go SDK swaps offer and answer.
     let ours = state.offer.as_mut().expect("present");
     ours.sdp = "v=0\r\na=ice-lite\r\n".into();
-    world.ask(next, Asked::SyncState(state));
-    let media = world.seats[next].take_media();
+    world.send_request(next, ClientMessage::SyncState(state));
+    let media = world.clients[next].take_media();
     let [
         media::Command::CreatePeers {
             restore: Some(restore),
@@ -229,7 +229,7 @@ fn sync_state_after_the_offer_still_restores_the_peers() {
 }
 
 /// Builds a reliable message from another participant. Its payload is its sequence number.
-fn said(from: &ParticipantSid, sequence: u32) -> Input<'static> {
+fn data_from(from: &ParticipantSid, sequence: u32) -> Input<'static> {
     Input::Data(Arc::new(DataOut {
         from: from.clone(),
         from_identity: "bob".into(),
@@ -242,7 +242,7 @@ fn said(from: &ParticipantSid, sequence: u32) -> Input<'static> {
 }
 
 /// Reports `last_seq` for sender `from` in a `SyncState`, then opens the reliable channel.
-fn goes_on(world: &mut World, seat: usize, from: &ParticipantSid, last_seq: u32) {
+fn sync_and_open(world: &mut World, client_id: usize, from: &ParticipantSid, last_seq: u32) {
     let state = proto::SyncState {
         datachannel_receive_states: vec![proto::DataChannelReceiveState {
             publisher_sid: from.to_string(),
@@ -250,14 +250,14 @@ fn goes_on(world: &mut World, seat: usize, from: &ParticipantSid, last_seq: u32)
         }],
         ..sync_state(&[])
     };
-    world.ask(seat, Asked::SyncState(state));
+    world.send_request(client_id, ClientMessage::SyncState(state));
     let (target, channel) = (Target::Publisher, Channel::Reliable);
-    world.media(seat, media::Event::ChannelOpen { target, channel });
+    world.media(client_id, media::Event::ChannelOpen { target, channel });
 }
 
 /// Returns the payloads delivered to a client since the last call.
-fn heard(world: &mut World, seat: usize) -> Vec<u8> {
-    let commands = world.seats[seat].take_media().into_iter();
+fn delivered(world: &mut World, client_id: usize) -> Vec<u8> {
+    let commands = world.clients[client_id].take_media().into_iter();
     let payloads = commands.filter_map(|command| match command {
         media::Command::SendData { payload, .. } => Some(payload[0]),
         _ => None,
@@ -266,38 +266,39 @@ fn heard(world: &mut World, seat: usize) -> Vec<u8> {
 }
 
 /// Starts a takeover of alice. Returns the world, the new session's index and bob's sid.
-fn alice_moves_beside_bob() -> (World, usize, ParticipantSid) {
+fn begin_takeover_of_alice() -> (World, usize, ParticipantSid) {
     let mut world = World::new();
-    world.enter("alice");
-    let bob = world.enter("bob");
-    let from = world.seats[bob].session.sid().clone();
+    world.join_default("alice");
+    let bob = world.join_default("bob");
+    let from = world.clients[bob].session.sid().clone();
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     (world, next, from)
 }
 
 #[test]
-fn data_is_buffered_until_sync_state_and_delivered_in_order() {
-    let (mut world, next, from) = alice_moves_beside_bob();
-    let message = |sequence: u32| said(&from, sequence);
+fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
+    let (mut world, next, from) = begin_takeover_of_alice();
+    let message = |sequence: u32| data_from(&from, sequence);
     // A new message arrives before the replay from bob's node.
     for sequence in [3, 1, 2, 3] {
         world.input(next, message(sequence));
     }
     world.input(next, Input::Claimed(Box::default()));
     world.input(next, message(4));
-    assert!(world.seats[next].take_media().is_empty());
-    goes_on(&mut world, next, &from, 1);
-    assert_eq!(heard(&mut world, next), [2, 3, 4]);
-    // New messages overtake another node's replay.
-    let sent = |world: &mut World| heard(world, next);
+    assert!(world.clients[next].take_media().is_empty());
+    sync_and_open(&mut world, next, &from, 1);
+    assert_eq!(delivered(&mut world, next), [2, 3, 4]);
+    // New messages (7, 8) arrive before the older messages that another node replays.
+    let sent = |world: &mut World| delivered(world, next);
     for sequence in [7, 8, 5, 5] {
         world.input(next, message(sequence));
     }
     assert_eq!(sent(&mut world), [5]);
     world.input(next, message(6));
     assert_eq!(sent(&mut world), [6, 7, 8]);
-    // Messages addressed to other participants leave a gap, which times out.
+    // Messages addressed to other participants leave a gap in the sequence numbers. Later messages
+    // are delivered when the reordering window ends.
     for sequence in [12, 11] {
         world.input(next, message(sequence));
     }
@@ -311,43 +312,43 @@ fn data_is_buffered_until_sync_state_and_delivered_in_order() {
 #[test]
 fn out_of_order_data_is_buffered_while_replays_are_pending() {
     for answers in [true, false] {
-        let (mut world, next, from) = alice_moves_beside_bob();
-        world.input(next, Input::RepeatsPending(true));
+        let (mut world, next, from) = begin_takeover_of_alice();
+        world.input(next, Input::ReplaysPending(true));
         world.input(next, Input::Claimed(Box::default()));
-        goes_on(&mut world, next, &from, 1);
+        sync_and_open(&mut world, next, &from, 1);
         for sequence in [3, 5] {
-            world.input(next, said(&from, sequence));
+            world.input(next, data_from(&from, sequence));
         }
         world.advance(Duration::from_secs(4));
-        world.input(next, said(&from, 2));
-        assert_eq!(heard(&mut world, next), [2, 3]);
+        world.input(next, data_from(&from, 2));
+        assert_eq!(delivered(&mut world, next), [2, 3]);
         if answers {
-            world.input(next, Input::RepeatsPending(false));
+            world.input(next, Input::ReplaysPending(false));
         }
         world.advance(Duration::from_millis(if answers { 1 } else { 1_000 }));
-        assert_eq!(heard(&mut world, next), [5], "4 was meant for others");
+        assert_eq!(delivered(&mut world, next), [5], "4 was meant for others");
     }
 }
 
 #[test]
 fn replayed_data_of_a_departed_sender_is_deduplicated() {
     let mut world = World::new();
-    world.enter("alice");
+    world.join_default("alice");
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     world.input(next, Input::Claimed(Box::default()));
     let left = ParticipantSid("PA_left".into());
     for sequence in 1..=3 {
-        world.input(next, said(&left, sequence));
+        world.input(next, data_from(&left, sequence));
     }
-    goes_on(&mut world, next, &left, 2);
-    assert_eq!(heard(&mut world, next), [3]);
+    sync_and_open(&mut world, next, &left, 2);
+    assert_eq!(delivered(&mut world, next), [3]);
 }
 
 #[test]
 fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
     let mut world = World::new();
-    world.enter("alice");
+    world.join_default("alice");
     let before = world.room().participants[&Identity::from("alice")].clone();
     let next = world.begin_adopt("alice", parameters(true));
     // A competing `Rehome` is applied first.
@@ -360,23 +361,23 @@ fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
             home: NodeId(1),
         }],
     });
-    let claimed = world.seats[next].claimed.expect("the retry succeeds");
+    let claimed = world.clients[next].claimed.expect("the retry succeeds");
     let present = &world.room().participants[&Identity::from("alice")];
     assert_eq!((present.home, present.epoch), (NodeId(2), claimed));
-    let replaced = world.seats[next].replaced.expect("it saw the move");
+    let replaced = world.clients[next].replaced.expect("it saw the move");
     assert!(before.epoch < replaced && replaced < claimed);
 }
 
 #[test]
-fn claim_replaces_the_last_epoch_of_the_previous_session() {
+fn takeover_reports_the_previous_sessions_last_epoch_as_replaced() {
     let mut world = World::new();
-    let former = world.enter("alice");
-    let served_at = world.seats[former].session.epoch();
+    let former = world.join_default("alice");
+    let served_at = world.clients[former].session.epoch();
     assert!(served_at.is_some());
     let next = world.adopt("alice", parameters(true));
-    assert_eq!(world.seats[former].session.epoch(), None, "it has ended");
-    assert_eq!(world.seats[former].session.last_epoch(), served_at);
-    assert_eq!(world.seats[next].replaced, served_at);
+    assert_eq!(world.clients[former].session.epoch(), None, "it has ended");
+    assert_eq!(world.clients[former].session.last_epoch(), served_at);
+    assert_eq!(world.clients[next].replaced, served_at);
 }
 
 fn assert_published_under(now: Epoch, sid: &TrackSid, media: &[media::Command]) {
@@ -392,11 +393,11 @@ fn assert_published_under(now: Epoch, sid: &TrackSid, media: &[media::Command]) 
 #[test]
 fn tracks_are_republished_when_the_epoch_changes_on_the_same_home() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let camera = world.publish(alice, camera());
     let next = world.adopt("alice", parameters(true));
-    world.ask(next, Asked::SyncState(sync_state(&[&camera])));
-    world.seats[next].take_media();
+    world.send_request(next, ClientMessage::SyncState(sync_state(&[&camera])));
+    world.clients[next].take_media();
     let present = world.room().participants[&Identity::from("alice")].clone();
     let moves = vec![Rehome {
         room: "room".into(),
@@ -408,16 +409,16 @@ fn tracks_are_republished_when_the_epoch_changes_on_the_same_home() {
     world.command(Command::Rehome { moves });
     let now = world.room().participants[&Identity::from("alice")].epoch;
     assert!(now > present.epoch);
-    let media = world.seats[next].take_media();
+    let media = world.clients[next].take_media();
     assert_published_under(now, &camera, &media);
 }
 
 #[test]
 fn tracks_are_republished_when_a_snapshot_shows_a_new_epoch() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let camera = world.publish(alice, camera());
-    world.seats[alice].take_media();
+    world.clients[alice].take_media();
     let mut room = (**world.room()).clone();
     room.version = Version(room.version.0 + 1);
     let mut own = (*room.participants[&Identity::from("alice")]).clone();
@@ -426,25 +427,25 @@ fn tracks_are_republished_when_a_snapshot_shows_a_new_epoch() {
     room.participants.insert("alice".into(), own.into());
     let room = std::sync::Arc::new(room);
     world.input(alice, Input::Snapshot { room: Some(&room) });
-    let media = world.seats[alice].take_media();
+    let media = world.clients[alice].take_media();
     assert_published_under(now, &camera, &media);
 }
 
 #[test]
 fn participant_removed_during_takeover_is_disconnected() {
     let mut world = World::new();
-    world.enter("alice");
-    world.enter("bob");
+    world.join_default("alice");
+    world.join_default("bob");
     let next = world.begin_adopt("alice", parameters(true));
     world.command(remove("alice"));
-    let told = leave(&world, next).expect("a leave request");
-    assert_eq!(told.action, Action::Disconnect as i32);
+    let sent = leave(&world, next).expect("a leave request");
+    assert_eq!(sent.action, Action::Disconnect as i32);
     assert_eq!(
-        told.reason,
+        sent.reason,
         proto::DisconnectReason::ParticipantRemoved as i32
     );
     assert!(matches!(
-        world.seats[next].closed.last(),
+        world.clients[next].closed.last(),
         Some(Close::Session { .. })
     ));
     assert_eq!(world.room().participants.len(), 1);
@@ -453,18 +454,18 @@ fn participant_removed_during_takeover_is_disconnected() {
 #[test]
 fn takeover_without_quorum_keeps_the_participant_for_a_retry() {
     let mut world = World::new();
-    world.enter("alice");
-    world.minority = true;
+    world.join_default("alice");
+    world.no_quorum = true;
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     world.advance(Duration::from_secs(3));
-    assert!(world.seats[next].closed.is_empty(), "still retrying");
+    assert!(world.clients[next].closed.is_empty(), "still retrying");
     world.input(next, Input::SignalClosed);
     assert!(matches!(
-        world.seats[next].closed.last(),
+        world.clients[next].closed.last(),
         Some(Close::Session { .. })
     ));
-    world.minority = false;
+    world.no_quorum = false;
     world.advance(Duration::from_secs(1));
     assert_eq!(home(&world, "alice"), NodeId(1));
     world.adopt("alice", parameters(true));
@@ -474,24 +475,24 @@ fn takeover_without_quorum_keeps_the_participant_for_a_retry() {
 #[test]
 fn track_settings_survive_a_takeover() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(bob, camera());
     let snapshot = |session: &mut Session| {
         let changed = session.take_snapshot_changed();
         changed.then(|| session.snapshot().expect("it is in the room"))
     };
-    assert!(snapshot(&mut world.seats[alice].session).is_none());
-    world.ask(
+    assert!(snapshot(&mut world.clients[alice].session).is_none());
+    world.send_request(
         alice,
-        Asked::TrackSetting(proto::UpdateTrackSettings {
+        ClientMessage::TrackSetting(proto::UpdateTrackSettings {
             track_sids: vec![track.to_string()],
             quality: proto::VideoQuality::Low as i32,
             ..proto::UpdateTrackSettings::default()
         }),
     );
-    let kept = snapshot(&mut world.seats[alice].session).expect("changed");
-    assert!(snapshot(&mut world.seats[alice].session).is_none());
+    let kept = snapshot(&mut world.clients[alice].session).expect("changed");
+    assert!(snapshot(&mut world.clients[alice].session).is_none());
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     let claimed = Claimed {
@@ -500,29 +501,29 @@ fn track_settings_survive_a_takeover() {
         acknowledged: 0,
     };
     world.input(next, Input::Claimed(Box::new(claimed)));
-    world.ask(next, Asked::SyncState(sync_state(&[])));
-    let media = world.seats[next].take_media();
+    world.send_request(next, ClientMessage::SyncState(sync_state(&[])));
+    let media = world.clients[next].take_media();
     assert!(
         media.iter().any(|command| matches!(command,
             media::Command::Subscribe { settings, .. } if settings.quality == Quality::Low)),
         "unexpected: {media:?}"
     );
     assert_eq!(
-        snapshot(&mut world.seats[next].session),
+        snapshot(&mut world.clients[next].session),
         Some(kept),
         "available for the next takeover"
     );
 }
 
 #[test]
-fn drain_closes_signal_without_a_leave_for_rust_core_sdks() {
+fn drain_disconnects_rust_based_sdks_without_a_leave_request() {
     let mut world = World::new();
     let mut python = parameters(true);
     python.client.sdk = proto::client_info::Sdk::Python as i32;
     let alice = world.join(claims("alice"), python);
     world.input(alice, Input::Drain);
     assert_eq!(leave(&world, alice), None);
-    assert_eq!(world.seats[alice].closed, [Close::Signal]);
+    assert_eq!(world.clients[alice].closed, [Close::Signal]);
     world.input(alice, Input::SignalClosed);
     world.advance(Duration::from_secs(2));
     assert_eq!(home(&world, "alice"), NodeId(1));
@@ -531,46 +532,46 @@ fn drain_closes_signal_without_a_leave_for_rust_core_sdks() {
 #[test]
 fn drain_is_delayed_after_a_recent_resume() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     world.input(alice, Input::SignalClosed);
     world.resume(alice, parameters(true));
-    world.seats[alice].take();
+    world.clients[alice].take();
     world.advance(Duration::from_secs(2));
     world.input(alice, Input::Drain);
     assert_eq!(leave(&world, alice), None);
     world.advance(Duration::from_secs(2));
     assert_eq!(leave(&world, alice), None);
     world.advance(Duration::from_secs(1));
-    let told = leave(&world, alice).expect("told to resume");
-    assert_eq!(told.action, Action::Resume as i32);
+    let sent = leave(&world, alice).expect("told to resume");
+    assert_eq!(sent.action, Action::Resume as i32);
 }
 
 #[test]
 fn drained_session_runs_until_another_node_takes_over() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
-    world.seats[bob].take();
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    world.clients[bob].take();
     world.input(alice, Input::Drain);
-    let told = leave(&world, alice).expect("told to resume");
-    assert_eq!(told.action, Action::Resume as i32);
-    assert_eq!(world.seats[alice].closed, [Close::Farewell]);
+    let sent = leave(&world, alice).expect("told to resume");
+    assert_eq!(sent.action, Action::Resume as i32);
+    assert_eq!(world.clients[alice].closed, [Close::Graceful]);
     world.input(alice, Input::SignalClosed);
     world.advance(Duration::from_secs(2));
     assert_eq!(home(&world, "alice"), NodeId(1));
     world.adopt("alice", parameters(true));
     assert_eq!(home(&world, "alice"), NodeId(2));
     assert!(matches!(
-        world.seats[alice].closed.last(),
+        world.clients[alice].closed.last(),
         Some(Close::Session { .. })
     ));
-    assert!(world.seats[bob].take().is_empty(), "bob gets no update");
+    assert!(world.clients[bob].take().is_empty(), "bob gets no update");
 }
 
 /// Returns the commands that suspended (true) or resumed (false) a client's media since the last
 /// call.
-fn quiet(world: &mut World, seat: usize) -> Vec<bool> {
-    let commands = world.seats[seat].media.drain(..);
+fn quiet(world: &mut World, client_id: usize) -> Vec<bool> {
+    let commands = world.clients[client_id].media.drain(..);
     let quiet = commands.filter_map(|command| match command {
         media::Command::SetQuiet { quiet } => Some(quiet),
         _ => None,
@@ -581,15 +582,15 @@ fn quiet(world: &mut World, seat: usize) -> Vec<bool> {
 #[test]
 fn drain_with_an_expired_lease_suspends_media_until_resume() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
-    world.seats[bob].take();
-    world.input(alice, Input::LeaseLapsed);
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    world.clients[bob].take();
+    world.input(alice, Input::LeaseExpired);
     world.input(alice, Input::Drain);
-    let told = leave(&world, alice).expect("told to resume");
-    assert_eq!(told.action, Action::Resume as i32);
+    let sent = leave(&world, alice).expect("told to resume");
+    assert_eq!(sent.action, Action::Resume as i32);
     // The client closes the connection itself, and the session is not notified.
-    assert_eq!(world.seats[alice].closed, [Close::Farewell]);
+    assert_eq!(world.clients[alice].closed, [Close::Graceful]);
     assert_eq!(quiet(&mut world, alice), [true]);
     // The client reached no other node and resumes here.
     world.resume(alice, parameters(true));
@@ -599,25 +600,25 @@ fn drain_with_an_expired_lease_suspends_media_until_resume() {
     assert_eq!(quiet(&mut world, alice), [true]);
     world.adopt("alice", parameters(true));
     assert_eq!(home(&world, "alice"), NodeId(2));
-    assert!(world.seats[bob].take().is_empty(), "bob gets no update");
+    assert!(world.clients[bob].take().is_empty(), "bob gets no update");
 }
 
 #[test]
 fn expired_lease_suspends_media_to_disconnected_clients() {
     const NOTHING: [bool; 0] = [];
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.input(alice, Input::LeaseLapsed);
+    let alice = world.join_default("alice");
+    world.input(alice, Input::LeaseExpired);
     assert_eq!(quiet(&mut world, alice), NOTHING, "still connected");
     world.input(alice, Input::SignalClosed);
     assert_eq!(quiet(&mut world, alice), [true]);
     world.resume(alice, parameters(true));
     assert_eq!(quiet(&mut world, alice), [false], "resumed on this node");
     world.input(alice, Input::SignalClosed);
-    world.input(alice, Input::LeaseLapsed);
+    world.input(alice, Input::LeaseExpired);
     assert_eq!(quiet(&mut world, alice), [true], "once");
     // With a valid lease, media is sent even while the client is disconnected.
-    world.input(alice, Input::LeaseHolds);
+    world.input(alice, Input::LeaseRenewed);
     assert_eq!(quiet(&mut world, alice), [false]);
     world.resume(alice, parameters(true));
     world.input(alice, Input::SignalClosed);
@@ -625,9 +626,9 @@ fn expired_lease_suspends_media_to_disconnected_clients() {
 }
 
 #[test]
-fn may_adopt_requires_matching_identity_sid_and_room() {
+fn takeover_requires_matching_identity_sid_and_room() {
     let mut world = World::new();
-    world.enter("alice");
+    world.join_default("alice");
     let participant = world.room().participants[&Identity::from("alice")].clone();
     let asks = |sid: Option<&str>| crate::connect::Reconnect {
         sid: sid.map(|sid| ParticipantSid(sid.into())),
@@ -647,9 +648,9 @@ fn may_adopt_requires_matching_identity_sid_and_room() {
 #[test]
 fn origin_check_rejects_commands_from_the_previous_home() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
-    let session = &world.seats[alice].session;
+    let session = &world.clients[alice].session;
     let (room, identity) = (session.room().clone(), session.identity().clone());
     let unpublish = Command::UnpublishTrack {
         room: room.clone(),
@@ -686,7 +687,7 @@ fn origin_check_rejects_commands_from_the_previous_home() {
 }
 
 #[test]
-fn takeover_keeps_negotiated_or_in_band_data_channels() {
+fn takeover_preserves_whether_data_channels_are_prenegotiated() {
     let of_18 = || {
         let mut parameters = parameters(true);
         parameters.client.protocol = 18;
@@ -696,7 +697,7 @@ fn takeover_keeps_negotiated_or_in_band_data_channels() {
         let mut world = World::new();
         let alice = world.join(claims("alice"), of_18());
         assert!(matches!(
-            world.seats[alice].take_media()[..],
+            world.clients[alice].take_media()[..],
             [media::Command::CreatePeers {
                 negotiated_channels: true,
                 ..
@@ -706,8 +707,8 @@ fn takeover_keeps_negotiated_or_in_band_data_channels() {
         let mut state = sync_state(&[]);
         state.data_channels.truncate(1);
         state.data_channels[0].id = id;
-        world.ask(next, Asked::SyncState(state));
-        let media = world.seats[next].take_media();
+        world.send_request(next, ClientMessage::SyncState(state));
+        let media = world.clients[next].take_media();
         assert!(
             matches!(&media[..], [
                 media::Command::CreatePeers { negotiated_channels, .. },

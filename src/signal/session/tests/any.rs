@@ -9,7 +9,7 @@ use prost::Message as _;
 /// One random step in a room with three clients.
 #[derive(Clone, Debug)]
 enum Step {
-    Ask(u8, Box<Asked>),
+    Request(u8, Box<ClientMessage>),
     Bytes(u8, Vec<u8>),
     Media(u8, MediaStep),
     SignalClosed(u8),
@@ -31,16 +31,16 @@ enum MediaStep {
     Ended(u8),
     Open,
     Data(Vec<u8>),
-    Wanted(u8, u8),
+    Quality(u8, u8),
 }
 
 fn sid() -> impl Strategy<Value = String> {
     prop_oneof![Just("{0}".to_owned()), Just("{1}".to_owned()), "[A-Z]{0,3}"]
 }
 
-fn asked() -> impl Strategy<Value = Asked> {
+fn client_request() -> impl Strategy<Value = ClientMessage> {
     prop_oneof![
-        (any::<u32>(), "[a-z=]{0,8}").prop_map(|(id, sdp)| Asked::Offer(
+        (any::<u32>(), "[a-z=]{0,8}").prop_map(|(id, sdp)| ClientMessage::Offer(
             proto::SessionDescription {
                 r#type: "offer".into(),
                 sdp,
@@ -48,21 +48,21 @@ fn asked() -> impl Strategy<Value = Asked> {
                 ..Default::default()
             }
         )),
-        "[{}a-z\":]{0,20}".prop_map(|text| Asked::Trickle(proto::TrickleRequest {
+        "[{}a-z\":]{0,20}".prop_map(|text| ClientMessage::Trickle(proto::TrickleRequest {
             candidate_init: text,
             ..Default::default()
         })),
-        (0..3i32, 0..6i32, any::<bool>()).prop_map(|(kind, source, muted)| Asked::AddTrack(
-            proto::AddTrackRequest {
+        (0..3i32, 0..6i32, any::<bool>()).prop_map(
+            |(kind, source, muted)| ClientMessage::AddTrack(proto::AddTrackRequest {
                 r#type: kind,
                 source,
                 muted,
                 ..camera()
-            }
-        )),
+            })
+        ),
         (sid(), any::<bool>())
-            .prop_map(|(sid, muted)| Asked::Mute(proto::MuteTrackRequest { sid, muted })),
-        (sid(), any::<bool>()).prop_map(|(sid, subscribe)| Asked::Subscription(
+            .prop_map(|(sid, muted)| ClientMessage::Mute(proto::MuteTrackRequest { sid, muted })),
+        (sid(), any::<bool>()).prop_map(|(sid, subscribe)| ClientMessage::Subscription(
             proto::UpdateSubscription {
                 track_sids: vec![sid],
                 subscribe,
@@ -71,7 +71,7 @@ fn asked() -> impl Strategy<Value = Asked> {
         )),
         (sid(), any::<bool>(), 0..4i32, any::<u32>(), any::<u32>()).prop_map(
             |(sid, disabled, quality, width, height)| {
-                Asked::TrackSetting(proto::UpdateTrackSettings {
+                ClientMessage::TrackSetting(proto::UpdateTrackSettings {
                     track_sids: vec![sid],
                     disabled,
                     quality,
@@ -81,7 +81,7 @@ fn asked() -> impl Strategy<Value = Asked> {
                 })
             }
         ),
-        any::<bool>().prop_map(|all| Asked::SubscriptionPermission(
+        any::<bool>().prop_map(|all| ClientMessage::SubscriptionPermission(
             proto::SubscriptionPermission {
                 all_participants: all,
                 track_permissions: vec![proto::TrackPermission {
@@ -91,15 +91,17 @@ fn asked() -> impl Strategy<Value = Asked> {
                 }],
             }
         )),
-        (sid(), any::<bool>()).prop_map(|(sid, subscribe)| Asked::SyncState(proto::SyncState {
-            subscription: Some(proto::UpdateSubscription {
-                track_sids: vec![sid.clone()],
-                subscribe,
+        (sid(), any::<bool>()).prop_map(|(sid, subscribe)| ClientMessage::SyncState(
+            proto::SyncState {
+                subscription: Some(proto::UpdateSubscription {
+                    track_sids: vec![sid.clone()],
+                    subscribe,
+                    ..Default::default()
+                }),
+                track_sids_disabled: vec![sid],
                 ..Default::default()
-            }),
-            track_sids_disabled: vec![sid],
-            ..Default::default()
-        })),
+            }
+        )),
         (0..11u8, any::<i32>()).prop_map(|(which, number)| {
             use proto::simulate_scenario::Scenario;
             let scenario = match which {
@@ -110,26 +112,26 @@ fn asked() -> impl Strategy<Value = Asked> {
                 4 => Some(Scenario::SubscriberBandwidth(1)),
                 _ => None,
             };
-            Asked::Simulate(proto::SimulateScenario { scenario })
+            ClientMessage::Simulate(proto::SimulateScenario { scenario })
         }),
-        "[a-z]{0,5}".prop_map(
-            |metadata| Asked::UpdateMetadata(proto::UpdateParticipantMetadata {
+        "[a-z]{0,5}".prop_map(|metadata| ClientMessage::UpdateMetadata(
+            proto::UpdateParticipantMetadata {
                 metadata,
                 ..Default::default()
-            })
-        ),
-        any::<i64>().prop_map(Asked::Ping),
+            }
+        )),
+        any::<i64>().prop_map(ClientMessage::Ping),
         sid().prop_map(
-            |track_sid| Asked::UpdateVideoTrack(proto::UpdateLocalVideoTrack {
+            |track_sid| ClientMessage::UpdateVideoTrack(proto::UpdateLocalVideoTrack {
                 track_sid,
                 width: 1,
                 height: 2,
             })
         ),
-        Just(Asked::PublishDataTrackRequest(
+        Just(ClientMessage::PublishDataTrackRequest(
             proto::PublishDataTrackRequest::default()
         )),
-        Just(Asked::Leave(proto::LeaveRequest::default())),
+        Just(ClientMessage::Leave(proto::LeaveRequest::default())),
     ]
 }
 
@@ -144,12 +146,12 @@ fn step() -> impl Strategy<Value = Step> {
         any::<u8>().prop_map(MediaStep::Ended),
         Just(MediaStep::Open),
         bytes().prop_map(MediaStep::Data),
-        (any::<u8>(), 0..4u8).prop_map(|(track, quality)| MediaStep::Wanted(track, quality)),
+        (any::<u8>(), 0..4u8).prop_map(|(track, quality)| MediaStep::Quality(track, quality)),
     ];
     prop_oneof![
-        12 => (0..3u8, asked()).prop_map(|(seat, asked)| Step::Ask(seat, Box::new(asked))),
-        2 => (0..3u8, bytes()).prop_map(|(seat, bytes)| Step::Bytes(seat, bytes)),
-        6 => (0..3u8, media).prop_map(|(seat, media)| Step::Media(seat, media)),
+        12 => (0..3u8, client_request()).prop_map(|(client_id, client_request)| Step::Request(client_id, Box::new(client_request))),
+        2 => (0..3u8, bytes()).prop_map(|(client_id, bytes)| Step::Bytes(client_id, bytes)),
+        6 => (0..3u8, media).prop_map(|(client_id, media)| Step::Media(client_id, media)),
         1 => (0..3u8).prop_map(Step::SignalClosed),
         2 => (0..3u8).prop_map(Step::Resume),
         2 => (0..6u8).prop_map(Step::Command),
@@ -171,7 +173,7 @@ fn track(world: &World, number: u8) -> TrackSid {
 }
 
 /// Replaces the placeholders in a generated request with real track sids.
-fn filled(world: &World, mut asked: Asked) -> Asked {
+fn filled(world: &World, mut client_request: ClientMessage) -> ClientMessage {
     let fill = |sid: &mut String| {
         if let Some(number) = sid
             .strip_prefix('{')
@@ -180,31 +182,31 @@ fn filled(world: &World, mut asked: Asked) -> Asked {
             *sid = track(world, number.parse().unwrap_or(0)).to_string();
         }
     };
-    match &mut asked {
-        Asked::Mute(request) => fill(&mut request.sid),
-        Asked::Subscription(request) => request.track_sids.iter_mut().for_each(fill),
-        Asked::TrackSetting(request) => request.track_sids.iter_mut().for_each(fill),
-        Asked::UpdateVideoTrack(request) => fill(&mut request.track_sid),
-        Asked::SyncState(state) => {
+    match &mut client_request {
+        ClientMessage::Mute(request) => fill(&mut request.sid),
+        ClientMessage::Subscription(request) => request.track_sids.iter_mut().for_each(fill),
+        ClientMessage::TrackSetting(request) => request.track_sids.iter_mut().for_each(fill),
+        ClientMessage::UpdateVideoTrack(request) => fill(&mut request.track_sid),
+        ClientMessage::SyncState(state) => {
             state.track_sids_disabled.iter_mut().for_each(fill);
             let subscription = state.subscription.iter_mut();
             subscription.flat_map(|s| &mut s.track_sids).for_each(fill);
         }
         _ => {}
     }
-    asked
+    client_request
 }
 
-fn take(world: &mut World, seats: &mut [usize; 3], step: Step) {
-    let seat = |number: u8| seats[usize::from(number)];
+fn take(world: &mut World, clients: &mut [usize; 3], step: Step) {
+    let client_id = |number: u8| clients[usize::from(number)];
     match step {
-        Step::Ask(number, asked) => {
-            let asked = filled(world, *asked);
-            world.ask(seat(number), asked);
+        Step::Request(number, client_request) => {
+            let client_request = filled(world, *client_request);
+            world.send_request(client_id(number), client_request);
         }
         Step::Bytes(number, bytes) => {
             if let Ok(request) = proto::SignalRequest::decode(bytes.as_slice()) {
-                world.input(seat(number), Input::Request(Box::new(request)));
+                world.input(client_id(number), Input::Request(Box::new(request)));
             }
         }
         Step::Media(number, media) => {
@@ -232,26 +234,26 @@ fn take(world: &mut World, seats: &mut [usize; 3], step: Step) {
                     channel: Channel::Reliable,
                     payload: payload.into(),
                 },
-                MediaStep::Wanted(number, quality) => media::Event::QualityWanted {
+                MediaStep::Quality(number, quality) => media::Event::QualityWanted {
                     track: track(world, number),
                     quality: crate::convert::quality(i32::from(quality)),
                 },
             };
-            world.media(seat(number), event);
+            world.media(client_id(number), event);
         }
-        Step::SignalClosed(number) => world.input(seat(number), Input::SignalClosed),
+        Step::SignalClosed(number) => world.input(client_id(number), Input::SignalClosed),
         Step::Resume(number) => {
-            let seat = seat(number);
+            let client_id = client_id(number);
             let reconnect = crate::connect::Reconnect {
                 sid: None,
                 reason: 0,
             };
-            let claims = claims(world.seats[seat].session.identity().as_str());
-            if world.seats[seat]
+            let claims = claims(world.clients[client_id].session.identity().as_str());
+            if world.clients[client_id]
                 .session
                 .is_resumable_by(&claims, &reconnect)
             {
-                world.resume(seat, parameters(seat % 2 == 0));
+                world.resume(client_id, parameters(client_id % 2 == 0));
             }
         }
         Step::Command(number) => {
@@ -271,11 +273,11 @@ fn take(world: &mut World, seats: &mut [usize; 3], step: Step) {
             }
         }
         Step::Advance(milliseconds) => world.advance(Duration::from_millis(milliseconds.into())),
-        Step::Minority(minority) => world.minority = minority,
-        Step::Busy(busy) => world.busy = busy,
+        Step::Minority(no_quorum) => world.no_quorum = no_quorum,
+        Step::Busy(commits_paused) => world.commits_paused = commits_paused,
         Step::Enter(number) => {
             let parameters = parameters(number % 2 == 0);
-            seats[usize::from(number)] = world.join(claims(&format!("p{number}")), parameters);
+            clients[usize::from(number)] = world.join(claims(&format!("p{number}")), parameters);
         }
     }
 }
@@ -326,26 +328,26 @@ proptest! {
     ) {
         let mut world = World::new();
         world.outcome_first = outcome_first;
-        let mut seats = [0, 1, 2].map(|n| world.join(claims(&format!("p{n}")), parameters(n % 2 == 0)));
+        let mut clients = [0, 1, 2].map(|n| world.join(claims(&format!("p{n}")), parameters(n % 2 == 0)));
         let mut handed_over = std::collections::BTreeSet::new();
         for step in steps {
             if let Step::Media(number, MediaStep::Restarted) = &step {
-                handed_over.insert(seats[usize::from(*number)]);
+                handed_over.insert(clients[usize::from(*number)]);
             }
-            take(&mut world, &mut seats, step);
+            take(&mut world, &mut clients, step);
         }
         // Once there is a quorum again, every session agrees with the room.
-        world.minority = false;
-        world.busy = false;
+        world.no_quorum = false;
+        world.commits_paused = false;
         world.run();
         world.advance(Duration::from_secs(3));
         let Some(room) = world.state.rooms.get(&RoomName::from("room")) else {
             return Ok(());
         };
-        for (number, seat) in world.seats.iter().enumerate() {
-            let over = matches!(seat.closed.last(), Some(Close::Session { .. }));
-            let me = room.participants.get(seat.session.identity());
-            let Some(me) = me.filter(|me| me.sid == *seat.session.sid()) else {
+        for (number, client_id) in world.clients.iter().enumerate() {
+            let over = matches!(client_id.closed.last(), Some(Close::Session { .. }));
+            let me = room.participants.get(client_id.session.identity());
+            let Some(me) = me.filter(|me| me.sid == *client_id.session.sid()) else {
                 prop_assert!(over, "session outlived its participant");
                 continue;
             };
@@ -359,9 +361,9 @@ proptest! {
                 .filter(|(publisher, track)| placement::is_subscribed(me, publisher, track))
                 .map(|(_, track)| track.sid.clone())
                 .collect();
-            prop_assert_eq!(subscriptions(&seat.media), wanted);
-            if seat.connected {
-                let told = present(&seat.replies);
+            prop_assert_eq!(subscriptions(&client_id.media), wanted);
+            if client_id.connected {
+                let sent = present(&client_id.replies);
                 for other in room.participants.values().filter(|other| other.sid != me.sid) {
                     let announced: Vec<_> = other
                         .tracks
@@ -369,7 +371,7 @@ proptest! {
                         .filter(|track| track.announced)
                         .map(|track| track.sid.to_string())
                         .collect();
-                    prop_assert_eq!(told.get(&other.sid), Some(&announced));
+                    prop_assert_eq!(sent.get(&other.sid), Some(&announced));
                 }
             }
         }

@@ -12,8 +12,8 @@ fn key(text: &str) -> proto::DataBlobKey {
     }
 }
 
-fn store(id: u32, key: Option<proto::DataBlobKey>, contents: &[u8]) -> Asked {
-    Asked::StoreDataBlobRequest(proto::StoreDataBlobRequest {
+fn store(id: u32, key: Option<proto::DataBlobKey>, contents: &[u8]) -> ClientMessage {
+    ClientMessage::StoreDataBlobRequest(proto::StoreDataBlobRequest {
         request_id: id,
         blob: Some(proto::DataBlob {
             key,
@@ -22,8 +22,8 @@ fn store(id: u32, key: Option<proto::DataBlobKey>, contents: &[u8]) -> Asked {
     })
 }
 
-fn get(id: u32, identity: &str, key: proto::DataBlobKey) -> Asked {
-    Asked::GetDataBlobRequest(proto::GetDataBlobRequest {
+fn get(id: u32, identity: &str, key: proto::DataBlobKey) -> ClientMessage {
+    ClientMessage::GetDataBlobRequest(proto::GetDataBlobRequest {
         request_id: id,
         participant_identity: identity.to_owned(),
         key: Some(key),
@@ -31,10 +31,10 @@ fn get(id: u32, identity: &str, key: proto::DataBlobKey) -> Asked {
 }
 
 /// Sends a request and returns the reason in its error response.
-fn refusal(world: &mut World, seat: usize, asked: Asked) -> Reason {
-    world.seats[seat].take();
-    world.ask(seat, asked);
-    let replies = world.seats[seat].take();
+fn refusal(world: &mut World, client_id: usize, request: ClientMessage) -> Reason {
+    world.clients[client_id].take();
+    world.send_request(client_id, request);
+    let replies = world.clients[client_id].take();
     let [Message::RequestResponse(response)] = &replies[..] else {
         panic!("one refusal, not {replies:?}");
     };
@@ -51,19 +51,19 @@ fn enabled() -> World {
 #[test]
 fn stored_blob_is_readable_by_other_participants() {
     let mut world = enabled();
-    let (alice, bob) = (world.enter("alice"), world.enter("bob"));
-    world.seats[alice].take();
-    world.seats[bob].take();
-    world.ask(alice, store(7, Some(key("a")), b"contents"));
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    world.clients[alice].take();
+    world.clients[bob].take();
+    world.send_request(alice, store(7, Some(key("a")), b"contents"));
     let stored = proto::StoreDataBlobResponse {
         request_id: 7,
         key: Some(key("a")),
     };
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert_eq!(replies, [Message::StoreDataBlobResponse(stored)]);
-    assert_eq!(world.seats[bob].take(), [], "blobs are not broadcast");
+    assert_eq!(world.clients[bob].take(), [], "blobs are not broadcast");
 
-    world.ask(bob, get(8, "alice", key("a")));
+    world.send_request(bob, get(8, "alice", key("a")));
     let answer = proto::GetDataBlobResponse {
         request_id: 8,
         blob: Some(proto::DataBlob {
@@ -71,68 +71,68 @@ fn stored_blob_is_readable_by_other_participants() {
             contents: b"contents".to_vec(),
         }),
     };
-    let replies = world.seats[bob].take();
+    let replies = world.clients[bob].take();
     assert_eq!(replies, [Message::GetDataBlobResponse(answer)]);
-    for asked in [get(9, "alice", key("b")), get(9, "carol", key("a"))] {
-        assert_eq!(refusal(&mut world, bob, asked), Reason::NotFound);
+    for request in [get(9, "alice", key("b")), get(9, "carol", key("a"))] {
+        assert_eq!(refusal(&mut world, bob, request), Reason::NotFound);
     }
 }
 
 #[test]
 fn invalid_or_oversized_blobs_are_refused() {
     let mut world = enabled();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let long = "k".repeat(257);
-    for asked in [
+    for request in [
         store(1, None, b"x"),
         store(1, Some(proto::DataBlobKey::default()), b"x"),
         store(1, Some(key(&long)), b"x"),
         store(1, Some(key("a")), b""),
     ] {
-        assert_eq!(refusal(&mut world, alice, asked), Reason::InvalidRequest);
+        assert_eq!(refusal(&mut world, alice, request), Reason::InvalidRequest);
     }
-    world.ask(alice, store(1, Some(key("a")), &[7; 40_000]));
+    world.send_request(alice, store(1, Some(key("a")), &[7; 40_000]));
     let more = store(2, Some(key("b")), &[7; 40_000]);
     assert_eq!(refusal(&mut world, alice, more), Reason::LimitExceeded);
-    world.ask(alice, store(3, Some(key("a")), &[8; 50_000]));
-    let replies = world.seats[alice].take();
+    world.send_request(alice, store(3, Some(key("a")), &[8; 50_000]));
+    let replies = world.clients[alice].take();
     assert!(matches!(replies[..], [Message::StoreDataBlobResponse(_)]));
 }
 
 #[test]
-fn store_is_refused_when_blobs_are_disabled() {
+fn storing_a_blob_is_refused_when_blobs_are_disabled() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let asked = store(0, Some(key("a")), b"x");
-    assert_eq!(refusal(&mut world, alice, asked), Reason::NotAllowed);
+    let alice = world.join_default("alice");
+    let request = store(0, Some(key("a")), b"x");
+    assert_eq!(refusal(&mut world, alice, request), Reason::NotAllowed);
 }
 
 #[test]
-fn get_writes_nothing_to_the_log() {
+fn reading_a_blob_writes_nothing_to_the_raft_log() {
     let mut world = enabled();
-    let (alice, bob) = (world.enter("alice"), world.enter("bob"));
-    world.ask(alice, store(1, Some(key("a")), b"x"));
-    world.seats[bob].take();
-    world.busy = true;
-    world.ask(bob, get(2, "alice", key("a")));
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    world.send_request(alice, store(1, Some(key("a")), b"x"));
+    world.clients[bob].take();
+    world.commits_paused = true;
+    world.send_request(bob, get(2, "alice", key("a")));
     assert!(matches!(
-        world.seats[bob].take()[..],
+        world.clients[bob].take()[..],
         [Message::GetDataBlobResponse(_)]
     ));
 }
 
 #[test]
-fn get_waits_for_the_clients_own_pending_store() {
+fn blob_read_waits_for_the_same_clients_pending_write() {
     let mut world = enabled();
-    let alice = world.enter("alice");
-    world.seats[alice].take();
-    world.busy = true;
-    world.ask(alice, store(1, Some(key("a")), b"x"));
-    world.ask(alice, get(2, "alice", key("a")));
-    world.busy = false;
+    let alice = world.join_default("alice");
+    world.clients[alice].take();
+    world.commits_paused = true;
+    world.send_request(alice, store(1, Some(key("a")), b"x"));
+    world.send_request(alice, get(2, "alice", key("a")));
+    world.commits_paused = false;
     world.run();
     assert!(matches!(
-        world.seats[alice].take()[..],
+        world.clients[alice].take()[..],
         [
             Message::StoreDataBlobResponse(_),
             Message::GetDataBlobResponse(_)
@@ -141,10 +141,10 @@ fn get_waits_for_the_clients_own_pending_store() {
 }
 
 #[test]
-fn get_fails_without_a_quorum() {
+fn reading_a_blob_fails_without_a_quorum() {
     let mut world = enabled();
-    let alice = world.enter("alice");
-    world.minority = true;
+    let alice = world.join_default("alice");
+    world.no_quorum = true;
     let reason = refusal(&mut world, alice, get(1, "alice", key("a")));
     assert_eq!(reason, Reason::UnclassifiedError);
 }

@@ -16,20 +16,20 @@ fn packet(sequence: u32, to: &[&str], payload: &str) -> bytes::Bytes {
     packet.encode_to_vec().into()
 }
 
-fn send(world: &mut World, seat: usize, channel: Channel, payload: bytes::Bytes) {
-    world.media(seat, media::Event::Data { channel, payload });
+fn send(world: &mut World, client_id: usize, channel: Channel, payload: bytes::Bytes) {
+    world.media(client_id, media::Event::Data { channel, payload });
 }
 
-fn open(world: &mut World, seat: usize) {
+fn open(world: &mut World, client_id: usize) {
     for channel in [Channel::Reliable, Channel::Lossy] {
         let target = Target::Publisher;
-        world.media(seat, media::Event::ChannelOpen { target, channel });
+        world.media(client_id, media::Event::ChannelOpen { target, channel });
     }
-    world.seats[seat].take_media();
+    world.clients[client_id].take_media();
 }
 
-fn received(world: &mut World, seat: usize) -> Vec<(Channel, proto::DataPacket)> {
-    let media = world.seats[seat].take_media();
+fn received(world: &mut World, client_id: usize) -> Vec<(Channel, proto::DataPacket)> {
+    let media = world.clients[client_id].take_media();
     let packets = media.into_iter().filter_map(|command| match command {
         media::Command::SendData { channel, payload } => Some((
             channel,
@@ -40,8 +40,8 @@ fn received(world: &mut World, seat: usize) -> Vec<(Channel, proto::DataPacket)>
     packets.collect()
 }
 
-fn payloads(world: &mut World, seat: usize) -> Vec<String> {
-    let packets = received(world, seat)
+fn payloads(world: &mut World, client_id: usize) -> Vec<String> {
+    let packets = received(world, client_id)
         .into_iter()
         .map(|(_, packet)| match packet.value {
             Some(proto::data_packet::Value::User(user)) => {
@@ -54,12 +54,12 @@ fn payloads(world: &mut World, seat: usize) -> Vec<String> {
 
 fn three() -> (World, [usize; 3]) {
     let mut world = World::new();
-    let seats = ["alice", "bob", "carol"].map(|name| world.enter(name));
-    for seat in seats {
-        open(&mut world, seat);
-        world.seats[seat].take();
+    let clients = ["alice", "bob", "carol"].map(|name| world.join_default(name));
+    for client_id in clients {
+        open(&mut world, client_id);
+        world.clients[client_id].take();
     }
-    (world, seats)
+    (world, clients)
 }
 
 #[test]
@@ -67,15 +67,15 @@ fn packets_carry_their_sender_and_reach_their_destinations() {
     let (mut world, [alice, bob, carol]) = three();
     send(&mut world, alice, Channel::Reliable, packet(1, &[], "hi"));
     assert!(received(&mut world, alice).is_empty());
-    for seat in [bob, carol] {
-        let packets = received(&mut world, seat);
+    for client_id in [bob, carol] {
+        let packets = received(&mut world, client_id);
         let [(Channel::Reliable, packet)] = &packets[..] else {
             panic!("unexpected: {packets:?}");
         };
         assert_eq!(packet.participant_identity, "alice");
         assert_eq!(
             packet.participant_sid,
-            world.seats[alice].session.sid().as_str()
+            world.clients[alice].session.sid().as_str()
         );
         assert_eq!(packet.sequence, 1);
     }
@@ -101,7 +101,7 @@ fn duplicate_and_older_sequence_numbers_are_dropped() {
         );
     }
     assert_eq!(payloads(&mut world, bob), ["a", "b", "d"]);
-    assert_eq!(world.seats[alice].session.discards().duplicate_data, 3);
+    assert_eq!(world.clients[alice].session.discards().duplicate_data, 3);
     // A message that arrives over two paths is delivered once.
     let again = std::sync::Arc::clone(&world.data[0]);
     world.input(bob, Input::Data(again));
@@ -139,7 +139,7 @@ fn forbidden_and_malformed_packets_are_dropped() {
     mute.video.get_or_insert_default().can_publish_data = Some(false);
     let mute = world.join(mute, parameters(true));
     send(&mut world, mute, Channel::Reliable, packet(1, &[], "no"));
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let speaker = proto::DataPacket {
         value: Some(proto::data_packet::Value::Transcription(
             proto::Transcription::default(),
@@ -156,13 +156,13 @@ fn forbidden_and_malformed_packets_are_dropped() {
     send(&mut world, alice, Channel::DataTrack, packet(1, &[], "no"));
     send(&mut world, alice, Channel::Lossy, vec![0; 300 << 10].into());
     assert!(world.data.is_empty());
-    assert_eq!(world.seats[mute].session.discards().refused_data, 1);
-    let discards = world.seats[alice].session.discards();
+    assert_eq!(world.clients[mute].session.discards().refused_data, 1);
+    let discards = world.clients[alice].session.discards();
     assert_eq!((discards.refused_data, discards.malformed_data), (2, 2));
 }
 
 #[test]
-fn agents_may_set_the_sender_and_hidden_senders_are_anonymous() {
+fn sender_identity_in_data_packets_depends_on_agent_and_hidden_permissions() {
     let mut world = World::new();
     let mut agent = claims("agent");
     agent.kind = "agent".into();
@@ -170,7 +170,7 @@ fn agents_may_set_the_sender_and_hidden_senders_are_anonymous() {
     let mut ghost = claims("ghost");
     ghost.video.get_or_insert_default().hidden = true;
     let ghost = world.join(ghost, parameters(true));
-    let bob = world.enter("bob");
+    let bob = world.join_default("bob");
     open(&mut world, bob);
     let transcription = proto::DataPacket {
         participant_identity: "alice".into(),
@@ -204,7 +204,7 @@ fn agents_may_set_the_sender_and_hidden_senders_are_anonymous() {
 
 #[test]
 #[expect(deprecated, reason = "older clients address by sid")]
-fn old_clients_address_by_sid() {
+fn data_packets_can_name_recipients_by_participant_sid() {
     let (mut world, [alice, bob, carol]) = three();
     let to = |sids: Vec<String>| -> bytes::Bytes {
         let packet = proto::DataPacket {
@@ -217,7 +217,7 @@ fn old_clients_address_by_sid() {
         };
         packet.encode_to_vec().into()
     };
-    let carol_sid = world.seats[carol].session.sid().to_string();
+    let carol_sid = world.clients[carol].session.sid().to_string();
     send(&mut world, alice, Channel::Reliable, to(vec![carol_sid]));
     assert!(received(&mut world, bob).is_empty());
     assert_eq!(
@@ -238,8 +238,8 @@ fn messages_are_queued_up_to_a_limit_until_the_channel_opens() {
     let mut config = config();
     config.limits.data_queue_bytes_max = 1000;
     let mut world = World::with(config);
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     for number in 1..=3 {
         send(
             &mut world,
@@ -253,7 +253,7 @@ fn messages_are_queued_up_to_a_limit_until_the_channel_opens() {
     world.media(bob, media::Event::ChannelOpen { target, channel });
     assert_eq!(payloads(&mut world, bob), ["1", "2", "3"]);
 
-    let carol = world.enter("carol");
+    let carol = world.join_default("carol");
     for number in 4..=7 {
         let payload = number.to_string().repeat(300);
         send(
@@ -270,7 +270,7 @@ fn messages_are_queued_up_to_a_limit_until_the_channel_opens() {
         "{got:?}"
     );
     assert_eq!(
-        world.seats[carol].session.discards().overflown_data,
+        world.clients[carol].session.discards().overflowed_data,
         4 - got.len() as u64
     );
 }
@@ -278,7 +278,7 @@ fn messages_are_queued_up_to_a_limit_until_the_channel_opens() {
 #[test]
 fn dual_connection_client_receives_data_on_the_subscriber_connection() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let bob = world.join(claims("bob"), parameters(false));
     send(&mut world, alice, Channel::Reliable, packet(1, &[], "hi"));
     let channel = Channel::Reliable;
@@ -302,7 +302,7 @@ fn data_received_during_the_join_is_delivered_after_it() {
     let message = std::sync::Arc::clone(&world.data[0]);
     let dave = world.begin_join(claims("dave"), parameters(true));
     let now = world.now;
-    world.seats[dave]
+    world.clients[dave]
         .session
         .handle(now, Input::Data(std::sync::Arc::clone(&message)));
     world.run();
@@ -314,16 +314,20 @@ fn data_received_during_the_join_is_delivered_after_it() {
 
 /// SCTP acknowledged a message that the session had not yet handled at the time of the takeover.
 #[test]
-fn last_data_is_forwarded_after_a_takeover_but_not_after_removal() {
+fn acknowledged_data_message_is_forwarded_after_takeover_but_not_after_participant_removal() {
     let (mut world, [alice, bob, carol]) = three();
     world.adopt("alice", parameters(true));
     world.command(remove("carol"));
-    world.seats[bob].take_media();
-    for (seat, said) in [(alice, "moved"), (carol, "removed")] {
+    world.clients[bob].take_media();
+    for (client_id, said) in [(alice, "moved"), (carol, "removed")] {
         let payload = packet(1, &[], said);
-        world.seats[seat].session.take_last_data(&payload);
+        world.clients[client_id]
+            .session
+            .forward_acknowledged_data(&payload);
         // The duplicate is dropped.
-        world.seats[seat].session.take_last_data(&payload);
+        world.clients[client_id]
+            .session
+            .forward_acknowledged_data(&payload);
     }
     world.run();
     assert_eq!(payloads(&mut world, bob), ["moved"]);

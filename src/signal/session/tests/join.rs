@@ -14,7 +14,7 @@ fn join_response(replies: &[Message]) -> &proto::JoinResponse {
 fn dual_connection_join_makes_the_subscriber_connection_primary() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     let join = join_response(&replies);
     assert!(join.subscriber_primary && join.fast_publish);
     let info = join.server_info.as_ref().expect("server info");
@@ -32,14 +32,14 @@ fn dual_connection_join_makes_the_subscriber_connection_primary() {
         token, &world.config.keys, world.wall()).is_ok())
     );
     assert_eq!(replies.len(), 2);
-    let media = world.seats[alice].take_media();
+    let media = world.clients[alice].take_media();
     assert!(matches!(
         media[..],
         [media::Command::CreatePeers { single: false, .. }]
     ));
 
-    // The server offers and the client answers. Only the subscriber connection activates the
-    // participant.
+    // The server sends the SDP offer and the client answers. The participant becomes active only
+    // when the subscriber connection is established.
     world.media(
         alice,
         media::Event::Offer {
@@ -49,15 +49,15 @@ fn dual_connection_join_makes_the_subscriber_connection_primary() {
             mid_to_track: Default::default(),
         },
     );
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(matches!(&replies[..], [Message::Offer(offer)] if offer.id == 77));
     let answer = proto::SessionDescription {
         r#type: "answer".into(),
         id: 77,
         ..offer(77)
     };
-    world.ask(alice, Asked::Answer(answer));
-    let media = world.seats[alice].take_media();
+    world.send_request(alice, ClientMessage::Answer(answer));
+    let media = world.clients[alice].take_media();
     assert!(matches!(
         media[..],
         [media::Command::Answer {
@@ -85,10 +85,10 @@ fn client_with_the_no_h264_quirk_publishes_vp8() {
     request.simulcast_codecs[0].codec = "h264".into();
     parameters.add_tracks = vec![request];
     let alice = world.join(claims("alice"), parameters);
-    let join = join_response(&world.seats[alice].take()).clone();
+    let join = join_response(&world.clients[alice].take()).clone();
     let is_h264 = |codec: &proto::Codec| codec.mime == "video/H264";
     assert!(!join.enabled_publish_codecs.iter().any(is_h264));
-    let media = world.seats[alice].take_media();
+    let media = world.clients[alice].take_media();
     let [
         media::Command::CreatePeers { quirks, .. },
         media::Command::Publish { track, .. },
@@ -102,28 +102,28 @@ fn client_with_the_no_h264_quirk_publishes_vp8() {
 }
 
 #[test]
-fn join_offer_from_the_go_sdk_is_delayed() {
+fn sdp_offer_in_a_go_sdk_join_request_is_delayed() {
     let mut world = World::new();
     let mut parameters = parameters(true);
     parameters.client.sdk = proto::client_info::Sdk::Go as i32;
     parameters.publisher_offer = Some(offer(1));
     let alice = world.join(claims("alice"), parameters);
     let is_offer = |command: &media::Command| matches!(command, media::Command::Offer { .. });
-    assert!(!world.seats[alice].take_media().iter().any(is_offer));
+    assert!(!world.clients[alice].take_media().iter().any(is_offer));
     world.advance(Duration::from_millis(100));
-    assert!(world.seats[alice].take_media().iter().any(is_offer));
+    assert!(world.clients[alice].take_media().iter().any(is_offer));
 }
 
 #[test]
-fn join_request_offer_and_tracks_reach_the_engine_immediately() {
+fn sdp_offer_and_tracks_in_a_join_request_reach_the_media_engine_immediately() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
     let mut parameters = parameters(true);
     parameters.publisher_offer = Some(offer(1));
     parameters.add_tracks = vec![microphone()];
     let bob = world.join(claims("bob"), parameters);
-    let media = world.seats[bob].take_media();
+    let media = world.clients[bob].take_media();
     let [
         media::Command::CreatePeers {
             single: true,
@@ -154,7 +154,7 @@ fn join_request_offer_and_tracks_reach_the_engine_immediately() {
     };
     assert_eq!(published.codecs[0].cid, "mic");
     assert_eq!(*subscribed, track);
-    let replies = world.seats[bob].take();
+    let replies = world.clients[bob].take();
     let join = join_response(&replies);
     assert!(!join.subscriber_primary && join.fast_publish);
     assert_eq!(join.other_participants.len(), 1);
@@ -169,13 +169,13 @@ fn join_request_offer_and_tracks_reach_the_engine_immediately() {
             mid_to_track: [("3".to_owned(), track.clone())].into(),
         },
     );
-    let replies = world.seats[bob].take();
+    let replies = world.clients[bob].take();
     assert!(matches!(&replies[..], [Message::Answer(answer)]
         if answer.id == 1 && answer.mid_to_track_id["3"] == track.as_str()));
 }
 
 #[test]
-fn first_answer_trickles_candidates_for_rust_core_sdks() {
+fn rust_based_sdks_get_ice_candidates_of_the_first_answer_by_trickle() {
     use proto::client_info::Sdk;
     const HEAD: &str = "v=0\r\nm=audio 0 x 0\r\na=mid:a\r\nm=video 9 x 96\r\na=mid:b\r\n";
     const CANDIDATE: &str = "candidate:1 1 udp 1 192.0.2.1 7882 typ host";
@@ -183,8 +183,8 @@ fn first_answer_trickles_candidates_for_rust_core_sdks() {
     let replies = |sdk: Sdk| {
         let (mut world, mut parameters) = (World::new(), parameters(true));
         parameters.client.sdk = sdk as i32;
-        let seat = world.join(claims("alice"), parameters);
-        world.seats[seat].take();
+        let client_id = world.join(claims("alice"), parameters);
+        world.clients[client_id].take();
         for id in [1, 2] {
             let answer = media::Event::Answer {
                 target: Target::Publisher,
@@ -192,9 +192,9 @@ fn first_answer_trickles_candidates_for_rust_core_sdks() {
                 sdp: whole.clone(),
                 mid_to_track: [].into(),
             };
-            world.media(seat, answer);
+            world.media(client_id, answer);
         }
-        world.seats[seat].take()
+        world.clients[client_id].take()
     };
     let [
         Message::Answer(first),
@@ -215,22 +215,22 @@ fn first_answer_trickles_candidates_for_rust_core_sdks() {
 #[test]
 fn clients_are_notified_of_joins_and_leaves() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.seats[alice].take();
-    let bob = world.enter("bob");
-    let updates = world.seats[alice].take_updates();
+    let alice = world.join_default("alice");
+    world.clients[alice].take();
+    let bob = world.join_default("bob");
+    let updates = world.clients[alice].take_updates();
     assert_eq!(updates.len(), 1);
     assert_eq!((updates[0].identity.as_str(), updates[0].state), ("bob", 1));
     let target = Target::Publisher;
     world.media(bob, media::Event::Connected { target });
-    assert_eq!(world.seats[alice].take_updates()[0].state, 2);
-    world.ask(bob, Asked::Leave(proto::LeaveRequest::default()));
-    let updates = world.seats[alice].take_updates();
+    assert_eq!(world.clients[alice].take_updates()[0].state, 2);
+    world.send_request(bob, ClientMessage::Leave(proto::LeaveRequest::default()));
+    let updates = world.clients[alice].take_updates();
     assert_eq!((updates[0].identity.as_str(), updates[0].state), ("bob", 3));
     assert_eq!(updates[0].disconnect_reason, 1);
     let reason = LeaveReason::ClientInitiated;
     assert_eq!(
-        world.seats[bob].closed,
+        world.clients[bob].closed,
         [Close::Signal, Close::Session { reason }]
     );
     assert_eq!(world.room().participants.len(), 1);
@@ -241,13 +241,13 @@ fn concurrent_joiners_see_each_participant_exactly_once() {
     for outcome_first in [false, true] {
         let mut world = World::new();
         world.outcome_first = outcome_first;
-        world.enter("alice");
+        world.join_default("alice");
         // Both joins are applied before either session receives its result.
         let bob = world.begin_join(claims("bob"), parameters(true));
         let carol = world.begin_join(claims("carol"), parameters(true));
         world.run();
-        for (seat, other) in [(bob, "carol"), (carol, "bob")] {
-            let replies = world.seats[seat].take();
+        for (client_id, other) in [(bob, "carol"), (carol, "bob")] {
+            let replies = world.clients[client_id].take();
             let joined = join_response(&replies).other_participants.iter();
             let updated = replies.iter().filter_map(|reply| match reply {
                 Message::Update(update) => Some(&update.participants),
@@ -264,18 +264,18 @@ fn concurrent_joiners_see_each_participant_exactly_once() {
 }
 
 #[test]
-fn hidden_participants_are_not_shown() {
+fn hidden_participant_is_not_announced_to_other_clients() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let mut ghost = claims("ghost");
     ghost.video.get_or_insert_default().hidden = true;
-    world.seats[alice].take();
+    world.clients[alice].take();
     let ghost = world.join(ghost, parameters(true));
-    assert!(world.seats[alice].take_updates().is_empty());
-    let replies = world.seats[ghost].take();
+    assert!(world.clients[alice].take_updates().is_empty());
+    let replies = world.clients[ghost].take();
     assert_eq!(join_response(&replies).other_participants.len(), 1);
-    let bob = world.enter("bob");
-    let replies = world.seats[bob].take();
+    let bob = world.join_default("bob");
+    let replies = world.clients[bob].take();
     let others = &join_response(&replies).other_participants;
     assert_eq!(others.len(), 1);
     assert_eq!(others[0].identity, "alice");
@@ -284,68 +284,68 @@ fn hidden_participants_are_not_shown() {
 #[test]
 fn duplicate_identity_disconnects_the_older_session() {
     let mut world = World::new();
-    let watcher = world.enter("watcher");
-    let old = world.enter("alice");
-    world.seats[watcher].take();
-    let new = world.enter("alice");
-    let told = leave(&world, old).expect("told to leave");
+    let watcher = world.join_default("watcher");
+    let old = world.join_default("alice");
+    world.clients[watcher].take();
+    let new = world.join_default("alice");
+    let sent = leave(&world, old).expect("told to leave");
     assert_eq!(
-        told.reason,
+        sent.reason,
         proto::DisconnectReason::DuplicateIdentity as i32
     );
-    assert_eq!(told.action, Action::Disconnect as i32);
+    assert_eq!(sent.action, Action::Disconnect as i32);
     let reason = LeaveReason::DuplicateIdentity;
     assert_eq!(
-        world.seats[old].closed.last(),
+        world.clients[old].closed.last(),
         Some(&Close::Session { reason })
     );
     assert!(leave(&world, new).is_none());
-    // The others see one identity whose sid changes.
-    let updates = world.seats[watcher].take_updates();
+    // Other participants get a single update, with the same identity and the new sid.
+    let updates = world.clients[watcher].take_updates();
     assert_eq!(updates.len(), 1);
-    assert_eq!(updates[0].sid, world.seats[new].session.sid().as_str());
+    assert_eq!(updates[0].sid, world.clients[new].session.sid().as_str());
 }
 
 #[test]
 fn participant_removal_and_room_deletion_disconnect_clients() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     world.command(remove("alice"));
-    let told = leave(&world, alice).expect("told to leave");
+    let sent = leave(&world, alice).expect("told to leave");
     assert_eq!(
-        told.reason,
+        sent.reason,
         proto::DisconnectReason::ParticipantRemoved as i32
     );
-    assert_eq!(told.action, Action::Disconnect as i32);
+    assert_eq!(sent.action, Action::Disconnect as i32);
     world.command(Command::DeleteRoom {
         room: "room".into(),
     });
-    let told = leave(&world, bob).expect("told to leave");
-    assert_eq!(told.reason, proto::DisconnectReason::RoomDeleted as i32);
+    let sent = leave(&world, bob).expect("told to leave");
+    assert_eq!(sent.reason, proto::DisconnectReason::RoomDeleted as i32);
     assert!(
         world
-            .seats
+            .clients
             .iter()
-            .all(|seat| seat.session.deadline().is_none())
+            .all(|client_id| client_id.session.deadline().is_none())
     );
 }
 
 #[test]
-fn a_join_that_the_log_refuses_is_an_http_error() {
+fn join_rejected_by_the_state_machine_returns_an_http_error() {
     let mut world = World::with(crate::config::SessionConfig {
         auto_create: false,
         ..config()
     });
-    let alice = world.enter("alice");
-    let refused = world.seats[alice].refused.clone().expect("refused");
+    let alice = world.join_default("alice");
+    let refused = world.clients[alice].refused.clone().expect("refused");
     assert_eq!(
         (refused.status, refused.text.as_str()),
         (404, "requested room does not exist")
     );
-    assert!(world.seats[alice].replies.is_empty());
+    assert!(world.clients[alice].replies.is_empty());
     assert!(matches!(
-        world.seats[alice].closed[..],
+        world.clients[alice].closed[..],
         [Close::Session { .. }]
     ));
 }
@@ -353,17 +353,17 @@ fn a_join_that_the_log_refuses_is_an_http_error() {
 #[test]
 fn a_join_without_quorum_is_refused_and_undone_later() {
     let mut world = World::new();
-    world.minority = true;
-    let alice = world.enter("alice");
+    world.no_quorum = true;
+    let alice = world.join_default("alice");
     assert_eq!(
-        world.seats[alice].refused.as_ref().map(|e| e.status),
+        world.clients[alice].refused.as_ref().map(|e| e.status),
         Some(503)
     );
-    assert!(world.seats[alice].closed.is_empty());
-    world.minority = false;
+    assert!(world.clients[alice].closed.is_empty());
+    world.no_quorum = false;
     world.advance(Duration::from_secs(2));
     assert!(matches!(
-        world.seats[alice].closed[..],
+        world.clients[alice].closed[..],
         [Close::Session { .. }]
     ));
 }
@@ -373,9 +373,11 @@ fn join_is_rolled_back_if_the_client_disconnects_first() {
     let mut world = World::new();
     let alice = world.begin_join(claims("alice"), parameters(true));
     let now = world.now;
-    world.seats[alice].session.handle(now, Input::SignalClosed);
+    world.clients[alice]
+        .session
+        .handle(now, Input::SignalClosed);
     world.run();
-    assert!(world.seats[alice].replies.is_empty());
+    assert!(world.clients[alice].replies.is_empty());
     assert!(world.room().participants.is_empty());
 }
 
@@ -396,13 +398,13 @@ fn join_creates_the_room_from_the_token_configuration() {
 }
 
 #[test]
-fn tokens_are_renewed_in_time_and_when_the_claims_change() {
+fn token_is_refreshed_before_expiry_and_when_its_claims_change() {
     let mut world = World::new();
     let mut alice = claims("alice");
     alice.exp = Some(world.wall().0 / 1000 + 30);
     let alice = world.join(alice, parameters(true));
     let token = |world: &mut World| {
-        let tokens = world.seats[alice]
+        let tokens = world.clients[alice]
             .take()
             .into_iter()
             .filter_map(|reply| match reply {
@@ -440,17 +442,17 @@ fn tokens_are_renewed_in_time_and_when_the_claims_change() {
 #[test]
 fn shutdown_asks_clients_to_reconnect_and_refuses_joins() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     world.input(alice, Input::Shutdown);
-    let told = leave(&world, alice).expect("told to leave");
-    assert_eq!(told.action, Action::Reconnect as i32);
+    let sent = leave(&world, alice).expect("told to leave");
+    assert_eq!(sent.action, Action::Reconnect as i32);
     assert!(world.room().participants.is_empty());
     let joining = world.begin_join(claims("bob"), parameters(true));
     let now = world.now;
-    world.seats[joining].session.handle(now, Input::Shutdown);
+    world.clients[joining].session.handle(now, Input::Shutdown);
     world.run();
     assert_eq!(
-        world.seats[joining].refused.as_ref().map(|e| e.status),
+        world.clients[joining].refused.as_ref().map(|e| e.status),
         Some(503)
     );
 }
@@ -458,25 +460,25 @@ fn shutdown_asks_clients_to_reconnect_and_refuses_joins() {
 #[test]
 fn leave_is_retried_until_there_is_a_quorum() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.minority = true;
-    world.ask(alice, Asked::Leave(proto::LeaveRequest::default()));
-    assert_eq!(world.seats[alice].closed, [Close::Signal]);
+    let alice = world.join_default("alice");
+    world.no_quorum = true;
+    world.send_request(alice, ClientMessage::Leave(proto::LeaveRequest::default()));
+    assert_eq!(world.clients[alice].closed, [Close::Signal]);
     world.advance(Duration::from_secs(30));
-    assert_eq!(world.seats[alice].closed, [Close::Signal]);
-    world.minority = false;
+    assert_eq!(world.clients[alice].closed, [Close::Signal]);
+    world.no_quorum = false;
     world.advance(Duration::from_secs(1));
     assert!(world.room().participants.is_empty());
-    assert_eq!(world.seats[alice].closed.len(), 2);
+    assert_eq!(world.clients[alice].closed.len(), 2);
 }
 
 #[test]
-fn metadata_changes_need_permission_and_are_answered() {
+fn metadata_update_response_depends_on_the_clients_permission() {
     let mut world = World::new();
     let mut new = parameters(true);
     new.client.protocol = 18;
     let alice = world.join(claims("alice"), new.clone());
-    let bob = world.enter("bob");
+    let bob = world.join_default("bob");
     let mut mallory = claims("mallory");
     mallory.video = Some(VideoGrant {
         can_update_own_metadata: None,
@@ -484,15 +486,15 @@ fn metadata_changes_need_permission_and_are_answered() {
     });
     let mallory = world.join(mallory, new);
     let request = |id, metadata: &str| {
-        Asked::UpdateMetadata(proto::UpdateParticipantMetadata {
+        ClientMessage::UpdateMetadata(proto::UpdateParticipantMetadata {
             metadata: metadata.into(),
             attributes: [("mood".to_owned(), "good".to_owned())].into(),
             request_id: id,
             ..proto::UpdateParticipantMetadata::default()
         })
     };
-    let answer = |world: &mut World, seat: usize| {
-        let reply = world.seats[seat]
+    let answer = |world: &mut World, client_id: usize| {
+        let reply = world.clients[client_id]
             .take()
             .into_iter()
             .find_map(|reply| match reply {
@@ -502,57 +504,58 @@ fn metadata_changes_need_permission_and_are_answered() {
         let response = reply.expect("an answer");
         (response.request_id, response.reason())
     };
-    world.seats[bob].take();
-    world.ask(alice, request(5, "hello"));
+    world.clients[bob].take();
+    world.send_request(alice, request(5, "hello"));
     assert_eq!(answer(&mut world, alice), (5, Reason::Ok));
-    let updates = world.seats[bob].take_updates();
+    let updates = world.clients[bob].take_updates();
     assert_eq!(updates[0].metadata, "hello");
     assert_eq!(updates[0].attributes["mood"], "good");
-    world.ask(mallory, request(6, "hello"));
+    world.send_request(mallory, request(6, "hello"));
     assert_eq!(answer(&mut world, mallory), (6, Reason::NotAllowed));
-    world.ask(alice, request(7, &"x".repeat(600 << 10)));
+    world.send_request(alice, request(7, &"x".repeat(600 << 10)));
     assert_eq!(answer(&mut world, alice), (7, Reason::LimitExceeded));
-    world.minority = true;
-    world.ask(alice, request(8, "later"));
+    world.no_quorum = true;
+    world.send_request(alice, request(8, "later"));
     assert_eq!(answer(&mut world, alice), (8, Reason::UnclassifiedError));
 }
 
 #[test]
-fn large_rooms_batch_updates_of_non_publishers() {
+fn updates_about_non_publishers_are_batched_in_large_rooms() {
     let mut world = World::with(crate::config::SessionConfig {
         update_batch_above: 2,
         ..config()
     });
-    let alice = world.enter("alice");
-    world.enter("bob");
-    world.seats[alice].take();
-    world.enter("carol");
-    let dave = world.enter("dave");
-    assert!(world.seats[alice].take_updates().is_empty());
-    // A publisher's update is sent immediately, before any subscription to it.
+    let alice = world.join_default("alice");
+    world.join_default("bob");
+    world.clients[alice].take();
+    world.join_default("carol");
+    let dave = world.join_default("dave");
+    assert!(world.clients[alice].take_updates().is_empty());
+    // An update about a publisher is not batched, because it must precede subscriptions to the
+    // publisher's tracks.
     world.publish(dave, camera());
-    let updates = world.seats[alice].take_updates();
+    let updates = world.clients[alice].take_updates();
     assert_eq!(updates.len(), 1);
     assert_eq!(updates[0].identity, "dave");
     world.advance(Duration::from_secs(1));
-    let updates = world.seats[alice].take_updates();
+    let updates = world.clients[alice].take_updates();
     assert_eq!(updates.len(), 1);
     assert_eq!(updates[0].identity, "carol");
 }
 
 #[test]
-fn room_updates_send_metadata_immediately_and_delay_counts() {
+fn room_update_is_immediate_for_metadata_but_delayed_for_participant_counts() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let rooms = |world: &mut World| -> Vec<proto::Room> {
-        let replies = world.seats[alice].take().into_iter();
+        let replies = world.clients[alice].take().into_iter();
         let rooms = replies.filter_map(|reply| match reply {
             Message::RoomUpdate(update) => update.room,
             _ => None,
         });
         rooms.collect()
     };
-    world.enter("bob");
+    world.join_default("bob");
     assert!(rooms(&mut world).is_empty());
     world.advance(Duration::from_secs(5));
     assert_eq!(rooms(&mut world)[0].num_participants, 2);
@@ -566,18 +569,18 @@ fn room_updates_send_metadata_immediately_and_delay_counts() {
 #[test]
 fn ping_and_ping_req_get_matching_pongs() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.seats[alice].take();
+    let alice = world.join_default("alice");
+    world.clients[alice].take();
     world.advance(Duration::from_millis(1500));
-    world.ask(alice, Asked::Ping(1));
-    world.ask(
+    world.send_request(alice, ClientMessage::Ping(1));
+    world.send_request(
         alice,
-        Asked::PingReq(proto::Ping {
+        ClientMessage::PingReq(proto::Ping {
             timestamp: 42,
             rtt: 3,
         }),
     );
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     let at = world.wall().0 as i64;
     assert_eq!(replies[0], Message::Pong(at));
     let pong = proto::Pong {
@@ -590,12 +593,15 @@ fn ping_and_ping_req_get_matching_pongs() {
 #[test]
 fn simulated_speaker_update_ends_after_its_duration() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.seats[alice].take();
+    let alice = world.join_default("alice");
+    world.clients[alice].take();
     let scenario = Some(proto::simulate_scenario::Scenario::SpeakerUpdate(3));
-    world.ask(alice, Asked::Simulate(proto::SimulateScenario { scenario }));
+    world.send_request(
+        alice,
+        ClientMessage::Simulate(proto::SimulateScenario { scenario }),
+    );
     let levels = |world: &mut World| -> Vec<bool> {
-        let replies = world.seats[alice].take().into_iter();
+        let replies = world.clients[alice].take().into_iter();
         let speakers = replies.filter_map(|reply| match reply {
             Message::SpeakersChanged(changed) => Some(changed.speakers[0].active),
             _ => None,
@@ -606,9 +612,12 @@ fn simulated_speaker_update_ends_after_its_duration() {
     world.advance(Duration::from_secs(4));
     assert_eq!(levels(&mut world), [false]);
     let scenario = Some(proto::simulate_scenario::Scenario::SubscriberBandwidth(1));
-    world.ask(alice, Asked::Simulate(proto::SimulateScenario { scenario }));
+    world.send_request(
+        alice,
+        ClientMessage::Simulate(proto::SimulateScenario { scenario }),
+    );
     assert!(
-        matches!(&world.seats[alice].take()[..], [Message::RequestResponse(response)]
+        matches!(&world.clients[alice].take()[..], [Message::RequestResponse(response)]
         if response.reason() == Reason::UnsupportedType)
     );
 }
@@ -616,13 +625,13 @@ fn simulated_speaker_update_ends_after_its_duration() {
 #[test]
 fn pending_leave_completes_when_a_snapshot_lacks_the_participant() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.enter("bob");
-    world.minority = true;
-    world.ask(alice, Asked::Leave(proto::LeaveRequest::default()));
+    let alice = world.join_default("alice");
+    world.join_default("bob");
+    world.no_quorum = true;
+    world.send_request(alice, ClientMessage::Leave(proto::LeaveRequest::default()));
     let room = std::sync::Arc::clone(world.room());
     world.input(alice, Input::Snapshot { room: Some(&room) });
-    assert_eq!(world.seats[alice].closed, [Close::Signal], "still in");
+    assert_eq!(world.clients[alice].closed, [Close::Signal], "still in");
     let mut without = (*room).clone();
     without.participants.remove(&Identity("alice".to_owned()));
     let without = std::sync::Arc::new(without);
@@ -633,24 +642,24 @@ fn pending_leave_completes_when_a_snapshot_lacks_the_participant() {
         },
     );
     assert!(matches!(
-        world.seats[alice].closed[..],
+        world.clients[alice].closed[..],
         [Close::Signal, Close::Session { .. }]
     ));
 }
 
 #[test]
-fn unconfirmed_join_is_rolled_back_even_if_a_snapshot_lacks_it() {
+fn unconfirmed_join_is_rolled_back_even_if_the_room_snapshot_lacks_the_participant() {
     let mut world = World::new();
-    world.enter("bob");
-    world.minority = true;
+    world.join_default("bob");
+    world.no_quorum = true;
     let alice = world.begin_join(claims("alice"), parameters(true));
     let now = world.now;
-    world.seats[alice].session.handle(now, Input::Shutdown);
+    world.clients[alice].session.handle(now, Input::Shutdown);
     let room = std::sync::Arc::clone(world.room());
     world.input(alice, Input::Snapshot { room: Some(&room) });
-    assert_eq!(world.seats[alice].closed, []);
-    world.minority = false;
+    assert_eq!(world.clients[alice].closed, []);
+    world.no_quorum = false;
     world.advance(Duration::from_secs(1));
     assert_eq!(world.room().participants.len(), 1);
-    assert_eq!(world.seats[alice].closed.len(), 1);
+    assert_eq!(world.clients[alice].closed.len(), 1);
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn published(world: &mut World, seat: usize) -> Vec<proto::TrackPublishedResponse> {
-    let replies = world.seats[seat].take().into_iter();
+fn published(world: &mut World, client_id: usize) -> Vec<proto::TrackPublishedResponse> {
+    let replies = world.clients[client_id].take().into_iter();
     let published = replies.filter_map(|reply| match reply {
         Message::TrackPublished(published) => Some(published),
         _ => None,
@@ -11,8 +11,8 @@ fn published(world: &mut World, seat: usize) -> Vec<proto::TrackPublishedRespons
     published.collect()
 }
 
-fn refusals(world: &mut World, seat: usize) -> Vec<Reason> {
-    let replies = world.seats[seat].take().into_iter();
+fn refusals(world: &mut World, client_id: usize) -> Vec<Reason> {
+    let replies = world.clients[client_id].take().into_iter();
     let refused = replies.filter_map(|reply| match reply {
         Message::RequestResponse(response) => Some(response.reason()),
         _ => None,
@@ -23,21 +23,21 @@ fn refusals(world: &mut World, seat: usize) -> Vec<Reason> {
 #[test]
 fn track_is_announced_once_its_codecs_are_negotiated() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
-    world.seats[alice].take_media();
-    world.seats[bob].take();
-    world.ask(alice, Asked::AddTrack(camera()));
-    let media = world.seats[alice].take_media();
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    world.clients[alice].take_media();
+    world.clients[bob].take();
+    world.send_request(alice, ClientMessage::AddTrack(camera()));
+    let media = world.clients[alice].take_media();
     assert!(matches!(&media[..], [media::Command::Publish { epoch, .. }] if epoch.0 > 0));
     let published = published(&mut world, alice);
     assert_eq!((published.len(), published[0].cid.as_str()), (1, "cam"));
     let info = published[0].track.clone().expect("track");
     assert!(info.sid.starts_with("TR_VC"));
     assert_eq!(info.codecs[0].mime_type, "video/VP8");
-    assert!(world.seats[bob].take_updates().is_empty());
+    assert!(world.clients[bob].take_updates().is_empty());
     assert!(
-        world.seats[bob]
+        world.clients[bob]
             .take_media()
             .iter()
             .all(|c| !matches!(c, media::Command::Subscribe { .. }))
@@ -52,19 +52,19 @@ fn track_is_announced_once_its_codecs_are_negotiated() {
             codecs,
         },
     );
-    let updates = world.seats[bob].take_updates();
+    let updates = world.clients[bob].take_updates();
     assert_eq!(updates[0].tracks.len(), 1);
     assert_eq!(updates[0].tracks[0].mid, "7");
     assert_eq!(
         updates[0].tracks[0].codecs[0].layers[1].width, 640,
         "announced sizes are kept"
     );
-    let media = world.seats[bob].take_media();
-    let stream = format!("{}|{track}", world.seats[alice].session.sid());
+    let media = world.clients[bob].take_media();
+    let stream = format!("{}|{track}", world.clients[alice].session.sid());
     assert!(matches!(&media[..], [media::Command::Subscribe { stream: s, .. }] if *s == stream));
     // The publisher is notified of its first subscriber.
-    let told = world.seats[alice].take();
-    assert!(told.iter().any(
+    let sent = world.clients[alice].take();
+    assert!(sent.iter().any(
         |reply| matches!(reply, Message::TrackSubscribed(t) if t.track_sid == track.as_str())
     ));
     // The SSRCs are replicated, because a takeover needs them.
@@ -75,19 +75,19 @@ fn track_is_announced_once_its_codecs_are_negotiated() {
 #[test]
 fn codec_fallback_is_reported_to_all_clients() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let mut request = camera();
     request.simulcast_codecs[0].codec = "h264".into();
-    world.ask(alice, Asked::AddTrack(request));
+    world.send_request(alice, ClientMessage::AddTrack(request));
     let info = published(&mut world, alice).remove(0).track.expect("track");
     assert_eq!(info.mime_type, "video/H264");
-    world.seats[bob].take();
+    world.clients[bob].take();
     let track = TrackSid(info.sid);
     let codecs = described("cam", true);
     world.media(alice, media::Event::TrackDescribed { track, codecs });
-    for seat in [alice, bob] {
-        let update = world.seats[seat].take_updates().remove(0);
+    for client_id in [alice, bob] {
+        let update = world.clients[client_id].take_updates().remove(0);
         let codecs = update.tracks[0].codecs.iter();
         let codecs: Vec<&str> = codecs.map(|codec| codec.mime_type.as_str()).collect();
         assert_eq!(codecs, ["video/VP8"]);
@@ -97,10 +97,10 @@ fn codec_fallback_is_reported_to_all_clients() {
 #[test]
 fn ssrc_change_sends_no_participant_update() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(alice, camera());
-    world.seats[bob].take();
+    world.clients[bob].take();
     let mut codecs = described("cam", true);
     codecs[0].layers[0].ssrc = 1234;
     world.media(
@@ -112,7 +112,7 @@ fn ssrc_change_sends_no_participant_update() {
     );
     let (_, replicated) = world.room().track(&track).expect("in the room");
     assert_eq!(replicated.codecs[0].layers[0].ssrc, 1234);
-    assert!(world.seats[bob].take_updates().is_empty());
+    assert!(world.clients[bob].take_updates().is_empty());
 }
 
 #[test]
@@ -121,14 +121,14 @@ fn publishing_without_permission_is_refused() {
     let mut alice = claims("alice");
     alice.video.get_or_insert_default().can_publish_sources = vec!["microphone".into()];
     let alice = world.join(alice, parameters(true));
-    world.ask(alice, Asked::AddTrack(camera()));
+    world.send_request(alice, ClientMessage::AddTrack(camera()));
     assert_eq!(refusals(&mut world, alice), [Reason::NotAllowed]);
-    world.ask(alice, Asked::AddTrack(microphone()));
+    world.send_request(alice, ClientMessage::AddTrack(microphone()));
     assert_eq!(published(&mut world, alice).len(), 1);
     let mut bob = claims("bob");
     bob.video.get_or_insert_default().can_publish = Some(false);
     let bob = world.join(bob, parameters(true));
-    world.ask(bob, Asked::AddTrack(microphone()));
+    world.send_request(bob, ClientMessage::AddTrack(microphone()));
     assert_eq!(refusals(&mut world, bob), [Reason::NotAllowed]);
     assert!(
         world
@@ -140,14 +140,14 @@ fn publishing_without_permission_is_refused() {
 }
 
 #[test]
-fn without_quorum_publishing_fails_and_a_late_success_is_undone() {
+fn publish_that_failed_without_quorum_is_rolled_back_if_it_commits_later() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.seats[alice].take_media();
-    world.minority = true;
-    world.ask(alice, Asked::AddTrack(microphone()));
+    let alice = world.join_default("alice");
+    world.clients[alice].take_media();
+    world.no_quorum = true;
+    world.send_request(alice, ClientMessage::AddTrack(microphone()));
     assert_eq!(refusals(&mut world, alice), [Reason::UnclassifiedError]);
-    let media = world.seats[alice].take_media();
+    let media = world.clients[alice].take_media();
     let [
         media::Command::Publish { track, .. },
         media::Command::Unpublish { .. },
@@ -155,11 +155,11 @@ fn without_quorum_publishing_fails_and_a_late_success_is_undone() {
     else {
         panic!("unexpected: {media:?}");
     };
-    world.minority = false;
+    world.no_quorum = false;
     world.command(Command::PublishTrack {
         room: "room".into(),
         identity: "alice".into(),
-        sid: world.seats[alice].session.sid().clone(),
+        sid: world.clients[alice].session.sid().clone(),
         track: track.clone(),
     });
     assert!(world.room().publishers.get(&track.sid).is_none());
@@ -168,42 +168,42 @@ fn without_quorum_publishing_fails_and_a_late_success_is_undone() {
 #[test]
 fn mute_reaches_the_engine_and_the_clients() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(alice, microphone());
-    world.seats[alice].take();
-    world.seats[alice].take_media();
-    world.seats[bob].take();
+    world.clients[alice].take();
+    world.clients[alice].take_media();
+    world.clients[bob].take();
     let mute = |muted| {
-        Asked::Mute(proto::MuteTrackRequest {
+        ClientMessage::Mute(proto::MuteTrackRequest {
             sid: track.to_string(),
             muted,
         })
     };
-    world.ask(alice, mute(true));
-    assert!(world.seats[bob].take_updates()[0].tracks[0].muted);
-    let media = world.seats[alice].take_media();
+    world.send_request(alice, mute(true));
+    assert!(world.clients[bob].take_updates()[0].tracks[0].muted);
+    let media = world.clients[alice].take_media();
     assert!(matches!(
         media[..],
         [media::Command::SetMuted { muted: true, .. }]
     ));
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(
         replies
             .iter()
             .all(|reply| !matches!(reply, Message::Mute(_))),
         "the client's own mute is not echoed"
     );
-    world.ask(alice, mute(false));
-    assert!(!world.seats[bob].take_updates()[0].tracks[0].muted);
-    world.seats[alice].take();
+    world.send_request(alice, mute(false));
+    assert!(!world.clients[bob].take_updates()[0].tracks[0].muted);
+    world.clients[alice].take();
     world.command(Command::SetTrackMuted {
         room: "room".into(),
         identity: "alice".into(),
         track: track.clone(),
         muted: true,
     });
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(
         replies
             .iter()
@@ -212,13 +212,13 @@ fn mute_reaches_the_engine_and_the_clients() {
 }
 
 #[test]
-fn rapid_mute_toggles_keep_the_last_state_without_an_echo() {
+fn rapid_mute_toggles_are_applied_without_being_echoed_to_the_publisher() {
     let mut world = World::new();
     world.outcome_first = true;
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, microphone());
     let mute = |muted| {
-        Asked::Mute(proto::MuteTrackRequest {
+        ClientMessage::Mute(proto::MuteTrackRequest {
             sid: track.to_string(),
             muted,
         })
@@ -228,7 +228,7 @@ fn rapid_mute_toggles_keep_the_last_state_without_an_echo() {
         let request = proto::SignalRequest {
             message: Some(mute(muted)),
         };
-        world.seats[alice]
+        world.clients[alice]
             .session
             .handle(now, Input::Request(Box::new(request)));
     }
@@ -239,7 +239,7 @@ fn rapid_mute_toggles_keep_the_last_state_without_an_echo() {
             .track(&track)
             .is_some_and(|(_, track)| track.muted)
     );
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(
         replies
             .iter()
@@ -250,23 +250,23 @@ fn rapid_mute_toggles_keep_the_last_state_without_an_echo() {
 #[test]
 fn track_is_unpublished_when_it_ends_or_permission_is_revoked() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let camera = world.publish(alice, camera());
     let microphone = world.publish(alice, microphone());
-    world.seats[bob].take();
-    world.seats[bob].take_media();
-    world.seats[alice].take();
+    world.clients[bob].take();
+    world.clients[bob].take_media();
+    world.clients[alice].take();
     world.media(
         alice,
         media::Event::TrackEnded {
             track: camera.clone(),
         },
     );
-    assert_eq!(world.seats[bob].take_updates()[0].tracks.len(), 1);
-    let media = world.seats[bob].take_media();
+    assert_eq!(world.clients[bob].take_updates()[0].tracks.len(), 1);
+    let media = world.clients[bob].take_media();
     assert!(matches!(&media[..], [media::Command::Unsubscribe { track }] if *track == camera));
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(
         replies
             .iter()
@@ -283,7 +283,7 @@ fn track_is_unpublished_when_it_ends_or_permission_is_revoked() {
             ..ParticipantUpdate::default()
         },
     ));
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(
         replies
             .iter()
@@ -291,7 +291,7 @@ fn track_is_unpublished_when_it_ends_or_permission_is_revoked() {
         if gone.track_sid == microphone.as_str()))
     );
     assert!(matches!(
-        world.seats[alice].take_media().last(),
+        world.clients[alice].take_media().last(),
         Some(media::Command::Unpublish { .. })
     ));
 }
@@ -299,15 +299,15 @@ fn track_is_unpublished_when_it_ends_or_permission_is_revoked() {
 #[test]
 fn backup_codec_is_added_to_the_existing_track() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
-    world.seats[alice].take();
+    world.clients[alice].take();
     let mut backup = camera();
     backup.cid = "cam2".into();
     backup.sid = track.to_string();
     backup.simulcast_codecs[0].codec = "h264".into();
     backup.simulcast_codecs[0].cid = "cam2".into();
-    world.ask(alice, Asked::AddTrack(backup));
+    world.send_request(alice, ClientMessage::AddTrack(backup));
     let published = published(&mut world, alice);
     let info = published[0].track.as_ref().expect("track");
     assert_eq!((info.sid.as_str(), info.codecs.len()), (track.as_str(), 2));
@@ -320,15 +320,15 @@ fn backup_codec_is_added_to_the_existing_track() {
 #[test]
 fn dynacast_enables_layers_immediately_and_pauses_them_after_a_delay() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
-    world.seats[alice].take();
+    world.clients[alice].take();
     let wanted = |world: &mut World, quality| {
         let track = track.clone();
         world.media(alice, media::Event::QualityWanted { track, quality });
     };
     let enabled = |world: &mut World| -> Vec<usize> {
-        let replies = world.seats[alice].take().into_iter();
+        let replies = world.clients[alice].take().into_iter();
         let updates = replies.filter_map(|reply| match reply {
             Message::SubscribedQualityUpdate(update) => {
                 assert_eq!(update.subscribed_codecs[0].codec, "vp8");
@@ -360,38 +360,38 @@ fn dynacast_enables_layers_immediately_and_pauses_them_after_a_delay() {
 #[test]
 fn audio_and_video_track_updates_reach_other_clients() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let camera = world.publish(alice, camera());
     let microphone = world.publish(alice, microphone());
-    world.seats[bob].take();
-    world.ask(
+    world.clients[bob].take();
+    world.send_request(
         alice,
-        Asked::UpdateVideoTrack(proto::UpdateLocalVideoTrack {
+        ClientMessage::UpdateVideoTrack(proto::UpdateLocalVideoTrack {
             track_sid: camera.to_string(),
             width: 720,
             height: 1280,
         }),
     );
-    let updates = world.seats[bob].take_updates();
+    let updates = world.clients[bob].take_updates();
     assert!(updates[0].tracks.iter().any(|track| track.width == 720));
-    world.ask(
+    world.send_request(
         alice,
-        Asked::UpdateAudioTrack(proto::UpdateLocalAudioTrack {
+        ClientMessage::UpdateAudioTrack(proto::UpdateLocalAudioTrack {
             track_sid: microphone.to_string(),
             features: vec![proto::AudioTrackFeature::TfStereo as i32],
         }),
     );
-    let updates = world.seats[bob].take_updates();
+    let updates = world.clients[bob].take_updates();
     assert!(
         updates[0]
             .tracks
             .iter()
             .any(|track| track.audio_features == [0])
     );
-    world.ask(
+    world.send_request(
         alice,
-        Asked::UpdateAudioTrack(proto::UpdateLocalAudioTrack::default()),
+        ClientMessage::UpdateAudioTrack(proto::UpdateLocalAudioTrack::default()),
     );
     assert_eq!(refusals(&mut world, alice), [Reason::NotFound]);
 }
@@ -400,7 +400,7 @@ fn audio_and_video_track_updates_reach_other_clients() {
 fn rapid_participant_updates_are_coalesced() {
     use prost::Message as _;
     let mut world = World::new();
-    let (alice, bob) = (world.enter("alice"), world.enter("bob"));
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
     let tracks: Vec<TrackSid> = (0..20)
         .map(|number| {
             let request = proto::AddTrackRequest {
@@ -412,17 +412,20 @@ fn rapid_participant_updates_are_coalesced() {
         })
         .collect();
     world.advance(Duration::from_secs(30));
-    world.seats[bob].take();
+    world.clients[bob].take();
     for round in 0..2001 {
         let muted = round % 2 == 0;
         let sid = tracks[round / 2 % tracks.len()].to_string();
-        world.ask(alice, Asked::Mute(proto::MuteTrackRequest { sid, muted }));
+        world.send_request(
+            alice,
+            ClientMessage::Mute(proto::MuteTrackRequest { sid, muted }),
+        );
         if round % 100 == 0 {
             world.advance(Duration::from_millis(100));
         }
     }
     world.advance(Duration::from_secs(10));
-    let updates = world.seats[bob].take_updates();
+    let updates = world.clients[bob].take_updates();
     let bytes: usize = updates.iter().map(|update| update.encoded_len()).sum();
     assert!(
         bytes < 512 * 1024,
@@ -437,26 +440,26 @@ fn rapid_participant_updates_are_coalesced() {
 }
 
 #[test]
-fn update_rate_limit_delays_new_tracks_but_not_leaves() {
+fn participant_update_rate_limit_delays_new_tracks_but_not_departures() {
     let mut world = World::new();
-    let (alice, bob) = (world.enter("alice"), world.enter("bob"));
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
     world.publish(alice, microphone());
     let metadata = |number: u32| {
-        Asked::UpdateMetadata(proto::UpdateParticipantMetadata {
+        ClientMessage::UpdateMetadata(proto::UpdateParticipantMetadata {
             metadata: number.to_string().repeat(100_000),
             ..proto::UpdateParticipantMetadata::default()
         })
     };
     for number in 1..10 {
-        world.ask(alice, metadata(number));
+        world.send_request(alice, metadata(number));
     }
-    let told = world.seats[bob].take_updates();
-    assert!((1..5).contains(&told.len()), "{} updates", told.len());
+    let sent = world.clients[bob].take_updates();
+    assert!((1..5).contains(&sent.len()), "{} updates", sent.len());
     // The subscription to the camera waits for the delayed update that announces it.
-    world.seats[bob].take_media();
+    world.clients[bob].take_media();
     let camera = world.publish(alice, camera());
     let subscribed = |world: &mut World| {
-        let media = world.seats[bob].take_media().into_iter();
+        let media = world.clients[bob].take_media().into_iter();
         let subscribed = media.filter_map(|command| match command {
             media::Command::Subscribe { track, .. } => Some(track),
             _ => None,
@@ -464,35 +467,35 @@ fn update_rate_limit_delays_new_tracks_but_not_leaves() {
         subscribed.collect::<Vec<_>>()
     };
     assert!(subscribed(&mut world).is_empty());
-    assert!(world.seats[bob].take_updates().is_empty());
+    assert!(world.clients[bob].take_updates().is_empty());
     world.advance(Duration::from_secs(60));
-    let told = world.seats[bob].take_updates();
-    assert_eq!(told.len(), 1);
-    assert!(told[0].metadata.starts_with("99"));
-    assert_eq!(told[0].tracks.len(), 2);
+    let sent = world.clients[bob].take_updates();
+    assert_eq!(sent.len(), 1);
+    assert!(sent[0].metadata.starts_with("99"));
+    assert_eq!(sent[0].tracks.len(), 2);
     assert_eq!(subscribed(&mut world), [camera]);
-    world.ask(alice, metadata(1));
-    world.ask(alice, metadata(2));
-    world.seats[bob].take();
+    world.send_request(alice, metadata(1));
+    world.send_request(alice, metadata(2));
+    world.clients[bob].take();
     world.command(remove("alice"));
-    let told = world.seats[bob].take_updates();
-    assert_eq!(told.len(), 1);
+    let sent = world.clients[bob].take_updates();
+    assert_eq!(sent.len(), 1);
     let gone = proto::participant_info::State::Disconnected;
-    assert_eq!(told[0].state(), gone);
+    assert_eq!(sent[0].state(), gone);
 }
 
 #[test]
 fn api_mute_committed_right_after_a_client_unmute_reaches_the_engine() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
-    world.busy = true;
+    world.commits_paused = true;
     let sid = track.to_string();
-    world.ask(
+    world.send_request(
         alice,
-        Asked::Mute(proto::MuteTrackRequest { sid, muted: false }),
+        ClientMessage::Mute(proto::MuteTrackRequest { sid, muted: false }),
     );
-    world.busy = false;
+    world.commits_paused = false;
     world.outcome_last = true;
     world.command(Command::SetTrackMuted {
         room: world.room().name.clone(),
@@ -500,7 +503,7 @@ fn api_mute_committed_right_after_a_client_unmute_reaches_the_engine() {
         track,
         muted: true,
     });
-    let media = world.seats[alice].take_media();
+    let media = world.clients[alice].take_media();
     assert!(
         matches!(
             media.last(),

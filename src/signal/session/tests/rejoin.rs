@@ -16,22 +16,22 @@ const CONNECTED: media::Event = media::Event::Connected {
 };
 
 /// Returns a world in which alice is active on node 1, and her session's index.
-fn call() -> (World, usize) {
+fn world_with_alice() -> (World, usize) {
     let mut world = World::new();
     for id in [1, 2] {
         world.command(Command::PutNode(fixture::node(id)));
     }
-    let seat = world.enter("alice");
-    world.media(seat, CONNECTED);
-    (world, seat)
+    let client_id = world.join_default("alice");
+    world.media(client_id, CONNECTED);
+    (world, client_id)
 }
 
 fn alice(world: &World) -> &Participant {
     &world.room().participants[&Identity::from("alice")]
 }
 
-fn refreshed_token(world: &World, seat: usize) -> Claims {
-    let token = world.seats[seat]
+fn refreshed_token(world: &World, client_id: usize) -> Claims {
+    let token = world.clients[client_id]
         .replies
         .iter()
         .find_map(|reply| match reply {
@@ -42,8 +42,8 @@ fn refreshed_token(world: &World, seat: usize) -> Claims {
 }
 
 #[test]
-fn the_replaced_client_cannot_resume_although_both_joined_with_one_token() {
-    let (mut world, first) = call();
+fn client_replaced_by_a_rejoin_with_the_same_token_cannot_resume() {
+    let (mut world, first) = world_with_alice();
     let second = world.rejoin(first);
     let reason = leave(&world, first).map(proto::LeaveRequest::reason);
     assert_eq!(reason, Some(proto::DisconnectReason::DuplicateIdentity));
@@ -51,10 +51,10 @@ fn the_replaced_client_cannot_resume_although_both_joined_with_one_token() {
         sid: None,
         reason: 0,
     };
-    for (seat, may) in [(first, false), (second, true)] {
-        let token = refreshed_token(&world, seat);
+    for (client_id, may) in [(first, false), (second, true)] {
+        let token = refreshed_token(&world, client_id);
         assert_eq!(
-            world.seats[second]
+            world.clients[second]
                 .session
                 .is_resumable_by(&token, &reconnect),
             may
@@ -71,7 +71,7 @@ fn the_replaced_client_cannot_resume_although_both_joined_with_one_token() {
 #[test]
 fn rejoined_participant_expires_unless_its_media_connects() {
     for connects in [false, true] {
-        let (mut world, first) = call();
+        let (mut world, first) = world_with_alice();
         let second = world.rejoin(first);
         assert_eq!(alice(&world).state, ParticipantState::Active);
         if connects {
@@ -84,8 +84,8 @@ fn rejoined_participant_expires_unless_its_media_connects() {
 }
 
 #[test]
-fn a_track_keeps_its_sid_if_it_is_published_again_in_time() {
-    let (mut world, first) = call();
+fn track_keeps_its_sid_if_republished_soon_after_a_rejoin() {
+    let (mut world, first) = world_with_alice();
     let kept = world.publish(first, microphone());
     world.publish(first, camera());
     let second = world.rejoin(first);
@@ -97,21 +97,25 @@ fn a_track_keeps_its_sid_if_it_is_published_again_in_time() {
 
 #[test]
 fn rejoin_inherits_neither_track_settings_nor_subscription_restrictions() {
-    let (mut world, first) = call();
+    let (mut world, first) = world_with_alice();
     let second = world.rejoin(first);
-    assert!(world.seats[second].session.take_snapshot_changed());
+    assert!(world.clients[second].session.take_snapshot_changed());
     assert!(may_rejoin(&claims("alice"), alice(&world)));
-    world.ask(second, Asked::SubscriptionPermission(Default::default()));
+    world.send_request(
+        second,
+        ClientMessage::SubscriptionPermission(Default::default()),
+    );
     assert!(!may_rejoin(&claims("alice"), alice(&world)));
 }
 
 #[test]
 fn takeover_after_a_rejoin_requests_data_retransmission() {
-    let (mut world, first) = call();
+    let (mut world, first) = world_with_alice();
     world.rejoin(first);
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
-    // One node has only the previous client's sequence numbers.
+    // Simulate a node that has only messages from before the rejoin: `last_sequence` is below the
+    // new client's sequence number offset.
     let acknowledged = crate::session::takeover::rejoin::sequence_offset(alice(&world)) + 9;
     world.input(
         next,
@@ -121,13 +125,13 @@ fn takeover_after_a_rejoin_requests_data_retransmission() {
             acknowledged,
         })),
     );
-    let answer = &world.seats[next].replies[0];
+    let answer = &world.clients[next].replies[0];
     assert!(matches!(answer, Message::Reconnect(answer) if answer.last_message_seq == 1));
 }
 
 #[test]
-fn resume_concurrent_with_node_loss_clears_awaits_client() {
-    let (mut world, _) = call();
+fn resume_during_node_loss_clears_the_awaits_client_flag() {
+    let (mut world, _) = world_with_alice();
     let next = world.begin_adopt("alice", parameters(true));
     world.command(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     assert!(alice(&world).presence.awaits_client);

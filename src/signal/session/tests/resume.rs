@@ -5,9 +5,9 @@ use crate::connect::Reconnect;
 use flotilla_model::command::Rehome;
 use flotilla_model::id::{Identity, NodeId};
 
-fn reconnect(world: &World, seat: usize) -> Reconnect {
+fn reconnect(world: &World, client_id: usize) -> Reconnect {
     Reconnect {
-        sid: Some(world.seats[seat].session.sid().clone()),
+        sid: Some(world.clients[client_id].session.sid().clone()),
         reason: 0,
     }
 }
@@ -15,35 +15,35 @@ fn reconnect(world: &World, seat: usize) -> Reconnect {
 #[test]
 fn resume_sends_the_reconnect_response_and_then_the_full_state() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
-    let carol = world.enter("carol");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    let carol = world.join_default("carol");
     let track = world.publish(bob, microphone());
     world.input(alice, Input::SignalClosed);
-    world.seats[alice].take();
-    world.ask(carol, Asked::Leave(proto::LeaveRequest::default()));
-    world.enter("dave");
+    world.clients[alice].take();
+    world.send_request(carol, ClientMessage::Leave(proto::LeaveRequest::default()));
+    world.join_default("dave");
     assert!(
-        world.seats[alice].take().is_empty(),
+        world.clients[alice].take().is_empty(),
         "no responses while disconnected"
     );
     assert!(
-        world.seats[alice]
+        world.clients[alice]
             .session
             .is_resumable_by(&claims("alice"), &reconnect(&world, alice))
     );
     assert!(
-        !world.seats[alice]
+        !world.clients[alice]
             .session
             .is_resumable_by(&claims("bob"), &reconnect(&world, alice))
     );
     assert!(
-        !world.seats[alice]
+        !world.clients[alice]
             .session
             .is_resumable_by(&claims("alice"), &reconnect(&world, bob))
     );
     world.resume(alice, parameters(true));
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(matches!(&replies[0], Message::Reconnect(reconnect)
         if reconnect.server_info.is_some() && reconnect.last_message_seq == 0));
     let Message::Update(update) = &replies[1] else {
@@ -62,14 +62,14 @@ fn resume_sends_the_reconnect_response_and_then_the_full_state() {
     assert!(matches!(replies[2], Message::RoomUpdate(_)));
     // The resume cancels the timeout, so the session and the track remain.
     world.advance(Duration::from_secs(60));
-    assert!(world.seats[alice].closed.is_empty());
+    assert!(world.clients[alice].closed.is_empty());
     assert!(world.room().track(&track).is_some());
 }
 
 #[test]
 fn participant_leaves_after_the_resume_timeout() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let target = Target::Publisher;
     world.media(alice, media::Event::Connected { target });
     world.input(alice, Input::SignalClosed);
@@ -78,13 +78,13 @@ fn participant_leaves_after_the_resume_timeout() {
     world.advance(Duration::from_secs(1));
     assert!(world.room().participants.is_empty());
     let reason = LeaveReason::SignalClose;
-    assert_eq!(world.seats[alice].closed, [Close::Session { reason }]);
+    assert_eq!(world.clients[alice].closed, [Close::Session { reason }]);
 }
 
 #[test]
 fn resume_timeout_is_shorter_if_media_never_connected() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     world.input(alice, Input::SignalClosed);
     world.advance(Duration::from_secs(4));
     assert_eq!(world.room().participants.len(), 1, "it may still resume");
@@ -93,10 +93,10 @@ fn resume_timeout_is_shorter_if_media_never_connected() {
 }
 
 #[test]
-fn participant_leaves_one_second_after_closing_signal_and_media() {
+fn participant_leaves_one_second_after_its_signal_and_media_connections_close() {
     for media_first in [true, false] {
         let mut world = World::new();
-        let alice = world.enter("alice");
+        let alice = world.join_default("alice");
         let target = Target::Publisher;
         world.media(alice, media::Event::Connected { target });
         let closed = media::Event::Closed { target };
@@ -118,7 +118,7 @@ fn participant_leaves_one_second_after_closing_signal_and_media() {
 #[test]
 fn media_failure_requests_a_resume_with_a_short_timeout() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let target = Target::Publisher;
     world.media(
         alice,
@@ -127,10 +127,10 @@ fn media_failure_requests_a_resume_with_a_short_timeout() {
             reason: "consent",
         },
     );
-    let told = leave(&world, alice).expect("told to resume");
-    assert_eq!(told.action, Action::Resume as i32);
-    assert!(!told.can_reconnect);
-    assert_eq!(world.seats[alice].closed, [Close::Farewell]);
+    let sent = leave(&world, alice).expect("told to resume");
+    assert_eq!(sent.action, Action::Resume as i32);
+    assert!(!sent.can_reconnect);
+    assert_eq!(world.clients[alice].closed, [Close::Graceful]);
     world.input(alice, Input::SignalClosed);
     world.advance(Duration::from_secs(4));
     world.resume(alice, parameters(true));
@@ -148,13 +148,13 @@ fn media_failure_requests_a_resume_with_a_short_timeout() {
     assert!(world.room().participants.is_empty());
     let reason = LeaveReason::MediaFailure;
     assert_eq!(
-        world.seats[alice].closed.last(),
+        world.clients[alice].closed.last(),
         Some(&Close::Session { reason })
     );
 }
 
 #[test]
-fn protocol_12_client_gets_a_signal_close_instead_of_a_resume_action() {
+fn protocol_12_client_is_made_to_resume_by_closing_its_signal_connection() {
     let mut world = World::new();
     let mut old = parameters(false);
     old.client.protocol = 12;
@@ -168,19 +168,19 @@ fn protocol_12_client_gets_a_signal_close_instead_of_a_resume_action() {
         },
     );
     assert!(leave(&world, alice).is_none());
-    assert_eq!(world.seats[alice].closed, [Close::Signal]);
+    assert_eq!(world.clients[alice].closed, [Close::Signal]);
 }
 
 #[test]
 fn sync_state_restores_subscriptions_and_rejects_unknown_tracks() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let wanted = world.publish(alice, camera());
     let unwanted = world.publish(alice, microphone());
     world.input(bob, Input::SignalClosed);
     world.resume(bob, parameters(true));
-    world.seats[bob].take_media();
+    world.clients[bob].take_media();
     let state = proto::SyncState {
         subscription: Some(proto::UpdateSubscription {
             track_sids: vec![unwanted.to_string()],
@@ -189,13 +189,13 @@ fn sync_state_restores_subscriptions_and_rejects_unknown_tracks() {
         }),
         track_sids_disabled: vec![wanted.to_string()],
         datachannel_receive_states: vec![proto::DataChannelReceiveState {
-            publisher_sid: world.seats[alice].session.sid().to_string(),
+            publisher_sid: world.clients[alice].session.sid().to_string(),
             last_seq: 5,
         }],
         ..proto::SyncState::default()
     };
-    world.ask(bob, Asked::SyncState(state));
-    let media = world.seats[bob].take_media();
+    world.send_request(bob, ClientMessage::SyncState(state));
+    let media = world.clients[bob].take_media();
     let [
         media::Command::SetSettings { track, settings },
         media::Command::Unsubscribe { track: gone },
@@ -215,36 +215,36 @@ fn sync_state_restores_subscriptions_and_rejects_unknown_tracks() {
         }],
         ..proto::SyncState::default()
     };
-    world.ask(alice, Asked::SyncState(published(&wanted)));
+    world.send_request(alice, ClientMessage::SyncState(published(&wanted)));
     assert!(leave(&world, alice).is_none());
-    world.ask(
+    world.send_request(
         alice,
-        Asked::SyncState(published(&TrackSid::from("TR_stranger"))),
+        ClientMessage::SyncState(published(&TrackSid::from("TR_stranger"))),
     );
-    let told = leave(&world, alice).expect("told to start over");
-    assert_eq!(told.reason, proto::DisconnectReason::StateMismatch as i32);
-    assert_eq!(told.action, Action::Reconnect as i32);
+    let sent = leave(&world, alice).expect("told to start over");
+    assert_eq!(sent.reason, proto::DisconnectReason::StateMismatch as i32);
+    assert_eq!(sent.action, Action::Reconnect as i32);
 }
 
 #[test]
 fn dual_connection_resume_restarts_ice() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
-    world.seats[alice].take_media();
+    world.clients[alice].take_media();
     world.input(alice, Input::SignalClosed);
     world.resume(alice, parameters(false));
     assert!(matches!(
-        world.seats[alice].take_media()[..],
+        world.clients[alice].take_media()[..],
         [media::Command::RestartIce]
     ));
 }
 
 #[test]
-fn rehomed_session_ends_without_leaving_the_room() {
+fn session_ends_but_participant_stays_when_its_home_node_changes() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
-    world.seats[bob].take();
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    world.clients[bob].take();
     let participant = world
         .room()
         .participants
@@ -265,11 +265,11 @@ fn rehomed_session_ends_without_leaving_the_room() {
         Some(Action::Resume as i32)
     );
     assert!(matches!(
-        world.seats[alice].closed[..],
-        [Close::Farewell, Close::Session { .. }]
+        world.clients[alice].closed[..],
+        [Close::Graceful, Close::Session { .. }]
     ));
     assert_eq!(world.room().participants.len(), 2);
-    assert!(world.seats[bob].take_updates().is_empty());
+    assert!(world.clients[bob].take_updates().is_empty());
 }
 
 #[test]
@@ -285,19 +285,19 @@ fn resume_of_an_unknown_session_forces_a_full_reconnect() {
 #[test]
 fn resume_resends_a_lost_track_published_response() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.seats[alice].connected = false;
+    let alice = world.join_default("alice");
+    world.clients[alice].connected = false;
     let now = world.now;
     let request = proto::SignalRequest {
-        message: Some(Asked::AddTrack(microphone())),
+        message: Some(ClientMessage::AddTrack(microphone())),
     };
-    let session = &mut world.seats[alice].session;
+    let session = &mut world.clients[alice].session;
     session.handle(now, Input::Request(Box::new(request)));
     session.handle(now, Input::SignalClosed);
     world.run();
-    world.seats[alice].take();
+    world.clients[alice].take();
     world.resume(alice, parameters(true));
-    let replies = world.seats[alice].take();
+    let replies = world.clients[alice].take();
     assert!(
         replies
             .iter()
@@ -307,26 +307,26 @@ fn resume_resends_a_lost_track_published_response() {
 }
 
 #[test]
-fn engine_restart_resumes_the_session_without_a_leave() {
+fn media_engine_restart_makes_the_client_resume_without_leaving_the_room() {
     let mut world = World::new();
-    let (alice, bob) = (world.enter("alice"), world.enter("bob"));
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
     let before = world.room().participants[&Identity::from("alice")].clone();
-    world.seats[bob].take();
+    world.clients[bob].take();
     world.media(alice, media::Event::Restarted);
-    let told = leave(&world, alice).expect("asked to resume");
-    assert_eq!(told.action, Action::Resume as i32);
+    let sent = leave(&world, alice).expect("asked to resume");
+    assert_eq!(sent.action, Action::Resume as i32);
     assert!(matches!(
-        world.seats[alice].closed.last(),
+        world.clients[alice].closed.last(),
         Some(Close::Session { .. })
     ));
     // The client resumes through a takeover.
     let again = world.adopt("alice", parameters(true));
-    let replies = world.seats[again].take();
+    let replies = world.clients[again].take();
     assert!(matches!(replies.first(), Some(Message::Reconnect(_))));
     let after = &world.room().participants[&Identity::from("alice")];
     assert_eq!(after.sid, before.sid);
     assert!(after.epoch > before.epoch);
-    let seen = world.seats[bob].take();
+    let seen = world.clients[bob].take();
     assert!(
         !seen
             .iter()
@@ -336,11 +336,11 @@ fn engine_restart_resumes_the_session_without_a_leave() {
 }
 
 #[test]
-fn lost_peers_force_a_full_reconnect() {
+fn losing_the_peer_connections_forces_a_full_reconnect() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     world.media(alice, media::Event::Lost);
-    let told = leave(&world, alice).expect("told to start over");
-    assert_eq!(told.action, Action::Reconnect as i32);
+    let sent = leave(&world, alice).expect("told to start over");
+    assert_eq!(sent.action, Action::Reconnect as i32);
     assert!(world.room().participants.is_empty());
 }

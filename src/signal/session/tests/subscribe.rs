@@ -3,8 +3,8 @@
 use super::*;
 use flotilla_model::id::{Identity, ParticipantSid, RoomName};
 
-fn subscription(track: &TrackSid, subscribe: bool) -> Asked {
-    Asked::Subscription(proto::UpdateSubscription {
+fn subscription(track: &TrackSid, subscribe: bool) -> ClientMessage {
+    ClientMessage::Subscription(proto::UpdateSubscription {
         track_sids: vec![track.to_string()],
         subscribe,
         participant_tracks: Vec::new(),
@@ -20,8 +20,8 @@ fn setting(track: &TrackSid) -> proto::UpdateTrackSettings {
 }
 
 /// Returns the settings last sent to the media engine.
-fn settings(world: &mut World, seat: usize) -> Option<media::Settings> {
-    let media = world.seats[seat].take_media();
+fn settings(world: &mut World, client_id: usize) -> Option<media::Settings> {
+    let media = world.clients[client_id].take_media();
     media.into_iter().rev().find_map(|command| match command {
         media::Command::SetSettings { settings, .. }
         | media::Command::Subscribe { settings, .. } => Some(settings),
@@ -32,35 +32,35 @@ fn settings(world: &mut World, seat: usize) -> Option<media::Settings> {
 #[test]
 fn client_without_auto_subscribe_receives_only_requested_tracks() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let mut selective = parameters(true);
     selective.auto_subscribe = false;
     let bob = world.join(claims("bob"), selective);
     let track = world.publish(alice, camera());
-    world.seats[alice].take();
-    world.seats[bob].take();
+    world.clients[alice].take();
+    world.clients[bob].take();
     assert!(
-        !world.seats[bob]
+        !world.clients[bob]
             .take_media()
             .iter()
             .any(|c| matches!(c, media::Command::Subscribe { .. }))
     );
-    world.ask(bob, subscription(&track, true));
+    world.send_request(bob, subscription(&track, true));
     assert!(matches!(
-        world.seats[bob].take_media()[..],
+        world.clients[bob].take_media()[..],
         [media::Command::Subscribe { .. }]
     ));
-    let told = world.seats[alice].take();
-    assert!(matches!(&told[..], [Message::TrackSubscribed(_)]));
-    world.ask(bob, subscription(&track, false));
+    let sent = world.clients[alice].take();
+    assert!(matches!(&sent[..], [Message::TrackSubscribed(_)]));
+    world.send_request(bob, subscription(&track, false));
     assert!(matches!(
-        world.seats[bob].take_media()[..],
+        world.clients[bob].take_media()[..],
         [media::Command::Unsubscribe { .. }]
     ));
-    world.seats[bob].take();
-    world.ask(bob, subscription(&TrackSid::from("TR_gone"), true));
+    world.clients[bob].take();
+    world.send_request(bob, subscription(&TrackSid::from("TR_gone"), true));
     assert!(
-        matches!(&world.seats[bob].take()[..], [Message::SubscriptionResponse(response)]
+        matches!(&world.clients[bob].take()[..], [Message::SubscriptionResponse(response)]
         if response.err == proto::SubscriptionError::SeTrackNotfound as i32)
     );
 }
@@ -68,14 +68,14 @@ fn client_without_auto_subscribe_receives_only_requested_tracks() {
 #[test]
 fn tracks_in_one_log_entry_are_all_announced() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let mut selective = parameters(true);
     selective.auto_subscribe = false;
     let bob = world.join(claims("bob"), selective);
-    world.seats[alice].take();
-    world.ask(alice, Asked::AddTrack(microphone()));
-    world.ask(alice, Asked::AddTrack(camera()));
-    let published = world.seats[alice].take();
+    world.clients[alice].take();
+    world.send_request(alice, ClientMessage::AddTrack(microphone()));
+    world.send_request(alice, ClientMessage::AddTrack(camera()));
+    let published = world.clients[alice].take();
     let mut sids: Vec<_> = published
         .into_iter()
         .filter_map(|reply| match reply {
@@ -83,17 +83,17 @@ fn tracks_in_one_log_entry_are_all_announced() {
             _ => None,
         })
         .collect();
-    world.seats[bob].take();
-    world.busy = true;
+    world.clients[bob].take();
+    world.commits_paused = true;
     for (sid, (cid, video)) in sids.iter().zip([("mic", false), ("cam", true)]) {
         let track = TrackSid(sid.clone());
         let codecs = described(cid, video);
         world.media(alice, media::Event::TrackDescribed { track, codecs });
     }
-    world.busy = false;
+    world.commits_paused = false;
     world.run();
-    let told = world.seats[bob].take_updates();
-    let last = told.last().expect("bob is told of the tracks");
+    let sent = world.clients[bob].take_updates();
+    let last = sent.last().expect("bob is told of the tracks");
     let known: Vec<_> = last.tracks.iter().map(|track| track.sid.clone()).collect();
     sids.sort();
     assert_eq!(known, sids);
@@ -102,11 +102,11 @@ fn tracks_in_one_log_entry_are_all_announced() {
 #[test]
 fn track_is_announced_before_its_publisher_connects() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(alice, camera());
     // Bob gets the track update before alice's media connects.
-    let replies = world.seats[bob].take_updates();
+    let replies = world.clients[bob].take_updates();
     assert!(
         replies
             .iter()
@@ -114,21 +114,21 @@ fn track_is_announced_before_its_publisher_connects() {
     );
     let target = Target::Publisher;
     world.media(alice, media::Event::Connected { target });
-    assert_eq!(world.seats[bob].take_updates().len(), 1);
+    assert_eq!(world.clients[bob].take_updates().len(), 1);
 }
 
 #[test]
 fn subscription_permission_controls_subscribers() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
-    let carol = world.enter("carol");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    let carol = world.join_default("carol");
     let track = world.publish(alice, camera());
-    for seat in [bob, carol] {
-        world.seats[seat].take();
-        world.seats[seat].take_media();
+    for client_id in [bob, carol] {
+        world.clients[client_id].take();
+        world.clients[client_id].take_media();
     }
-    let carol_sid = world.seats[carol].session.sid().to_string();
+    let carol_sid = world.clients[carol].session.sid().to_string();
     let permission = proto::SubscriptionPermission {
         all_participants: false,
         track_permissions: vec![proto::TrackPermission {
@@ -137,32 +137,32 @@ fn subscription_permission_controls_subscribers() {
             ..proto::TrackPermission::default()
         }],
     };
-    world.ask(alice, Asked::SubscriptionPermission(permission));
-    let told = world.seats[bob].take();
+    world.send_request(alice, ClientMessage::SubscriptionPermission(permission));
+    let sent = world.clients[bob].take();
     assert!(
-        matches!(&told[..], [Message::SubscriptionPermissionUpdate(update)]
+        matches!(&sent[..], [Message::SubscriptionPermissionUpdate(update)]
         if !update.allowed && update.track_sid == track.as_str())
     );
     assert!(matches!(
-        world.seats[bob].take_media()[..],
+        world.clients[bob].take_media()[..],
         [media::Command::Unsubscribe { .. }]
     ));
-    assert!(world.seats[carol].take().is_empty() && world.seats[carol].take_media().is_empty());
-    world.ask(bob, subscription(&track, true));
-    assert!(world.seats[bob].take_media().is_empty());
+    assert!(world.clients[carol].take().is_empty() && world.clients[carol].take_media().is_empty());
+    world.send_request(bob, subscription(&track, true));
+    assert!(world.clients[bob].take_media().is_empty());
     assert!(matches!(
-        &world.seats[bob].take()[..],
+        &world.clients[bob].take()[..],
         [Message::SubscriptionPermissionUpdate(_)]
     ));
     let all = proto::SubscriptionPermission {
         all_participants: true,
         track_permissions: Vec::new(),
     };
-    world.ask(alice, Asked::SubscriptionPermission(all));
-    let told = world.seats[bob].take();
-    assert!(matches!(&told[..], [Message::SubscriptionPermissionUpdate(update)] if update.allowed));
+    world.send_request(alice, ClientMessage::SubscriptionPermission(all));
+    let sent = world.clients[bob].take();
+    assert!(matches!(&sent[..], [Message::SubscriptionPermissionUpdate(update)] if update.allowed));
     assert!(matches!(
-        world.seats[bob].take_media()[..],
+        world.clients[bob].take_media()[..],
         [media::Command::Subscribe { .. }]
     ));
 }
@@ -170,23 +170,23 @@ fn subscription_permission_controls_subscribers() {
 #[test]
 fn subscription_permission_size_is_limited() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
-    world.seats[alice].take();
+    world.clients[alice].take();
     let only = |identity: String, track_sids| proto::TrackPermission {
         participant_identity: identity,
         track_sids,
         ..proto::TrackPermission::default()
     };
-    let ask = |world: &mut World, track_permissions| {
+    let send_request = |world: &mut World, track_permissions| {
         let permission = proto::SubscriptionPermission {
             all_participants: false,
             track_permissions,
         };
-        world.ask(alice, Asked::SubscriptionPermission(permission));
+        world.send_request(alice, ClientMessage::SubscriptionPermission(permission));
     };
     let sids = vec![track.to_string(), "TR_unknown".to_owned()];
-    ask(&mut world, vec![only("bob".to_owned(), sids)]);
+    send_request(&mut world, vec![only("bob".to_owned(), sids)]);
     let allowed = |world: &World| {
         let room = world
             .state
@@ -208,21 +208,21 @@ fn subscription_permission_size_is_limited() {
     );
 
     let many = (0..20_000).map(|n| only(format!("participant {n}"), Vec::new()));
-    ask(&mut world, many.collect());
+    send_request(&mut world, many.collect());
     assert!(
-        matches!(&world.seats[alice].take()[..], [Message::RequestResponse(response)]
+        matches!(&world.clients[alice].take()[..], [Message::RequestResponse(response)]
         if response.reason == proto::request_response::Reason::LimitExceeded as i32)
     );
     assert_eq!(allowed(&world), known);
 }
 
 #[test]
-fn can_subscribe_changes_remove_and_restore_subscriptions() {
+fn subscriptions_follow_changes_of_the_subscribe_permission() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     world.publish(alice, camera());
-    world.seats[bob].take_media();
+    world.clients[bob].take_media();
     let mut permission = claims("bob").permission();
     permission.can_subscribe = false;
     let change = |permission| ParticipantUpdate {
@@ -231,13 +231,13 @@ fn can_subscribe_changes_remove_and_restore_subscriptions() {
     };
     world.command(update("bob", change(permission.clone())));
     assert!(matches!(
-        world.seats[bob].take_media()[..],
+        world.clients[bob].take_media()[..],
         [media::Command::Unsubscribe { .. }]
     ));
     permission.can_subscribe = true;
     world.command(update("bob", change(permission)));
     assert!(matches!(
-        world.seats[bob].take_media()[..],
+        world.clients[bob].take_media()[..],
         [media::Command::Subscribe { .. }]
     ));
 }
@@ -245,8 +245,8 @@ fn can_subscribe_changes_remove_and_restore_subscriptions() {
 #[test]
 fn requested_video_size_selects_the_layer() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(alice, camera());
     assert_eq!(
         settings(&mut world, bob).map(|s| s.quality),
@@ -265,7 +265,7 @@ fn requested_video_size_selects_the_layer() {
             height,
             ..setting(&track)
         };
-        world.ask(bob, Asked::TrackSetting(setting));
+        world.send_request(bob, ClientMessage::TrackSetting(setting));
         if let Some(settings) = settings(&mut world, bob) {
             assert_eq!(settings.quality, quality, "{width}x{height}");
         }
@@ -276,7 +276,7 @@ fn requested_video_size_selects_the_layer() {
         quality: proto::VideoQuality::Low as i32,
         ..setting(&track)
     };
-    world.ask(bob, Asked::TrackSetting(setting));
+    world.send_request(bob, ClientMessage::TrackSetting(setting));
     let settings = settings(&mut world, bob).expect("told");
     assert_eq!(
         (settings.enabled, settings.quality, settings.fps_max),
@@ -287,7 +287,7 @@ fn requested_video_size_selects_the_layer() {
 #[test]
 fn adaptive_subscribers_begin_with_the_lowest_layer() {
     let mut world = World::new();
-    let alice = world.enter("alice");
+    let alice = world.join_default("alice");
     let mut adaptive = parameters(true);
     adaptive.adaptive_stream = true;
     let bob = world.join(claims("bob"), adaptive);
@@ -304,15 +304,15 @@ fn adaptive_subscribers_begin_with_the_lowest_layer() {
 }
 
 #[test]
-fn publisher_leave_ends_its_subscriptions() {
+fn subscriptions_end_when_the_publisher_leaves() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     world.publish(alice, camera());
     world.publish(alice, microphone());
-    world.seats[bob].take_media();
+    world.clients[bob].take_media();
     world.command(remove("alice"));
-    let media = world.seats[bob].take_media();
+    let media = world.clients[bob].take_media();
     assert!(matches!(
         media[..],
         [
@@ -325,15 +325,15 @@ fn publisher_leave_ends_its_subscriptions() {
 #[test]
 fn missing_media_sections_are_requested_from_the_client() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    world.seats[alice].take();
+    let alice = world.join_default("alice");
+    world.clients[alice].take();
     world.media(alice, media::Event::SectionsNeeded { audio: 0, video: 2 });
     let needed = proto::MediaSectionsRequirement {
         num_audios: 0,
         num_videos: 2,
     };
     assert_eq!(
-        world.seats[alice].take(),
+        world.clients[alice].take(),
         [Message::MediaSectionsRequirement(needed)]
     );
 }
@@ -341,21 +341,21 @@ fn missing_media_sections_are_requested_from_the_client() {
 #[test]
 fn speaker_levels_are_quantized_and_sent_to_speaker_and_subscribers() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let mut deaf = claims("deaf");
     deaf.video.get_or_insert_default().can_subscribe = Some(false);
     let deaf = world.join(deaf, parameters(true));
     let track = world.publish(alice, microphone());
-    for seat in [alice, bob, deaf] {
-        world.seats[seat].take();
+    for client_id in [alice, bob, deaf] {
+        world.clients[client_id].take();
     }
     let mut speak = |level: f32| {
         let levels = [(track.clone(), level), (TrackSid::from("TR_gone"), 1.0)];
-        for seat in [alice, bob, deaf] {
-            world.input(seat, Input::Speakers(&levels));
+        for client_id in [alice, bob, deaf] {
+            world.input(client_id, Input::Speakers(&levels));
         }
-        [alice, bob, deaf].map(|seat| match &world.seats[seat].take()[..] {
+        [alice, bob, deaf].map(|client_id| match &world.clients[client_id].take()[..] {
             [Message::SpeakersChanged(changed)] => Some((
                 ParticipantSid(changed.speakers[0].sid.clone()),
                 changed.speakers[0].level,
@@ -380,28 +380,28 @@ fn speaker_levels_are_quantized_and_sent_to_speaker_and_subscribers() {
 #[test]
 fn snapshot_resynchronizes_a_session_that_missed_events() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let gone = world.publish(bob, microphone());
-    for seat in [alice, bob] {
-        world.seats[seat].take();
-        world.seats[seat].take_media();
+    for client_id in [alice, bob] {
+        world.clients[client_id].take();
+        world.clients[client_id].take_media();
     }
     // Alice's session misses the following events.
-    let mut seats = std::mem::take(&mut world.seats);
+    let mut clients = std::mem::take(&mut world.clients);
     world.command(remove("bob"));
     let carol = world.join(claims("carol"), parameters(true));
     let track = world.publish(carol, camera());
-    std::mem::swap(&mut seats, &mut world.seats);
+    std::mem::swap(&mut clients, &mut world.clients);
     let room = std::sync::Arc::clone(world.room());
     world.input(alice, Input::Snapshot { room: Some(&room) });
-    let updates = world.seats[alice].take_updates();
+    let updates = world.clients[alice].take_updates();
     let states: Vec<_> = updates
         .iter()
         .map(|info| (info.identity.as_str(), info.state))
         .collect();
     assert_eq!(states, [("bob", 3), ("carol", 1), ("alice", 1)]);
-    let media = world.seats[alice].take_media();
+    let media = world.clients[alice].take_media();
     let [
         media::Command::Unsubscribe { track: old },
         media::Command::Subscribe { track: new, .. },
@@ -420,16 +420,16 @@ fn snapshot_resynchronizes_a_session_that_missed_events() {
 #[test]
 fn subscriber_without_the_codec_gets_a_subscription_error() {
     let mut world = World::new();
-    let alice = world.enter("alice");
-    let bob = world.enter("bob");
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(alice, camera());
-    world.seats[bob].take();
+    world.clients[bob].take();
     let event = media::Event::CodecUnsupported {
         track: track.clone(),
     };
     world.media(bob, event);
     assert!(
-        matches!(&world.seats[bob].take()[..], [Message::SubscriptionResponse(response)]
+        matches!(&world.clients[bob].take()[..], [Message::SubscriptionResponse(response)]
         if response.err == proto::SubscriptionError::SeCodecUnsupported as i32
             && response.track_sid == track.as_str())
     );

@@ -34,8 +34,8 @@ fn subscribers_get_red_only_if_negotiated() {
         let (packets, repeated) = (subscriber.packets(), subscriber.repeated);
         assert!(packets > 90, "{peer}: {packets}");
         if peer % 2 == 0 {
-            // Each test frame has two packets with one timestamp, so the second has no redundant
-            // block.
+            // Only every other packet has a redundant block. Each test frame has two packets with
+            // the same timestamp, and a timestamp offset of zero is not encoded as RED.
             let most = packets / 2;
             assert!(repeated + 2 > most, "{peer}: {repeated} of {packets}");
         } else {
@@ -101,7 +101,7 @@ fn lost_packet_is_recovered_from_red() {
 }
 
 #[test]
-fn initially_muted_track_sends_blank_packets_then_media_after_unmute() {
+fn initially_muted_track_sends_silence_or_padding_until_unmuted() {
     type Make = fn(u64) -> Subscriber;
     let plain: Make = |peer| Subscriber::new(peer, "TR_a", Kind::Audio, false);
     let red: Make = |peer| Subscriber::red(peer, "TR_a");

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::clients::{Publisher, Subscriber};
 use super::world::{World, address};
 use crate::command::PeerId;
-use crate::relay::keys::{DirectionKey, End, HEAD_LEN};
+use crate::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd};
 
 fn world() -> World {
     let mut world = World::new(2, 50);
@@ -64,7 +64,7 @@ proptest! {
         ),
     ) {
         let mut world = world();
-        let end = |node: usize| End {
+        let end = |node: usize| LinkEnd {
             node: super::world::node_id(node),
             boot: flotilla_model::id::BootId(100),
         };

@@ -8,7 +8,7 @@ use super::world::{World, address, node_id};
 use crate::discard::Discard;
 use crate::forward::Wire;
 use crate::forward::router::tests::world::router;
-use crate::relay::keys::End;
+use crate::relay::keys::LinkEnd;
 use crate::relay::transit::Detour;
 
 /// Creates three nodes and relays a track from node 0 to node 1.
@@ -33,7 +33,7 @@ fn detour(world: &mut World, by: Option<usize>) {
 
 fn transit_packets(world: &World, node: usize) -> u64 {
     let now = world.now;
-    world.nodes[node].router.stats(now).packets_passed_on
+    world.nodes[node].router.stats(now).transit_packets
 }
 
 /// Runs for one second and returns the number of packets that the subscriber received.
@@ -104,7 +104,7 @@ fn transit_node_refuses_chained_detours_and_unauthenticated_packets() {
     assert_eq!(transit_packets(&world, 2), 0);
 
     // Seal a transit packet with the wrong cluster secret.
-    let end = |node, boot| End {
+    let end = |node, boot| LinkEnd {
         node: node_id(node),
         boot: BootId(boot),
     };

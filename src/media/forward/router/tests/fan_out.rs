@@ -45,7 +45,7 @@ fn fan_out_under_backpressure_loses_and_duplicates_no_packet() {
 }
 
 #[test]
-fn sender_reports_accompany_frames_and_continue_when_frames_stop() {
+fn sender_reports_are_batched_with_frames_or_sent_alone_when_idle() {
     let mut world = world(None);
     world.run_ms(5_500);
     let subscriber = world.subscriber(2);
@@ -77,10 +77,10 @@ fn removing_a_subscriber_during_fan_out_does_not_stall_the_others() {
 }
 
 #[test]
-fn unpublish_stops_fan_out() {
+fn unpublishing_a_track_stops_its_fan_out() {
     let mut world = world(None);
     world.run_ms(500);
-    assert_eq!(world.nodes[0].router.waiting(), 0, "all was sent");
+    assert_eq!(world.nodes[0].router.pending(), 0, "all was sent");
     let started = |event: &&Event| matches!(event, Event::SubscriptionStarted { .. });
     let events = world.events(0).iter().filter(started).count();
     assert_eq!(events, SUBSCRIBERS.count(), "each subscription starts once");
@@ -88,7 +88,7 @@ fn unpublish_stops_fan_out() {
     world.nodes[0].router.unpublish(now, &"TR_v".into());
     let before = world.subscriber(11).packets();
     world.run_ms(100);
-    assert_eq!(world.nodes[0].router.waiting(), 0);
+    assert_eq!(world.nodes[0].router.pending(), 0);
     assert!(
         world.subscriber(11).packets() <= before + 10,
         "only packets in flight may arrive"
@@ -96,7 +96,7 @@ fn unpublish_stops_fan_out() {
 }
 
 #[test]
-fn awaits_end_of_frame_is_true_until_the_marker_bit() {
+fn pending_video_frame_is_incomplete_until_the_marker_bit() {
     let mut world = world(None);
     world.run_ms(500);
     let (now, node) = (world.now, &mut world.nodes[0]);

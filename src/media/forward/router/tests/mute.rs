@@ -32,7 +32,8 @@ fn set_muted(world: &mut World, muted: bool) {
         .set_muted(world.now, &TRACK.into(), muted);
 }
 
-/// Mutes from 1 s to 3 s. Two more subscribers join during the mute.
+/// Mutes the track from 1 s to 3 s, and asserts that media stops and resumes. Two more subscribers
+/// join during the mute.
 fn assert_mute_and_resume(publisher: Publisher, subscriber: fn(u64) -> Subscriber) {
     let mut world = call(publisher, subscriber);
     let relayed = |world: &World| world.nodes[0].router.stats(world.now).relays[0].packets;
@@ -65,7 +66,7 @@ fn assert_mute_and_resume(publisher: Publisher, subscriber: fn(u64) -> Subscribe
 }
 
 #[test]
-fn muted_opus_is_dropped_and_resumes_without_a_gap() {
+fn muted_opus_resumes_without_a_sequence_number_gap() {
     assert_mute_and_resume(Publisher::audio(1, TRACK), opus);
 }
 

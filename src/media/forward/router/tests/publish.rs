@@ -115,7 +115,7 @@ fn audio_levels_are_reported_until_the_track_is_silent() {
 }
 
 #[test]
-fn audio_subscription_starts_immediately_without_gaps_or_drift() {
+fn audio_subscription_starts_immediately_with_continuous_rtp_stream() {
     let mut world = World::new(1, 25);
     let mut publisher = Publisher::audio(1, "TR_a");
     publisher.audio_level = Some(33);

@@ -242,7 +242,7 @@ fn relay_starts_when_the_upstream_node_learns_the_route_late() {
     world.publish(0, publisher);
     world.subscribe(1, Subscriber::new(2, "TR_v", Kind::Video, true));
     let now = world.now;
-    // The receiver's log is ahead of the sender's.
+    // The downstream node learns the route before the upstream node does.
     world.nodes[1]
         .router
         .relay_from(now, &info, node_id(0), Epoch(1));
@@ -329,7 +329,7 @@ fn relay_packets_of_an_unknown_track_create_no_state() {
     assert_eq!(world.nodes[1].router.stats(now).tracks.len(), 1);
 }
 
-/// After a panic, the new router has the same boot id and therefore the same relay keys.
+/// A router that replaces a panicked one has the same boot id, and therefore the same relay keys.
 #[test]
 fn replaced_router_does_not_trigger_replay_protection() {
     for seed in 0..8 {
@@ -350,7 +350,7 @@ fn replaced_router_does_not_trigger_replay_protection() {
 }
 
 #[test]
-fn idle_router_wakes_only_for_pings() {
+fn idle_router_wakes_only_to_ping_relay_links() {
     let mut world = World::new(2, 1);
     world.run_ms(10_300);
     let router = &world.nodes[0].router;

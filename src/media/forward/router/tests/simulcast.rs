@@ -50,7 +50,7 @@ fn layer_switches_keep_video_decodable() {
 }
 
 #[test]
-fn layer_switch_aligns_timestamps_by_arrival_without_sender_reports() {
+fn layer_switch_without_sender_reports_aligns_timestamps_by_arrival_time() {
     let mut world = World::new(1, 2);
     let mut publisher = Publisher::video(1, "TR_v", true);
     publisher.sends_reports = false;
@@ -120,7 +120,7 @@ fn plis_are_limited_to_one_per_second() {
 }
 
 #[test]
-fn subscriber_falls_back_while_its_layer_is_inactive() {
+fn subscriber_falls_back_to_a_lower_layer_while_its_layer_is_inactive() {
     let mut world = World::new(1, 8);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -135,7 +135,7 @@ fn subscriber_falls_back_while_its_layer_is_inactive() {
 }
 
 #[test]
-fn pausing_all_layers_keeps_the_selected_layer() {
+fn subscriber_keeps_its_layer_when_the_publisher_pauses_all_layers() {
     let mut world = World::new(1, 9);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -256,17 +256,17 @@ fn unsupported_codec_causes_no_forwarding_or_repeated_plis() {
     world.subscribe(0, subscriber);
     world.run_ms(5_000);
     assert_eq!(world.subscriber(2).packets(), 0);
-    let asked: usize = world
+    let requests: usize = world
         .publisher_mut(1)
         .encodings
         .iter()
         .map(|encoding| encoding.plis.len())
         .sum();
-    assert!(asked <= 3, "{asked}");
+    assert!(requests <= 3, "{requests}");
 }
 
 #[test]
-fn timer_runs_are_rate_limited_under_frequent_settings_changes() {
+fn frequent_settings_changes_cause_a_bounded_number_of_timer_wakeups() {
     let mut world = World::new(1, 15);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));

@@ -11,7 +11,8 @@ const JS_V0_AUDIO_CID: &str = "9087e8d2-2268-4e86-8fba-7cab58891f06";
 /// The H.264 and RTX payload types in Chromium's offers.
 const H264: &str = "102 103 108 109 116 117";
 
-/// An offer that prefers these payload types for video, as Safari and `setCodecPreferences` do.
+/// Returns `sdp` with the video payload types `first` moved to the front, as Safari and
+/// `setCodecPreferences` do.
 fn preferring(sdp: &str, first: &str) -> String {
     let reorder = |line: &str| {
         let Some((head, formats)) = line.split_once(" UDP/TLS/RTP/SAVPF ") else {
@@ -45,7 +46,7 @@ fn names(section: &sdp::Section) -> Vec<String> {
 }
 
 fn described_mime(fixture: &mut Fixture) -> Vec<(String, String)> {
-    let described = fixture.negotiation.take_described().into_iter();
+    let described = fixture.negotiation.take_changed_encodings().into_iter();
     described
         .map(|(track, codecs)| (track.to_string(), codecs[0].mime.clone()))
         .collect()
@@ -85,7 +86,7 @@ fn announced_codec_is_selected_regardless_of_offer_order() {
 }
 
 #[test]
-fn forgets_codecs_quirk_lists_other_codecs_after_the_selected_one() {
+fn answer_lists_unselected_codecs_last_for_clients_that_forget_codecs() {
     for (mime, order) in [
         ("video/h264", ["H264", "VP8"]),
         ("video/vp8", ["VP8", "H264"]),
@@ -106,7 +107,7 @@ fn forgets_codecs_quirk_lists_other_codecs_after_the_selected_one() {
 }
 
 #[test]
-fn no_h264_quirk_excludes_h264_from_the_answer() {
+fn answer_omits_h264_for_clients_with_the_no_h264_quirk() {
     let mut fixture = Fixture::new(PeerRole::Publisher);
     fixture.negotiation.set_quirks(Quirks {
         no_h264: true,
@@ -235,7 +236,9 @@ fn microphone(change: impl Fn(&mut Track), offer: &str) -> (Vec<String>, Vec<Str
     let section = &answer.sections[1];
     let opus = section.codecs.iter().find(|codec| codec.name == "opus");
     let fmtp = &opus.expect("Opus").fmtp;
-    let recorded = fixture.negotiation.take_described()[0].1[0].fmtp.clone();
+    let recorded = fixture.negotiation.take_changed_encodings()[0].1[0]
+        .fmtp
+        .clone();
     let parameters = fmtp.split(';').map(str::to_owned).collect();
     (names(section), parameters, recorded)
 }
@@ -311,7 +314,7 @@ fn subscribers_are_offered_stereo_and_red() {
 }
 
 #[test]
-fn no_red_quirk_selects_plain_opus() {
+fn subscriber_with_the_no_red_quirk_gets_plain_opus() {
     let speech = TrackSid::from("TR_SPEECH");
     let subscribe = |fixture: &mut Fixture| {
         let quirks = Quirks {
@@ -357,7 +360,7 @@ fn subscribe_h264(fixture: &mut Fixture, sid: &str) {
 }
 
 #[test]
-fn v0_unsupported_codec_is_reported_once_and_frees_the_section() {
+fn codec_unsupported_by_v0_subscriber_is_reported_once() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     subscribe_h264(&mut fixture, "TR_V1");
     let answer = |fixture: &mut Fixture| {
@@ -394,7 +397,7 @@ fn v0_unsupported_codec_is_reported_once_and_frees_the_section() {
 }
 
 #[test]
-fn late_unsupported_codec_releases_the_section() {
+fn section_is_released_when_the_track_codec_turns_out_unsupported() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let without = captures::JS_V1_JOIN.replace("H264/", "X/");
     let sid = TrackSid::from("TR_V1");

@@ -181,7 +181,7 @@ fn a_v0_answer_may_have_its_sections_in_any_order() {
 }
 
 #[test]
-fn v0_rejected_section_is_not_sent_on() {
+fn no_media_is_sent_on_a_section_that_the_v0_client_rejected() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.subscribe("TR_VC1", Kind::Video);
     fixture.subscribe("TR_AM1", Kind::Audio);
@@ -206,7 +206,7 @@ fn v0_rejected_section_is_not_sent_on() {
 }
 
 #[test]
-fn restart_replaces_the_offer_and_unanswered_offer_times_out() {
+fn offer_replaced_by_an_ice_restart_is_no_longer_outstanding() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     assert_eq!(fixture.due(), Some(Due::Offer));
     let (first, ..) = fixture.write_offer();

@@ -10,80 +10,83 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::refill::{Refill, number_of};
-use super::search::{BufferedChunk, Search};
+use super::refill::{Refill, message_sequence};
+use super::search::{ChunkBuffer, TsnSearch};
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
 
 /// The client's initial TSN as seen by rtc-sctp.
-pub(super) const FIRST: u32 = 1 << 30;
+pub(super) const INITIAL_TSN: u32 = 1 << 30;
 /// Maximum number of tracked client streams. A client normally has three.
 const STREAMS_MAX: usize = 64;
-/// Timeout for the TSN search. Clients retransmit within 3 s, or 4 s if the previous home was
-/// isolated, so a longer search will not succeed.
-const SEARCH_MAX: Duration = Duration::from_secs(8);
-/// Timeout for a TSN gap. LiveKit's SDKs retransmit within 3 s, so the previous home must have
-/// acknowledged a chunk that is missing for longer.
-const GAP_MAX: Duration = Duration::from_secs(4);
-/// Period after the TSN search in which a new gap can be due to the takeover.
-const GAP_WATCH: Duration = Duration::from_secs(10);
+/// Timeout for finding the client's lowest outstanding TSN, which is inferred from its
+/// retransmissions. Clients retransmit within 3 s, or 4 s if the previous home was isolated.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for a missing TSN to arrive. LiveKit's SDKs retransmit within 3 s. A chunk still missing
+/// after this timeout was acknowledged by the previous home and will never be resent.
+const GAP_TIMEOUT: Duration = Duration::from_secs(4);
+/// Period in which a new TSN gap is attributed to the takeover. It starts when the client's base
+/// TSN is found.
+const TAKEOVER_GAP_PERIOD: Duration = Duration::from_secs(10);
 /// Receive window in bytes that is advertised until rtc-sctp generates the SACKs.
 const WINDOW: u32 = 128 * 1024;
 
-/// Progress in determining the client's base TSN for translation.
-enum Base {
+/// Progress in finding the base TSN: the first client TSN that is passed to rtc-sctp after a
+/// takeover.
+enum BaseTsn {
     /// The client's lowest outstanding TSN is still unknown.
-    Sought(Search),
+    Searching(TsnSearch),
     /// The next expected TSN is known, but may be in the middle of a message.
-    Found(u32),
-    /// This TSN starts a message and is translated to [`FIRST`].
-    Settled(u32),
+    Unaligned(u32),
+    /// This TSN starts a message and is translated to [`INITIAL_TSN`].
+    Aligned(u32),
 }
 
 /// Translation state for chunks from the client.
 pub(super) struct Inbound {
-    base: Base,
+    base: BaseTsn,
     /// The reliable stream's id, and the last `DataPacket.sequence` already forwarded.
     reliable: Option<(u16, u32)>,
-    held: BufferedChunk,
+    buffered: ChunkBuffer,
     /// For each ordered stream, its id and the client SSN that is translated to 0.
     streams: Vec<(u16, u16)>,
-    /// The client's next expected TSN. Valid once the base is `Settled`.
+    /// The client's next expected TSN. Valid once the base is `Aligned`.
     next: u32,
     /// The time since which chunks have been buffered.
-    held_since: Option<Instant>,
-    settled_at: Option<Instant>,
-    /// Fills TSN gaps caused by the path change. Dropped after [`GAP_WATCH`].
+    buffered_since: Option<Instant>,
+    aligned_at: Option<Instant>,
+    /// Fills TSN gaps caused by the path change. Dropped after [`TAKEOVER_GAP_PERIOD`].
     refill: Option<Refill>,
     /// The cumulative TSN before the current gap, and the time when the gap appeared.
     gap: Option<(u32, Instant)>,
     /// Cumulative TSN to acknowledge for chunks that never reach rtc-sctp.
     acknowledge: Option<u32>,
     /// Number of messages lost because their first fragments went to the previous home.
-    torn: u64,
+    truncated: u64,
 }
 
 impl Inbound {
-    /// Starts the search above `floor`, the highest TSN known to be acknowledged. `reliable` has
-    /// the reliable stream's id and the last `DataPacket.sequence` already forwarded.
+    /// Starts the search for the client's lowest outstanding TSN. `floor` is the highest TSN known
+    /// to be acknowledged. `reliable` has the reliable stream's id and the last
+    /// `DataPacket.sequence` already forwarded.
     pub(super) fn new(floor: u32, reliable: Option<(u16, u32)>) -> Self {
         Self {
-            base: Base::Sought(Search::new(floor)),
+            base: BaseTsn::Searching(TsnSearch::new(floor)),
             reliable,
-            held: BufferedChunk::default(),
+            buffered: ChunkBuffer::default(),
             streams: Vec::new(),
             next: 0,
-            held_since: None,
-            settled_at: None,
-            refill: reliable.map(|(stream, passed)| Refill::new(stream, passed)),
+            buffered_since: None,
+            aligned_at: None,
+            refill: reliable.map(|(stream, forwarded)| Refill::new(stream, forwarded)),
             gap: None,
             acknowledge: None,
-            torn: 0,
+            truncated: 0,
         }
     }
 
     /// Returns the number of messages of which only the last fragments arrived.
-    pub(super) const fn torn(&self) -> u64 {
-        self.torn
+    pub(super) const fn truncated(&self) -> u64 {
+        self.truncated
     }
 
     /// Returns the value of the pending SACK chunk, if any.
@@ -95,47 +98,48 @@ impl Inbound {
         Some(value)
     }
 
-    /// Translates a DATA chunk into `out`, or buffers it.
-    pub(super) fn take_data(&mut self, now: Instant, chunk: &Chunk<'_>, out: &mut Packet) {
+    /// Writes a DATA chunk to `out` with its TSN and SSN translated, or buffers it until
+    /// translation is possible.
+    pub(super) fn handle_data(&mut self, now: Instant, chunk: &Chunk<'_>, out: &mut Packet) {
         let Some(data) = Data::of(chunk) else {
             return;
         };
-        if matches!(self.base, Base::Settled(_)) {
-            if !self.give(&data, chunk, out) {
-                self.hold(now, data.tsn, chunk);
+        if matches!(self.base, BaseTsn::Aligned(_)) {
+            if !self.deliver(&data, chunk, out) {
+                self.buffer(now, data.tsn, chunk);
             }
             return;
         }
         let is_new = match &self.base {
-            Base::Sought(search) if !search.is_plausible(data.tsn) => return,
-            Base::Found(next) if is_before(data.tsn, *next) => {
+            BaseTsn::Searching(search) if !search.is_plausible(data.tsn) => return,
+            BaseTsn::Unaligned(next) if is_before(data.tsn, *next) => {
                 // This chunk was discarded earlier, and the client missed the SACK.
                 self.acknowledge = Some(next.wrapping_sub(1));
                 return;
             }
-            _ => self.hold(now, data.tsn, chunk),
+            _ => self.buffer(now, data.tsn, chunk),
         };
-        let follows = self.follows(&data, chunk);
-        if let Base::Sought(search) = &mut self.base {
-            if follows {
-                self.held.drop_below(data.tsn);
-                self.base = Base::Found(data.tsn);
-            } else if let Some(lowest) = search.note(now, data.tsn, is_new, &self.held) {
-                self.base = Base::Found(lowest);
+        let follows_forwarded = self.follows_forwarded(&data, chunk);
+        if let BaseTsn::Searching(search) = &mut self.base {
+            if follows_forwarded {
+                self.buffered.drop_below(data.tsn);
+                self.base = BaseTsn::Unaligned(data.tsn);
+            } else if let Some(lowest) = search.note(now, data.tsn, is_new, &self.buffered) {
+                self.base = BaseTsn::Unaligned(lowest);
             }
         }
-        self.settle(now);
+        self.align(now);
     }
 
     /// Writes the translated chunk to `out`, followed by any chunks that now fill a gap. Returns
     /// false if the chunk cannot be translated yet.
-    fn give(&mut self, data: &Data, chunk: &Chunk<'_>, out: &mut Packet) -> bool {
+    fn deliver(&mut self, data: &Data, chunk: &Chunk<'_>, out: &mut Packet) -> bool {
         let next = self.next;
-        let Some(place) = self.place(data) else {
+        let Some(numbers) = self.translate(data) else {
             return false;
         };
-        place.write(out, chunk.bytes);
-        let Base::Settled(first) = self.base else {
+        numbers.write(out, chunk.bytes);
+        let BaseTsn::Aligned(first) = self.base else {
             return true;
         };
         let is_old = is_before(data.tsn, next);
@@ -148,7 +152,8 @@ impl Inbound {
         true
     }
 
-    /// Fills TSN gaps, starting at `next`, which is relative to the base TSN `first`.
+    /// Fills TSN gaps with chunks built from replayed messages. `next` is the next expected TSN, as
+    /// an offset from the base TSN `first`.
     fn refill_gaps(&mut self, refill: &mut Refill, next: u32, first: u32, out: &mut Packet) {
         let mut next = refill.advance(next);
         loop {
@@ -157,12 +162,15 @@ impl Inbound {
             if chunks.is_empty() {
                 return;
             }
-            tracing::debug!(count = chunks.len(), "filled a TSN gap from replayed messages");
+            tracing::debug!(
+                count = chunks.len(),
+                "filled a TSN gap from replayed messages"
+            );
             for bytes in chunks {
                 if let Some((chunk, data)) = Data::parse(&bytes)
-                    && let Some(place) = self.place(&data)
+                    && let Some(numbers) = self.translate(&data)
                 {
-                    place.write(out, &bytes);
+                    numbers.write(out, &bytes);
                     refill.note(data.tsn.wrapping_sub(first), &data, &chunk);
                 }
             }
@@ -175,28 +183,28 @@ impl Inbound {
     }
 
     /// Handles a FORWARD TSN chunk, with which the client abandons earlier data.
-    pub(super) fn take_forward(&mut self, now: Instant, chunk: &Chunk<'_>, out: &mut Packet) {
+    pub(super) fn handle_forward_tsn(&mut self, now: Instant, chunk: &Chunk<'_>, out: &mut Packet) {
         let Some(cumulative) = chunk.u32(4) else {
             return;
         };
         let next = cumulative.wrapping_add(1);
         match &self.base {
-            Base::Sought(search) if !search.is_plausible(cumulative) => return,
-            Base::Found(found) if !is_before(*found, next) => return,
-            Base::Sought(_) | Base::Found(_) => {
-                self.base = Base::Found(next);
-                self.held.drop_below(next);
+            BaseTsn::Searching(search) if !search.is_plausible(cumulative) => return,
+            BaseTsn::Unaligned(found) if !is_before(*found, next) => return,
+            BaseTsn::Searching(_) | BaseTsn::Unaligned(_) => {
+                self.base = BaseTsn::Unaligned(next);
+                self.buffered.drop_below(next);
                 self.acknowledge = Some(cumulative);
-                self.learn_skipped(chunk);
-                self.settle(now);
+                self.translate_skipped_streams(chunk);
+                self.align(now);
                 return;
             }
-            Base::Settled(_) => {}
+            BaseTsn::Aligned(_) => {}
         }
         let Some(offset) = self.offset() else {
             return;
         };
-        let streams = self.learn_skipped(chunk);
+        let streams = self.translate_skipped_streams(chunk);
         let mut value = Vec::with_capacity(chunk.bytes.len());
         value.extend_from_slice(&cumulative.wrapping_add(offset).to_be_bytes());
         for (stream, ssn) in streams {
@@ -209,9 +217,9 @@ impl Inbound {
         }
     }
 
-    /// Returns the translated (stream, SSN) pairs of a FORWARD TSN. An unknown stream is omitted,
-    /// and starts after the skipped SSN.
-    fn learn_skipped(&mut self, chunk: &Chunk<'_>) -> Vec<(u16, u16)> {
+    /// Returns the translated (stream, SSN) pairs of a FORWARD TSN. A stream not seen before is
+    /// omitted from the result, and registered as starting after the skipped SSN.
+    fn translate_skipped_streams(&mut self, chunk: &Chunk<'_>) -> Vec<(u16, u16)> {
         let mut known = Vec::new();
         for at in (8..chunk.bytes.len()).step_by(4) {
             let (Some(stream), Some(ssn)) = (chunk.u16(at), chunk.u16(at + 2)) else {
@@ -219,7 +227,7 @@ impl Inbound {
             };
             match self.stream(stream) {
                 Some(offset) => known.push((stream, ssn.wrapping_sub(offset))),
-                None => self.learn(stream, ssn.wrapping_add(1)),
+                None => self.add_stream(stream, ssn.wrapping_add(1)),
             }
         }
         known
@@ -236,7 +244,7 @@ impl Inbound {
         }
         for id in ids {
             if self.stream(*id).is_none() {
-                self.learn(*id, 0);
+                self.add_stream(*id, 0);
             }
         }
     }
@@ -244,8 +252,8 @@ impl Inbound {
     /// Returns the offset to add to the client's TSNs, once it is known.
     pub(super) const fn offset(&self) -> Option<u32> {
         match self.base {
-            Base::Settled(first) => Some(FIRST.wrapping_sub(first)),
-            Base::Sought(_) | Base::Found(_) => None,
+            BaseTsn::Aligned(first) => Some(INITIAL_TSN.wrapping_sub(first)),
+            BaseTsn::Searching(_) | BaseTsn::Unaligned(_) => None,
         }
     }
 
@@ -256,7 +264,10 @@ impl Inbound {
             self.next = next;
         }
         // Chunks lost during the path change have been retransmitted by now.
-        if self.settled_at.is_some_and(|at| now >= at + GAP_WATCH) {
+        if self
+            .aligned_at
+            .is_some_and(|at| now >= at + TAKEOVER_GAP_PERIOD)
+        {
             self.refill = None;
         }
         if !has_gaps {
@@ -267,76 +278,76 @@ impl Inbound {
     }
 
     /// Moves the buffered chunks that can now be translated into `inbox`.
-    pub(super) fn take_held(&mut self, tag: u32, inbox: &mut impl Extend<Bytes>) {
-        if self.held.is_empty() || !matches!(self.base, Base::Settled(_)) {
+    pub(super) fn flush_buffered(&mut self, tag: u32, inbox: &mut impl Extend<Bytes>) {
+        if self.buffered.is_empty() || !matches!(self.base, BaseTsn::Aligned(_)) {
             return;
         }
-        for (tsn, bytes) in self.held.take() {
+        for (tsn, bytes) in self.buffered.take() {
             let mut packet = Packet::new(tag);
             let parsed = Data::parse(&bytes);
-            if parsed.is_some_and(|(chunk, data)| self.give(&data, &chunk, &mut packet)) {
-                inbox.extend(packet.seal());
+            if parsed.is_some_and(|(chunk, data)| self.deliver(&data, &chunk, &mut packet)) {
+                inbox.extend(packet.finish());
             } else {
-                self.held.insert(tsn, bytes);
+                self.buffered.insert(tsn, bytes);
             }
         }
-        if self.held.is_empty() {
-            self.held_since = None;
+        if self.buffered.is_empty() {
+            self.buffered_since = None;
         }
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
         let search = match &self.base {
-            Base::Sought(search) => search.deadline(),
-            Base::Found(_) | Base::Settled(_) => None,
+            BaseTsn::Searching(search) => search.deadline(),
+            BaseTsn::Unaligned(_) | BaseTsn::Aligned(_) => None,
         };
-        let held = self.held_since.map(|since| since + SEARCH_MAX);
-        let gap = self.watched_gap().map(|since| since + GAP_MAX);
-        [search, held, gap].into_iter().flatten().min()
+        let buffered = self.buffered_since.map(|since| since + SEARCH_TIMEOUT);
+        let gap = self.takeover_gap_since().map(|since| since + GAP_TIMEOUT);
+        [search, buffered, gap].into_iter().flatten().min()
     }
 
-    /// Handles the search and gap timers.
+    /// Handles the timeouts of the TSN search and of an unfilled TSN gap.
     ///
     /// # Errors
     /// Returns the reason why the association must be restarted.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Result<(), &'static str> {
-        if let Base::Sought(search) = &mut self.base
-            && let Some(lowest) = search.handle_timeout(now, &self.held)
+        if let BaseTsn::Searching(search) = &mut self.base
+            && let Some(lowest) = search.handle_timeout(now, &self.buffered)
         {
-            self.base = Base::Found(lowest);
-            self.settle(now);
+            self.base = BaseTsn::Unaligned(lowest);
+            self.align(now);
         }
         if self
-            .held_since
-            .is_some_and(|since| now >= since + SEARCH_MAX)
+            .buffered_since
+            .is_some_and(|since| now >= since + SEARCH_TIMEOUT)
         {
             return Err("timed out searching for the client's TSN");
         }
         if self
-            .watched_gap()
-            .is_some_and(|since| now >= since + GAP_MAX)
+            .takeover_gap_since()
+            .is_some_and(|since| now >= since + GAP_TIMEOUT)
         {
             return Err("the client did not retransmit a missing chunk");
         }
         Ok(())
     }
 
-    /// Returns the start time of the current gap, if the takeover may have caused it.
-    fn watched_gap(&self) -> Option<Instant> {
+    /// Returns the time when the current TSN gap appeared, if the takeover may have caused the gap.
+    fn takeover_gap_since(&self) -> Option<Instant> {
         let (_, since) = self.gap?;
-        let until = self.settled_at? + GAP_WATCH;
+        let until = self.aligned_at? + TAKEOVER_GAP_PERIOD;
         (since < until).then_some(since)
     }
 
     /// Advances the base TSN to the next message boundary. The fragments before it cannot be
     /// reassembled, so they are acknowledged and discarded.
-    fn settle(&mut self, now: Instant) {
-        let Base::Found(mut next) = self.base else {
+    fn align(&mut self, now: Instant) {
+        let BaseTsn::Unaligned(mut next) = self.base else {
             return;
         };
         let found = next;
-        let settled = loop {
-            let parsed = self.held.get(next).and_then(|bytes| Data::parse(bytes));
+        let is_aligned = loop {
+            let parsed = self.buffered.get(next).and_then(|bytes| Data::parse(bytes));
             let Some((_, data)) = parsed else {
                 break false;
             };
@@ -345,7 +356,7 @@ impl Inbound {
             }
             next = next.wrapping_add(1);
             if data.ends() {
-                self.torn += 1;
+                self.truncated += 1;
                 tracing::warn!(
                     stream = data.stream,
                     "dropped a message truncated by the takeover"
@@ -355,41 +366,41 @@ impl Inbound {
         };
         if next != found {
             self.acknowledge = Some(next.wrapping_sub(1));
-            self.held.drop_below(next);
-            self.held_since = (!self.held.is_empty()).then_some(now);
+            self.buffered.drop_below(next);
+            self.buffered_since = (!self.buffered.is_empty()).then_some(now);
         }
-        self.base = if settled {
+        self.base = if is_aligned {
             tracing::debug!(
                 found,
                 next,
-                held = self.held.len(),
+                buffered = self.buffered.len(),
                 "found the client's base TSN"
             );
             self.next = next;
-            self.settled_at = Some(now);
-            Base::Settled(next)
+            self.aligned_at = Some(now);
+            BaseTsn::Aligned(next)
         } else {
-            Base::Found(next)
+            BaseTsn::Unaligned(next)
         };
     }
 
-    /// Returns whether all reliable messages before this one were already forwarded, so that lower
-    /// TSNs can be skipped. Returns false for an SDK replay that follows a newer message, because
-    /// its original is still outstanding.
-    fn follows(&self, data: &Data, chunk: &Chunk<'_>) -> bool {
-        let Some((stream, passed)) = self.reliable else {
+    /// Returns whether all reliable messages before this chunk's message were already forwarded, so
+    /// that lower TSNs can be skipped. Returns false if a lower buffered TSN carries a newer
+    /// message, which skipping would lose.
+    fn follows_forwarded(&self, data: &Data, chunk: &Chunk<'_>) -> bool {
+        let Some((stream, forwarded)) = self.reliable else {
             return false;
         };
         let number_on = |data: &Data, chunk: &Chunk<'_>| {
-            let number = number_of(data, chunk);
+            let number = message_sequence(data, chunk);
             number.filter(|_| data.stream == stream)
         };
         let Some(number) = number_on(data, chunk) else {
             return false;
         };
-        let before = self.held.before(data.tsn);
+        let before = self.buffered.before(data.tsn);
         let mut before = before.filter_map(|bytes| wire::parse(bytes));
-        number <= passed.saturating_add(1)
+        number <= forwarded.saturating_add(1)
             && before.all(|chunk| {
                 let data = Data::of(&chunk);
                 let number_before = data.and_then(|data| number_on(&data, &chunk));
@@ -397,14 +408,15 @@ impl Inbound {
             })
     }
 
-    fn hold(&mut self, now: Instant, tsn: u32, chunk: &Chunk<'_>) -> bool {
-        self.held_since.get_or_insert(now);
-        self.held.insert(tsn, Bytes::copy_from_slice(chunk.bytes))
+    fn buffer(&mut self, now: Instant, tsn: u32, chunk: &Chunk<'_>) -> bool {
+        self.buffered_since.get_or_insert(now);
+        self.buffered
+            .insert(tsn, Bytes::copy_from_slice(chunk.bytes))
     }
 
     /// Translates a chunk's TSN and SSN. Returns `None` if a stream's first ordered chunk arrives
     /// out of TSN order, because a lower SSN may follow.
-    fn place(&mut self, data: &Data) -> Option<Place> {
+    fn translate(&mut self, data: &Data) -> Option<TranslatedNumbers> {
         let tsn = data.tsn.wrapping_add(self.offset()?);
         let is_next = data.tsn == self.next;
         let is_old = is_before(data.tsn, self.next);
@@ -414,7 +426,7 @@ impl Inbound {
             // The chunk is a duplicate by its TSN, so its SSN is irrelevant.
             None if is_old => data.ssn,
             None if is_next => {
-                self.learn(data.stream, data.ssn);
+                self.add_stream(data.stream, data.ssn);
                 0
             }
             None => return None,
@@ -422,7 +434,7 @@ impl Inbound {
         if is_next {
             self.next = self.next.wrapping_add(1);
         }
-        Some(Place { tsn, ssn })
+        Some(TranslatedNumbers { tsn, ssn })
     }
 
     fn stream(&self, stream: u16) -> Option<u16> {
@@ -430,7 +442,7 @@ impl Inbound {
         streams.find(|(id, _)| *id == stream).map(|(_, ssn)| *ssn)
     }
 
-    fn learn(&mut self, stream: u16, first: u16) {
+    fn add_stream(&mut self, stream: u16, first: u16) {
         if self.streams.len() < STREAMS_MAX {
             self.streams.push((stream, first));
         }
@@ -438,12 +450,12 @@ impl Inbound {
 }
 
 /// A DATA chunk's TSN and SSN as seen by rtc-sctp.
-struct Place {
+struct TranslatedNumbers {
     tsn: u32,
     ssn: u16,
 }
 
-impl Place {
+impl TranslatedNumbers {
     fn write(&self, out: &mut Packet, chunk: &[u8]) {
         let chunk = out.copy(chunk);
         wire::set_u32(chunk, Data::TSN_AT, self.tsn);

@@ -6,17 +6,17 @@ use std::cmp::Ordering;
 use super::tracker::AssociationState;
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet};
 
-/// Number of TSNs skipped after the checkpoint. It exceeds a node's traffic between two
-/// checkpoints, and stays within the 100,000 that dcsctp accepts.
+/// Number of outgoing TSNs that a new home skips. It exceeds the TSNs used between two checkpoints.
+/// Chromium's dcsctp accepts a jump of at most 100,000.
 const TSN_SKIP: u32 = 1 << 16;
 /// Number of SSNs skipped per stream. It must stay below half of the 16-bit range.
 const SSN_SKIP: u16 = 1 << 14;
 
 /// Translation state for chunks to the client.
 pub(super) struct Outbound {
-    /// Our first TSN.
+    /// The first TSN that this node sends after the takeover.
     start: u32,
-    /// Number of TSN skips by previous homes that the client may have missed.
+    /// Number of previous homes whose FORWARD TSN the client may have missed.
     pending_skips: u16,
     tsn: u32,
     /// Stream id and first SSN of each restored stream.
@@ -26,8 +26,8 @@ pub(super) struct Outbound {
 }
 
 impl Outbound {
-    /// Computes the offsets from `initial`, rtc-sctp's initial TSN and first RE-CONFIG request
-    /// number.
+    /// Computes the offsets between rtc-sctp's numbering and the numbering on the wire. `initial`
+    /// is rtc-sctp's initial TSN, which is also its first RE-CONFIG request number.
     pub(super) fn new(
         state: &AssociationState,
         ids: impl Iterator<Item = u16>,
@@ -54,12 +54,12 @@ impl Outbound {
         }
     }
 
-    /// Writes FORWARD TSN chunks that advance the client to our first TSN.
+    /// Writes FORWARD TSN chunks that advance the client to this node's first TSN.
     ///
-    /// The first chunk advances to the last data sent, because the client may be a whole window
-    /// behind. Each pending skip then gets its own chunk, because two skips together exceed the
-    /// limits of [`TSN_SKIP`] and [`SSN_SKIP`]. The last chunk is duplicated, because the client
-    /// acknowledges an outdated FORWARD TSN without delay (RFC 3758 §3.6).
+    /// The first chunk advances to the last DATA sent, because the client may be a whole window
+    /// behind. One chunk per unacknowledged takeover follows, because a jump of twice [`TSN_SKIP`]
+    /// or [`SSN_SKIP`] is too large for the client. The last chunk is duplicated, because the
+    /// client acknowledges an outdated FORWARD TSN without delay (RFC 3758 §3.6).
     pub(super) fn write_skip(&self, packet: &mut Packet) {
         let last_data = self.skipped_to(self.pending_skips + 1);
         packet.push(wire::FORWARD_TSN, &last_data.to_be_bytes());
@@ -74,8 +74,9 @@ impl Outbound {
         }
     }
 
-    /// Returns the last TSN of our skip, or of the one `back` skips earlier. Skips are contiguous,
-    /// because a node sends no data while its skip is pending.
+    /// Returns the last TSN that was skipped `back` takeovers ago, where 0 means this takeover. The
+    /// skipped ranges are contiguous, because a node sends no data until its FORWARD TSN is
+    /// acknowledged.
     fn skipped_to(&self, back: u16) -> u32 {
         let skipped = u32::from(back) * (TSN_SKIP - 1);
         self.start.wrapping_sub(1).wrapping_sub(skipped)

@@ -17,26 +17,28 @@ use bytes::Bytes;
 use crate::peer::sctp::message;
 use crate::peer::sctp::wire::{self, Chunk, Data};
 
-/// Maximum number of chunks tracked after a gap. Beyond it, the gap is left to SCTP retransmission.
-const BEHIND_MAX: usize = 512;
+/// Maximum number of chunks tracked after a TSN gap. If more arrive, only SCTP retransmission can
+/// fill the gap.
+const AFTER_GAP_MAX: usize = 512;
 
-/// Gap-filling state of the reliable stream. A position is a TSN relative to the client's base TSN.
+/// Fills TSN gaps on the reliable stream from replayed messages. All positions are offsets from the
+/// client's base TSN.
 pub(super) struct Refill {
     stream: u16,
-    /// Highest `DataPacket.sequence` received before the first gap. `None` after a fragmented
-    /// message, whose sequence is not parsed.
+    /// Highest `DataPacket.sequence` received before the first TSN gap. `None` after a fragmented
+    /// message, because fragments are not parsed.
     number: Option<u32>,
-    /// Highest known `DataPacket.sequence` before the first gap. A fragmented message does not
-    /// clear it.
+    /// Highest `DataPacket.sequence` parsed before the first TSN gap. Unlike `number`, it is kept
+    /// when a fragmented message arrives.
     last_number: u32,
     /// SSN of the stream's next message, or `None` in the middle of a fragmented message.
     ssn: Option<u16>,
     /// Chunks received after the first gap, by relative TSN.
-    behind: BTreeMap<u32, Seen>,
+    after_gap: BTreeMap<u32, ReceivedChunk>,
 }
 
 /// A chunk received after a TSN gap.
-struct Seen {
+struct ReceivedChunk {
     /// The DATA header, if the chunk belongs to the reliable stream.
     data: Option<Data>,
     /// The `DataPacket.sequence` and chunk bytes, if the message is unfragmented.
@@ -44,14 +46,15 @@ struct Seen {
 }
 
 impl Refill {
-    /// Starts after `passed`, the last `DataPacket.sequence` already forwarded.
-    pub(super) const fn new(stream: u16, passed: u32) -> Self {
+    /// Creates the state for the reliable `stream`. `forwarded` is the last `DataPacket.sequence`
+    /// already forwarded.
+    pub(super) const fn new(stream: u16, forwarded: u32) -> Self {
         Self {
             stream,
             number: None,
-            last_number: passed,
+            last_number: forwarded,
             ssn: None,
-            behind: BTreeMap::new(),
+            after_gap: BTreeMap::new(),
         }
     }
 
@@ -59,22 +62,22 @@ impl Refill {
         self.stream
     }
 
-    /// Records a chunk at the relative TSN `place`, which must not precede the first gap. Returns
+    /// Records a chunk at the relative TSN `position`, which must not precede the first gap. Returns
     /// false if too many chunks are tracked.
-    pub(super) fn note(&mut self, place: u32, data: &Data, chunk: &Chunk<'_>) -> bool {
+    pub(super) fn note(&mut self, position: u32, data: &Data, chunk: &Chunk<'_>) -> bool {
         let is_ours = data.stream == self.stream && data.is_ordered();
-        let number = is_ours.then(|| number_of(data, chunk)).flatten();
-        let seen = Seen {
+        let number = is_ours.then(|| message_sequence(data, chunk)).flatten();
+        let seen = ReceivedChunk {
             data: is_ours.then_some(*data),
             message: number.map(|number| (number, Bytes::copy_from_slice(chunk.bytes))),
         };
-        self.behind.insert(place, seen);
-        self.behind.len() <= BEHIND_MAX
+        self.after_gap.insert(position, seen);
+        self.after_gap.len() <= AFTER_GAP_MAX
     }
 
     /// Returns the first missing relative TSN, given that all before `next` have arrived.
     pub(super) fn advance(&mut self, mut next: u32) -> u32 {
-        while let Some(first) = self.behind.first_entry() {
+        while let Some(first) = self.after_gap.first_entry() {
             if *first.key() > next {
                 break;
             }
@@ -85,14 +88,14 @@ impl Refill {
         next
     }
 
-    /// Updates the expected SSN and message sequence from an in-order chunk.
-    fn count(&mut self, seen: &Seen) {
+    /// Updates the expected SSN and the highest `DataPacket.sequence` from an in-order chunk.
+    fn count(&mut self, seen: &ReceivedChunk) {
         let Some(data) = &seen.data else {
             return;
         };
         self.ssn = data.ends().then(|| data.ssn.wrapping_add(1));
         match &seen.message {
-            // A higher sequence marks an original transmission. Replays have lower ones.
+            // A new highest sequence number indicates a new message rather than a replay.
             Some((number, _)) if *number > self.last_number => {
                 self.last_number = *number;
                 self.number = Some(*number);
@@ -102,18 +105,18 @@ impl Refill {
         }
     }
 
-    /// Returns chunks that fill the whole gap at `next`, or none if a copy is missing. `next` is
-    /// relative to the base TSN `first`.
+    /// Builds the chunks for the whole TSN gap at `next`, an offset from the base TSN `first`.
+    /// Returns no chunks until the client has replayed every missing message.
     pub(super) fn fill(&self, next: u32, first: u32) -> Vec<Vec<u8>> {
         self.try_fill(next, first).unwrap_or_default()
     }
 
     fn try_fill(&self, next: u32, first: u32) -> Option<Vec<Vec<u8>>> {
         let (number, ssn) = (self.number?, self.ssn?);
-        let mut later = self.behind.iter();
-        let (end, after) = later.find_map(|(place, seen)| Some((*place, seen.data?)))?;
-        let is_missing = |place: &u32| !self.behind.contains_key(place);
-        let missing = (next..end).filter(is_missing).take(BEHIND_MAX);
+        let mut later = self.after_gap.iter();
+        let (end, after) = later.find_map(|(position, seen)| Some((*position, seen.data?)))?;
+        let is_missing = |position: &u32| !self.after_gap.contains_key(position);
+        let missing = (next..end).filter(is_missing).take(AFTER_GAP_MAX);
         let missing: Vec<u32> = missing.collect();
         // If the TSN and SSN gaps are equal, each missing chunk is a whole message of this stream.
         let messages = usize::from(after.ssn.wrapping_sub(ssn));
@@ -121,17 +124,17 @@ impl Refill {
             return None;
         }
         let copies = self
-            .behind
+            .after_gap
             .values()
             .filter_map(|seen| seen.message.as_ref());
         let copies: BTreeMap<u32, &Bytes> =
             copies.map(|(number, chunk)| (*number, chunk)).collect();
-        // Assume that the missing messages have the next consecutive sequences. If some were
-        // replays, this only adds duplicates and omits no message.
+        // Assume that the missing messages have the next consecutive sequence numbers. If some were
+        // really replays, the assumption causes duplicates but loses no message.
         let chunks = missing.iter().zip(0_u16..).zip(number.checked_add(1)?..);
-        let chunks = chunks.map(|((place, at), number)| {
+        let chunks = chunks.map(|((position, at), number)| {
             let mut chunk = copies.get(&number)?.to_vec();
-            wire::set_u32(&mut chunk, Data::TSN_AT, first.wrapping_add(*place));
+            wire::set_u32(&mut chunk, Data::TSN_AT, first.wrapping_add(*position));
             wire::set_u16(&mut chunk, Data::SSN_AT, ssn.wrapping_add(at));
             Some(chunk)
         });
@@ -140,7 +143,7 @@ impl Refill {
 }
 
 /// Returns the `DataPacket.sequence` of an unfragmented DATA chunk.
-pub(super) fn number_of(data: &Data, chunk: &Chunk<'_>) -> Option<u32> {
+pub(super) fn message_sequence(data: &Data, chunk: &Chunk<'_>) -> Option<u32> {
     let payload = chunk.bytes.get(Data::PAYLOAD_AT..).unwrap_or_default();
     let is_whole = data.begins() && data.ends();
     is_whole.then(|| message::sequence(payload)).flatten()
@@ -151,132 +154,133 @@ mod tests {
     use super::*;
 
     const STREAM: u16 = 2;
-    const FIRST: u32 = u32::MAX - 2;
+    const INITIAL_TSN: u32 = u32::MAX - 2;
     const FIRST_SSN: u16 = u16::MAX;
     const WHOLE: u8 = wire::BEGIN | wire::END;
 
     /// Feeds chunks to a `Refill` and records the chunks that it builds.
-    struct Wire {
+    struct Harness {
         refill: Refill,
         next: u32,
-        /// Relative TSN, relative SSN and message sequence of each chunk that filled a gap.
+        /// Relative TSN, relative SSN and `DataPacket.sequence` of each chunk that filled a TSN
+        /// gap.
         filled: Vec<(u32, u16, u32)>,
     }
 
-    impl Wire {
-        fn new(passed: u32) -> Self {
+    impl Harness {
+        fn new(forwarded: u32) -> Self {
             Self {
-                refill: Refill::new(STREAM, passed),
+                refill: Refill::new(STREAM, forwarded),
                 next: 0,
                 filled: Vec::new(),
             }
         }
 
-        fn come(&mut self, place: u32, stream: u16, ssn: u16, flags: u8, number: u8) {
+        fn receive(&mut self, position: u32, stream: u16, ssn: u16, flags: u8, number: u8) {
             let mut bytes = vec![wire::DATA, flags, 0, 19];
-            bytes.extend(FIRST.wrapping_add(place).to_be_bytes());
+            bytes.extend(INITIAL_TSN.wrapping_add(position).to_be_bytes());
             bytes.extend(stream.to_be_bytes());
             bytes.extend(FIRST_SSN.wrapping_add(ssn).to_be_bytes());
             bytes.extend([0, 0, 0, 53, 0x80, 1, number]);
             let (chunk, data) = Data::parse(&bytes).expect("valid DATA chunk");
-            assert!(self.refill.note(place, &data, &chunk));
+            assert!(self.refill.note(position, &data, &chunk));
             self.next = self.refill.advance(self.next);
-            for bytes in self.refill.fill(self.next, FIRST) {
+            for bytes in self.refill.fill(self.next, INITIAL_TSN) {
                 let (chunk, data) = Data::parse(&bytes).expect("valid DATA chunk");
-                let number = number_of(&data, &chunk).expect("unfragmented message");
-                let place = data.tsn.wrapping_sub(FIRST);
+                let number = message_sequence(&data, &chunk).expect("unfragmented message");
+                let position = data.tsn.wrapping_sub(INITIAL_TSN);
                 self.filled
-                    .push((place, data.ssn.wrapping_sub(FIRST_SSN), number));
-                self.refill.note(place, &data, &chunk);
+                    .push((position, data.ssn.wrapping_sub(FIRST_SSN), number));
+                self.refill.note(position, &data, &chunk);
             }
             self.next = self.refill.advance(self.next);
         }
 
         /// Receives an unfragmented message whose relative SSN equals its relative TSN.
-        fn say(&mut self, place: u32, number: u8) {
-            self.come(place, STREAM, place as u16, WHOLE, number);
+        fn receive_message(&mut self, position: u32, number: u8) {
+            self.receive(position, STREAM, position as u16, WHOLE, number);
         }
     }
 
     #[test]
-    fn gap_is_filled_once_all_its_messages_are_replayed() {
-        let mut wire = Wire::new(30);
-        wire.say(0, 31);
-        wire.say(3, 34);
-        wire.say(4, 32);
+    fn tsn_gap_is_filled_once_all_its_messages_are_replayed() {
+        let mut wire = Harness::new(30);
+        wire.receive_message(0, 31);
+        wire.receive_message(3, 34);
+        wire.receive_message(4, 32);
         assert_eq!(wire.filled, []);
-        wire.say(5, 33);
+        wire.receive_message(5, 33);
         assert_eq!(wire.filled, [(1, 1, 32), (2, 2, 33)]);
         assert_eq!(wire.next, 6);
         // A second gap, followed by a chunk of another stream.
-        wire.come(8, 7, 0, WHOLE | wire::UNORDERED, 99);
-        wire.come(9, STREAM, 8, WHOLE, 37);
-        wire.come(10, STREAM, 9, WHOLE, 35);
-        wire.come(11, STREAM, 10, WHOLE, 36);
+        wire.receive(8, 7, 0, WHOLE | wire::UNORDERED, 99);
+        wire.receive(9, STREAM, 8, WHOLE, 37);
+        wire.receive(10, STREAM, 9, WHOLE, 35);
+        wire.receive(11, STREAM, 10, WHOLE, 36);
         assert_eq!(wire.filled[2..], [(6, 6, 35), (7, 7, 36)]);
         assert_eq!(wire.next, 12);
     }
 
     #[test]
-    fn gap_that_includes_a_lost_replay_is_filled() {
-        let mut wire = Wire::new(0);
-        wire.say(0, 1);
+    fn tsn_gap_is_filled_even_if_a_replayed_message_was_also_lost() {
+        let mut wire = Harness::new(0);
+        wire.receive_message(0, 1);
         // Messages 2 and 3 and the first replay of 2 are lost.
-        wire.say(4, 3);
-        wire.say(5, 4);
+        wire.receive_message(4, 3);
+        wire.receive_message(5, 4);
         assert_eq!(wire.filled, []);
-        wire.say(6, 2);
+        wire.receive_message(6, 2);
         assert_eq!(wire.filled, [(1, 1, 2), (2, 2, 3), (3, 3, 4)]);
     }
 
     #[test]
-    fn gap_with_ambiguous_contents_is_not_filled() {
+    fn tsn_gap_with_ambiguous_contents_is_not_filled() {
         // A chunk of another stream is missing.
-        let mut wire = Wire::new(0);
-        wire.say(0, 1);
-        wire.come(2, STREAM, 1, WHOLE, 2);
-        wire.come(3, STREAM, 2, WHOLE, 2);
+        let mut wire = Harness::new(0);
+        wire.receive_message(0, 1);
+        wire.receive(2, STREAM, 1, WHOLE, 2);
+        wire.receive(3, STREAM, 2, WHOLE, 2);
         // A fragmented message is incomplete.
         for (came, flags) in [(1, wire::BEGIN), (1, 0), (2, wire::END)] {
-            let mut wire = Wire::new(0);
-            wire.say(0, 1);
-            wire.come(came, STREAM, 1, flags, 2);
-            wire.come(3, STREAM, 2, WHOLE, 3);
-            wire.come(4, STREAM, 3, WHOLE, 2);
+            let mut wire = Harness::new(0);
+            wire.receive_message(0, 1);
+            wire.receive(came, STREAM, 1, flags, 2);
+            wire.receive(3, STREAM, 2, WHOLE, 3);
+            wire.receive(4, STREAM, 3, WHOLE, 2);
             assert_eq!(wire.filled, [], "{came} {flags}");
         }
-        // A fragmented message precedes the gap, so the last message sequence is unknown.
-        let mut later = Wire::new(0);
-        later.say(0, 1);
-        later.come(1, STREAM, 1, wire::BEGIN, 0);
-        later.come(2, STREAM, 1, wire::END, 0);
-        later.come(4, STREAM, 3, WHOLE, 4);
-        later.come(5, STREAM, 4, WHOLE, 2);
-        later.come(6, STREAM, 5, WHOLE, 3);
+        // A fragmented message precedes the TSN gap, so the last `DataPacket.sequence` is unknown.
+        let mut later = Harness::new(0);
+        later.receive_message(0, 1);
+        later.receive(1, STREAM, 1, wire::BEGIN, 0);
+        later.receive(2, STREAM, 1, wire::END, 0);
+        later.receive(4, STREAM, 3, WHOLE, 4);
+        later.receive(5, STREAM, 4, WHOLE, 2);
+        later.receive(6, STREAM, 5, WHOLE, 3);
         // The messages have no `DataPacket.sequence`.
-        let mut bare = Wire::new(0);
-        bare.say(0, 0);
-        bare.say(2, 0);
+        let mut bare = Harness::new(0);
+        bare.receive_message(0, 0);
+        bare.receive_message(2, 0);
         for wire in [wire, later, bare] {
             assert_eq!(wire.filled, []);
         }
     }
 
     #[test]
-    fn gap_filling_resumes_after_a_fragmented_message() {
-        let mut wire = Wire::new(0);
-        wire.say(0, 1);
-        wire.come(1, STREAM, 1, wire::BEGIN, 0);
-        wire.come(2, STREAM, 1, wire::END, 0);
-        wire.come(3, STREAM, 2, WHOLE, 1);
-        wire.come(4, STREAM, 3, WHOLE, 3);
-        wire.come(6, STREAM, 5, WHOLE, 5);
-        wire.come(7, STREAM, 6, WHOLE, 4);
+    fn tsn_gap_filling_resumes_after_a_fragmented_message() {
+        let mut wire = Harness::new(0);
+        wire.receive_message(0, 1);
+        wire.receive(1, STREAM, 1, wire::BEGIN, 0);
+        wire.receive(2, STREAM, 1, wire::END, 0);
+        wire.receive(3, STREAM, 2, WHOLE, 1);
+        wire.receive(4, STREAM, 3, WHOLE, 3);
+        wire.receive(6, STREAM, 5, WHOLE, 5);
+        wire.receive(7, STREAM, 6, WHOLE, 4);
         assert_eq!(wire.filled, [(5, 4, 4)]);
     }
 
     #[test]
-    fn tracked_chunks_are_bounded() {
+    fn number_of_chunks_tracked_after_a_tsn_gap_is_bounded() {
         let mut refill = Refill::new(STREAM, 0);
         let bytes = [
             wire::DATA,
@@ -297,8 +301,8 @@ mod tests {
             53,
         ];
         let (chunk, data) = Data::parse(&bytes).expect("valid DATA chunk");
-        let places = 1..=BEHIND_MAX as u32 + 1;
-        let taken = places.take_while(|place| refill.note(*place, &data, &chunk));
-        assert_eq!(taken.count(), BEHIND_MAX);
+        let positions = 1..=AFTER_GAP_MAX as u32 + 1;
+        let taken = positions.take_while(|position| refill.note(*position, &data, &chunk));
+        assert_eq!(taken.count(), AFTER_GAP_MAX);
     }
 }

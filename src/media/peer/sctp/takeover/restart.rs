@@ -17,9 +17,9 @@ use crate::peer::sctp::{
 /// The reserved stream id (RFC 8832 §3).
 const NO_STREAM: u16 = u16::MAX;
 /// Initial retransmission timeout of the handshake. It doubles with each retransmission.
-const REPEAT_MIN: Duration = Duration::from_millis(150);
+const RTO_INITIAL: Duration = Duration::from_millis(150);
 /// Maximum retransmission timeout. Beyond it, rtc-sctp's own timer is sufficient.
-const REPEAT_MAX: Duration = Duration::from_secs(1);
+const RTO_MAX: Duration = Duration::from_secs(1);
 
 /// An association restart that is planned or in progress.
 pub(crate) struct AssociationRestart {
@@ -29,7 +29,7 @@ pub(crate) struct AssociationRestart {
     handle: Option<AssociationHandle>,
     /// The last handshake packets, kept for retransmission.
     unanswered: Vec<Bytes>,
-    repeat: Option<(Instant, Duration)>,
+    retransmit: Option<(Instant, Duration)>,
 }
 
 impl AssociationRestart {
@@ -45,12 +45,12 @@ impl AssociationRestart {
             streams,
             handle: None,
             unanswered: Vec::new(),
-            repeat: None,
+            retransmit: None,
         }
     }
 
     /// Returns whether this restart initiated the association `handle`.
-    pub(crate) fn is_by(&self, handle: AssociationHandle) -> bool {
+    pub(crate) fn initiated(&self, handle: AssociationHandle) -> bool {
         self.handle == Some(handle)
     }
 
@@ -64,7 +64,7 @@ impl AssociationRestart {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.repeat.map(|(at, _)| at)
+        self.retransmit.map(|(at, _)| at)
     }
 
     /// Stores sent handshake packets and starts the retransmission timer, if `handle` belongs to
@@ -75,19 +75,19 @@ impl AssociationRestart {
         handle: AssociationHandle,
         packets: impl ExactSizeIterator<Item = &'a Bytes>,
     ) {
-        if self.is_by(handle) && packets.len() > 0 {
+        if self.initiated(handle) && packets.len() > 0 {
             self.unanswered = packets.cloned().collect();
-            self.repeat = Some((now + REPEAT_MIN, REPEAT_MIN));
+            self.retransmit = Some((now + RTO_INITIAL, RTO_INITIAL));
         }
     }
 
     /// Returns the packets that are due for retransmission.
     fn take_due(&mut self, now: Instant) -> &[Bytes] {
-        let Some((_, after)) = self.repeat.take_if(|(at, _)| *at <= now) else {
+        let Some((_, after)) = self.retransmit.take_if(|(at, _)| *at <= now) else {
             return &[];
         };
         let after = after * 2;
-        self.repeat = (after <= REPEAT_MAX).then_some((now + after, after));
+        self.retransmit = (after <= RTO_MAX).then_some((now + after, after));
         &self.unanswered
     }
 }
@@ -98,10 +98,10 @@ impl Sctp {
     pub(crate) fn restore_channels(
         &mut self,
         channels: &[(Channel, u16)],
-        former: Option<PreviousAssociation>,
+        previous: Option<PreviousAssociation>,
     ) {
         self.restart = Some(AssociationRestart::new(channels));
-        self.resumable = former.filter(|former| former.state.is_restorable());
+        self.resumable = previous.filter(|previous| previous.state.is_restorable());
     }
 
     /// Restores or restarts the association after a takeover. Called once packets can reach the
@@ -114,9 +114,9 @@ impl Sctp {
             return;
         }
         let channels = restart.channels();
-        let former = self.resumable.take().filter(|_| !channels.is_empty());
-        if let Some(former) = former
-            && self.resume(now, former, &channels)
+        let previous = self.resumable.take().filter(|_| !channels.is_empty());
+        if let Some(previous) = previous
+            && self.resume(now, previous, &channels)
         {
             return;
         }
@@ -141,11 +141,11 @@ impl Sctp {
             handle,
             association: Box::new(association),
         });
-        // This call only collects the INIT packet.
+        // The result can be ignored, because this call only queues the INIT packet for sending.
         let _ = self.drive(now);
     }
 
-    pub(crate) fn repeat_handshake(&mut self, now: Instant) {
+    pub(crate) fn retransmit_handshake(&mut self, now: Instant) {
         if let Some(restart) = &mut self.restart {
             self.transmits.extend(restart.take_due(now).iter().cloned());
         }

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
-use super::inbound::{FIRST, Inbound};
+use super::inbound::{INITIAL_TSN, Inbound};
 use super::outbound::Outbound;
 use super::restart::AssociationRestart;
 use super::tracker::AssociationState;
 use crate::command::Channel;
 use crate::discard::Discard;
-use crate::peer::sctp::packet::has_checksum;
+use crate::peer::sctp::packet::has_valid_checksum;
 use crate::peer::sctp::wire::{self, Packet};
 use crate::peer::sctp::{
     Association, CHANNELS, DatagramEvent, Endpoint, PEER, Payload, Sctp, Session, TransportConfig,
@@ -27,9 +27,9 @@ use crate::peer::sctp::{
 };
 
 /// Initial retransmission timeout of the FORWARD TSN. It doubles with each retransmission.
-const REPEAT_MIN: Duration = Duration::from_millis(150);
+const RTO_INITIAL: Duration = Duration::from_millis(150);
 /// Timeout for the client to acknowledge the FORWARD TSN, after which the association is restarted.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of packets queued for rtc-sctp until the restore completes. Further packets are
 /// dropped.
 const INBOX_MAX: usize = 512;
@@ -61,9 +61,9 @@ pub(crate) struct PreviousAssociation {
 }
 
 /// A restore that waits for the client to acknowledge the FORWARD TSN.
-struct Trial {
+struct PendingRestore {
     session: Session,
-    repeat: Option<(Instant, Duration)>,
+    retransmit: Option<(Instant, Duration)>,
     until: Instant,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct RestoredAssociation {
     /// Verification tag of packets from the client.
     our_tag: u32,
     client_tag: u32,
-    trial: Option<Trial>,
+    pending: Option<PendingRestore>,
     outbound: Outbound,
     inbound: Inbound,
     /// Translated packets for rtc-sctp.
@@ -86,11 +86,12 @@ pub(crate) struct RestoredAssociation {
 }
 
 impl RestoredAssociation {
-    /// Starts the restore and queues the FORWARD TSN. Also returns the association state after that
-    /// skip. Returns `None` if the synthetic handshake fails.
+    /// Starts restoring the association and queues a FORWARD TSN. Also returns the association
+    /// state with the skipped TSNs applied. Returns `None` if the local handshake that initializes
+    /// rtc-sctp fails.
     pub(crate) fn begin(
         now: Instant,
-        former: PreviousAssociation,
+        previous: PreviousAssociation,
         channels: &[(Channel, u16)],
         endpoint: &mut Endpoint,
         config: TransportConfig,
@@ -98,7 +99,7 @@ impl RestoredAssociation {
         let PreviousAssociation {
             mut state,
             sequence,
-        } = former;
+        } = previous;
         let (handle, association) = endpoint
             .connect(now, ClientConfig::new(config), PEER)
             .ok()?;
@@ -119,10 +120,10 @@ impl RestoredAssociation {
             library_tag,
             our_tag: state.our_tag,
             client_tag: state.client_tag,
-            trial: Some(Trial {
+            pending: Some(PendingRestore {
                 session,
-                repeat: Some((now + REPEAT_MIN, REPEAT_MIN)),
-                until: now + ANSWER_MAX,
+                retransmit: Some((now + RTO_INITIAL, RTO_INITIAL)),
+                until: now + RESTORE_TIMEOUT,
             }),
             outbound,
             inbound: Inbound::new(state.acknowledged, reliable),
@@ -144,12 +145,12 @@ impl RestoredAssociation {
 
     /// Takes the rtc-sctp association when the restore completes or fails.
     pub(crate) fn take_session(&mut self) -> Option<Session> {
-        self.trial.take().map(|trial| trial.session)
+        self.pending.take().map(|pending| pending.session)
     }
 
     /// Returns the number of messages lost because their first fragments went to the previous home.
-    pub(crate) const fn torn(&self) -> u64 {
-        self.inbound.torn()
+    pub(crate) const fn truncated(&self) -> u64 {
+        self.inbound.truncated()
     }
 
     /// Whether a packet of the client belongs to this association.
@@ -159,7 +160,7 @@ impl RestoredAssociation {
 
     pub(crate) fn poll_inbox(&mut self) -> Option<Bytes> {
         // Packets stay queued until the client acknowledges the FORWARD TSN.
-        if self.trial.is_some() {
+        if self.pending.is_some() {
             return None;
         }
         self.inbox.pop_front()
@@ -172,16 +173,16 @@ impl RestoredAssociation {
     /// Translates and queues a packet from the client. The caller must have verified its checksum.
     pub(crate) fn receive(&mut self, now: Instant, packet: &Bytes) -> Outcome {
         let mut outcome = Outcome::Continue;
-        let mut out = Packet::like(packet, self.library_tag);
+        let mut out = Packet::with_ports_of(packet, self.library_tag);
         for chunk in wire::chunks(packet) {
             match chunk.kind {
-                wire::DATA => self.inbound.take_data(now, &chunk, &mut out),
-                wire::FORWARD_TSN => self.inbound.take_forward(now, &chunk, &mut out),
+                wire::DATA => self.inbound.handle_data(now, &chunk, &mut out),
+                wire::FORWARD_TSN => self.inbound.handle_forward_tsn(now, &chunk, &mut out),
                 wire::SACK => {
                     let Some(cumulative) = chunk.u32(4) else {
                         continue;
                     };
-                    match (self.outbound.compare_to_skip(cumulative), &self.trial) {
+                    match (self.outbound.compare_to_skip(cumulative), &self.pending) {
                         (Ordering::Less, _) => continue,
                         (Ordering::Equal, Some(_)) => outcome = Outcome::Accepted,
                         // Another node used TSNs beyond the range that we skipped.
@@ -193,7 +194,7 @@ impl RestoredAssociation {
                     let bytes = out.copy(chunk.bytes);
                     add_to_sack(bytes, self.outbound.offset().wrapping_neg());
                 }
-                wire::ABORT if self.trial.is_some() => {
+                wire::ABORT if self.pending.is_some() => {
                     return Outcome::Restart("the client ended the association");
                 }
                 wire::SHUTDOWN => {
@@ -213,7 +214,7 @@ impl RestoredAssociation {
                 wire::COOKIE_ECHO => {
                     let mut answer = Packet::new(self.client_tag);
                     answer.push(wire::COOKIE_ACK, &[]);
-                    self.outbox.extend(answer.seal());
+                    self.outbox.extend(answer.finish());
                 }
                 // Ignore late duplicates from the original handshake.
                 wire::INIT | wire::INIT_ACK | wire::COOKIE_ACK => {}
@@ -223,9 +224,10 @@ impl RestoredAssociation {
             }
         }
         // Deliver previously buffered chunks before this packet.
-        self.inbound.take_held(self.library_tag, &mut self.inbox);
+        self.inbound
+            .flush_buffered(self.library_tag, &mut self.inbox);
         if self.inbox.len() < INBOX_MAX {
-            self.inbox.extend(out.seal());
+            self.inbox.extend(out.finish());
         }
         self.acknowledge();
         outcome
@@ -233,7 +235,7 @@ impl RestoredAssociation {
 
     /// Translates a packet from rtc-sctp for the client.
     pub(crate) fn translate(&mut self, now: Instant, packet: &Bytes) -> Option<Bytes> {
-        let mut out = Packet::like(packet, self.client_tag);
+        let mut out = Packet::with_ports_of(packet, self.client_tag);
         for chunk in wire::chunks(packet) {
             match chunk.kind {
                 wire::DATA => self.outbound.write_data(&chunk, &mut out),
@@ -265,33 +267,35 @@ impl RestoredAssociation {
                 }
             }
         }
-        self.inbound.take_held(self.library_tag, &mut self.inbox);
-        out.seal()
+        self.inbound
+            .flush_buffered(self.library_tag, &mut self.inbox);
+        out.finish()
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        match &self.trial {
-            Some(trial) => {
-                let repeat = trial.repeat.map(|(at, _)| at);
-                Some(repeat.map_or(trial.until, |at| at.min(trial.until)))
+        match &self.pending {
+            Some(pending) => {
+                let retransmit = pending.retransmit.map(|(at, _)| at);
+                Some(retransmit.map_or(pending.until, |at| at.min(pending.until)))
             }
             None => self.inbound.deadline(),
         }
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) -> Outcome {
-        let Some(trial) = &mut self.trial else {
+        let Some(pending) = &mut self.pending else {
             let outcome = self.inbound.handle_timeout(now);
-            self.inbound.take_held(self.library_tag, &mut self.inbox);
+            self.inbound
+                .flush_buffered(self.library_tag, &mut self.inbox);
             self.acknowledge();
             return outcome.map_or_else(Outcome::Restart, |()| Outcome::Continue);
         };
-        if now >= trial.until {
+        if now >= pending.until {
             return Outcome::Restart("the client did not acknowledge FORWARD TSN");
         }
-        if let Some((_, after)) = trial.repeat.take_if(|(at, _)| *at <= now) {
+        if let Some((_, after)) = pending.retransmit.take_if(|(at, _)| *at <= now) {
             let after = after * 2;
-            trial.repeat = Some((now + after, after));
+            pending.retransmit = Some((now + after, after));
             self.push_skip();
         }
         Outcome::Continue
@@ -300,7 +304,7 @@ impl RestoredAssociation {
     fn push_skip(&mut self) {
         let mut packet = Packet::new(self.client_tag);
         self.outbound.write_skip(&mut packet);
-        self.outbox.extend(packet.seal());
+        self.outbox.extend(packet.finish());
     }
 
     /// Queues a SACK for chunks that never reach rtc-sctp.
@@ -308,7 +312,7 @@ impl RestoredAssociation {
         if let Some(sack) = self.inbound.take_acknowledgement() {
             let mut packet = Packet::new(self.client_tag);
             packet.push(wire::SACK, &sack);
-            self.outbox.extend(packet.seal());
+            self.outbox.extend(packet.finish());
         }
     }
 }
@@ -318,13 +322,13 @@ impl Sctp {
     pub(crate) fn resume(
         &mut self,
         now: Instant,
-        former: PreviousAssociation,
+        previous: PreviousAssociation,
         channels: &[(Channel, u16)],
     ) -> bool {
         let (endpoint, limits) = (&mut self.endpoint, &self.limits);
         let begun = contain("sctp", || {
             let config = transport_config(limits);
-            RestoredAssociation::begin(now, former, channels, endpoint, config)
+            RestoredAssociation::begin(now, previous, channels, endpoint, config)
         });
         let Ok(Some((restored, state))) = begun else {
             return false;
@@ -342,15 +346,16 @@ impl Sctp {
         now: Instant,
         packet: Bytes,
     ) -> Result<(), Discard> {
-        // Translation recomputes the checksum, which must not mask an invalid one.
-        if !has_checksum(&packet) {
+        // Verify the checksum first, because TSN translation recomputes it and would hide
+        // corruption.
+        if !has_valid_checksum(&packet) {
             return Err(Discard::Malformed);
         }
         let Some(restored) = &mut self.restored else {
             return Ok(());
         };
         let outcome = restored.receive(now, &packet);
-        self.follow(now, outcome);
+        self.apply_outcome(now, outcome);
         self.drive(now)
     }
 
@@ -358,7 +363,7 @@ impl Sctp {
     pub(crate) fn handle_restored_timeout(&mut self, now: Instant) {
         if let Some(restored) = &mut self.restored {
             let outcome = restored.handle_timeout(now);
-            self.follow(now, outcome);
+            self.apply_outcome(now, outcome);
         }
     }
 
@@ -371,11 +376,11 @@ impl Sctp {
 
     fn take_restored(&mut self) -> Option<RestoredAssociation> {
         let restored = self.restored.take()?;
-        self.torn += restored.torn();
+        self.truncated += restored.truncated();
         Some(restored)
     }
 
-    fn follow(&mut self, now: Instant, outcome: Outcome) {
+    fn apply_outcome(&mut self, now: Instant, outcome: Outcome) {
         self.send_outbox();
         match outcome {
             Outcome::Continue => {}
@@ -394,14 +399,14 @@ impl Sctp {
         };
         let channels = restored.channels().to_vec();
         self.tracker.clear_pending_skips();
-        let former = self.current.replace(session);
+        let previous = self.current.replace(session);
         let others = std::mem::take(&mut self.pending);
-        for other in others.into_iter().chain(former) {
+        for other in others.into_iter().chain(previous) {
             self.forget(&other);
         }
         self.close_channels();
-        self.open_agreed(&channels);
-        tracing::info!("data channels go on");
+        self.open_negotiated(&channels);
+        tracing::info!("SCTP association restored");
     }
 
     /// Abandons the restore and restarts the association.
@@ -409,7 +414,7 @@ impl Sctp {
         let Some(mut restored) = self.take_restored() else {
             return;
         };
-        tracing::warn!(reason, "data channels begin anew; messages may be lost");
+        tracing::warn!(reason, "restarting SCTP association; messages may be lost");
         let handle = restored.handle();
         let current = self.current.take_if(|session| session.handle == handle);
         for session in current.into_iter().chain(restored.take_session()) {
@@ -432,8 +437,8 @@ impl Sctp {
     }
 }
 
-/// Performs a synthetic handshake with rtc-sctp. Returns rtc-sctp's verification tag and initial
-/// TSN.
+/// Establishes an rtc-sctp association locally by simulating the client's side of the handshake.
+/// Returns rtc-sctp's verification tag and initial TSN.
 fn establish(
     now: Instant,
     state: &AssociationState,
@@ -448,12 +453,12 @@ fn establish(
     value.extend_from_slice(&state.window.to_be_bytes());
     value.extend_from_slice(&state.client_streams.0.to_be_bytes());
     value.extend_from_slice(&state.client_streams.1.to_be_bytes());
-    value.extend_from_slice(&FIRST.to_be_bytes());
+    value.extend_from_slice(&INITIAL_TSN.to_be_bytes());
     value.extend_from_slice(&PARAMETERS);
     for (kind, value) in [(wire::INIT_ACK, &value[..]), (wire::COOKIE_ACK, &[])] {
         let mut packet = Packet::new(tag);
         packet.push(kind, value);
-        match endpoint.handle(now, PEER, None, packet.seal()?) {
+        match endpoint.handle(now, PEER, None, packet.finish()?) {
             Some((handle, DatagramEvent::AssociationEvent(event))) if handle == session.handle => {
                 session.association.handle_event(event);
             }

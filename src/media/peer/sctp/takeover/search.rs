@@ -13,26 +13,28 @@ use crate::peer::sctp::wire::is_before;
 
 /// Maximum number of buffered chunks. On overflow the highest TSNs are dropped, and the client
 /// retransmits them.
-const HELD_MAX: usize = 256;
-/// Reordering window: a chunk that arrives this long after a higher TSN counts as a retransmission.
-/// A lower value misclassifies reordering; a higher one delays the search.
-const REORDER: Duration = Duration::from_millis(50);
-/// Maximum plausible distance of a client TSN from the checkpoint.
+const BUFFERED_MAX: usize = 256;
+/// Maximum delay attributed to reordering. A chunk that arrives this long after a higher TSN counts
+/// as a retransmission. A lower value misclassifies reordering; a higher value delays recovery.
+const REORDER_WINDOW: Duration = Duration::from_millis(50);
+/// Maximum amount by which a client's TSN can plausibly exceed the checkpoint's acknowledged TSN.
 const AHEAD_MAX: u32 = 1 << 24;
 
 /// Buffered DATA chunks, sorted by TSN.
 #[derive(Default)]
-pub(super) struct BufferedChunk(Vec<(u32, Bytes)>);
+pub(super) struct ChunkBuffer(Vec<(u32, Bytes)>);
 
-impl BufferedChunk {
+impl ChunkBuffer {
     /// Buffers a chunk. Returns false if it is a duplicate.
     pub(super) fn insert(&mut self, tsn: u32, chunk: Bytes) -> bool {
-        let at = self.0.partition_point(|(held, _)| is_before(*held, tsn));
-        if self.0.get(at).is_some_and(|(held, _)| *held == tsn) {
+        let at = self
+            .0
+            .partition_point(|(buffered, _)| is_before(*buffered, tsn));
+        if self.0.get(at).is_some_and(|(buffered, _)| *buffered == tsn) {
             return false;
         }
         self.0.insert(at, (tsn, chunk));
-        self.0.truncate(HELD_MAX);
+        self.0.truncate(BUFFERED_MAX);
         true
     }
 
@@ -49,8 +51,10 @@ impl BufferedChunk {
     }
 
     pub(super) fn get(&self, tsn: u32) -> Option<&Bytes> {
-        let mut held = self.0.iter();
-        held.find(|(held, _)| *held == tsn).map(|(_, chunk)| chunk)
+        let mut buffered = self.0.iter();
+        buffered
+            .find(|(buffered, _)| *buffered == tsn)
+            .map(|(_, chunk)| chunk)
     }
 
     /// Returns the chunks with a TSN below `tsn`.
@@ -58,20 +62,20 @@ impl BufferedChunk {
         let below = self
             .0
             .iter()
-            .take_while(move |(held, _)| is_before(*held, tsn));
+            .take_while(move |(buffered, _)| is_before(*buffered, tsn));
         below.map(|(_, chunk)| chunk)
     }
 
     /// Drops the chunks with a TSN below `tsn`.
     pub(super) fn drop_below(&mut self, tsn: u32) {
-        self.0.retain(|(held, _)| !is_before(*held, tsn));
+        self.0.retain(|(buffered, _)| !is_before(*buffered, tsn));
     }
 
     pub(super) fn take(&mut self) -> Vec<(u32, Bytes)> {
         std::mem::take(&mut self.0)
     }
 
-    fn has_holes(&self) -> bool {
+    fn has_gaps(&self) -> bool {
         self.0
             .windows(2)
             .any(|pair| matches!(pair, [(a, _), (b, _)] if a.wrapping_add(1) != *b))
@@ -79,21 +83,21 @@ impl BufferedChunk {
 }
 
 /// State of the search for the client's lowest outstanding TSN.
-pub(super) struct Search {
-    /// The previous home acknowledged at least up to this TSN.
+pub(super) struct TsnSearch {
+    /// The highest TSN that the previous home is known to have acknowledged.
     floor: u32,
     /// The highest TSN received, and its arrival time.
     highest: Option<(u32, Instant)>,
     /// End of the reordering window that an out-of-order chunk started.
-    doubt: Option<Instant>,
+    reorder_deadline: Option<Instant>,
 }
 
-impl Search {
+impl TsnSearch {
     pub(super) const fn new(floor: u32) -> Self {
         Self {
             floor,
             highest: None,
-            doubt: None,
+            reorder_deadline: None,
         }
     }
 
@@ -109,19 +113,20 @@ impl Search {
         now: Instant,
         tsn: u32,
         is_new: bool,
-        held: &BufferedChunk,
+        buffered: &ChunkBuffer,
     ) -> Option<u32> {
-        let lowest = held.lowest()?;
-        // No TSN up to the floor is outstanding, and a duplicate proves a retransmission.
+        let lowest = buffered.lowest()?;
+        // The search ends at the first TSN after the acknowledged `floor`. It also ends at a
+        // duplicate, because clients retransmit their lowest outstanding TSN first.
         if tsn == self.floor.wrapping_add(1) || !is_new {
             return Some(lowest);
         }
         match self.highest {
             Some((highest, at)) if is_before(tsn, highest) => {
-                if now.saturating_duration_since(at) >= REORDER {
+                if now.saturating_duration_since(at) >= REORDER_WINDOW {
                     return Some(lowest);
                 }
-                self.doubt.get_or_insert(now + REORDER);
+                self.reorder_deadline.get_or_insert(now + REORDER_WINDOW);
             }
             _ => self.highest = Some((tsn, now)),
         }
@@ -129,13 +134,13 @@ impl Search {
     }
 
     pub(super) const fn deadline(&self) -> Option<Instant> {
-        self.doubt
+        self.reorder_deadline
     }
 
     /// Handles the end of the reordering window. Returns the lowest outstanding TSN, if now known.
-    pub(super) fn handle_timeout(&mut self, now: Instant, held: &BufferedChunk) -> Option<u32> {
-        self.doubt.take_if(|at| *at <= now)?;
+    pub(super) fn handle_timeout(&mut self, now: Instant, buffered: &ChunkBuffer) -> Option<u32> {
+        self.reorder_deadline.take_if(|at| *at <= now)?;
         // Mere reordering would have left no gaps by now, so a gap indicates a retransmission.
-        held.lowest().filter(|_| held.has_holes())
+        buffered.lowest().filter(|_| buffered.has_gaps())
     }
 }

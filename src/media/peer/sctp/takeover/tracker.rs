@@ -15,8 +15,8 @@ use crate::peer::sctp::wire::{
 
 /// Maximum number of streams whose SSNs are tracked. A client normally has three.
 const STREAMS_MAX: usize = 16;
-/// Maximum number of previous homes' FORWARD TSNs that a node repeats. They share one packet, with
-/// up to 20 bytes each.
+/// Maximum number of unacknowledged FORWARD TSN chunks from previous homes that a new home resends.
+/// The chunks have up to 20 bytes each and must fit into one packet.
 pub(crate) const PENDING_SKIPS_MAX: u16 = 8;
 /// Maximum number of concurrent handshakes tracked.
 const HANDSHAKES_MAX: usize = 4;
@@ -37,7 +37,7 @@ pub(crate) struct AssociationState {
     pub(crate) client_tag: u32,
     /// Whether the client supports FORWARD TSN.
     #[n(2)]
-    pub(crate) skips: bool,
+    pub(crate) supports_forward_tsn: bool,
     /// The client's numbers of outbound and inbound streams.
     #[n(3)]
     pub(crate) client_streams: (u16, u16),
@@ -50,7 +50,7 @@ pub(crate) struct AssociationState {
     /// Highest cumulative TSN ack sent to the client.
     #[n(6)]
     pub(crate) acknowledged: u32,
-    /// Number of our next RE-CONFIG request.
+    /// Sequence number of this node's next RE-CONFIG request.
     #[n(7)]
     pub(crate) next_request: u32,
     /// Stream id and next SSN of each outgoing stream.
@@ -67,13 +67,13 @@ const fn is_zero(count: &u16) -> bool {
 
 impl AssociationState {
     /// Returns whether a decoded state has nonzero tags and respects the stream limit.
-    pub(crate) const fn is_sane(&self) -> bool {
+    pub(crate) const fn is_valid(&self) -> bool {
         self.our_tag != 0 && self.client_tag != 0 && self.streams.len() <= STREAMS_MAX
     }
 
     /// Whether another node can continue the association. If not, that node restarts it.
     pub(crate) fn is_restorable(&self) -> bool {
-        self.skips && self.pending_skips <= PENDING_SKIPS_MAX
+        self.supports_forward_tsn && self.pending_skips <= PENDING_SKIPS_MAX
     }
 
     /// Returns the next SSN of an outgoing stream.
@@ -100,15 +100,15 @@ impl AssociationState {
 struct Handshake {
     client_tag: u32,
     client_first: u32,
-    skips: bool,
+    supports_forward_tsn: bool,
     client_streams: (u16, u16),
     window: u32,
-    ours: Option<Offer>,
+    ours: Option<LocalInit>,
 }
 
 /// Our verification tag and initial TSN.
 #[derive(Clone, Copy)]
-struct Offer {
+struct LocalInit {
     tag: u32,
     first: u32,
 }
@@ -117,7 +117,7 @@ struct Offer {
 #[derive(Default)]
 pub(crate) struct AssociationTracker {
     /// Parameters of the last INIT that we sent.
-    offer: Option<Offer>,
+    local_init: Option<LocalInit>,
     /// Recent handshakes, oldest first.
     handshakes: VecDeque<Handshake>,
     state: Option<AssociationState>,
@@ -149,7 +149,7 @@ impl AssociationTracker {
         let ours = match chunk.kind {
             INIT => None,
             INIT_ACK => {
-                let ours = self.offer.filter(|o| wire::tag(packet) == Some(o.tag));
+                let ours = self.local_init.filter(|o| wire::tag(packet) == Some(o.tag));
                 if ours.is_none() {
                     return;
                 }
@@ -176,11 +176,11 @@ impl AssociationTracker {
         };
         for chunk in wire::chunks(packet) {
             match chunk.kind {
-                INIT => self.offer = Offer::of(&chunk),
+                INIT => self.local_init = LocalInit::of(&chunk),
                 INIT_ACK => {
                     let mut handshakes = self.handshakes.iter_mut();
                     if let Some(known) = handshakes.find(|h| h.client_tag == tag) {
-                        known.ours = Offer::of(&chunk);
+                        known.ours = LocalInit::of(&chunk);
                     }
                 }
                 COOKIE_ECHO => {}
@@ -208,7 +208,7 @@ impl AssociationTracker {
         self.state = Some(AssociationState {
             our_tag: ours.tag,
             client_tag: tag,
-            skips: handshake.skips,
+            supports_forward_tsn: handshake.supports_forward_tsn,
             client_streams: handshake.client_streams,
             window: handshake.window,
             sent: ours.first.wrapping_sub(1),
@@ -259,26 +259,27 @@ impl AssociationState {
 
 impl Handshake {
     fn of(chunk: &Chunk<'_>) -> Option<Self> {
-        let skips = wire::parameters(chunk.bytes, INIT_FIXED).any(|(kind, at, len)| match kind {
-            FORWARD_TSN_SUPPORTED => true,
-            SUPPORTED_EXTENSIONS => {
-                let listed = chunk.bytes.get(at + 4..at + len);
-                listed.is_some_and(|listed| listed.contains(&FORWARD_TSN))
-            }
-            _ => false,
-        });
+        let supports_forward_tsn =
+            wire::parameters(chunk.bytes, INIT_FIXED).any(|(kind, at, len)| match kind {
+                FORWARD_TSN_SUPPORTED => true,
+                SUPPORTED_EXTENSIONS => {
+                    let listed = chunk.bytes.get(at + 4..at + len);
+                    listed.is_some_and(|listed| listed.contains(&FORWARD_TSN))
+                }
+                _ => false,
+            });
         Some(Self {
             client_tag: chunk.u32(4)?,
             window: chunk.u32(8)?,
             client_streams: (chunk.u16(12)?, chunk.u16(14)?),
             client_first: chunk.u32(16)?,
-            skips,
+            supports_forward_tsn,
             ours: None,
         })
     }
 }
 
-impl Offer {
+impl LocalInit {
     fn of(chunk: &Chunk<'_>) -> Option<Self> {
         Some(Self {
             tag: chunk.u32(4)?,

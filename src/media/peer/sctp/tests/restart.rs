@@ -115,8 +115,9 @@ pub(super) struct Link {
     rng: ChaCha8Rng,
     pub(super) opened: Vec<Channel>,
     pub(super) received: Vec<(Channel, Bytes)>,
-    /// If set, retains the tokens of received messages to simulate stalled recipients.
-    pub(super) kept: Option<Vec<Token>>,
+    /// If set, keeps received messages counted in the sender's backlog, to simulate stalled
+    /// recipients.
+    pub(super) retained_tokens: Option<Vec<DeliveryToken>>,
 }
 
 impl Link {
@@ -133,7 +134,7 @@ impl Link {
             rng: ChaCha8Rng::seed_from_u64(1),
             opened: Vec::new(),
             received: Vec::new(),
-            kept: None,
+            retained_tokens: None,
         }
     }
 
@@ -158,15 +159,15 @@ impl Link {
                 SctpEvent::Open(channel) => self.opened.push(channel),
                 SctpEvent::Data(channel, payload, token) => {
                     self.received.push((channel, payload));
-                    if let Some(kept) = &mut self.kept {
-                        kept.push(token);
+                    if let Some(retained_tokens) = &mut self.retained_tokens {
+                        retained_tokens.push(token);
                     }
                 }
             }
         }
     }
 
-    /// Runs until `done`, which must be within `limit`; gives the time it took.
+    /// Runs until `done` is true, and returns the elapsed time. Panics after `limit`.
     pub(super) fn run(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Duration {
         let start = self.now;
         self.flush();
@@ -191,7 +192,7 @@ impl Link {
         self.now - start
     }
 
-    /// Connected, with the reliable channel open on stream 2.
+    /// Returns a connected link with the reliable channel open on stream 2.
     pub(super) fn opened() -> Self {
         let mut link = Self::new();
         link.open(2);
@@ -212,13 +213,13 @@ impl Link {
         self.browser.send(stream, DCEP, &open);
     }
 
-    /// Another node takes over; nothing of the old one is left.
+    /// Simulates a takeover by a node that has no association snapshot.
     fn replace_server(&mut self) {
         self.server = Sctp::new(ChannelPlan::Client, DataLimits::default());
         self.server.restore_channels(
             &[
                 (Channel::Reliable, 2),
-                // Nonsense of a client is dropped.
+                // Duplicate and reserved ids from the client must be ignored.
                 (Channel::Lossy, 2),
                 (Channel::DataTrack, u16::MAX),
                 (Channel::Reliable, 4),
@@ -230,8 +231,8 @@ impl Link {
         self.received.clear();
     }
 
-    /// Ten messages each way, in order.
-    pub(super) fn talk(&mut self) {
+    /// Sends ten messages in each direction, and asserts that they arrive in order.
+    pub(super) fn exchange_messages(&mut self) {
         let received = self.browser.received.len();
         for number in 0..10_u8 {
             self.browser.send(2, BINARY, &[number]);
@@ -252,13 +253,13 @@ impl Link {
 }
 
 #[test]
-fn a_browsers_channels_live_on_at_another_server() {
+fn association_restart_keeps_dcsctp_channels_open() {
     let mut link = Link::opened();
-    link.talk();
+    link.exchange_messages();
     for _ in 0..3 {
         let restarts = link.browser.restarts;
         link.replace_server();
-        // What is sent meanwhile waits.
+        // A message sent before the restart stays queued.
         let early = Bytes::from_static(b"early");
         link.server
             .send(link.now, Channel::Reliable, early)
@@ -276,12 +277,12 @@ fn a_browsers_channels_live_on_at_another_server() {
                 .is_some_and(|(stream, message)| *stream == 2 && message == b"early")
         });
         assert_eq!(link.browser.restarts, restarts + 1);
-        link.talk();
+        link.exchange_messages();
     }
 }
 
 #[test]
-fn lost_handshake_packets_are_repeated_soon() {
+fn lost_restart_handshake_packets_are_retransmitted_quickly() {
     for (losses, limit) in [(1, 250), (2, 550), (3, 1200)] {
         let mut link = Link::opened();
         link.replace_server();
@@ -290,9 +291,9 @@ fn lost_handshake_packets_are_repeated_soon() {
         link.run(Duration::from_millis(limit), |link| {
             link.opened == [Channel::Reliable]
         });
-        link.talk();
+        link.exchange_messages();
     }
-    // The second packet of the server, its COOKIE ECHO.
+    // Drop the server's second packet, the COOKIE ECHO.
     let mut link = Link::opened();
     link.replace_server();
     link.server.begin(link.now);
@@ -301,11 +302,11 @@ fn lost_handshake_packets_are_repeated_soon() {
     link.run(Duration::from_millis(250), |link| {
         link.opened == [Channel::Reliable]
     });
-    link.talk();
+    link.exchange_messages();
 }
 
 #[test]
-fn both_ends_may_begin_at_once() {
+fn init_collision_establishes_the_association() {
     // The client had no association yet when its session moved.
     let mut link = Link::new();
     link.server
@@ -314,11 +315,11 @@ fn both_ends_may_begin_at_once() {
     link.run(Duration::from_secs(2), |link| {
         link.opened == [Channel::Reliable]
     });
-    link.talk();
+    link.exchange_messages();
 }
 
 #[test]
-fn an_association_that_nobody_answers_is_given_up() {
+fn unanswered_association_restart_stops_retransmitting() {
     let mut link = Link::opened();
     link.replace_server();
     link.server.begin(link.now);
@@ -336,7 +337,7 @@ fn an_association_that_nobody_answers_is_given_up() {
 }
 
 #[test]
-fn this_crates_client_takes_a_restart_too() {
+fn association_restart_keeps_rtc_sctp_channels_open() {
     let mut net = Net::opened_by_client(0.0);
     net.server = Sctp::new(ChannelPlan::Client, DataLimits::default());
     net.server

@@ -1,4 +1,4 @@
-//! What operators have the cluster do.
+//! Tests of admin RPCs that change the cluster.
 
 use flotilla_model::command::Rejection;
 use flotilla_model::id::RoomName;
@@ -8,7 +8,7 @@ use tonic::Code;
 use super::*;
 
 #[tokio::test]
-async fn closes_rooms_and_removes_participants() {
+async fn admin_api_closes_rooms_and_removes_participants() {
     let port = Port::open().await;
     port.call().await;
     let mut client = port.client().await;
@@ -20,7 +20,7 @@ async fn closes_rooms_and_removes_participants() {
     let removed = client.remove_participant(remove("b", true)).await;
     let removed = removed.expect("is removed").into_inner();
     assert_eq!(removed.room_version, 5);
-    let position = removed.position.expect("is told");
+    let position = removed.position.expect("has a position");
     assert_eq!(position.revision, port.group.state().revision.0);
     let again = port
         .group
@@ -45,7 +45,7 @@ async fn closes_rooms_and_removes_participants() {
 }
 
 #[tokio::test]
-async fn builds_a_snapshot_and_waits_for_it() {
+async fn snapshot_rpc_returns_after_the_snapshot_is_built() {
     let port = Port::open().await;
     let applied = port.group.status().applied;
     let mut client = port.client().await;
@@ -70,7 +70,7 @@ async fn builds_a_snapshot_and_waits_for_it() {
 }
 
 #[tokio::test]
-async fn removes_nodes_but_not_the_one_that_is_asked() {
+async fn a_node_can_remove_other_nodes_but_not_itself() {
     let port = Port::open().await;
     port.call().await;
     let mut client = port.client().await;
@@ -81,7 +81,11 @@ async fn removes_nodes_but_not_the_one_that_is_asked() {
     assert_eq!((removed.was_member, removed.was_registered), (false, true));
     let state = port.group.state();
     let room = &state.rooms[&RoomName::from("call")];
-    assert_eq!(room.participants.len(), 2, "whom it served is taken over");
+    assert_eq!(
+        room.participants.len(),
+        2,
+        "its participants are taken over"
+    );
     assert_eq!(room.homes.get(&NodeId(1)), Some(&2));
 
     let again = client
@@ -104,7 +108,7 @@ async fn removes_nodes_but_not_the_one_that_is_asked() {
 }
 
 #[tokio::test]
-async fn refuses_members_that_cannot_be() {
+async fn invalid_leader_transfers_and_node_additions_are_rejected() {
     let port = Port::open().await;
     let mut client = port.client().await;
     let moved = client.transfer_leader(proto::TransferLeaderRequest { node: 9 });

@@ -1,4 +1,4 @@
-//! Lists, the hash, the health service, and who is let in.
+//! Tests of lists, the state hash, the health service and authentication.
 
 use std::net::SocketAddr;
 
@@ -12,10 +12,10 @@ use super::*;
 use crate::api::admin::{AdminAccess, AdminError};
 
 #[tokio::test]
-async fn the_token_opens_the_service_and_health_needs_none() {
+async fn admin_rpcs_need_the_token_but_health_checks_do_not() {
     let port = Port::open().await;
-    let mut stranger = AdminClient::new(port.channel().await);
-    let refused = stranger.get_status(proto::GetStatusRequest {}).await;
+    let mut anonymous = AdminClient::new(port.channel().await);
+    let refused = anonymous.get_status(proto::GetStatusRequest {}).await;
     let refused = refused.expect_err("is refused");
     assert_eq!(refused.code(), Code::Unauthenticated);
     assert!(refused.message().contains("authorization: Bearer"));
@@ -31,7 +31,7 @@ async fn the_token_opens_the_service_and_health_needs_none() {
 }
 
 #[tokio::test]
-async fn an_open_port_needs_protection() {
+async fn non_loopback_port_needs_a_token_or_client_certificates() {
     let open: SocketAddr = ([0, 0, 0, 0], 7891).into();
     let loopback: SocketAddr = ([127, 0, 0, 1], 7891).into();
     let nothing = AdminAccess::default();
@@ -57,7 +57,7 @@ async fn an_open_port_needs_protection() {
 }
 
 #[tokio::test]
-async fn shows_the_group_nodes_and_rooms() {
+async fn admin_api_reports_raft_status_nodes_and_rooms() {
     let port = Port::open().await;
     port.call().await;
     let mut client = port.client().await;
@@ -88,14 +88,14 @@ async fn shows_the_group_nodes_and_rooms() {
     let room = &rooms.rooms[0];
     assert_eq!((room.name.as_str(), room.participants), ("call", 2));
     assert_eq!((room.tracks, room.routes, room.close_at_ms), (1, 1, None));
-    let position = rooms.position.expect("is told");
+    let position = rooms.position.expect("has a position");
     assert_eq!(position.revision, port.group.state().revision.0);
     assert!(position.log_index > 0);
     port.close().await;
 }
 
 #[tokio::test]
-async fn shows_people_tracks_and_relays_of_a_room() {
+async fn admin_api_lists_participants_tracks_and_routes_of_a_room() {
     let port = Port::open().await;
     port.call().await;
     let mut client = port.client().await;
@@ -147,7 +147,7 @@ async fn shows_people_tracks_and_relays_of_a_room() {
 }
 
 #[tokio::test]
-async fn lists_come_in_pages() {
+async fn room_list_is_paginated() {
     let port = Port::open().await;
     let names: Vec<String> = (0..7).map(|number| format!("room {number}")).collect();
     for name in &names {
@@ -174,7 +174,7 @@ async fn lists_come_in_pages() {
 }
 
 #[tokio::test]
-async fn refuses_what_is_not_there_with_clear_words() {
+async fn missing_room_and_invalid_arguments_return_descriptive_errors() {
     let port = Port::open().await;
     let mut client = port.client().await;
     let request = proto::GetRoomRequest {
@@ -195,7 +195,7 @@ async fn refuses_what_is_not_there_with_clear_words() {
 }
 
 #[tokio::test]
-async fn hashes_the_state_of_now_and_of_before() {
+async fn state_hash_is_available_for_current_and_earlier_indexes() {
     let port = Port::open().await;
     let before = port.group.applied();
     port.call().await;
@@ -212,7 +212,7 @@ async fn hashes_the_state_of_now_and_of_before() {
         earlier.state_hash,
         format!("{:016x}", state_hash(&before.state))
     );
-    let position = earlier.position.expect("is told");
+    let position = earlier.position.expect("has a position");
     assert_eq!(
         (position.log_index, position.revision),
         (log_index, before.state.revision.0)

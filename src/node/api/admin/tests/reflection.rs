@@ -1,4 +1,4 @@
-//! What grpcurl does: learns the service from the node, then calls it without generated code.
+//! Calls the service through server reflection, without generated code, as grpcurl does.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use super::*;
 
-/// Messages known only by their reflected descriptors.
+/// A gRPC codec that decodes messages with a descriptor from server reflection.
 #[derive(Clone)]
 struct Dynamic(MessageDescriptor);
 
@@ -61,7 +61,7 @@ async fn reflect(port: &Port, request: MessageRequest) -> MessageResponse {
         message_request: Some(request),
     };
     let answers = client.server_reflection_info(tokio_stream::iter([request]));
-    let mut answers = answers.await.expect("is let in").into_inner();
+    let mut answers = answers.await.expect("is authorized").into_inner();
     let answer = answers.message().await.expect("answers");
     answer
         .and_then(|answer| answer.message_response)

@@ -1,4 +1,4 @@
-//! Streams of changes.
+//! Tests of watch streams.
 
 use std::time::Duration;
 
@@ -50,19 +50,19 @@ fn watch(room: &str, after_revision: Option<u64>) -> proto::WatchRequest {
 }
 
 #[tokio::test]
-async fn a_room_is_shown_and_then_its_changes_in_order() {
+async fn room_watch_sends_a_snapshot_then_changes_in_order() {
     let port = Port::open().await;
     propose(&port.group, join("call", "a", 1)).await;
     let mut client = port.client().await;
     let stream = client.watch(watch("call", None)).await;
-    let mut stream = stream.expect("is let in").into_inner();
+    let mut stream = stream.expect("is authorized").into_inner();
     let Message::Snapshot(snapshot) = next(&mut stream).await else {
         panic!("begins with the state");
     };
     assert!(!snapshot.more);
     assert_eq!(snapshot.rooms[0].name, "call");
     assert_eq!(snapshot.participants[0].identity, "a");
-    let begun = snapshot.position.expect("is told");
+    let begun = snapshot.position.expect("has a position");
 
     propose(&port.group, join("elsewhere", "x", 1)).await;
     propose(&port.group, join("call", "b", 2)).await;
@@ -70,17 +70,17 @@ async fn a_room_is_shown_and_then_its_changes_in_order() {
     let joined = change(&mut stream).await;
     assert_eq!(kinds(&joined), ["joined"]);
     assert_eq!(joined.events[0].room_version, 3);
-    let position = joined.position.expect("is told");
+    let position = joined.position.expect("has a position");
     assert_eq!(position.revision, begun.revision + 2);
     let published = change(&mut stream).await;
     assert_eq!(kinds(&published), ["published", "routes"]);
     let Some(What::RoutesChanged(routes)) = &published.events[1].what else {
-        panic!("routes are told");
+        panic!("expected a routes event");
     };
     assert_eq!((routes.count, routes.routes[0].to), (1, 2));
     drop(stream);
 
-    // The connection broke: what came after the last seen change is not lost.
+    // A resumed stream delivers the changes after the last seen revision.
     let stream = client.watch(watch("call", Some(position.revision))).await;
     let mut stream = stream.expect("resumes").into_inner();
     assert_eq!(change(&mut stream).await, published);
@@ -92,20 +92,20 @@ async fn a_room_is_shown_and_then_its_changes_in_order() {
 }
 
 #[tokio::test]
-async fn everything_is_shown_without_a_room() {
+async fn watch_stream_without_a_room_filter_covers_all_nodes_and_rooms() {
     let port = Port::open().await;
     port.call().await;
     let mut client = port.client().await;
     let stream = client.watch(watch("", None)).await;
-    let mut stream = stream.expect("is let in").into_inner();
+    let mut stream = stream.expect("is authorized").into_inner();
     let Message::Snapshot(snapshot) = next(&mut stream).await else {
         panic!("begins with the state");
     };
-    let shown = (snapshot.nodes.len(), snapshot.rooms.len());
-    assert_eq!((shown, snapshot.participants.len()), ((2, 1), 0));
+    let counts = (snapshot.nodes.len(), snapshot.rooms.len());
+    assert_eq!((counts, snapshot.participants.len()), ((2, 1), 0));
     propose(&port.group, Command::RemoveNode { node: NodeId(2) }).await;
     let removed = change(&mut stream).await;
-    // `b` moved, which ended the relay; the node is gone.
+    // Three events: participant `b` moves, the relay ends, and the node is removed.
     assert_eq!(kinds(&removed), ["other", "routes", "other"]);
     let room = "call".into();
     propose(&port.group, Command::DeleteRoom { room }).await;
@@ -115,7 +115,7 @@ async fn everything_is_shown_without_a_room() {
 }
 
 #[tokio::test]
-async fn changes_that_are_not_known_are_refused() {
+async fn watch_stream_from_a_future_revision_fails_as_out_of_range() {
     let port = Port::open().await;
     let mut client = port.client().await;
     let refused = client.watch(watch("", Some(1 << 40))).await;

@@ -1,7 +1,7 @@
-//! The beat that all periodic tasks of a node share, so that an idle node wakes up once for them.
+//! Aligned timers, so that the periodic tasks of an idle node share one wakeup.
 //!
-//! Waking up costs more than the work of such a task. Ticks fall on multiples of their period by
-//! the wall clock, which gives the phase only: waits run on the monotonic clock.
+//! A wakeup costs more CPU than the work of such a task. Ticks fall on wall-clock multiples of
+//! their period. The wall clock sets only the phase: timers run on the monotonic clock.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use crate::clock::wall;
 
-/// Ticks every `period`, from [`next_beat`] on. A tick that was missed is left out.
+/// Returns an interval that starts at [`next_aligned_tick`] and skips missed ticks.
 #[must_use]
-pub fn beat(period: Duration) -> Interval {
-    let mut ticks = interval_at(next_beat(period), period);
+pub fn aligned_interval(period: Duration) -> Interval {
+    let mut ticks = interval_at(next_aligned_tick(period), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
 
-/// The next multiple of `period`: later than now, by `period` at most.
+/// Returns the next instant at which the wall clock is a multiple of `period`.
 #[must_use]
-pub fn next_beat(period: Duration) -> Instant {
+pub fn next_aligned_tick(period: Duration) -> Instant {
     let wait = until_multiple(wall(), period);
     Instant::now() + wait
 }
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_that_begin_apart_tick_together() {
+    fn timer_ticks_fall_on_multiples_of_the_period_for_any_start_time() {
         let ms = Duration::from_millis;
         for (begun, period, tick) in [(7_051, 50, 7_100), (7_099, 25, 7_100), (7_000, 100, 7_100)] {
             assert_eq!(ms(begun) + until_multiple(ms(begun), ms(period)), ms(tick));

@@ -1,5 +1,5 @@
-//! Observes a run: passes every fact to every invariant and counts coverage. The counts expose runs
-//! that pass only because they exercised nothing.
+//! Observes a simulation run: passes each observed event ([`Fact`]) to every invariant, and counts
+//! the events. The counts expose runs that pass only because they exercised nothing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use flotilla_raft::Change;
 
 use crate::invariants::{self, Invariant};
 use crate::plan::Kind;
-use crate::raft::{Advance, Logged};
+use crate::raft::{AppliedEntry, LogEntry};
 use crate::time::Time;
 use crate::world::World;
 
@@ -46,11 +46,11 @@ pub enum Fact<'a> {
     /// A replica became the leader.
     Elected { node: u64, term: u64 },
     /// A leader committed an entry.
-    Committed { node: u64, entry: &'a Arc<Logged> },
-    /// A replica applied an entry; sometimes with the hash of its state.
+    Committed { node: u64, entry: &'a Arc<LogEntry> },
+    /// A replica applied a log entry. Some entries come with a hash of the resulting state.
     Applied {
         node: u64,
-        advance: &'a Advance,
+        advance: &'a AppliedEntry,
         hash: Option<u64>,
     },
     /// A replica installed a snapshot.
@@ -70,17 +70,17 @@ pub enum Fact<'a> {
         request: RequestId,
         other: RequestId,
     },
-    /// A linearizable read completed at index `applied`. Index `floor` was acknowledged before it
-    /// began.
+    /// A linearizable read completed at log index `applied`. `floor` is the highest index that was
+    /// acknowledged before the read began.
     Read { node: u64, applied: u64, floor: u64 },
     /// A node's change feed dispatched a change.
-    Fed {
+    FeedAdvanced {
         node: u64,
         boot: BootId,
         change: &'a Arc<Change>,
     },
     /// A node's change feed restarted from a full state.
-    FedAnew {
+    FeedRestarted {
         node: u64,
         boot: BootId,
         state: &'a State,
@@ -88,7 +88,7 @@ pub enum Fact<'a> {
     /// A node acquired its lease.
     LeaseHeld { node: u64, boot: BootId },
     /// The log declared a node lost. Records whether its process was alive and held its lease.
-    Condemned {
+    DeclaredLost {
         node: u64,
         cause: LossCause,
         alive: bool,
@@ -121,10 +121,10 @@ pub enum Fact<'a> {
         sid: &'a ParticipantSid,
     },
     /// The server asked a client to rejoin.
-    ToldToRejoin {
+    RejoinRequested {
         client: usize,
         sid: &'a ParticipantSid,
-        unwell_since: Option<Time>,
+        disconnected_since: Option<Time>,
     },
     /// A client was notified that another participant left.
     SeenLeaving {
@@ -137,7 +137,7 @@ pub enum Fact<'a> {
         client: usize,
         sid: &'a ParticipantSid,
         reason: LeaveReason,
-        unwell: Option<u64>,
+        outage: Option<u64>,
     },
     /// A client leaves voluntarily.
     Leaves {
@@ -146,14 +146,14 @@ pub enum Fact<'a> {
     },
     /// An administrator is about to remove a client.
     Removes { client: usize },
-    /// A client sends a numbered message.
+    /// A client sent a reliable data message with a sequence number.
     SentData {
         client: usize,
         sid: &'a ParticipantSid,
         sequence: u32,
     },
     /// A node received a data message from another node.
-    TakesData {
+    NodeReceivedData {
         node: u64,
         from: u64,
         data: &'a flotilla_node::mesh::proto::Data,
@@ -169,14 +169,15 @@ pub enum Fact<'a> {
         away: u64,
     },
     /// A periodic sample of how long a connected majority has had no leader, in microseconds.
-    Watched { leaderless: u64 },
+    LeaderSample { leaderless: u64 },
     /// All faults were healed.
     Healed { at: Time },
 }
 
-/// The cluster conditions that invariants get with each fact.
+/// The current time and the cluster's recent health, passed to the invariants with each observed
+/// event.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Scene {
+pub struct Context {
     /// Current virtual time.
     pub now: Time,
     /// The last time at which no quorum was available.
@@ -187,7 +188,7 @@ pub struct Scene {
     pub last_cut: Option<Time>,
 }
 
-impl Scene {
+impl Context {
     /// Returns true if a quorum was available for the last `micros` microseconds.
     #[must_use]
     pub fn had_quorum_for(&self, micros: u64) -> bool {
@@ -229,11 +230,11 @@ pub struct Coverage {
     pub detours: u64,
     pub elections: u64,
     pub snapshots: u64,
-    pub lapses: u64,
-    pub rests: u64,
+    pub lease_expiries: u64,
+    pub ping_pauses: u64,
     pub orphans_left: u64,
     pub rebalanced: u64,
-    pub sent_away: u64,
+    pub fence_drains: u64,
     pub repeats_dropped: u64,
     pub received: u64,
     pub sent: u64,
@@ -255,7 +256,7 @@ impl Coverage {
     }
 
     /// Counts the commands of an entry that a replica applied.
-    pub fn note(&mut self, _now: Time, advance: &Advance) {
+    pub fn note(&mut self, _now: Time, advance: &AppliedEntry) {
         self.commands += advance.entry.commands.len() as u64;
     }
 
@@ -274,11 +275,11 @@ impl Coverage {
             detours,
             elections,
             snapshots,
-            lapses,
-            rests,
+            lease_expiries,
+            ping_pauses,
             orphans_left,
             rebalanced,
-            sent_away,
+            fence_drains,
             repeats_dropped,
             received,
             sent,
@@ -303,11 +304,11 @@ impl Coverage {
             (&mut self.detours, detours),
             (&mut self.elections, elections),
             (&mut self.snapshots, snapshots),
-            (&mut self.lapses, lapses),
-            (&mut self.rests, rests),
+            (&mut self.lease_expiries, lease_expiries),
+            (&mut self.ping_pauses, ping_pauses),
             (&mut self.orphans_left, orphans_left),
             (&mut self.rebalanced, rebalanced),
-            (&mut self.sent_away, sent_away),
+            (&mut self.fence_drains, fence_drains),
             (&mut self.repeats_dropped, repeats_dropped),
             (&mut self.received, received),
             (&mut self.sent, sent),
@@ -331,31 +332,31 @@ impl Coverage {
 }
 
 /// Checks the invariants and counts the coverage of a run.
-pub struct Witness {
+pub struct Observer {
     invariants: Vec<Box<dyn Invariant>>,
     violation: Option<Violation>,
-    scene: Scene,
+    context: Context,
     led: Time,
     acknowledged: u64,
     applied: u64,
-    /// Whether facts are printed to standard error.
-    pub tells: bool,
+    /// Whether observed events are printed to standard error.
+    pub prints_trace: bool,
     /// Event counts so far.
     pub coverage: Coverage,
 }
 
-impl Witness {
+impl Observer {
     /// Creates an observer that checks all invariants.
     #[must_use]
     pub fn new() -> Self {
         Self {
             invariants: invariants::all(),
             violation: None,
-            scene: Scene::default(),
+            context: Context::default(),
             led: Time::default(),
             acknowledged: 0,
             applied: 0,
-            tells: false,
+            prints_trace: false,
             coverage: Coverage::default(),
         }
     }
@@ -381,14 +382,15 @@ impl Witness {
     /// Records whether a quorum is available and whether all voters and links are healthy.
     pub fn quorum(&mut self, now: Time, can: bool, well: bool) {
         if !can {
-            self.scene.last_without_quorum = now;
+            self.context.last_without_quorum = now;
         }
         if !well {
-            self.scene.last_trouble = now;
+            self.context.last_trouble = now;
         }
     }
 
-    /// Records whether a connected majority lacks a leader. Returns for how long, in microseconds.
+    /// Records whether a connected majority lacks a leader. Returns the time spent without a leader
+    /// so far, in microseconds.
     pub fn leaderless(&mut self, now: Time, is_so: bool) -> u64 {
         if !is_so {
             self.led = now;
@@ -398,14 +400,14 @@ impl Witness {
 
     /// Records that a link between two nodes is currently cut.
     pub const fn cut(&mut self, now: Time) {
-        self.scene.last_cut = Some(now);
+        self.context.last_cut = Some(now);
     }
 
-    /// Counts a fact and checks it against all invariants.
-    pub fn see(&mut self, now: Time, fact: &Fact<'_>) {
-        self.scene.now = now;
-        if self.tells
-            && let Some(line) = crate::tell::line(now, fact)
+    /// Adds an observed event to the coverage counts and checks it against all invariants.
+    pub fn observe(&mut self, now: Time, fact: &Fact<'_>) {
+        self.context.now = now;
+        if self.prints_trace
+            && let Some(line) = crate::trace::line(now, fact)
         {
             eprintln!("{line}");
         }
@@ -414,7 +416,7 @@ impl Witness {
             return;
         }
         for invariant in &mut self.invariants {
-            if let Err(text) = invariant.see(&self.scene, fact) {
+            if let Err(text) = invariant.observe(&self.context, fact) {
                 self.violation = Some(Violation {
                     at: now,
                     invariant: invariant.name(),
@@ -435,7 +437,7 @@ impl Witness {
         match fact {
             Fact::Elected { .. } => coverage.elections += 1,
             Fact::Installed { .. } => coverage.snapshots += 1,
-            Fact::Condemned { cause, .. } => {
+            Fact::DeclaredLost { cause, .. } => {
                 *coverage.nodes_lost.entry(cause.name()).or_default() += 1
             }
             Fact::Relayed { .. } => coverage.relayed += 1,
@@ -475,7 +477,7 @@ impl Witness {
     }
 }
 
-impl Default for Witness {
+impl Default for Observer {
     fn default() -> Self {
         Self::new()
     }

@@ -1,26 +1,25 @@
-//! Calls that a node has taken, so that none is taken twice.
+//! Replay protection: a sliding window of accepted sequence numbers per caller.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// Callers remembered. A caller is one channel of one node since its start; a cluster has a few per
-/// node.
+/// Maximum number of tracked callers. Each channel of each peer process is one caller.
 const CALLERS_MAX: usize = 16_384;
-/// How far a call may be behind the newest one of its caller.
+/// Size of the replay window, in sequence numbers.
 const WINDOW: u64 = 1024;
 
-/// What makes a call this one and no other.
+/// The unique id of an RPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Call {
-    /// Of the node that is called.
+pub(super) struct CallId {
+    /// The random authentication challenge of the receiving node.
     pub(super) challenge: u128,
     pub(super) caller: u128,
-    /// Rises with each call of the caller.
+    /// Sequence number, increasing per caller.
     pub(super) number: u64,
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for CallId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -30,7 +29,7 @@ impl fmt::Display for Call {
     }
 }
 
-impl FromStr for Call {
+impl FromStr for CallId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -44,13 +43,13 @@ impl FromStr for Call {
     }
 }
 
-/// The calls taken under one challenge.
-pub(super) struct Calls {
+/// The replay windows of all callers under the current challenge.
+pub(super) struct ReplayFilter {
     challenge: u128,
     callers: HashMap<u128, Window>,
 }
 
-impl Calls {
+impl ReplayFilter {
     pub(super) fn new() -> Self {
         Self {
             challenge: rand::random(),
@@ -62,10 +61,11 @@ impl Calls {
         self.challenge
     }
 
-    /// Whether a call with a valid proof has not been taken before; from now on it has.
-    pub(super) fn is_new(&mut self, call: &Call) -> bool {
+    /// Records an authenticated RPC. Returns false if it is a replay or its challenge is stale.
+    pub(super) fn accept(&mut self, call: &CallId) -> bool {
         if self.callers.len() >= CALLERS_MAX && !self.callers.contains_key(&call.caller) {
-            // Nothing is forgotten under the same challenge: all callers learn the new one.
+            // Evicting a caller would allow replays of its RPCs. Instead, pick a new challenge,
+            // which invalidates all earlier RPCs.
             *self = Self::new();
         }
         call.challenge == self.challenge
@@ -73,47 +73,47 @@ impl Calls {
                 .callers
                 .entry(call.caller)
                 .or_default()
-                .take(call.number)
+                .accept(call.number)
     }
 }
 
-/// The newest calls of a caller.
+/// The replay window of one caller.
 struct Window {
     newest: u64,
-    /// A bit per number, modulo [`WINDOW`].
-    taken: [u64; WINDOW as usize / 64],
+    /// One bit per sequence number, modulo [`WINDOW`].
+    seen: [u64; WINDOW as usize / 64],
 }
 
 impl Default for Window {
     fn default() -> Self {
         Self {
             newest: 0,
-            taken: [0; WINDOW as usize / 64],
+            seen: [0; WINDOW as usize / 64],
         }
     }
 }
 
 impl Window {
-    fn take(&mut self, number: u64) -> bool {
+    fn accept(&mut self, number: u64) -> bool {
         if number == 0 || self.newest.saturating_sub(number) >= WINDOW {
             return false;
         }
         let passed = number.saturating_sub(self.newest).min(WINDOW);
         for step in 0..passed {
-            let (word, bit) = place(number - step);
-            self.taken[word] &= !bit;
+            let (word, bit) = bit_position(number - step);
+            self.seen[word] &= !bit;
         }
         self.newest = self.newest.max(number);
-        let (word, bit) = place(number);
-        let is_new = self.taken[word] & bit == 0;
-        self.taken[word] |= bit;
-        is_new
+        let (word, bit) = bit_position(number);
+        let is_unseen = self.seen[word] & bit == 0;
+        self.seen[word] |= bit;
+        is_unseen
     }
 }
 
-fn place(number: u64) -> (usize, u64) {
-    let place = number % WINDOW;
-    ((place / 64) as usize, 1 << (place % 64))
+fn bit_position(number: u64) -> (usize, u64) {
+    let bit_position = number % WINDOW;
+    ((bit_position / 64) as usize, 1 << (bit_position % 64))
 }
 
 #[cfg(test)]
@@ -121,40 +121,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_taken_once_in_any_order() {
+    fn replay_window_accepts_each_sequence_number_once_in_any_order() {
         let mut window = Window::default();
         for number in [1, 3, 2, 70, 5, 2000, 1999, 2000 - WINDOW + 1] {
-            assert!(window.take(number), "{number}");
-            assert!(!window.take(number), "{number}");
+            assert!(window.accept(number), "{number}");
+            assert!(!window.accept(number), "{number}");
         }
         for number in [0, 1, 70, 2000 - WINDOW] {
-            assert!(!window.take(number), "{number}");
+            assert!(!window.accept(number), "{number}");
         }
-        assert!(window.take(u64::MAX));
-        assert!(!window.take(u64::MAX) && !window.take(2001));
+        assert!(window.accept(u64::MAX));
+        assert!(!window.accept(u64::MAX) && !window.accept(2001));
     }
 
     #[test]
-    fn a_full_table_forgets_no_call_under_its_challenge() {
-        let mut calls = Calls::new();
-        let challenge = calls.challenge();
-        let call = |caller| Call {
+    fn replays_are_still_rejected_after_the_caller_table_overflows() {
+        let mut replay_filter = ReplayFilter::new();
+        let challenge = replay_filter.challenge();
+        let call = |caller| CallId {
             challenge,
             caller,
             number: 1,
         };
         for caller in 0..CALLERS_MAX as u128 {
-            assert!(calls.is_new(&call(caller)));
+            assert!(replay_filter.accept(&call(caller)));
         }
-        assert!(!calls.is_new(&call(7)));
-        assert!(!calls.is_new(&call(u128::MAX)), "there is a new challenge");
-        assert!(!calls.is_new(&call(7)));
-        assert_ne!(calls.challenge(), challenge);
+        assert!(!replay_filter.accept(&call(7)));
+        assert!(
+            !replay_filter.accept(&call(u128::MAX)),
+            "there is a new challenge"
+        );
+        assert!(!replay_filter.accept(&call(7)));
+        assert_ne!(replay_filter.challenge(), challenge);
     }
 
     #[test]
-    fn calls_are_written_and_read() {
-        let call = Call {
+    fn rpc_id_is_parsed_only_from_well_formed_text() {
+        let call = CallId {
             challenge: u128::MAX,
             caller: 0,
             number: u64::MAX,
@@ -169,7 +172,7 @@ mod tests {
             "x-2-3",
             "1-2-10000000000000000",
         ] {
-            assert_eq!(wrong.parse::<Call>(), Err(()), "{wrong}");
+            assert_eq!(wrong.parse::<CallId>(), Err(()), "{wrong}");
         }
     }
 }

@@ -13,12 +13,12 @@ use testkit::process::cpu_ns;
 use testkit::token::{KEY, SECRET};
 
 use crate::Arguments;
+use crate::calibration::Calibration;
 use crate::idle;
 use crate::measure::{MORE_TRACKS, Report};
 use crate::network::{End, Network, SERVER_ADDRESS, SERVER_CORE};
-use crate::scene::{Access, Scene};
-use crate::sealing::Sealing;
-use crate::table::{Cost, Figure, Table};
+use crate::scenario::{Access, Scenario};
+use crate::table::{Cost, Measurement, Table};
 
 const PORT: u16 = 7880;
 const UDP_PORT: u16 = 7882;
@@ -69,7 +69,7 @@ pub(crate) fn resident_bytes(process: u32) -> Result<u64> {
     Ok(kilobytes * 1024)
 }
 
-/// A kind of server and how it is started.
+/// A server implementation to benchmark, with its binary and configuration.
 struct Kind {
     name: &'static str,
     binary: PathBuf,
@@ -88,14 +88,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut table = Table::default();
     let mut failures = Vec::new();
-    println!("{}", Figure::HEAD);
-    for scene in &arguments.scenes {
-        let mut kinds = kinds(arguments, scene.access(), folder.path())?;
-        if arguments.livekit_video_only && matches!(scene, Scene::Audio(_)) {
+    println!("{}", Measurement::HEAD);
+    for scenario in &arguments.scenes {
+        let mut kinds = kinds(arguments, scenario.access(), folder.path())?;
+        if arguments.livekit_video_only && matches!(scenario, Scenario::Audio(_)) {
             kinds.retain(|kind| kind.name != LIVEKIT);
         }
-        if let Err(error) = measure(arguments, &kinds, *scene, &mut table) {
-            failures.push(format!("{scene}: {error:#}"));
+        if let Err(error) = measure(arguments, &kinds, *scenario, &mut table) {
+            failures.push(format!("{scenario}: {error:#}"));
         }
     }
     let kinds = kinds(arguments, Access::Udp, folder.path())?;
@@ -107,7 +107,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     print!("{table}");
     ensure!(
         failures.is_empty(),
-        "scenes failed: {}",
+        "scenarios failed: {}",
         failures.join("; ")
     );
     Ok(())
@@ -182,15 +182,21 @@ fn merge(config: &mut Value, more: Value) {
 }
 
 /// Starts all servers with their clients, then measures the servers in alternating turns.
-fn measure(arguments: &Arguments, kinds: &[Kind], scene: Scene, table: &mut Table) -> Result<()> {
+fn measure(
+    arguments: &Arguments,
+    kinds: &[Kind],
+    scenario: Scenario,
+    table: &mut Table,
+) -> Result<()> {
     let sides = kinds.iter().enumerate();
-    let sides = sides.map(|(number, kind)| Side::start(arguments, number, kind, scene));
+    let sides = sides.map(|(number, kind)| Side::start(arguments, number, kind, scenario));
     let mut sides: Vec<Side> = sides.collect::<Result<_>>()?;
-    // Use one thread per server, because its memory must be sampled as soon as its clients report.
+    // Wait for each server's clients in a separate thread, so that the server's memory is sampled
+    // as soon as they have joined.
     let joined: Vec<Result<f64>> = std::thread::scope(|scope| {
         let joining = sides
             .iter_mut()
-            .map(|side| scope.spawn(|| side.join(scene)));
+            .map(|side| scope.spawn(|| side.join(scenario)));
         let joining: Vec<_> = joining.collect();
         let joined = joining.into_iter().map(std::thread::ScopedJoinHandle::join);
         joined
@@ -198,20 +204,20 @@ fn measure(arguments: &Arguments, kinds: &[Kind], scene: Scene, table: &mut Tabl
             .collect()
     });
     for (side, bytes) in sides.iter().zip(joined) {
-        table.add_memory("a subscriber", scene, side.name, bytes?);
+        table.add_memory("a subscriber", scenario, side.name, bytes?);
     }
     for _ in 0..arguments.turns {
         for side in &mut sides {
             let (report, cost) = side.turn()?;
-            let figure = Figure::new(side.name, scene, arguments.rate, &report, cost);
-            println!("{figure}");
-            table.add_figure(&figure);
+            let measurement = Measurement::new(side.name, scenario, arguments.rate, &report, cost);
+            println!("{measurement}");
+            table.add_measurement(&measurement);
         }
     }
     for mut side in sides {
-        if matches!(scene, Scene::Video(_, Access::Udp)) && side.name != LIVEKIT {
-            let bytes = side.add_tracks(scene)?;
-            table.add_memory("a further subscription", scene, side.name, bytes);
+        if matches!(scenario, Scenario::Video(_, Access::Udp)) && side.name != LIVEKIT {
+            let bytes = side.add_tracks(scenario)?;
+            table.add_memory("a further subscription", scenario, side.name, bytes);
         }
         side.finish()?;
     }
@@ -224,12 +230,18 @@ struct Side {
     server: Server,
     client: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    /// Declared last, so that the namespaces are dropped after their processes.
+    /// The network namespaces. The field is last, so that it is dropped after the processes that
+    /// run in them.
     _network: Network,
 }
 
 impl Side {
-    fn start(arguments: &Arguments, number: usize, kind: &Kind, scene: Scene) -> Result<Self> {
+    fn start(
+        arguments: &Arguments,
+        number: usize,
+        kind: &Kind,
+        scenario: Scenario,
+    ) -> Result<Self> {
         let network = Network::new(number, arguments.realtime)?;
         let server = Server::start(&network, kind)?;
         let mut client = network.command(End::Client, &std::env::current_exe()?);
@@ -243,7 +255,7 @@ impl Side {
             .args(["--client", &format!("http://{SERVER_ADDRESS}:{PORT}")])
             .arg("--certificate")
             .arg(&kind.certificate)
-            .args(["--scenes", &scene.to_string()])
+            .args(["--scenes", &scenario.to_string()])
             .args(["--rate", &arguments.rate.to_string()])
             .args(["--seconds", &arguments.seconds.to_string()])
             .args(["--warmup-ms", &arguments.warmup_ms.to_string()])
@@ -272,19 +284,20 @@ impl Side {
 
     /// Waits until all subscribers receive media. Returns the server's marginal memory per
     /// subscriber, in bytes.
-    fn join(&mut self, scene: Scene) -> Result<f64> {
+    fn join(&mut self, scenario: Scenario) -> Result<f64> {
         let line = self.line()?;
         let few: usize = line.strip_prefix("few ").context("few")?.parse()?;
-        self.memory_of_each(scene.subscribers().saturating_sub(few))
+        self.memory_of_each(scenario.subscribers().saturating_sub(few))
     }
 
     /// Publishes more tracks. Returns the server's memory per new subscription, in bytes.
-    fn add_tracks(&mut self, scene: Scene) -> Result<f64> {
-        self.ask("more")?;
-        self.memory_of_each(scene.subscribers() * MORE_TRACKS)
+    fn add_tracks(&mut self, scenario: Scenario) -> Result<f64> {
+        self.send_line("more")?;
+        self.memory_of_each(scenario.subscribers() * MORE_TRACKS)
     }
 
-    /// Bytes by which the server grows until the clients are ready, divided by `count`.
+    /// Waits until the clients are ready. Returns the growth of the server's resident memory during
+    /// the wait, in bytes, divided by `count`.
     fn memory_of_each(&mut self, count: usize) -> Result<f64> {
         let before = resident_bytes(self.server.process.id())?;
         self.expect("ready")?;
@@ -292,26 +305,27 @@ impl Side {
         Ok(after.saturating_sub(before) as f64 / count.max(1) as f64)
     }
 
-    fn ask(&mut self, line: &str) -> Result<()> {
+    fn send_line(&mut self, line: &str) -> Result<()> {
         let stdin = self.client.stdin.as_mut().context("piped")?;
         Ok(writeln!(stdin, "{line}")?)
     }
 
     fn turn(&mut self) -> Result<(Report, Cost)> {
         let process = self.server.process.id();
-        self.ask("turn")?;
+        self.send_line("turn")?;
         self.expect("begin")?;
-        let (sealing, begin) = (Sealing::start(SERVER_CORE)?, cpu_ns(process)?);
+        let (calibration, begin) = (Calibration::start(SERVER_CORE)?, cpu_ns(process)?);
         self.expect("end")?;
         let end = cpu_ns(process)?;
         let report = serde_json::from_str(&self.line()?)?;
-        // Threads that exited during the turn are not counted. The servers' threads are long-lived.
+        // This misses the CPU time of threads that exited during the measurement. That is
+        // acceptable, because the servers' threads are long-lived.
         let spent = |(thread, ns): (&String, &u64)| {
             ns.saturating_sub(begin.get(thread).copied().unwrap_or(0))
         };
         let cost = Cost {
             cpu: Duration::from_nanos(end.iter().map(spent).sum()),
-            sealing_ns: sealing.finish()?,
+            calibration_ns: calibration.finish()?,
         };
         Ok((report, cost))
     }

@@ -1,10 +1,8 @@
-//! What a simulation saw, and what must hold of it at every moment.
+//! Checks safety invariants against the observations of nodes, writers and readers.
 //!
-//! Nodes, writers, readers and watchers report here as things happen; whatever contradicts what was
-//! reported before becomes a violation at once. Registers are rooms that only `SetRoomMetadata` changes:
-//! every value is written by one request alone, and the room's version counts the writes. So the
-//! history is linearizable if versions follow real time, each version has one value, and each value has
-//! one version.
+//! An observation that contradicts an earlier one is a violation. A register is a room that only
+//! `SetRoomMetadata` changes. Each write has a unique value and increments the room's version. The
+//! history is linearizable if versions follow real-time order and map one-to-one to values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,18 +14,18 @@ use flotilla_raft::{Position, Role, Status};
 
 use crate::trace::Trace;
 
-/// Names of registers begin with this.
+/// Name prefix of the rooms that serve as registers.
 pub(crate) const REGISTER: &str = "register-";
 
-/// What the whole simulation shares. One thread runs it all.
+/// A shared handle to the invariant checker. The simulation uses it from one thread.
 #[derive(Clone)]
-pub(crate) struct Record {
-    seen: Arc<Mutex<Seen>>,
+pub(crate) struct Checker {
+    history: Arc<Mutex<History>>,
 }
 
-/// Figures of a run.
+/// Counters of one run.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Figures {
+pub(crate) struct Stats {
     pub(crate) writes: u64,
     pub(crate) unknown: u64,
     pub(crate) refused: u64,
@@ -37,58 +35,61 @@ pub(crate) struct Figures {
     pub(crate) lags: u64,
     pub(crate) starts: u64,
     pub(crate) leaders: u64,
-    /// Leaders who were not the first of their term.
-    pub(crate) leaders_of_a_term: u64,
+    /// Number of leaders elected in a term that already had a leader. openraft allows this, because
+    /// it orders leaders by (term, node).
+    pub(crate) repeat_leaders: u64,
     pub(crate) membership: u64,
     pub(crate) sessions: u64,
     pub(crate) replies: u64,
     pub(crate) faults: BTreeMap<&'static str, u64>,
 }
 
-/// A register as far as the history goes.
+/// The observed history of one register.
 #[derive(Default)]
 struct Register {
-    /// Incarnation of the room; there must be one.
+    /// The room's sid, which must never change.
     sid: String,
     /// Value by version.
     values: BTreeMap<u64, String>,
     /// Version by value.
     versions: BTreeMap<String, u64>,
-    /// The highest version that somebody was told of.
+    /// The highest version returned to any client.
     floor: u64,
     /// The version before the first write.
     base: Option<u64>,
 }
 
-/// What had been seen when an operation began.
+/// The highest revision and register versions observed before an operation began. The operation
+/// must not return older ones.
 #[derive(Clone, Debug)]
 pub(crate) struct Floor {
     revision: u64,
     registers: BTreeMap<String, u64>,
 }
 
-pub(crate) struct Seen {
+pub(crate) struct History {
     pub(crate) trace: Trace,
-    pub(crate) figures: Figures,
+    pub(crate) stats: Stats,
     violations: Vec<String>,
-    /// Revision, hash of the state and first node, by log index.
+    /// Revision, state hash and first reporting node, by log index.
     states: BTreeMap<u64, (u64, u64, u64)>,
     registers: BTreeMap<String, Register>,
-    /// Values whose writers were told that they will never be applied.
+    /// Values whose write failed definitely. They must never be applied.
     refused: BTreeMap<String, String>,
-    /// Who has led, by term and node: openraft orders leaders by both, so a term may have several.
+    /// Observed leaders as (term, node). openraft orders leaders by both, so a term may have
+    /// several.
     leaders: BTreeSet<(u64, u64)>,
-    /// Term of the entry, by log index, as far as anybody called it committed.
+    /// The term of each entry that a node reported as committed, by log index.
     committed: BTreeMap<u64, u64>,
-    /// The highest revision that anybody was shown.
+    /// The highest revision observed on any node.
     revision: u64,
 }
 
-impl Record {
+impl Checker {
     pub(crate) fn new(trace: Trace) -> Self {
-        let seen = Seen {
+        let history = History {
             trace,
-            figures: Figures::default(),
+            stats: Stats::default(),
             violations: Vec::new(),
             states: BTreeMap::new(),
             registers: BTreeMap::new(),
@@ -98,171 +99,176 @@ impl Record {
             revision: 0,
         };
         Self {
-            seen: Arc::new(Mutex::new(seen)),
+            history: Arc::new(Mutex::new(history)),
         }
     }
 
-    pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes what happened, for the trace.
+    /// Appends a line to the trace.
     pub(crate) fn note(&self, text: std::fmt::Arguments<'_>) {
-        self.seen().trace.line(now(), text);
+        self.history().trace.line(now(), text);
     }
 
-    /// Something that must not be.
+    /// Records an invariant violation.
     pub(crate) fn violation(&self, text: String) {
-        self.seen().violation(text);
+        self.history().violation(text);
     }
 
-    /// What must not be, so far.
+    /// Returns the violations recorded so far.
     pub(crate) fn violations(&self) -> Vec<String> {
-        self.seen().violations.clone()
+        self.history().violations.clone()
     }
 
-    /// What has been shown to anybody by now.
+    /// Returns the highest revision and register versions observed so far.
     pub(crate) fn floor(&self) -> Floor {
-        let seen = self.seen();
-        let registers = seen.registers.iter();
+        let history = self.history();
+        let registers = history.registers.iter();
         Floor {
-            revision: seen.revision,
+            revision: history.revision,
             registers: registers
                 .map(|(name, register)| (name.clone(), register.floor))
                 .collect(),
         }
     }
 
-    /// A node has this state after this entry of the log.
+    /// Checks that a node's state at log `index` equals that of the other nodes.
     pub(crate) fn state(&self, node: u64, index: u64, state: &State) {
         let hash = state_hash(state);
-        let mut seen = self.seen();
+        let mut history = self.history();
         let revision = state.revision.0;
-        seen.revision = seen.revision.max(revision);
-        match seen.states.get(&index).copied() {
+        history.revision = history.revision.max(revision);
+        match history.states.get(&index).copied() {
             None => {
-                seen.states.insert(index, (revision, hash, node));
+                history.states.insert(index, (revision, hash, node));
             }
             Some((expected, same, other)) if (expected, same) != (revision, hash) => {
-                seen.violation(format!(
+                history.violation(format!(
                     "node {node} has another state at index {index} than node {other}: \
                      revision {revision} hash {hash:016x}, not {expected} {same:016x}"
                 ));
             }
             Some(_) => {}
         }
-        seen.look_at(state);
+        history.check_registers(state);
     }
 
-    /// A linearizable read, begun when `floor` was seen, gave this state.
+    /// Checks that a linearizable read is no older than `floor`, the versions observed before the
+    /// read began.
     pub(crate) fn read(&self, node: u64, floor: &Floor, state: &State) {
-        let mut seen = self.seen();
-        seen.figures.reads += 1;
+        let mut history = self.history();
+        history.stats.reads += 1;
         let revision = state.revision.0;
         if revision < floor.revision {
-            seen.violation(format!(
+            history.violation(format!(
                 "a read at node {node} gave revision {revision}, but {} had been seen before it began",
                 floor.revision
             ));
         }
-        seen.revision = seen.revision.max(revision);
-        seen.look_at(state);
+        history.revision = history.revision.max(revision);
+        history.check_registers(state);
         for (name, version) in &floor.registers {
             let found = version_of(state, name);
             if found < *version {
-                seen.violation(format!(
+                history.violation(format!(
                     "a read at node {node} gave version {found} of {name}, but {version} had been \
                      seen before it began"
                 ));
             }
         }
         for room in state.rooms.values() {
-            if let Some(register) = seen.registers.get_mut(room.name.as_str()) {
+            if let Some(register) = history.registers.get_mut(room.name.as_str()) {
                 register.floor = register.floor.max(room.version.0);
             }
         }
     }
 
-    /// A write, begun when `floor` was seen, was acknowledged with this version.
+    /// Checks that an acknowledged write is newer than `floor`, the versions observed before the
+    /// write began.
     pub(crate) fn written(&self, name: &str, value: &str, floor: &Floor, version: u64) {
-        let mut seen = self.seen();
-        seen.figures.writes += 1;
+        let mut history = self.history();
+        history.stats.writes += 1;
         let before = floor.registers.get(name).copied().unwrap_or_default();
         if version <= before {
-            seen.violation(format!(
+            history.violation(format!(
                 "the write of {value} to {name} got version {version}, but {before} had been seen \
                  before it began"
             ));
         }
-        seen.value(name, version, value);
-        let register = seen.registers.entry(name.to_owned()).or_default();
+        history.value(name, version, value);
+        let register = history.registers.entry(name.to_owned()).or_default();
         register.floor = register.floor.max(version);
     }
 
-    /// A register exists, in this incarnation.
+    /// Records a register's room sid and checks that it never changes.
     pub(crate) fn created(&self, name: &str, sid: &str) {
-        self.seen().incarnation(name, sid);
+        self.history().incarnation(name, sid);
     }
 
-    /// The writer of a value was told that it is certainly not in the log.
+    /// Records that a write failed definitely, and checks that it was not applied.
     pub(crate) fn refused(&self, name: &str, value: &str) {
-        let mut seen = self.seen();
-        seen.figures.refused += 1;
-        let known = seen.registers.get(name);
+        let mut history = self.history();
+        history.stats.refused += 1;
+        let known = history.registers.get(name);
         if known.is_some_and(|register| register.versions.contains_key(value)) {
-            seen.violation(format!(
-                "{value} was applied to {name}, but its writer was told that it was not"
+            history.violation(format!(
+                "{value} was applied to {name}, but its write failed definitely"
             ));
         }
-        seen.refused.insert(value.to_owned(), name.to_owned());
+        history.refused.insert(value.to_owned(), name.to_owned());
     }
 
-    /// What a node says of itself: the log is the same everywhere as far as it is committed, and who
-    /// leads has everything that was committed in the terms before its own.
+    /// Checks Raft's State Machine Safety and Leader Completeness against a node's status.
     pub(crate) fn status(&self, node: u64, status: &Status) {
-        let mut seen = self.seen();
+        let mut history = self.history();
         if let Some(Position { term, index }) = status.committed {
-            let other = *seen.committed.entry(index).or_insert(term);
+            let other = *history.committed.entry(index).or_insert(term);
             if other != term {
-                seen.violation(format!(
-                    "node {node} has an entry of term {term} committed at index {index}, somebody \
-                     else one of term {other}"
+                history.violation(format!(
+                    "node {node} committed term {term} at index {index}, but another node \
+                     committed term {other}"
                 ));
             }
         }
-        if status.role != Role::Leader || !seen.leaders.insert((status.term, node)) {
+        if status.role != Role::Leader || !history.leaders.insert((status.term, node)) {
             return;
         }
-        seen.figures.leaders += 1;
+        history.stats.leaders += 1;
         let term = status.term;
-        let others = seen.leaders.range((term, 0)..=(term, u64::MAX)).count();
+        let others = history.leaders.range((term, 0)..=(term, u64::MAX)).count();
         if others > 1 {
-            seen.figures.leaders_of_a_term += 1;
+            history.stats.repeat_leaders += 1;
         }
-        seen.trace
+        history
+            .trace
             .line(now(), format_args!("node {node} leads in term {term}"));
-        let before = seen.committed.iter().rev().find(|(_, of)| **of < term);
+        let before = history.committed.iter().rev().find(|(_, of)| **of < term);
         let last = status.last_log.unwrap_or_default();
         if let Some((index, of)) = before.map(|(index, of)| (*index, *of))
             && last < index
         {
-            seen.violation(format!(
+            history.violation(format!(
                 "node {node} leads in term {term} with a log up to {last}, but index {index} was \
                  committed in term {of}"
             ));
         }
     }
 
-    /// At the end, when everything is healed and every write was answered: `applied` are the writes to
-    /// the register, each acknowledged once at least; `state` is what a node has.
+    /// Checks that a register's final version counts each of the `applied` writes exactly once.
     pub(crate) fn finish(&self, node: u64, name: &str, applied: u64, state: &State) {
-        let mut seen = self.seen();
+        let mut history = self.history();
         let version = version_of(state, name);
-        let Some(base) = seen.registers.get(name).and_then(|register| register.base) else {
+        let Some(base) = history
+            .registers
+            .get(name)
+            .and_then(|register| register.base)
+        else {
             return;
         };
         if version != base + applied {
-            seen.violation(format!(
+            history.violation(format!(
                 "{name} has version {version} on node {node}; with {applied} writes applied once each \
                  it would have {}",
                 base + applied
@@ -271,17 +277,17 @@ impl Record {
     }
 }
 
-impl Seen {
+impl History {
     pub(crate) fn violation(&mut self, text: String) {
         self.trace.line(now(), format_args!("VIOLATION {text}"));
         self.violations.push(text);
     }
 
     pub(crate) fn fault(&mut self, kind: &'static str) {
-        *self.figures.faults.entry(kind).or_default() += 1;
+        *self.stats.faults.entry(kind).or_default() += 1;
     }
 
-    fn look_at(&mut self, state: &State) {
+    fn check_registers(&mut self, state: &State) {
         let registers = state.rooms.values();
         let registers = registers.filter(|room| room.name.as_str().starts_with(REGISTER));
         for room in registers {
@@ -301,16 +307,16 @@ impl Seen {
         if register.sid.is_empty() {
             sid.clone_into(&mut register.sid);
         } else if register.sid != sid {
-            let text = format!("{name} is {sid}, and was {} before", register.sid);
+            let text = format!("sid of {name} changed from {} to {sid}", register.sid);
             self.violation(text);
         }
     }
 
-    /// At this version the register had this value.
+    /// Records a register's value at `version`, and checks that values and versions map one-to-one.
     fn value(&mut self, name: &str, version: u64, value: &str) {
         if self.refused.contains_key(value) {
             self.violation(format!(
-                "{value} is in {name}, but its writer was told that it never would be"
+                "{value} appeared in {name} after its write failed definitely"
             ));
         }
         let register = self.registers.entry(name.to_owned()).or_default();
@@ -324,7 +330,7 @@ impl Seen {
             .filter(|elsewhere| *elsewhere != version);
         if let Some(other) = other {
             self.violation(format!(
-                "version {version} of {name} is {value} to one and {other} to another"
+                "version {version} of {name} has two values: {value} and {other}"
             ));
         }
         if let Some(elsewhere) = elsewhere {

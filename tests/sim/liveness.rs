@@ -5,53 +5,57 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::liveness::detector::{ASK_AGAIN, Judge, Step, View};
-use flotilla_control::liveness::fence::{Deed, Guard, WayBack, way_back};
-use flotilla_control::liveness::table::{Ailment, Question, is_idle};
+use flotilla_control::liveness::detector::{FailureDetector, RECHECK_DELAY, Step, View};
+use flotilla_control::liveness::fence::{Action, Guard, Recovery, recovery};
+use flotilla_control::liveness::table::{HealthFault, IndirectPing, is_idle};
 use flotilla_control::orphans::Orphan;
 use flotilla_model::State;
 use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::LeaveReason;
-use flotilla_node::inbox::Message as Inward;
+use flotilla_node::inbox::Message as InboxMessage;
 
 use crate::bug::Bug;
 use crate::message::Message;
-use crate::net::End;
-use crate::node::{Answering, Asked, BOUND, Pulse, Reader, Return, TICK, Waiter};
+use crate::net::Endpoint;
+use crate::node::{
+    FAILURE_TIMEOUT, IncomingProbe, PendingProbe, PingStream, Reader, RecoveryState, TICK, Waiter,
+};
+use crate::observer::Fact;
 use crate::time::{Time, ms, secs};
-use crate::witness::Fact;
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// Ping interval: a fifth of the failure detection timeout, as in production.
-const PING: u64 = BOUND.as_micros() as u64 / 5;
+const PING: u64 = FAILURE_TIMEOUT.as_micros() as u64 / 5;
 /// Minimum and maximum backoff between connect probes.
-const KNOCK: (u64, u64) = (ms(10), ms(100));
+const PROBE_BACKOFF: (u64, u64) = (ms(10), ms(100));
 /// Timeout for a connect probe.
-const KNOCK_MAX: u64 = ms(250);
-/// The node is unhealthy if a disk sync takes this long.
-const AILING_AFTER: u64 = secs(1);
+const PROBE_TIMEOUT: u64 = ms(250);
+/// Duration of a pending disk sync after which the node reports itself unhealthy.
+const UNHEALTHY_AFTER: u64 = secs(1);
 /// Stream id of pings.
-const PULSE: u64 = 1;
+const PING_STREAM: u64 = 1;
 
 impl World {
     /// Runs a node's periodic work and schedules its next tick.
     pub fn tick(&mut self, id: u64) {
         let boot = self.process(id).boot;
-        self.after(TICK, What::Tick(id, boot));
+        self.after(TICK, SimEvent::Tick(id, boot));
         self.process(id).ticks += 1;
         let now = self.instant();
-        self.process(id).book.look(now, Duration::from_micros(TICK));
+        self.process(id)
+            .liveness
+            .tick(now, Duration::from_micros(TICK));
         self.consensus_tick(id);
         self.register(id);
-        self.pulse(id);
-        self.answer_questions(id);
-        self.close_cases(id);
-        let steps = self.decide(id, Judge::look);
-        self.carry_out(id, steps);
-        self.guard(id);
-        self.look_for_ways(id);
+        self.send_pings(id);
+        self.answer_indirect_pings(id);
+        self.finish_probes(id);
+        let steps = self.decide(id, FailureDetector::tick);
+        self.execute(id, steps);
+        self.renew_lease(id);
+        self.update_detours(id);
         self.links_tick(id);
         self.claims_tick(id);
         self.sessions_tick(id);
@@ -78,7 +82,7 @@ impl World {
     fn view<T>(
         &mut self,
         id: u64,
-        decide: impl FnOnce(&View<'_>, &mut Judge, &mut Guard) -> T,
+        decide: impl FnOnce(&View<'_>, &mut FailureDetector, &mut Guard) -> T,
     ) -> T {
         let now = self.instant();
         let node = self.node(id);
@@ -97,63 +101,69 @@ impl World {
             leader,
             voters: &voters,
             state: &state,
-            signs: &process.book,
+            liveness: &process.liveness,
         };
-        decide(&view, &mut process.judge, &mut process.guard)
+        decide(&view, &mut process.detector, &mut process.guard)
     }
 
     fn decide(
         &mut self,
         id: u64,
-        decide: impl FnOnce(&mut Judge, &View<'_>) -> Vec<Step>,
+        decide: impl FnOnce(&mut FailureDetector, &View<'_>) -> Vec<Step>,
     ) -> Vec<Step> {
-        self.view(id, |view, judge, _| decide(judge, view))
+        self.view(id, |view, detector, _| decide(detector, view))
     }
 
-    fn carry_out(&mut self, id: u64, steps: Vec<Step>) {
+    fn execute(&mut self, id: u64, steps: Vec<Step>) {
         for step in steps {
             match step {
-                Step::Ask { case, within } => {
-                    let boot = case.epoch.boot;
-                    if self.bug == Some(Bug::VerdictAlone) && self.node(id).replica.leads() {
-                        self.condemn(id, case.suspect, case.epoch, LossCause::Unreachable);
+                Step::IndirectPing { suspicion, within } => {
+                    let boot = suspicion.epoch.boot;
+                    if self.bug == Some(Bug::LossWithoutQuorum) && self.node(id).replica.leads() {
+                        self.declare_lost(
+                            id,
+                            suspicion.suspect,
+                            suspicion.epoch,
+                            LossCause::Unreachable,
+                        );
                         continue;
                     }
-                    let open: BTreeSet<u64> = case.witnesses().iter().map(|node| node.0).collect();
+                    let open: BTreeSet<u64> =
+                        suspicion.witnesses().iter().map(|node| node.0).collect();
                     let number = self.process(id).number();
                     for witness in &open {
-                        let message = Message::Inquire {
+                        let message = Message::IndirectPing {
                             id: number,
-                            node: case.suspect.0,
+                            node: suspicion.suspect.0,
                             boot,
-                            bound: BOUND,
+                            failure_timeout: FAILURE_TIMEOUT,
                             within,
                         };
-                        self.datagram(End::Node(id), End::Node(*witness), message);
+                        self.datagram(Endpoint::Node(id), Endpoint::Node(*witness), message);
                     }
-                    let patience = within.as_micros() as u64 * 3 / 2 + ms(50);
-                    let deadline = self.now + patience;
-                    self.process(id).cases.insert(
+                    let timeout = within.as_micros() as u64 * 3 / 2 + ms(50);
+                    let deadline = self.now + timeout;
+                    self.process(id).probes.insert(
                         number,
-                        Asked {
-                            case,
+                        PendingProbe {
+                            suspicion,
                             open,
                             deadline,
                         },
                     );
                 }
-                Step::Condemn {
+                Step::DeclareLost {
                     suspect,
                     epoch,
                     cause,
                     ..
-                } => self.condemn(id, suspect, epoch, cause),
+                } => self.declare_lost(id, suspect, epoch, cause),
                 Step::Pause(suspect) => {
-                    let until = self.now + ASK_AGAIN.as_micros() as u64;
+                    let until = self.now + RECHECK_DELAY.as_micros() as u64;
                     self.process(id).pauses.push((until, suspect));
                 }
                 Step::Campaign(leader) => {
-                    self.witness.coverage.campaigns += 1;
+                    self.observer.coverage.campaigns += 1;
                     self.replica(id, |replica, now, rng, out| {
                         replica.campaign(now, leader.0, rng, out);
                     });
@@ -162,7 +172,7 @@ impl World {
         }
     }
 
-    fn condemn(&mut self, id: u64, suspect: NodeId, epoch: LivenessEpoch, cause: LossCause) {
+    fn declare_lost(&mut self, id: u64, suspect: NodeId, epoch: LivenessEpoch, cause: LossCause) {
         let command = Command::NodeLost {
             node: suspect,
             boot: epoch.boot,
@@ -170,10 +180,10 @@ impl World {
             cause,
             successor: None,
         };
-        self.propose(id, command, Waiter::Verdict(suspect));
+        self.propose(id, command, Waiter::NodeLoss(suspect));
     }
 
-    fn close_cases(&mut self, id: u64) {
+    fn finish_probes(&mut self, id: u64) {
         let now = self.now;
         let process = self.process(id);
         let settled: Vec<NodeId> = process
@@ -184,52 +194,53 @@ impl World {
             .collect();
         process.pauses.retain(|(until, _)| *until > now);
         for node in settled {
-            process.judge.settled(node);
+            process.detector.allow_recheck(node);
         }
         let over: Vec<u64> = process
-            .cases
+            .probes
             .iter()
             .filter(|(_, asked)| {
-                asked.open.is_empty() || asked.deadline <= now || asked.case.is_clear()
+                asked.open.is_empty() || asked.deadline <= now || asked.suspicion.is_conclusive()
             })
             .map(|(number, _)| *number)
             .collect();
         for number in over {
-            if let Some(asked) = self.process(id).cases.remove(&number) {
-                let steps = self.decide(id, |judge, view| judge.judge(view, asked.case));
-                self.carry_out(id, steps);
+            if let Some(asked) = self.process(id).probes.remove(&number) {
+                let steps =
+                    self.decide(id, |detector, view| detector.decide(view, asked.suspicion));
+                self.execute(id, steps);
             }
         }
     }
 
-    fn answer_questions(&mut self, id: u64) {
+    fn answer_indirect_pings(&mut self, id: u64) {
         let now = self.instant();
         let process = self.process(id);
         let mut answers = Vec::new();
-        process.answering.retain(|answering| {
-            let finding = process.book.find(&answering.question, now);
+        process.incoming_probes.retain(|incoming_probes| {
+            let finding = process.liveness.find(&incoming_probes.ping, now);
             if let Some(finding) = finding {
-                answers.push((answering.from, answering.id, finding));
+                answers.push((incoming_probes.from, incoming_probes.id, finding));
             }
             finding.is_none()
         });
         for (to, number, finding) in answers {
-            let message = Message::Found {
+            let message = Message::IndirectPingReply {
                 id: number,
                 finding,
             };
-            self.datagram(End::Node(id), End::Node(to), message);
+            self.datagram(Endpoint::Node(id), Endpoint::Node(to), message);
         }
     }
 
     /// Handles pings, connect probes, indirect pings and their responses.
-    pub fn sign_receives(&mut self, id: u64, from: u64, message: Message) {
+    pub fn liveness_receives(&mut self, id: u64, from: u64, message: Message) {
         let now = self.instant();
         let here = self.now;
-        let ailing = self.is_ailing(id);
-        let forgets = self.bug == Some(Bug::PromiseForgotten);
+        let unhealthy = self.is_unhealthy(id);
+        let forgets = self.bug == Some(Bug::PingPauseIgnored);
         let process = self.process(id);
-        let (own, other) = (End::Node(id), End::Node(from));
+        let (own, other) = (Endpoint::Node(id), Endpoint::Node(from));
         match message {
             Message::Ping {
                 boot,
@@ -241,122 +252,133 @@ impl World {
                     self.datagram(own, other, Message::Refused { broke: true });
                     return;
                 }
-                process.book.heard(NodeId(from), boot, now);
-                let rest = match (is_idle, forgets) {
+                process.liveness.record_ping(NodeId(from), boot, now);
+                let ping_pause = match (is_idle, forgets) {
                     (false, _) => None,
-                    (true, false) => process.book.promise(NodeId(from), boot, now),
-                    (true, true) => process.book.clone().promise(NodeId(from), boot, now),
+                    (true, false) => process.liveness.grant_grace(NodeId(from), boot, now),
+                    (true, true) => process
+                        .liveness
+                        .clone()
+                        .grant_grace(NodeId(from), boot, now),
                 };
                 let boot = process.boot;
                 self.stream(
                     own,
                     other,
-                    PULSE,
+                    PING_STREAM,
                     Message::Pong {
                         boot,
                         sent,
-                        ailing,
-                        rest,
+                        unhealthy,
+                        ping_pause,
                     },
                 );
             }
             Message::Pong {
                 boot,
                 sent,
-                ailing,
-                rest,
+                unhealthy,
+                ping_pause,
             } => {
-                let is_open =
-                    matches!(process.pulses.get(&from), Some(Pulse::Open(to, _)) if *to == boot);
+                let is_open = matches!(process.ping_streams.get(&from), Some(PingStream::Open(to, _)) if *to == boot);
                 if is_open {
-                    let ailment = if ailing { Ailment::Disk } else { Ailment::None };
+                    let health_fault = if unhealthy {
+                        HealthFault::Disk
+                    } else {
+                        HealthFault::None
+                    };
                     let sent = self.base.instant(sent);
-                    let book = &mut self.process(id).book;
-                    book.answered(NodeId(from), boot, sent, ailment, now);
-                    if let Some(length) = rest {
-                        book.begin_rest(NodeId(from), sent, length);
-                        self.witness.coverage.rests += 1;
+                    let liveness = &mut self.process(id).liveness;
+                    liveness.record_reply(NodeId(from), boot, sent, health_fault, now);
+                    if let Some(length) = ping_pause {
+                        liveness.begin_grace(NodeId(from), sent, length);
+                        self.observer.coverage.ping_pauses += 1;
                     }
                 }
             }
-            Message::Knock => {
+            Message::ConnectProbe => {
                 let boot = process.boot;
-                self.datagram(own, other, Message::Answer(boot));
+                self.datagram(own, other, Message::ProbeAccepted(boot));
             }
-            Message::Answer(boot) => {
-                if matches!(process.pulses.get(&from), Some(Pulse::Knocking(..))) {
-                    process.book.knocked(NodeId(from), false, now);
-                    process.pulses.insert(from, Pulse::Open(boot, here));
+            Message::ProbeAccepted(boot) => {
+                if matches!(
+                    process.ping_streams.get(&from),
+                    Some(PingStream::Probing(..))
+                ) {
+                    process.liveness.record_probe(NodeId(from), false, now);
+                    process
+                        .ping_streams
+                        .insert(from, PingStream::Open(boot, here));
                 }
             }
             Message::Refused { broke: true } => {
-                if matches!(process.pulses.get(&from), Some(Pulse::Open(..))) {
-                    process.book.broke(NodeId(from), now);
+                if matches!(process.ping_streams.get(&from), Some(PingStream::Open(..))) {
+                    process.liveness.record_broken_stream(NodeId(from), now);
                     process
-                        .pulses
-                        .insert(from, Pulse::Knocking(KNOCK.0, here, None));
+                        .ping_streams
+                        .insert(from, PingStream::Probing(PROBE_BACKOFF.0, here, None));
                 }
                 self.link_broke(id, from);
             }
             Message::Refused { broke: false } => {
-                if let Some(Pulse::Knocking(pause, next, sent @ Some(_))) =
-                    process.pulses.get_mut(&from)
+                if let Some(PingStream::Probing(pause, next, sent @ Some(_))) =
+                    process.ping_streams.get_mut(&from)
                 {
                     *sent = None;
                     *next = here + *pause;
-                    *pause = (*pause * 2).min(KNOCK.1);
-                    process.book.knocked(NodeId(from), true, now);
+                    *pause = (*pause * 2).min(PROBE_BACKOFF.1);
+                    process.liveness.record_probe(NodeId(from), true, now);
                 }
             }
-            Message::Inquire {
+            Message::IndirectPing {
                 id: number,
                 node,
                 boot,
-                bound,
+                failure_timeout,
                 within,
             } => {
-                process.book.end_rest(NodeId(node));
-                process.answering.push(Answering {
+                process.liveness.end_grace(NodeId(node));
+                process.incoming_probes.push(IncomingProbe {
                     from,
                     id: number,
-                    question: Question {
+                    ping: IndirectPing {
                         node: NodeId(node),
                         boot,
-                        bound,
+                        failure_timeout,
                         within,
-                        asked: now,
+                        received_at: now,
                     },
                 });
             }
-            Message::Found {
+            Message::IndirectPingReply {
                 id: number,
                 finding,
             } => {
-                if self.found_way(id, from, number, finding) {
+                if self.handle_detour_reply(id, from, number, finding) {
                     return;
                 }
-                if let Some(asked) = self.process(id).cases.get_mut(&number) {
+                if let Some(asked) = self.process(id).probes.get_mut(&number) {
                     asked.open.remove(&from);
-                    asked.case.findings.insert(NodeId(from), finding);
+                    asked.suspicion.findings.insert(NodeId(from), finding);
                 }
-                self.close_cases(id);
+                self.finish_probes(id);
             }
             _ => {}
         }
     }
 
-    fn pulse(&mut self, id: u64) {
+    fn send_pings(&mut self, id: u64) {
         let (now, here) = (self.instant(), self.now);
         let is_idle = is_idle(self.node(id).replica.state());
         let process = self.process(id);
-        process.book.set_idle(is_idle);
+        process.liveness.set_idle(is_idle);
         let boot = process.boot;
         let mut sends = Vec::new();
-        for (other, pulse) in &mut process.pulses {
-            match pulse {
-                Pulse::Open(to, next) if *next <= here => {
+        for (other, stream) in &mut process.ping_streams {
+            match stream {
+                PingStream::Open(to, next) if *next <= here => {
                     *next = here + PING;
-                    if !process.book.rest(NodeId(*other), now) {
+                    if !process.liveness.use_grace(NodeId(*other), now) {
                         let (to, sent) = (*to, here);
                         sends.push((
                             *other,
@@ -369,13 +391,13 @@ impl World {
                         ));
                     }
                 }
-                Pulse::Open(..) => {}
-                Pulse::Knocking(pause, next, sent) => match *sent {
-                    Some(at) if here - at >= KNOCK_MAX => {
+                PingStream::Open(..) => {}
+                PingStream::Probing(pause, next, sent) => match *sent {
+                    Some(at) if here - at >= PROBE_TIMEOUT => {
                         *sent = None;
                         *next = here + *pause;
-                        *pause = (*pause * 2).min(KNOCK.1);
-                        process.book.knocked(NodeId(*other), false, now);
+                        *pause = (*pause * 2).min(PROBE_BACKOFF.1);
+                        process.liveness.record_probe(NodeId(*other), false, now);
                     }
                     None if *next <= here => {
                         *sent = Some(here);
@@ -387,145 +409,153 @@ impl World {
         }
         for (other, message) in sends {
             match message {
-                Some(ping) => self.stream(End::Node(id), End::Node(other), PULSE, ping),
-                None => self.datagram(End::Node(id), End::Node(other), Message::Knock),
+                Some(ping) => {
+                    self.stream(Endpoint::Node(id), Endpoint::Node(other), PING_STREAM, ping)
+                }
+                None => self.datagram(
+                    Endpoint::Node(id),
+                    Endpoint::Node(other),
+                    Message::ConnectProbe,
+                ),
             }
         }
     }
 
     /// Returns true if the node reports itself unhealthy because a disk sync is overdue.
-    fn is_ailing(&self, id: u64) -> bool {
+    fn is_unhealthy(&self, id: u64) -> bool {
         let process = self.nodes[&id].process.as_ref();
         let since = process.and_then(|process| process.syncing);
-        since.is_some_and(|since| self.now - since > AILING_AFTER)
+        since.is_some_and(|since| self.now - since > UNHEALTHY_AFTER)
     }
 
     /// Sets the peers whose liveness the node tracks.
     pub fn listen_to(&mut self, id: u64, others: &BTreeSet<u64>) {
         let (now, here) = (self.instant(), self.now);
         let process = self.process(id);
-        process.pulses.retain(|other, _| others.contains(other));
+        process
+            .ping_streams
+            .retain(|other, _| others.contains(other));
         for other in others {
-            process.book.insert(NodeId(*other), now);
+            process.liveness.insert(NodeId(*other), now);
             process
-                .pulses
+                .ping_streams
                 .entry(*other)
-                .or_insert(Pulse::Knocking(KNOCK.0, here, None));
+                .or_insert(PingStream::Probing(PROBE_BACKOFF.0, here, None));
         }
-        let known: Vec<NodeId> = process.book.all().keys().copied().collect();
+        let known: Vec<NodeId> = process.liveness.all().keys().copied().collect();
         for node in known {
             if !others.contains(&node.0) {
-                process.book.remove(node);
+                process.liveness.remove(node);
             }
         }
     }
 
-    fn guard(&mut self, id: u64) {
-        let ailment = if self.is_ailing(id) {
-            Ailment::Disk
+    fn renew_lease(&mut self, id: u64) {
+        let health_fault = if self.is_unhealthy(id) {
+            HealthFault::Disk
         } else {
-            Ailment::None
+            HealthFault::None
         };
-        let deed = self.view(id, |view, _, guard| guard.look(view, ailment));
-        match deed {
-            Deed::None => {}
-            Deed::Lapsed(_) => self.lapsed(id),
-            Deed::Read => self.go_back(id),
-            Deed::LapsedAndRead(_) => {
-                self.lapsed(id);
-                self.go_back(id);
+        let action = self.view(id, |view, _, guard| guard.tick(view, health_fault));
+        match action {
+            Action::None => {}
+            Action::Expired(_) => self.lease_expired(id),
+            Action::Read => self.start_recovery(id),
+            Action::ExpiredAndRead(_) => {
+                self.lease_expired(id);
+                self.start_recovery(id);
             }
-            Deed::SendAway => {
+            Action::RedirectClients => {
                 let rooms = &mut self.process(id).rooms;
-                rooms.broadcast(|| Inward::LeaseLapsed);
-                rooms.broadcast(|| Inward::Drain);
+                rooms.broadcast(|| InboxMessage::LeaseExpired);
+                rooms.broadcast(|| InboxMessage::Drain);
                 self.rooms_changed(id);
-                self.witness.coverage.sent_away += 1;
+                self.observer.coverage.fence_drains += 1;
             }
         }
-        if let Return::Strays(since) = self.process(id).returning {
+        if let RecoveryState::StoppingSessions(since) = self.process(id).recovery {
             let state = Arc::clone(self.node(id).replica.state());
             let late = self.now - since > secs(3);
-            if late || !self.process(id).rooms.has_strays(&state) {
+            if late || !self.process(id).rooms.has_stale_sessions(&state) {
                 self.returned(id);
             }
         }
     }
 
-    fn lapsed(&mut self, id: u64) {
+    fn lease_expired(&mut self, id: u64) {
         let process = self.process(id);
         process.holds = false;
-        process.rooms.broadcast(|| Inward::LeaseLapsed);
+        process.rooms.broadcast(|| InboxMessage::LeaseExpired);
         self.rooms_changed(id);
-        self.witness.coverage.lapses += 1;
+        self.observer.coverage.lease_expiries += 1;
     }
 
-    fn go_back(&mut self, id: u64) {
+    fn start_recovery(&mut self, id: u64) {
         let now = self.now;
         let process = self.process(id);
-        match process.returning {
-            Return::No => {}
-            Return::Pause(until) if until <= now => {}
+        match process.recovery {
+            RecoveryState::No => {}
+            RecoveryState::Pause(until) if until <= now => {}
             _ => return,
         }
-        process.returning = Return::UnderWay;
-        self.read(id, Reader::Return, None);
+        process.recovery = RecoveryState::InFlight;
+        self.read(id, Reader::Recovery, None);
     }
 
     /// Continues lease recovery after its linearizable read. `done` is false on timeout.
-    pub fn return_read(&mut self, id: u64, done: bool) {
+    pub fn recovery_read(&mut self, id: u64, done: bool) {
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         if !done {
-            self.return_fails(id);
+            self.recovery_failed(id);
             return;
         }
-        match way_back(&state, NodeId(id), process.boot, process.open) {
-            WayBack::Serve => {
+        match recovery(&state, NodeId(id), process.boot, process.open) {
+            Recovery::Serve => {
                 let (node, boot) = (NodeId(id), process.boot);
                 self.propose(id, Command::NodeReturns { node, boot }, Waiter::Barrier);
             }
-            WayBack::Wait => self.return_fails(id),
-            WayBack::Register => {
+            Recovery::Wait => self.recovery_failed(id),
+            Recovery::Register => {
                 let record = process.record.clone();
-                self.propose(id, Command::PutNode(record), Waiter::Return);
+                self.propose(id, Command::PutNode(record), Waiter::Recovery);
             }
         }
     }
 
-    /// Continues lease recovery after its barrier write, which flushes entries that the read did
-    /// not see.
-    pub fn return_written(&mut self, id: u64, done: bool) {
+    /// Continues lease recovery after its barrier write. Once that write is applied, so are all log
+    /// entries that were in flight before it.
+    pub fn recovery_written(&mut self, id: u64, done: bool) {
         let now = self.now;
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
-        let way = way_back(&state, NodeId(id), process.boot, process.open);
-        if done && way == WayBack::Serve {
-            process.returning = Return::Strays(now);
+        let next = recovery(&state, NodeId(id), process.boot, process.open);
+        if done && next == Recovery::Serve {
+            process.recovery = RecoveryState::StoppingSessions(now);
         } else {
-            self.return_fails(id);
+            self.recovery_failed(id);
         }
     }
 
     /// Continues lease recovery after the node has proposed its node record again.
-    pub fn return_registered(&mut self, id: u64, done: bool) {
+    pub fn recovery_registered(&mut self, id: u64, done: bool) {
         if done {
-            self.process(id).returning = Return::Strays(self.now);
+            self.process(id).recovery = RecoveryState::StoppingSessions(self.now);
         } else {
-            self.return_fails(id);
+            self.recovery_failed(id);
         }
     }
 
-    fn return_fails(&mut self, id: u64) {
-        self.process(id).returning = Return::Pause(self.now + ms(100));
+    fn recovery_failed(&mut self, id: u64) {
+        self.process(id).recovery = RecoveryState::Pause(self.now + ms(100));
     }
 
     fn returned(&mut self, id: u64) {
-        self.process(id).returning = Return::No;
-        if self.view(id, |view, _, guard| guard.returned(view)) {
+        self.process(id).recovery = RecoveryState::No;
+        if self.view(id, |view, _, guard| guard.finish_recovery(view)) {
             let process = self.process(id);
             process.holds = true;
-            process.rooms.broadcast(|| Inward::LeaseHolds);
+            process.rooms.broadcast(|| InboxMessage::LeaseRenewed);
             let boot = process.boot;
             self.rooms_changed(id);
             self.fact(&Fact::LeaseHeld { node: id, boot });
@@ -539,15 +569,16 @@ impl World {
             .process
             .as_ref()
             .map(|process| &process.lease);
-        self.bug == Some(Bug::LeaseNotAsked)
+        self.bug == Some(Bug::LeaseNotChecked)
             || lease.is_some_and(|lease| lease.holds(self.instant()))
     }
 
-    /// Runs orphan removal, draining and rebalancing at their intervals.
+    /// Runs the periodic tasks that are due: removing participants without a session, draining and
+    /// rebalancing.
     fn duties(&mut self, id: u64) {
         let ticks = self.process(id).ticks;
         if ticks.is_multiple_of(20) {
-            self.look_for_orphans(id);
+            self.check_orphans(id);
         }
         if ticks.is_multiple_of(2) {
             self.drain(id);
@@ -555,30 +586,31 @@ impl World {
         if ticks.is_multiple_of(40) {
             self.rebalance(id);
             let now = self.instant();
-            self.process(id).rooms.forget_old(now);
+            self.process(id).rooms.evict_expired(now);
             let state = Arc::clone(self.node(id).replica.state());
             self.process(id).checkpoints.expire(now, &state);
         }
     }
 
-    fn look_for_orphans(&mut self, id: u64) {
+    fn check_orphans(&mut self, id: u64) {
         let now = self.instant();
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         let rooms = &process.rooms;
         let due = process
             .orphans
-            .look(now, &state, |room, sid| rooms.has_session(room, sid));
-        let under_way = process
+            .tick(now, &state, |room, sid| rooms.has_session(room, sid));
+        let in_flight = process
             .reads
             .values()
             .any(|read| matches!(read.reader, Reader::Orphans(_)));
-        if !due.is_empty() && !under_way {
+        if !due.is_empty() && !in_flight {
             self.read(id, Reader::Orphans(due), None);
         }
     }
 
-    /// Removes the timed-out orphans that a linearizable read has confirmed.
+    /// Removes timed-out orphans (participants without a session), after a linearizable read has
+    /// confirmed that they are still orphans.
     pub fn orphans_read(&mut self, id: u64, due: Vec<Orphan>, done: bool) {
         if !done {
             return;
@@ -586,10 +618,10 @@ impl World {
         let state = Arc::clone(self.node(id).replica.state());
         for orphan in due {
             let process = self.process(id);
-            if orphan.is_still(&state, NodeId(id))
+            if orphan.is_unchanged(&state, NodeId(id))
                 && !process.rooms.has_session(&orphan.room, &orphan.sid)
             {
-                self.witness.coverage.orphans_left += 1;
+                self.observer.coverage.orphans_left += 1;
                 let command = Command::Leave {
                     room: orphan.room,
                     identity: orphan.identity,
@@ -616,7 +648,7 @@ impl World {
                 .rooms
                 .find(&rehome.room, &rehome.identity, Some(&rehome.sid));
             if let Some(session) = &session {
-                session.deliver(Inward::Drain);
+                session.deliver(InboxMessage::Drain);
             }
             session.is_none()
         });
@@ -636,11 +668,11 @@ impl World {
                 .rooms
                 .find(&chosen.room, &chosen.identity, Some(&chosen.sid));
             if let Some(session) = session {
-                session.deliver(Inward::Drain);
+                session.deliver(InboxMessage::Drain);
                 asked += 1;
             }
         }
-        self.witness.coverage.rebalanced += asked;
+        self.observer.coverage.rebalanced += asked;
         if asked > 0 {
             self.rooms_changed(id);
         }

@@ -1,8 +1,7 @@
-//! What the cluster is used for while things go wrong: registers are written and read on every node.
+//! The workload: every node writes and reads registers while faults are injected.
 //!
-//! A write that is not known to have happened is repeated under the same request id until it is
-//! acknowledged, by whichever node takes it up; some that were acknowledged are sent again all the same. So at
-//! the end every write was answered, and must have been applied once.
+//! Any node retries a write of unknown outcome, with the same request id, until it is acknowledged.
+//! Some acknowledged writes are resent too. Each acknowledged write must be applied exactly once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -14,51 +13,51 @@ use flotilla_model::id::{NodeId, RequestId, RoomName, RoomSid};
 use flotilla_model::room::RoomOptions;
 use flotilla_raft::{ChangeError, Group, ProposeError};
 
-use crate::node::Stage;
+use crate::checker::{Floor, REGISTER};
+use crate::node::Shared;
 use crate::plan::Plan;
-use crate::record::{Floor, REGISTER};
 use crate::sessions;
 
-/// Writers and readers on each node.
+/// Number of writer tasks on each node.
 const WRITERS: usize = 1;
 const READERS: usize = 1;
-/// How long one try of a write may take.
-const TRY: Duration = Duration::from_millis(1200);
-/// Kept for as long as any run lasts.
-const FOR_EVER_MS: u64 = 24 * 60 * 60 * 1000 * 100;
+/// Timeout for one write attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// An empty-room timeout that outlasts any run.
+const EMPTY_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000 * 100;
 
-/// What is to be written, and what became of it.
-pub(crate) struct Work {
+/// The workload's pending operations and their results.
+pub(crate) struct Workload {
     state: Mutex<State>,
 }
 
 struct State {
     registers: u64,
     next: u64,
-    /// Nothing new is begun.
+    /// Whether the workload has stopped starting new operations.
     ending: bool,
-    /// Not known to have happened.
+    /// Writes that wait for a retry.
     open: VecDeque<Write>,
-    /// Under way, by number, and the node that tries.
-    under_way: BTreeMap<u64, (u64, Write)>,
+    /// In-flight writes and their proposing nodes, by write number.
+    in_flight: BTreeMap<u64, (u64, Write)>,
     /// Acknowledged writes per register.
     applied: BTreeMap<String, u64>,
-    /// What an administrator wants of the cluster.
+    /// Queued membership changes and leadership transfers.
     changes: VecDeque<Change>,
-    /// The one that is being made, and by which node.
+    /// The admin operation in progress and the node that runs it.
     changing: Option<(u64, Change)>,
-    /// Sessions that were told that they are in, by sid: node and room.
+    /// Node and room of each joined session, by participant sid.
     sessions: BTreeMap<String, (u64, String)>,
-    /// Sessions that ended in an orderly way.
+    /// Participant sids of the sessions that ended cleanly.
     over: Vec<String>,
-    /// What a node is to do.
-    errands: Vec<(u64, Errand)>,
+    /// Tasks waiting to be spawned, each with its node.
+    tasks: Vec<(u64, Task)>,
 }
 
-/// Something to be done on a node.
-type Errand = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A task to spawn on a node's runtime.
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What an administrator wants.
+/// An admin operation on the group.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     /// Make this node the leader.
@@ -74,26 +73,26 @@ struct Write {
     register: String,
     value: String,
     floor: Floor,
-    /// A try may have reached the log.
-    maybe: bool,
-    /// It was acknowledged before.
-    again: bool,
+    /// Whether an earlier attempt may have reached the log.
+    in_doubt: bool,
+    /// Whether this is a deliberate resend of an acknowledged write.
+    is_duplicate: bool,
 }
 
-impl Work {
+impl Workload {
     pub(crate) fn new(plan: &Plan) -> Self {
         let state = State {
             registers: plan.registers,
             next: 1,
             ending: false,
             open: VecDeque::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             applied: BTreeMap::new(),
             changes: VecDeque::new(),
             changing: None,
             sessions: BTreeMap::new(),
             over: Vec::new(),
-            errands: Vec::new(),
+            tasks: Vec::new(),
         };
         Self {
             state: Mutex::new(state),
@@ -104,7 +103,7 @@ impl Work {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nothing new from here on.
+    /// Stops starting new operations.
     pub(crate) fn end(&self) {
         self.state().ending = true;
     }
@@ -113,11 +112,11 @@ impl Work {
         self.state().ending
     }
 
-    /// Writes and changes of membership that are not answered yet.
+    /// Returns the number of unfinished writes and admin operations.
     pub(crate) fn left(&self) -> usize {
         let state = self.state();
         let changes = state.changes.len() + usize::from(state.changing.is_some());
-        state.open.len() + state.under_way.len() + changes
+        state.open.len() + state.in_flight.len() + changes
     }
 
     /// Acknowledged writes per register.
@@ -125,36 +124,37 @@ impl Work {
         self.state().applied.clone()
     }
 
-    /// A node has died with what it was doing.
+    /// Requeues the in-flight operations of a crashed node.
     pub(crate) fn died(&self, node: u64) {
         let mut state = self.state();
-        state.errands.retain(|(by, _)| *by != node);
+        state.tasks.retain(|(by, _)| *by != node);
         if let Some((_, change)) = state.changing.take_if(|(by, _)| *by == node) {
             state.changes.push_back(change);
         }
-        // Who was there stays in the log and waits for its client.
+        // Stop tracking the node's sessions. Their participants stay in the state, awaiting a
+        // resume.
         state.sessions.retain(|_, (home, _)| *home != node);
         let lost: Vec<u64> = state
-            .under_way
+            .in_flight
             .iter()
             .filter(|(_, (by, _))| *by == node)
             .map(|(number, _)| *number)
             .collect();
         for number in lost {
-            if let Some((_, mut write)) = state.under_way.remove(&number) {
-                write.maybe = true;
+            if let Some((_, mut write)) = state.in_flight.remove(&number) {
+                write.in_doubt = true;
                 state.open.push_back(write);
             }
         }
     }
 
-    /// A client was told that its session is in a room.
+    /// Records that a client received its join response.
     pub(crate) fn session_begun(&self, node: u64, sid: &str, room: &str) {
         let place = (node, room.to_owned());
         self.state().sessions.insert(sid.to_owned(), place);
     }
 
-    /// A session has ended; `known`: and the log has it so.
+    /// Records the end of a session. `known` is false if its last proposal has an unknown outcome.
     pub(crate) fn session_over(&self, node: u64, sid: &str, known: bool) {
         let mut state = self.state();
         let begun = state
@@ -166,8 +166,9 @@ impl Work {
         }
     }
 
-    /// What contradicts the clients' view in a state that everybody has.
-    pub(crate) fn disputed(&self, state: &flotilla_model::State) -> Vec<String> {
+    /// Describes each connected participant that `state` lacks, and each departed participant that
+    /// it still holds.
+    pub(crate) fn mismatches(&self, state: &flotilla_model::State) -> Vec<String> {
         let own = self.state();
         let mut present = std::collections::BTreeSet::new();
         for room in state.rooms.values() {
@@ -186,65 +187,67 @@ impl Work {
         missing.chain(left).collect()
     }
 
-    /// Has a node do something, on its own runtime.
-    pub(crate) fn errand(&self, node: u64, errand: Errand) {
-        self.state().errands.push((node, errand));
+    /// Queues a task for a node's runtime.
+    pub(crate) fn queue_task(&self, node: u64, task: Task) {
+        self.state().tasks.push((node, task));
     }
 
-    fn errands_of(&self, node: u64) -> Vec<Errand> {
+    fn take_tasks(&self, node: u64) -> Vec<Task> {
         let mut state = self.state();
-        let (mine, others) = std::mem::take(&mut state.errands)
+        let (mine, others) = std::mem::take(&mut state.tasks)
             .into_iter()
             .partition(|(by, _)| *by == node);
-        state.errands = others;
-        mine.into_iter().map(|(_, errand)| errand).collect()
+        state.tasks = others;
+        mine.into_iter().map(|(_, task)| task).collect()
     }
 
-    pub(crate) fn want(&self, change: Change) {
+    pub(crate) fn queue_change(&self, change: Change) {
         self.state().changes.push_back(change);
     }
 }
 
-/// Begins the work on a node that is in the cluster.
-pub(crate) fn begin(stage: &Arc<Stage>, node: u64, group: &Group) {
+/// Starts the workload on a member node.
+pub(crate) fn begin(shared: &Arc<Shared>, node: u64, group: &Group) {
     for _ in 0..WRITERS {
-        tokio::spawn(writer(Arc::clone(stage), node, group.clone()));
+        tokio::spawn(writer(Arc::clone(shared), node, group.clone()));
     }
     for _ in 0..READERS {
-        tokio::spawn(reader(Arc::clone(stage), node, group.clone()));
+        tokio::spawn(reader(Arc::clone(shared), node, group.clone()));
     }
-    tokio::spawn(administrator(Arc::clone(stage), node, group.clone()));
-    sessions::begin(stage, node, group);
+    tokio::spawn(administrator(Arc::clone(shared), node, group.clone()));
+    sessions::begin(shared, node, group);
 }
 
-async fn writer(stage: Arc<Stage>, node: u64, group: Group) {
-    let pause = stage.plan.pause.clone();
+async fn writer(shared: Arc<Shared>, node: u64, group: Group) {
+    let pause = shared.plan.pause.clone();
     loop {
         tokio::time::sleep(Duration::from_millis(rand::random_range(pause.clone()))).await;
-        if let Some(mut write) = next_write(&stage, node) {
+        if let Some(mut write) = next_write(&shared, node) {
             if !group
                 .state()
                 .rooms
                 .contains_key(&RoomName::from(write.register.clone()))
-                && !create(&stage, &group, &write.register).await
+                && !create(&shared, &group, &write.register).await
             {
-                finish(&stage, &mut write, None);
+                finish(&shared, &mut write, None);
                 continue;
             }
             let command = Command::SetRoomMetadata {
                 room: RoomName::from(write.register.clone()),
                 metadata: write.value.clone(),
             };
-            let answer = group.propose_within(write.request, command, TRY).await;
-            finish(&stage, &mut write, Some(answer));
+            let answer = group
+                .propose_within(write.request, command, ATTEMPT_TIMEOUT)
+                .await;
+            finish(&shared, &mut write, Some(answer));
         }
     }
 }
 
-/// A write to try: one that was tried before, or a new one.
-fn next_write(stage: &Stage, node: u64) -> Option<Write> {
-    let floor = stage.record.floor();
-    let mut state = stage.work.state();
+/// Returns a write to retry, or else a new write.
+fn next_write(shared: &Shared, node: u64) -> Option<Write> {
+    let floor = shared.checker.floor();
+    let mut state = shared.workload.state();
     let write = match state.open.pop_front() {
         Some(write) => write,
         None if state.ending => return None,
@@ -257,66 +260,69 @@ fn next_write(stage: &Stage, node: u64) -> Option<Write> {
                 register: format!("{REGISTER}{}", rand::random_range(0..state.registers)),
                 value: format!("w{number}"),
                 floor,
-                maybe: false,
-                again: false,
+                in_doubt: false,
+                is_duplicate: false,
             }
         }
     };
-    state.under_way.insert(write.number, (node, write.clone()));
+    state.in_flight.insert(write.number, (node, write.clone()));
     Some(write)
 }
 
-/// Makes a register, if it is not there; tells whether it is.
-async fn create(stage: &Stage, group: &Group, register: &str) -> bool {
+/// Creates a register's room if needed. Returns true on success.
+async fn create(shared: &Shared, group: &Group, register: &str) -> bool {
     let command = Command::CreateRoom(CreateRoom {
         name: RoomName::from(register),
         sid: RoomSid::from(format!("RM_{:016x}", rand::random::<u64>())),
         options: RoomOptions {
-            empty_timeout_ms: FOR_EVER_MS,
+            empty_timeout_ms: EMPTY_TIMEOUT_MS,
             ..RoomOptions::default()
         },
         metadata: String::new(),
     });
     let request = RequestId(rand::random());
-    match group.propose_within(request, command, TRY).await {
+    match group
+        .propose_within(request, command, ATTEMPT_TIMEOUT)
+        .await
+    {
         Ok(Reply {
             outcome: Outcome::Room(room),
             ..
         }) => {
-            stage.record.created(register, room.sid.as_str());
+            shared.checker.created(register, room.sid.as_str());
             true
         }
         _ => false,
     }
 }
 
-fn finish(stage: &Stage, write: &mut Write, answer: Option<Result<Reply, ProposeError>>) {
-    let record = &stage.record;
-    let mut state = stage.work.state();
-    state.under_way.remove(&write.number);
+fn finish(shared: &Shared, write: &mut Write, answer: Option<Result<Reply, ProposeError>>) {
+    let checker = &shared.checker;
+    let mut state = shared.workload.state();
+    state.in_flight.remove(&write.number);
     let (number, register, value) = (write.number, &write.register, &write.value);
     match answer {
         Some(Ok(reply)) => {
-            record.note(format_args!("w{number} is version {}", reply.version.0));
-            record.written(register, value, &write.floor, reply.version.0);
-            if !write.again {
+            checker.note(format_args!("w{number} is version {}", reply.version.0));
+            checker.written(register, value, &write.floor, reply.version.0);
+            if !write.is_duplicate {
                 *state.applied.entry(register.clone()).or_default() += 1;
                 if !state.ending && rand::random_ratio(1, 20) {
-                    write.again = true;
+                    write.is_duplicate = true;
                     state.open.push_back(write.clone());
                 }
             }
             return;
         }
         Some(Err(ProposeError::Rejected(reason))) => {
-            record.violation(format!("w{number} to {register} was rejected: {reason}"));
+            checker.violation(format!("w{number} to {register} was rejected: {reason}"));
             return;
         }
         Some(Err(ProposeError::NoLeader { .. } | ProposeError::Overloaded))
-            if !write.maybe && !write.again && rand::random_ratio(1, 2) =>
+            if !write.in_doubt && !write.is_duplicate && rand::random_ratio(1, 2) =>
         {
-            record.note(format_args!("w{number} is given up"));
-            record.refused(register, value);
+            checker.note(format_args!("w{number} abandoned"));
+            checker.refused(register, value);
             return;
         }
         Some(Err(error)) => {
@@ -325,38 +331,38 @@ fn finish(stage: &Stage, write: &mut Write, answer: Option<Result<Reply, Propose
                 ProposeError::NoLeader { .. } | ProposeError::Overloaded
             );
             if !certain {
-                record.seen().figures.unknown += 1;
-                write.maybe = true;
+                checker.history().stats.unknown += 1;
+                write.in_doubt = true;
             }
-            record.note(format_args!("w{number}: {error}"));
+            checker.note(format_args!("w{number}: {error}"));
         }
         None => {}
     }
-    if write.again {
-        // It was answered; to ask again was our own wish.
+    if write.is_duplicate {
+        // This write is already acknowledged, so its duplicate needs no retry.
         return;
     }
     state.open.push_back(write.clone());
 }
 
-async fn reader(stage: Arc<Stage>, node: u64, group: Group) {
-    while !stage.work.is_ending() {
+async fn reader(shared: Arc<Shared>, node: u64, group: Group) {
+    while !shared.workload.is_ending() {
         tokio::time::sleep(Duration::from_millis(rand::random_range(20..120))).await;
-        let floor = stage.record.floor();
+        let floor = shared.checker.floor();
         match group.read().await {
-            Ok(state) => stage.record.read(node, &floor, &state),
-            Err(_) => stage.record.seen().figures.reads_failed += 1,
+            Ok(state) => shared.checker.read(node, &floor, &state),
+            Err(_) => shared.checker.history().stats.reads_failed += 1,
         }
     }
 }
 
-/// The change that this node is to make.
-fn next_change(stage: &Stage, node: u64) -> Option<Change> {
-    let mut state = stage.work.state();
+/// Claims the next admin operation for `node`, unless one is in progress.
+fn next_change(shared: &Shared, node: u64) -> Option<Change> {
+    let mut state = shared.workload.state();
     if state.changing.is_some() {
         return None;
     }
-    // A node does not remove itself here: nobody would be left to tell.
+    // A node must not remove itself, because it might never learn the result.
     let itself = |change: &Change| matches!(change, Change::Remove(gone) if *gone == node);
     if state.changes.front().is_some_and(itself) {
         return None;
@@ -366,40 +372,40 @@ fn next_change(stage: &Stage, node: u64) -> Option<Change> {
     Some(change)
 }
 
-/// Does what an administrator wants, on whichever node takes it up first.
-async fn administrator(stage: Arc<Stage>, node: u64, group: Group) {
+/// Runs queued admin operations and spawns this node's queued tasks.
+async fn administrator(shared: Arc<Shared>, node: u64, group: Group) {
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        for errand in stage.work.errands_of(node) {
-            tokio::spawn(errand);
+        for task in shared.workload.take_tasks(node) {
+            tokio::spawn(task);
         }
-        let Some(change) = next_change(&stage, node) else {
+        let Some(change) = next_change(&shared, node) else {
             continue;
         };
         let done = match change {
             Change::Transfer(to) => group.transfer_leader(NodeId(to)).await,
             Change::Remove(gone) => group.remove_node(NodeId(gone)).await,
         };
-        let record = &stage.record;
-        record.note(format_args!("{change:?} by node {node}: {done:?}"));
-        stage.work.state().changing = None;
+        let checker = &shared.checker;
+        checker.note(format_args!("{change:?} by node {node}: {done:?}"));
+        shared.workload.state().changing = None;
         let removed = match &done {
             Ok(()) => true,
-            // An earlier try has done it.
+            // An earlier attempt already removed the node.
             Err(ChangeError::Refused(reason)) => reason.contains("is not a member of the group"),
             Err(_) => false,
         };
         match (&change, &done) {
             (Change::Remove(gone), _) if removed => {
-                record.seen().figures.membership += 1;
-                let mut cast = stage.cast();
-                cast.members.remove(gone);
-                cast.removed.insert(*gone);
+                checker.history().stats.membership += 1;
+                let mut nodes = shared.nodes();
+                nodes.members.remove(gone);
+                nodes.removed.insert(*gone);
             }
-            // It cannot be now, and it will not be.
-            (Change::Remove(_), Err(ChangeError::Refused(_))) if stage.work.is_ending() => {}
-            // It may be done, or will be.
-            (Change::Remove(_), Err(_)) => stage.work.want(change),
+            // Abandon a removal that is still refused after all faults have healed.
+            (Change::Remove(_), Err(ChangeError::Refused(_))) if shared.workload.is_ending() => {}
+            // The removal failed or its outcome is unknown, so retry it.
+            (Change::Remove(_), Err(_)) => shared.workload.queue_change(change),
             _ => {}
         }
     }

@@ -1,9 +1,8 @@
-//! What a leader does by itself: meets deadlines, keeps the voters complete, has snapshots built.
+//! Background maintenance of a group: expiry, voter promotion and replacement, and snapshots.
 //!
-//! Runs on every node and acts only where the node leads. Nothing is decided outside the log:
-//! deadlines are met by proposing `Command::Expire`, whose time the log carries, so that a leader
-//! that was paused and woke up cannot evict anybody; changes of voters are log entries too. Every
-//! node builds its own snapshots.
+//! Every node builds its own snapshots. Only the leader expires state and changes voters, always
+//! through the log. `Command::Expire` uses the log's timestamp, so a deposed leader that resumes
+//! after a pause cannot evict participants.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,36 +14,36 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::beat::beat;
 use crate::error::ProposeError;
 use crate::group::Group;
-use crate::membership::Done;
+use crate::interval::aligned_interval;
+use crate::membership::ChangeOutcome;
 use crate::stop::stopped;
 use crate::timers;
 use crate::types::Metrics;
 
-/// How late a deadline may be met.
+/// Interval between checks for expired deadlines.
 const EXPIRE_TICK: Duration = Duration::from_millis(100);
-/// How often the voters are looked at.
+/// Interval between checks of the voter set.
 const VOTERS_TICK: Duration = Duration::from_millis(200);
-/// A gap this long between two looks means that this process was paused; what it knows about other
-/// nodes' silence is its own.
-const PAUSED: Duration = Duration::from_secs(2);
+/// Delay between timer ticks from which this process counts as having been paused. The pause does
+/// not count as time in which peers were unreachable.
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 
-pub(crate) struct Duty {
+pub(crate) struct Maintenance {
     group: Group,
 }
 
-impl Duty {
+impl Maintenance {
     pub(crate) fn new(group: Group) -> Self {
         Self { group }
     }
 
     /// Runs until the group stops.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
-        let voters = Voters {
+        let voters = VoterManager {
             group: self.group.clone(),
-            watching: None,
+            leadership: None,
         };
         tokio::select! {
             () = stopped(&mut stop) => {}
@@ -52,7 +51,7 @@ impl Duty {
             () = self.announce() => {}
             () = self.expire() => {}
             () = self.snapshots() => {}
-            () = voters.keep() => {}
+            () = voters.run() => {}
         }
     }
 
@@ -63,7 +62,7 @@ impl Duty {
 
     async fn expire(&self) {
         let core = &self.group.core;
-        let mut tick = beat(EXPIRE_TICK);
+        let mut tick = aligned_interval(EXPIRE_TICK);
         loop {
             tick.tick().await;
             let due = core.history.state().next_deadline();
@@ -74,62 +73,62 @@ impl Duty {
             match self.group.propose(request, Command::Expire).await {
                 Ok(_) => {}
                 Err(ProposeError::Stopped) => return,
-                Err(error) => tracing::warn!(%error, "deadlines could not be met yet"),
+                Err(error) => tracing::warn!(%error, "cannot commit expiry, will retry"),
             }
         }
     }
 
     async fn snapshots(&self) {
         let core = &self.group.core;
-        let mut tick = beat(Duration::from_secs(1));
+        let mut tick = aligned_interval(Duration::from_secs(1));
         loop {
             tick.tick().await;
             let bytes = core.progress.bytes_since_snapshot.load(Ordering::Relaxed);
             if bytes >= core.config.snapshot_bytes
                 && let Err(error) = self.group.trigger_snapshot().await
             {
-                tracing::debug!(%error, "no snapshot");
+                tracing::debug!(%error, "cannot trigger snapshot");
                 return;
             }
-            self.shorten_log().await;
+            self.purge_by_size().await;
         }
     }
 
-    /// Forgets entries of a log that has few but large ones, as far as they are in a snapshot.
-    async fn shorten_log(&self) {
+    /// Purges entries beyond `retained_bytes`, as far as a snapshot covers them.
+    async fn purge_by_size(&self) {
         let core = &self.group.core;
         let metrics = core.metrics();
-        let Some(behind) = core.progress.behind(core.config.log_bytes_kept) else {
+        let Some(purge_index) = core.progress.purge_index(core.config.retained_bytes) else {
             return;
         };
         let in_snapshot = metrics.snapshot.map_or(0, |last| last.index);
-        let up_to = behind.min(in_snapshot);
+        let up_to = purge_index.min(in_snapshot);
         if up_to > metrics.purged.map_or(0, |last| last.index)
             && let Err(error) = self.group.purge_log(up_to).await
         {
-            tracing::debug!(%error, "the log is not purged");
+            tracing::debug!(%error, "cannot purge log");
         }
     }
 }
 
-/// Keeps the set of voters complete while this node leads.
-struct Voters {
+/// Promotes learners and replaces dead voters while this node is leader.
+struct VoterManager {
     group: Group,
-    /// Since when this node leads without a pause, and when it last looked.
-    watching: Option<Watching>,
+    /// The current uninterrupted period of leadership, if any.
+    leadership: Option<Leadership>,
 }
 
 #[derive(Clone, Copy)]
-struct Watching {
+struct Leadership {
     term: u64,
     since: Instant,
-    looked: Instant,
+    last_tick: Instant,
 }
 
-/// A change of voters that is due.
+/// A required change to the voter set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
-    /// A change that was begun has to be ended.
+    /// Complete an interrupted joint-consensus change.
     Finish,
     Promote(NodeId),
     Replace {
@@ -138,54 +137,54 @@ enum Step {
     },
 }
 
-impl Voters {
-    async fn keep(mut self) {
-        let mut tick = beat(VOTERS_TICK);
+impl VoterManager {
+    async fn run(mut self) {
+        let mut tick = aligned_interval(VOTERS_TICK);
         loop {
             tick.tick().await;
-            let Some((metrics, since)) = self.look() else {
+            let Some((metrics, since)) = self.track_leadership() else {
                 continue;
             };
             if let Some(step) = self.step(&metrics, since) {
-                self.take(step).await;
+                self.execute(step).await;
             }
         }
     }
 
-    /// The metrics and since when this node leads; `None` if it does not.
-    fn look(&mut self) -> Option<(Metrics, Instant)> {
+    /// Returns the metrics and the start of uninterrupted leadership, or `None` if not leader.
+    fn track_leadership(&mut self) -> Option<(Metrics, Instant)> {
         let core = &self.group.core;
         if !core.raft.is_leader() {
-            self.watching = None;
+            self.leadership = None;
             return None;
         }
         let metrics = core.metrics();
         let now = Instant::now();
-        let watching = match self.watching {
-            Some(watching)
-                if watching.term == metrics.current_term
-                    && now.duration_since(watching.looked) < PAUSED =>
+        let leadership = match self.leadership {
+            Some(leadership)
+                if leadership.term == metrics.current_term
+                    && now.duration_since(leadership.last_tick) < PAUSE_THRESHOLD =>
             {
-                Watching {
-                    looked: now,
-                    ..watching
+                Leadership {
+                    last_tick: now,
+                    ..leadership
                 }
             }
-            _ => Watching {
+            _ => Leadership {
                 term: metrics.current_term,
                 since: now,
-                looked: now,
+                last_tick: now,
             },
         };
-        self.watching = Some(watching);
-        Some((metrics, watching.since))
+        self.leadership = Some(leadership);
+        Some((metrics, leadership.since))
     }
 
     fn step(&self, metrics: &Metrics, since: Instant) -> Option<Step> {
         let core = &self.group.core;
         let config = metrics.membership_config.membership();
         if metrics.membership_config.log_id() != metrics.committed_membership_config.log_id() {
-            // A change is under way.
+            // Wait until the pending membership change is committed.
             return None;
         }
         if config.get_joint_config().len() > 1 {
@@ -211,9 +210,9 @@ impl Voters {
         Some(Step::Replace { dead, by: ready })
     }
 
-    async fn take(&self, step: Step) {
+    async fn execute(&self, step: Step) {
         let core = &self.group.core;
-        // An administrator's change goes first; the next look sees what it made.
+        // Skip this tick if an administrator's membership change is in progress.
         let Ok(_one_at_a_time) = core.changing.try_lock() else {
             return;
         };
@@ -225,12 +224,12 @@ impl Voters {
                 ChangeMembers::RemoveVoters(BTreeSet::from([*dead])),
             ]),
         };
-        // Whoever is replaced stays a learner: it may come back.
+        // A replaced voter stays a learner, because it may recover.
         match core.commit(change, true).await {
-            Done::Yes => tracing::info!(?step, "voters changed"),
-            Done::AskLeader => {}
-            Done::Refused(reason) => tracing::warn!(?step, reason, "voters not changed"),
-            Done::Busy(reason) => tracing::debug!(?step, reason, "voters not changed yet"),
+            ChangeOutcome::Done => tracing::info!(?step, "voters changed"),
+            ChangeOutcome::NotLeader => {}
+            ChangeOutcome::Refused(reason) => tracing::warn!(?step, reason, "voter change refused"),
+            ChangeOutcome::Busy(reason) => tracing::debug!(?step, reason, "voter change deferred"),
         }
     }
 }

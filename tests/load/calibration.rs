@@ -1,7 +1,8 @@
-//! Measures the current speed of a core with an AES-128-GCM calibration loop.
+//! Measures the current speed of a CPU core with an AES-128-GCM calibration loop.
 //!
-//! The loop runs in its own process at idle priority. It also keeps the core awake. Otherwise
-//! wake-up latency would make the more efficient server appear slower.
+//! The loop runs in its own process at idle priority. It also keeps the core from sleeping. An
+//! efficient server would otherwise let the core sleep more often, and appear slower because of the
+//! wake-up latency.
 
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
@@ -10,22 +11,23 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-/// Packets sealed per timing sample. The median discards samples that the server preempted.
+/// Number of packets encrypted per timing sample. Samples are short, so the server preempts few of
+/// them and the median is unaffected.
 const BATCH: u32 = 50;
 /// Maximum number of timing samples.
 const TIMES_MAX: usize = 1 << 20;
 const PACKET_LEN: usize = 1_200;
 
 /// The process that runs the calibration loop.
-pub(crate) struct Sealing(Child);
+pub(crate) struct Calibration(Child);
 
-impl Sealing {
+impl Calibration {
     /// Starts the calibration loop, pinned to `core`.
     pub(crate) fn start(core: &str) -> Result<Self> {
         let child = Command::new("taskset")
             .args(["-c", core, "chrt", "--idle", "0"])
             .arg(std::env::current_exe()?)
-            .arg("--sealing")
+            .arg("--calibration")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
@@ -38,12 +40,12 @@ impl Sealing {
         let mut text = String::new();
         let mut out = self.0.stdout.take().context("piped")?;
         out.read_to_string(&mut text)?;
-        ensure!(self.0.wait()?.success(), "the sealing loop failed");
+        ensure!(self.0.wait()?.success(), "the calibration loop failed");
         text.trim().parse().context("nanoseconds")
     }
 }
 
-/// Seals packets until standard input closes, then prints the median time per packet.
+/// Encrypts packets until standard input closes, then prints the median time per packet.
 #[expect(clippy::print_stdout, reason = "the parent process reads the line")]
 pub(crate) fn run() -> Result<()> {
     let ended = std::thread::spawn(|| std::io::stdin().read(&mut [0]));

@@ -1,21 +1,21 @@
-//! Formats facts as a readable trace, for debugging a failing plan.
+//! Formats observed simulation events as a readable trace, for debugging a failing plan.
 
 use flotilla_model::event::Event;
 
+use crate::observer::Fact;
 use crate::time::Time;
-use crate::witness::Fact;
 
-/// Formats a fact as one line. Returns `None` for high-volume facts.
+/// Formats an observed event as one line. Returns `None` for frequent events, such as sent packets.
 #[must_use]
 pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
     let text = match fact {
         Fact::Sent(_)
         | Fact::Relayed { .. }
-        | Fact::Fed { .. }
+        | Fact::FeedAdvanced { .. }
         | Fact::Committed { .. }
-        | Fact::Watched { .. }
+        | Fact::LeaderSample { .. }
         | Fact::Read { .. } => return None,
-        Fact::TakesData { node, from, data } => {
+        Fact::NodeReceivedData { node, from, data } => {
             let (sender, sequence) = (&data.from, data.sequence);
             let of = data.revision;
             let only = &data.only;
@@ -23,7 +23,7 @@ pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
                 "node {node} receives {sequence} of {sender} from node {from}, of revision {of}, {only}"
             )
         }
-        Fact::FedAnew { node, state, .. } => {
+        Fact::FeedRestarted { node, state, .. } => {
             format!(
                 "node {node} restarts its feed at revision {}",
                 state.revision

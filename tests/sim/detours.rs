@@ -11,37 +11,37 @@ use flotilla_control::liveness::table::Finding;
 use flotilla_model::id::NodeId;
 
 use crate::message::Message;
-use crate::net::End;
-use crate::node::BOUND;
+use crate::net::Endpoint;
+use crate::node::FAILURE_TIMEOUT;
 use crate::raft::RaftMessage;
 use crate::time::{Time, ms};
-use crate::world::{What, World};
+use crate::world::{SimEvent, World};
 
 /// A search for a transit node, with indirect pings in flight.
 #[derive(Debug)]
-pub struct Seeking {
+pub struct DetourSearch {
     /// The unreachable destination.
     pub node: NodeId,
     /// Candidate transit nodes, best first, with their responses.
-    pub asked: Vec<(NodeId, Option<Finding>)>,
-    /// Time at which the request times out.
+    pub candidates: Vec<(NodeId, Option<Finding>)>,
+    /// Time at which the search times out.
     pub deadline: Time,
 }
 
 /// The routing class of a message between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Way {
+enum RouteClass {
     /// Never detoured: pings, connect probes and indirect pings.
     Direct,
-    /// Uses a connection that the sender opened.
-    Asks,
-    /// Uses a connection that the receiver opened.
-    Answers,
+    /// A request, routed like the sender's connection to the receiver.
+    Request,
+    /// A response, routed back over the connection that carried its request.
+    Response,
     /// Uses the route of relayed media packets.
     Packet,
 }
 
-fn way_of(message: &Message) -> Way {
+fn route_class(message: &Message) -> RouteClass {
     match message {
         Message::Raft(
             RaftMessage::Appended { .. }
@@ -50,47 +50,47 @@ fn way_of(message: &Message) -> Way {
             | RaftMessage::Index { .. },
         )
         | Message::Welcome { .. }
-        | Message::Echo { .. }
+        | Message::HeartbeatAck { .. }
         | Message::Acknowledge { .. }
-        | Message::Held { .. } => Way::Answers,
+        | Message::ClaimReply { .. } => RouteClass::Response,
         Message::Raft(_)
         | Message::Hello { .. }
         | Message::Frame { .. }
-        | Message::Beat { .. }
-        | Message::Claim { .. } => Way::Asks,
-        Message::Relay { .. } => Way::Packet,
-        _ => Way::Direct,
+        | Message::Heartbeat { .. }
+        | Message::Claim { .. } => RouteClass::Request,
+        Message::Relay { .. } => RouteClass::Packet,
+        _ => RouteClass::Direct,
     }
 }
 
 impl World {
     /// Returns the transit node for a message, or `None` if it is sent directly.
     #[must_use]
-    pub fn by_way_of(&self, from: End, to: End, message: &Message) -> Option<u64> {
-        let (End::Node(from), End::Node(to)) = (from, to) else {
+    pub fn transit_node(&self, from: Endpoint, to: Endpoint, message: &Message) -> Option<u64> {
+        let (Endpoint::Node(from), Endpoint::Node(to)) = (from, to) else {
             return None;
         };
-        let ways = |id: u64| self.nodes.get(&id)?.process.as_ref();
-        match way_of(message) {
-            Way::Direct => None,
-            Way::Asks => ways(from)?.connections_round.get(&to).copied(),
-            Way::Answers => ways(to)?.connections_round.get(&from).copied(),
-            Way::Packet => ways(from)?.packets_round.get(&to).copied(),
+        let routes = |id: u64| self.nodes.get(&id)?.process.as_ref();
+        match route_class(message) {
+            RouteClass::Direct => None,
+            RouteClass::Request => routes(from)?.connection_detours.get(&to).copied(),
+            RouteClass::Response => routes(to)?.connection_detours.get(&from).copied(),
+            RouteClass::Packet => routes(from)?.packet_detours.get(&to).copied(),
         }
     }
 
     /// Sends a message through transit node `via`, preserving order.
-    pub fn carry(&mut self, from: End, via: u64, to: End, message: Message) {
-        let at = self.net.carried(self.now, &mut self.rng, from, to);
-        self.at(at, What::Carried(from, via, to, Box::new(message)));
+    pub fn send_via(&mut self, from: Endpoint, via: u64, to: Endpoint, message: Message) {
+        let at = self.net.detoured(self.now, &mut self.rng, from, to);
+        self.at(at, SimEvent::Detoured(from, via, to, Box::new(message)));
     }
 
     /// Delivers a detoured message if the transit node runs and both hops are up.
-    pub fn carried(&mut self, from: End, via: u64, to: End, message: Message) {
-        let on_the_way = End::Node(via);
+    pub fn detoured(&mut self, from: Endpoint, via: u64, to: Endpoint, message: Message) {
+        let transit = Endpoint::Node(via);
         let runs = self.nodes.get(&via).is_some_and(crate::node::Node::runs);
-        let passes = runs && !self.net.is_cut(from, on_the_way) && !self.net.is_cut(on_the_way, to);
-        let (End::Node(sender), End::Node(receiver)) = (from, to) else {
+        let passes = runs && !self.net.is_cut(from, transit) && !self.net.is_cut(transit, to);
+        let (Endpoint::Node(sender), Endpoint::Node(receiver)) = (from, to) else {
             return;
         };
         if passes {
@@ -116,47 +116,47 @@ impl World {
     }
 
     /// Updates a node's detours from the liveness of its peers.
-    pub fn look_for_ways(&mut self, id: u64) {
+    pub fn update_detours(&mut self, id: u64) {
         let now = self.instant();
         let state = std::sync::Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
-        let book = &process.book;
-        let peers: BTreeMap<NodeId, Peer> = book
+        let liveness = &process.liveness;
+        let peers: BTreeMap<NodeId, Peer> = liveness
             .all()
             .iter()
             .filter(|(node, _)| state.nodes.contains_key(*node))
             .map(|(node, sign)| {
                 let peer = Peer {
-                    silence: book.silence(sign, now),
+                    silence: liveness.silence(sign, now),
                     is_gone: sign.is_gone(now),
                     round_trip: Duration::from_millis(node.0),
                 };
                 (*node, peer)
             })
             .collect();
-        let steps = process.detours.look(now, &peers);
-        self.take_ways(id, steps);
-        self.close_seeking(id);
+        let steps = process.detours.tick(now, &peers);
+        self.apply_detour_steps(id, steps);
+        self.finish_detour_searches(id);
     }
 
-    fn take_ways(&mut self, id: u64, steps: Vec<Step>) {
+    fn apply_detour_steps(&mut self, id: u64, steps: Vec<Step>) {
         for step in steps {
             match step {
-                Step::Ask(node, others) => self.seek(id, node, &others),
+                Step::IndirectPing(node, others) => self.seek(id, node, &others),
                 Step::Packets(node, via) => {
-                    let ways = &mut self.process(id).packets_round;
+                    let routes = &mut self.process(id).packet_detours;
                     match via {
-                        Some(via) => ways.insert(node.0, via.0),
-                        None => ways.remove(&node.0),
+                        Some(via) => routes.insert(node.0, via.0),
+                        None => routes.remove(&node.0),
                     };
                 }
                 Step::Connections(node, via) => {
-                    let ways = &mut self.process(id).connections_round;
+                    let routes = &mut self.process(id).connection_detours;
                     match via {
-                        Some(via) => ways.insert(node.0, via.0),
-                        None => ways.remove(&node.0),
+                        Some(via) => routes.insert(node.0, via.0),
+                        None => routes.remove(&node.0),
                     };
-                    self.witness.coverage.detours += u64::from(via.is_some());
+                    self.observer.coverage.detours += u64::from(via.is_some());
                     // Reconnect over the new route.
                     self.link_broke(id, node.0);
                 }
@@ -168,70 +168,85 @@ impl World {
         let (now, instant) = (self.now, self.instant());
         let state = std::sync::Arc::clone(self.node(id).replica.state());
         let Some(boot) = state.nodes.get(&node).map(|node| node.boot) else {
-            let steps = self.process(id).detours.heard(instant, node, &[]);
-            self.take_ways(id, steps);
+            let steps = self
+                .process(id)
+                .detours
+                .handle_ping_result(instant, node, &[]);
+            self.apply_detour_steps(id, steps);
             return;
         };
-        let within = BOUND / 2;
+        let within = FAILURE_TIMEOUT / 2;
         let number = self.process(id).number();
         for other in others {
-            let message = Message::Inquire {
+            let message = Message::IndirectPing {
                 id: number,
                 node: node.0,
                 boot,
-                bound: BOUND,
+                failure_timeout: FAILURE_TIMEOUT,
                 within,
             };
-            self.datagram(End::Node(id), End::Node(other.0), message);
+            self.datagram(Endpoint::Node(id), Endpoint::Node(other.0), message);
         }
-        let patience = within.as_micros() as u64 * 3 / 2 + ms(50);
-        let seeking = Seeking {
+        let timeout = within.as_micros() as u64 * 3 / 2 + ms(50);
+        let detour_search = DetourSearch {
             node,
-            asked: others.iter().map(|other| (*other, None)).collect(),
-            deadline: now + patience,
+            candidates: others.iter().map(|other| (*other, None)).collect(),
+            deadline: now + timeout,
         };
-        self.process(id).seeking.insert(number, seeking);
+        self.process(id).detour_search.insert(number, detour_search);
     }
 
     /// Records an indirect ping response. Returns false if it belongs to no detour search.
-    pub fn found_way(&mut self, id: u64, from: u64, number: u64, finding: Finding) -> bool {
-        let Some(seeking) = self.process(id).seeking.get_mut(&number) else {
+    pub fn handle_detour_reply(
+        &mut self,
+        id: u64,
+        from: u64,
+        number: u64,
+        finding: Finding,
+    ) -> bool {
+        let Some(detour_search) = self.process(id).detour_search.get_mut(&number) else {
             return false;
         };
-        for (node, found) in &mut seeking.asked {
+        for (node, found) in &mut detour_search.candidates {
             if node.0 == from {
                 *found = Some(finding);
             }
         }
-        self.close_seeking(id);
+        self.finish_detour_searches(id);
         true
     }
 
-    fn close_seeking(&mut self, id: u64) {
+    fn finish_detour_searches(&mut self, id: u64) {
         let (now, instant) = (self.now, self.instant());
         let process = self.process(id);
-        let is_over = |seeking: &Seeking| {
-            seeking.deadline <= now || seeking.asked.iter().all(|(_, found)| found.is_some())
+        let is_over = |detour_search: &DetourSearch| {
+            detour_search.deadline <= now
+                || detour_search
+                    .candidates
+                    .iter()
+                    .all(|(_, found)| found.is_some())
         };
         let over: Vec<u64> = process
-            .seeking
+            .detour_search
             .iter()
-            .filter(|(_, seeking)| is_over(seeking))
+            .filter(|(_, detour_search)| is_over(detour_search))
             .map(|(number, _)| *number)
             .collect();
         for number in over {
             let process = self.process(id);
-            let Some(seeking) = process.seeking.remove(&number) else {
+            let Some(detour_search) = process.detour_search.remove(&number) else {
                 continue;
             };
-            let hearing: Vec<NodeId> = seeking
-                .asked
+            let hearing: Vec<NodeId> = detour_search
+                .candidates
                 .iter()
                 .filter(|(_, found)| *found == Some(Finding::Heard))
                 .map(|(node, _)| *node)
                 .collect();
-            let steps = process.detours.heard(instant, seeking.node, &hearing);
-            self.take_ways(id, steps);
+            let steps = process
+                .detours
+                .handle_ping_result(instant, detour_search.node, &hearing);
+            self.apply_detour_steps(id, steps);
         }
     }
 }

@@ -1,22 +1,23 @@
-//! I15: a node's lease expires before the log declares it lost. A process that is declared crashed
-//! has really exited.
+//! Invariant I15: a node's lease expires before the log declares it lost. A process that is
+//! declared crashed has really exited.
 
 use flotilla_model::cluster::LossCause;
 
 use super::Invariant;
-use crate::witness::{Fact, Scene};
+use crate::observer::{Context, Fact};
 
-/// Compares each declared node loss with the node's true state.
+/// Checks that a node has no valid lease when it is declared lost, and has exited when it is
+/// declared crashed.
 #[derive(Default)]
-pub struct Sound;
+pub struct NodeLossSafety;
 
-impl Invariant for Sound {
+impl Invariant for NodeLossSafety {
     fn name(&self) -> &'static str {
-        "verdict"
+        "node-loss"
     }
 
-    fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::Condemned {
+    fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
+        let Fact::DeclaredLost {
             node,
             cause,
             alive,

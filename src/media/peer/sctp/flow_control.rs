@@ -5,7 +5,7 @@
 //! still arrive are forwarded at once, because acknowledged data must survive a crash (`hold`).
 //!
 //! With a zero window, a client still sends one packet per SACK (RFC 9260 §6.1, rule A), so SACKs
-//! are delayed too. Data beyond [`OVERRUN`] is dropped. `Sctp` owns this state and passes each
+//! are delayed too. Data beyond [`BACKLOG_BYTES_MAX`] is dropped. `Sctp` owns this state and passes each
 //! outgoing packet through it.
 
 use std::time::{Duration, Instant};
@@ -15,50 +15,52 @@ use bytes::Bytes;
 use super::wire::{self, DATA, Packet, SACK};
 use crate::backlog::{Backlog, Share};
 
-/// Maximum SACK delay. Added to the delay of `hold`, it must stay below the browsers'
-/// retransmission timeout of 400 ms.
-const WAIT_MAX: Duration = Duration::from_millis(200);
+/// Maximum time that flow control delays a SACK. This delay plus the wait for replication
+/// (`SackHold`) must stay below the browsers' 400 ms retransmission timeout.
+const SACK_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Interval of backlog checks while a SACK is delayed. A lower value unblocks the sender sooner but
 /// costs more wakeups.
-const LOOK: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Backlog in bytes below which a delayed SACK is sent.
-const RESUME: usize = Backlog::FULL / 4 * 3;
-/// Backlog in bytes above which DATA is dropped. A client that respects its window never reaches
-/// it.
-const OVERRUN: usize = 4 * 1024 * 1024;
+const RESUME_BELOW_BYTES: usize = Backlog::FULL / 4 * 3;
+/// Backlog in bytes above which incoming DATA is dropped. Only a client that ignores the advertised
+/// receive window reaches this limit.
+const BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Period of the message rate limit. A client that reaches its quota is blocked until the period
 /// ends.
-const PERIOD: Duration = Duration::from_millis(100);
+const RATE_LIMIT_PERIOD: Duration = Duration::from_millis(100);
 /// Offset of the receive window in a SACK chunk (RFC 9260 §3.3.4).
-const WINDOW_AT: usize = 8;
+const WINDOW_OFFSET: usize = 8;
 
-pub(super) struct Brake {
+pub(super) struct FlowControl {
     backlog: Backlog,
-    /// Messages that the client may send per [`PERIOD`].
+    /// Messages that the client may send per [`RATE_LIMIT_PERIOD`].
     messages_max: u32,
     period: Option<Period>,
-    waiting: Option<Waiting>,
+    waiting: Option<DelayedSack>,
     delayed: u64,
 }
 
-/// One rate-limit period. `stop` keeps the backlog full once the quota is reached.
+/// One period of the message rate limit. Once the quota is reached, the `stop` guard marks the
+/// backlog as full, which blocks the client.
 struct Period {
     began: Instant,
     messages: u32,
     stop: Option<Share>,
 }
 
-/// A delayed acknowledgement. A newer one replaces it and keeps its deadline.
-struct Waiting {
+/// A SACK delayed for backpressure. A newer SACK replaces the packet without extending the
+/// deadline.
+struct DelayedSack {
     since: Instant,
-    look_at: Instant,
+    check_at: Instant,
     packet: Bytes,
 }
 
-impl Brake {
+impl FlowControl {
     /// Creates flow control with a rate limit of `messages_per_second`. 0 disables the limit.
     pub(super) fn new(messages_per_second: u32) -> Self {
-        let periods = (Duration::from_secs(1).as_millis() / PERIOD.as_millis()) as u32;
+        let periods = (Duration::from_secs(1).as_millis() / RATE_LIMIT_PERIOD.as_millis()) as u32;
         Self {
             backlog: Backlog::default(),
             messages_max: match messages_per_second {
@@ -71,8 +73,8 @@ impl Brake {
         }
     }
 
-    /// Counts a received message against the rate limit, and against the backlog until the share is
-    /// dropped.
+    /// Counts a received message against the rate limit. Its bytes count in the client's backlog
+    /// until the returned guard is dropped.
     pub(super) fn add(&mut self, now: Instant, bytes: usize) -> Share {
         self.expire(now);
         let period = self.period.get_or_insert(Period {
@@ -87,19 +89,21 @@ impl Brake {
         self.backlog.add(bytes)
     }
 
-    /// Ends the period if it is over.
+    /// Clears the current rate-limit period if it has elapsed.
     fn expire(&mut self, now: Instant) {
-        let is_over = |period: &mut Period| now.saturating_duration_since(period.began) >= PERIOD;
+        let is_over =
+            |period: &mut Period| now.saturating_duration_since(period.began) >= RATE_LIMIT_PERIOD;
         self.period.take_if(is_over);
     }
 
-    /// Returns whether `packet` carries DATA while the backlog exceeds [`OVERRUN`].
+    /// Returns whether `packet` carries DATA while the backlog exceeds [`BACKLOG_BYTES_MAX`].
     pub(super) fn is_overrun_by(&self, packet: &[u8]) -> bool {
-        self.backlog.bytes() > OVERRUN && wire::chunks(packet).any(|chunk| chunk.kind == DATA)
+        self.backlog.bytes() > BACKLOG_BYTES_MAX
+            && wire::chunks(packet).any(|chunk| chunk.kind == DATA)
     }
 
     /// Returns an outgoing packet with its receive window adjusted. A delayed SACK is returned
-    /// later by [`Brake::poll`] instead.
+    /// later by [`FlowControl::poll`] instead.
     pub(super) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
         self.expire(now);
         let bytes = self.backlog.bytes();
@@ -116,12 +120,12 @@ impl Brake {
         }
         let waiting = self.waiting.take();
         if bytes < Backlog::FULL || has_more {
-            return narrow(&packet, bytes);
+            return shrink_window(&packet, bytes);
         }
         self.delayed += 1;
-        self.waiting = Some(Waiting {
+        self.waiting = Some(DelayedSack {
             since: waiting.map_or(now, |waiting| waiting.since),
-            look_at: now + LOOK,
+            check_at: now + CHECK_INTERVAL,
             packet,
         });
         None
@@ -132,8 +136,8 @@ impl Brake {
         self.expire(now);
         let bytes = self.backlog.bytes();
         let waiting = self.waiting.as_mut()?;
-        if bytes > RESUME && now < waiting.since + WAIT_MAX {
-            waiting.look_at = waiting.look_at.max(now + LOOK);
+        if bytes > RESUME_BELOW_BYTES && now < waiting.since + SACK_DELAY_MAX {
+            waiting.check_at = waiting.check_at.max(now + CHECK_INTERVAL);
             return None;
         }
         self.release()
@@ -142,7 +146,7 @@ impl Brake {
     /// Returns the delayed SACK, even if it is not due yet.
     pub(super) fn release(&mut self) -> Option<Bytes> {
         let waiting = self.waiting.take()?;
-        narrow(&waiting.packet, self.backlog.bytes())
+        shrink_window(&waiting.packet, self.backlog.bytes())
     }
 
     /// Returns the total number of delayed SACKs.
@@ -152,7 +156,7 @@ impl Brake {
 
     pub(super) fn deadline(&self) -> Option<Instant> {
         let waiting = self.waiting.as_ref()?;
-        Some(waiting.look_at.min(waiting.since + WAIT_MAX))
+        Some(waiting.check_at.min(waiting.since + SACK_DELAY_MAX))
     }
 
     /// Drops the delayed SACK when the association ends.
@@ -162,27 +166,31 @@ impl Brake {
 }
 
 /// Scales the receive window in the packet's SACK by the free fraction of the backlog.
-fn narrow(packet: &[u8], backlog: usize) -> Option<Bytes> {
-    let mut out = Packet::like(packet, wire::tag(packet)?);
+fn shrink_window(packet: &[u8], backlog: usize) -> Option<Bytes> {
+    let mut out = Packet::with_ports_of(packet, wire::tag(packet)?);
     for chunk in wire::chunks(packet) {
         let bytes = out.copy(chunk.bytes);
         if chunk.kind == SACK
-            && let Some(window) = wire::u32_at(bytes, WINDOW_AT)
+            && let Some(window) = wire::u32_at(bytes, WINDOW_OFFSET)
         {
             let left = Backlog::FULL.saturating_sub(backlog) as u64;
             let window = u64::from(window) * left / Backlog::FULL as u64;
-            wire::set_u32(bytes, WINDOW_AT, u32::try_from(window).unwrap_or(u32::MAX));
+            wire::set_u32(
+                bytes,
+                WINDOW_OFFSET,
+                u32::try_from(window).unwrap_or(u32::MAX),
+            );
         }
     }
-    out.seal()
+    out.finish()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn brake() -> Brake {
-        Brake::new(0)
+    fn flow_control() -> FlowControl {
+        FlowControl::new(0)
     }
 
     fn sack(window: u32) -> Bytes {
@@ -190,46 +198,57 @@ mod tests {
         let mut value = [0; 12];
         value[4..8].copy_from_slice(&window.to_be_bytes());
         packet.push(SACK, &value);
-        packet.seal().expect("it has a chunk")
+        packet.finish().expect("it has a chunk")
     }
 
     #[test]
     fn receive_window_shrinks_as_backlog_grows() {
         let now = crate::test_epoch();
-        let mut brake = brake();
-        assert_eq!(brake.pass(now, sack(1000)), Some(sack(1000)));
-        let half = brake.backlog.add(Backlog::FULL / 2 - 256);
-        assert_eq!(brake.pass(now, sack(1000)), Some(sack(500)));
-        let rest = brake.backlog.stop();
-        assert_eq!(brake.pass(now, sack(1000)), None);
+        let mut flow_control = flow_control();
+        assert_eq!(flow_control.pass(now, sack(1000)), Some(sack(1000)));
+        let half = flow_control.backlog.add(Backlog::FULL / 2 - 256);
+        assert_eq!(flow_control.pass(now, sack(1000)), Some(sack(500)));
+        let rest = flow_control.backlog.stop();
+        assert_eq!(flow_control.pass(now, sack(1000)), None);
         // A newer SACK replaces the delayed one and keeps its deadline.
-        assert_eq!(brake.pass(now + WAIT_MAX / 2, sack(2000)), None);
-        assert_eq!(brake.poll(now + WAIT_MAX / 2), None);
-        assert!(brake.deadline().is_some_and(|at| at > now + WAIT_MAX / 2));
-        assert_eq!(brake.poll(now + WAIT_MAX), Some(sack(0)));
-        assert_eq!((brake.deadline(), brake.delayed()), (None, 2));
+        assert_eq!(
+            flow_control.pass(now + SACK_DELAY_MAX / 2, sack(2000)),
+            None
+        );
+        assert_eq!(flow_control.poll(now + SACK_DELAY_MAX / 2), None);
+        assert!(
+            flow_control
+                .deadline()
+                .is_some_and(|at| at > now + SACK_DELAY_MAX / 2)
+        );
+        assert_eq!(flow_control.poll(now + SACK_DELAY_MAX), Some(sack(0)));
+        assert_eq!((flow_control.deadline(), flow_control.delayed()), (None, 2));
         // The delayed SACK is sent as soon as the backlog drains.
-        assert_eq!(brake.pass(now, sack(1000)), None);
+        assert_eq!(flow_control.pass(now, sack(1000)), None);
         drop(rest);
-        assert_eq!(brake.poll(now), Some(sack(500)));
+        assert_eq!(flow_control.poll(now), Some(sack(500)));
         drop(half);
-        assert_eq!(brake.pass(now, sack(1000)), Some(sack(1000)));
+        assert_eq!(flow_control.pass(now, sack(1000)), Some(sack(1000)));
     }
 
     #[test]
     fn sack_is_delayed_at_the_message_rate_limit() {
         let now = crate::test_epoch();
-        let mut brake = Brake::new(50);
+        let mut flow_control = FlowControl::new(50);
         for round in 0..3 {
-            let now = now + PERIOD * round;
+            let now = now + RATE_LIMIT_PERIOD * round;
             for _ in 0..4 {
-                drop(brake.add(now, 0));
+                drop(flow_control.add(now, 0));
             }
-            assert_eq!(brake.pass(now, sack(1000)), Some(sack(1000)));
-            drop(brake.add(now, 0));
-            assert_eq!(brake.pass(now, sack(1000)), None, "the fifth in 100 ms");
-            assert_eq!(brake.poll(now + PERIOD / 2), None);
-            assert_eq!(brake.poll(now + PERIOD), Some(sack(1000)));
+            assert_eq!(flow_control.pass(now, sack(1000)), Some(sack(1000)));
+            drop(flow_control.add(now, 0));
+            assert_eq!(
+                flow_control.pass(now, sack(1000)),
+                None,
+                "the fifth in 100 ms"
+            );
+            assert_eq!(flow_control.poll(now + RATE_LIMIT_PERIOD / 2), None);
+            assert_eq!(flow_control.poll(now + RATE_LIMIT_PERIOD), Some(sack(1000)));
         }
     }
 
@@ -237,13 +256,13 @@ mod tests {
     fn data_is_dropped_when_backlog_is_overrun() {
         let mut data = Packet::new(7);
         data.push(DATA, &[0; 13]);
-        let data = data.seal().expect("it has a chunk");
-        let brake = brake();
-        let shares: Vec<_> = (0..=OVERRUN / Backlog::FULL)
-            .map(|_| brake.backlog.stop())
+        let data = data.finish().expect("it has a chunk");
+        let flow_control = flow_control();
+        let shares: Vec<_> = (0..=BACKLOG_BYTES_MAX / Backlog::FULL)
+            .map(|_| flow_control.backlog.stop())
             .collect();
-        assert!(brake.is_overrun_by(&data) && !brake.is_overrun_by(&sack(1)));
+        assert!(flow_control.is_overrun_by(&data) && !flow_control.is_overrun_by(&sack(1)));
         drop(shares);
-        assert!(!brake.is_overrun_by(&data));
+        assert!(!flow_control.is_overrun_by(&data));
     }
 }

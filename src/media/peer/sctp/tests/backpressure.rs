@@ -29,7 +29,7 @@ fn run_for(link: &mut Link, time: Duration) {
 fn sender_gets_backpressure_while_recipients_do_not_read() {
     const COUNT: u32 = 1500;
     let mut link = Link::opened();
-    link.kept = Some(Vec::new());
+    link.retained_tokens = Some(Vec::new());
     for index in 0..COUNT {
         link.browser.send(2, BINARY, &numbered(index));
     }
@@ -40,7 +40,7 @@ fn sender_gets_backpressure_while_recipients_do_not_read() {
     let more = link.received.len() - taken;
     assert!(more < 60, "{more} through a closed window");
     for _ in 0..1000 {
-        link.kept = Some(Vec::new());
+        link.retained_tokens = Some(Vec::new());
         run_for(&mut link, Duration::from_millis(50));
     }
     let received = link.received.iter().map(|(_, message)| number(message));
@@ -158,7 +158,7 @@ fn time_to_read(count: u32, each: Option<Duration>) -> Duration {
 }
 
 #[test]
-fn a_small_buffer_does_not_slow_a_client_down() {
+fn small_receive_buffer_does_not_slow_a_client_down() {
     let time = time_to_read(400, None);
     assert!(time < Duration::from_secs(2), "{time:?}");
     let time = time_to_read(400, Some(Duration::from_millis(20)));

@@ -11,19 +11,20 @@ const VIDEO_PAYLOAD: usize = 1150;
 const AUDIO_PAYLOAD: usize = 80;
 /// Packets that a microphone sends per second.
 const AUDIO_RATE: f64 = 50.0;
-/// Packets of one burst: what an encoder sends for one frame.
+/// Number of packets per video frame. They are sent in one burst.
 const VIDEO_BURST: usize = 5;
 
-/// One publisher and its subscribers.
+/// A benchmark workload: one publisher's track and its number of subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Scene {
-    /// Frames of several large packets.
+pub(crate) enum Scenario {
+    /// Video with several large packets per frame. Holds the number of subscribers and their
+    /// transport.
     Video(usize, Access),
-    /// One small packet per frame.
+    /// Audio with one small packet per frame. Holds the number of subscribers.
     Audio(usize),
 }
 
-/// How subscribers reach the server. The publisher always has UDP.
+/// The transport between the subscribers and the server. The publisher always uses UDP.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Access {
     Udp,
@@ -33,7 +34,7 @@ pub(crate) enum Access {
     Tls,
 }
 
-impl Scene {
+impl Scenario {
     pub(crate) const fn access(self) -> Access {
         match self {
             Self::Video(_, access) => access,
@@ -86,7 +87,7 @@ impl Scene {
     }
 }
 
-impl fmt::Display for Scene {
+impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, count) = match self {
             Self::Video(count, Access::Udp) => ("video", count),
@@ -98,7 +99,7 @@ impl fmt::Display for Scene {
     }
 }
 
-impl FromStr for Scene {
+impl FromStr for Scenario {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {

@@ -1,4 +1,4 @@
-//! Commands that ask for what is there already.
+//! Detects no-op commands, which request a state that already holds.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use crate::id::{Identity, RoomName, UnixMillis};
 use crate::participant::{Participant, Subscriptions};
 
 impl State {
-    /// The reply to a command that would change nothing, so that it need not be in the log. `None`
-    /// for all others, and for commands whose place in the log matters.
+    /// Returns the reply to a command that would change nothing, so that the caller need not
+    /// propose it. Returns `None` otherwise, and for `Command::Noop`, which must reach the log.
     #[must_use]
-    pub fn reply_if_met(&self, command: &Command) -> Option<Reply> {
-        if !self.is_met(command) {
+    pub fn reply_if_noop(&self, command: &Command) -> Option<Reply> {
+        if !self.is_noop(command) {
             return None;
         }
         let (mut copy, mut events) = (self.clone(), Vec::new());
@@ -21,7 +21,7 @@ impl State {
         events.is_empty().then_some(reply)
     }
 
-    pub(super) fn is_met(&self, command: &Command) -> bool {
+    pub(super) fn is_noop(&self, command: &Command) -> bool {
         match command {
             Command::SetTrackMuted {
                 room,
@@ -56,7 +56,7 @@ impl State {
                 update,
             } => self
                 .record(room, identity)
-                .is_some_and(|participant| is_as_updated(participant, update)),
+                .is_some_and(|participant| matches_update(participant, update)),
             _ => false,
         }
     }
@@ -66,7 +66,7 @@ impl State {
     }
 }
 
-fn is_as_updated(participant: &Participant, update: &ParticipantUpdate) -> bool {
+fn matches_update(participant: &Participant, update: &ParticipantUpdate) -> bool {
     let ParticipantUpdate {
         name,
         metadata,
