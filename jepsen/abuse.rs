@@ -47,10 +47,10 @@ pub(crate) struct Options {
     /// Run only these scenarios.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Scenario>,
-    /// Output folder for the report and the node logs.
+    /// Output directory for the report and the node logs.
     #[arg(long, default_value = "artifacts/abuse")]
     reports: PathBuf,
-    /// ID of the network namespace, set by the parent process.
+    /// ID of the run's network namespace. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -95,7 +95,8 @@ fn run_scenarios(options: &Options) -> Result<Validity> {
         if result.violations.is_empty() {
             testbed = Some(ready);
         } else {
-            // Discard the cluster after a failed scenario, so that it cannot fail the next one too.
+            // Discard the cluster after a failed scenario, so that leftover damage cannot fail the
+            // next scenario.
             ready.save_logs(&options.reports.join(scenario.name()))?;
         }
         report.results.push(result);
@@ -129,7 +130,7 @@ fn start_with_baseline() -> Result<Option<(Testbed, Measurements)>> {
     Ok(None)
 }
 
-/// Runs one scenario. A harness error counts as a violation.
+/// Runs one abuse scenario. An error in the test harness is also reported as a violation.
 fn run_scenario(
     mut testbed: Testbed,
     scenario: Scenario,
@@ -160,12 +161,11 @@ fn now() -> UnixSeconds {
         .map_or(0.0, |since| since.as_secs_f64())
 }
 
-/// Address of a node.
 fn node_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// Address of a participant of the call.
+/// Returns the IP address of a well-behaved participant in the call under attack.
 fn caller_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 1, u8::try_from(id).unwrap_or(u8::MAX))
 }
@@ -175,7 +175,7 @@ fn newcomer_address(number: u32) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 2, 1 + (number % 200) as u8)
 }
 
-/// One of an attacker's addresses.
+/// Returns the attacker's source IP address with index `number`.
 fn attacker_address(number: u32) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 9, 1 + (number % 200) as u8)
 }

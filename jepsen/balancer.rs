@@ -26,7 +26,8 @@ use crate::clock::{Ms, now_ms};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
-/// Health check timeout while no node is expected to hang. See [`LoadBalancer::expect_silence`].
+/// The longer health check timeout, used while the test expects no node to hang. See
+/// [`LoadBalancer::expect_silence`].
 const CHECK_TIMEOUT_RELAXED: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum time that a connection waits for a healthy node. It is below the 5 s timeout of the
@@ -38,7 +39,7 @@ const HEAD_MAX: usize = 32 * 1024;
 /// The kind of request on a new connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestKind {
-    /// A new session.
+    /// A signal connection that starts a new session.
     Join,
     /// Resumption of an existing session.
     Resume,
@@ -46,7 +47,7 @@ pub(crate) enum RequestKind {
     Other,
 }
 
-/// A connection that a client opened.
+/// A record of one connection that a client opened to the load balancer.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectAttempt {
     pub(crate) at: Ms,
@@ -77,7 +78,7 @@ struct Shared {
     up: watch::Sender<Vec<bool>>,
     /// Whether each node responds to health checks, with any status.
     responsive: watch::Sender<Vec<bool>>,
-    /// Whether the load balancer has power. Without it, no connection is accepted or forwarded.
+    /// False during a simulated power loss, when the load balancer accepts and forwards nothing.
     power: watch::Sender<bool>,
     expects_silence: AtomicBool,
     is_refusing: AtomicBool,
@@ -156,7 +157,7 @@ impl LoadBalancer {
             .store(is_refusing, Ordering::Relaxed);
     }
 
-    /// Resets the connections that do not lead to their client's preferred node.
+    /// Resets each connection whose backend is not its client's preferred node.
     pub(crate) fn rebalance(&self) {
         self.shared.rebalance.notify_waiters();
     }

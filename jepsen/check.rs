@@ -33,7 +33,7 @@ pub(crate) struct CheckResult {
     pub(crate) violations: Vec<String>,
     /// Total number of violations.
     pub(crate) count: usize,
-    /// Reasons why the checker could not decide. An undecided run does not pass.
+    /// Reasons why the check was inconclusive. Any entry prevents the run from passing.
     pub(crate) undecided: Vec<String>,
 }
 
@@ -46,7 +46,7 @@ impl CheckResult {
         }
     }
 
-    /// Adds a violation.
+    /// Counts a violation, and stores its description unless `LISTED_MAX` is reached.
     pub(crate) fn violated(&mut self, what: String) {
         self.count += 1;
         if self.violations.len() < LISTED_MAX {

@@ -95,7 +95,7 @@ pub(crate) struct Doctor {
 }
 
 impl Doctor {
-    /// Probes every capability.
+    /// Tests which fault injection capabilities work on this machine.
     pub(crate) fn examine() -> Self {
         let found = Capability::ALL.map(|capability| {
             let missing = examine(capability)
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_capability_marks_its_faults_as_not_covered() {
+    fn faults_that_the_machine_cannot_inject_are_reported_as_not_covered() {
         let mut found: BTreeMap<Capability, Option<String>> = Capability::ALL
             .iter()
             .map(|capability| (*capability, None))

@@ -11,7 +11,7 @@ use crate::{Validity, print_line};
 /// Options of `chaos export`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Histories of one run.
+    /// The operation history files of one run, as JSON lines.
     #[arg(required = true)]
     histories: Vec<PathBuf>,
     /// Write EDN, the input format of Knossos and Elle.

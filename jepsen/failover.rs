@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// Faults to inject, in order.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::ALL)]
     faults: Vec<Fault>,
-    /// Number of rounds per fault.
+    /// Number of times that each fault is injected.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Number of clients on the Python SDK. Clients of each SDK are spread over the nodes.
@@ -41,8 +41,8 @@ pub(crate) struct Options {
     /// Number of clients on rtc-node.
     #[arg(long, default_value_t = 3)]
     node: usize,
-    /// Number of clients in Chromium. In two of three rounds, the first one uses the node that
-    /// fails.
+    /// Number of clients in Chromium. For two of every three faults, the first Chromium client is
+    /// on the failing node.
     #[arg(long, default_value_t = 1)]
     chromium: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
@@ -64,13 +64,13 @@ pub(crate) struct Options {
     /// Give each node a floating IP for media.
     #[arg(long)]
     floating: bool,
-    /// Restrict the clients to this media path with a firewall.
+    /// Force the clients onto this media transport with a firewall.
     #[arg(long, value_enum)]
     path: Option<MediaPath>,
     /// Skip the packet capture and its checks.
     #[arg(long)]
     no_capture: bool,
-    /// ID of the network namespaces, set by the parent process.
+    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -87,7 +87,7 @@ impl Options {
     }
 }
 
-/// Runs the failover rounds. The parent process first creates network namespaces and re-executes
+/// Runs `chaos failover`. The parent process first creates network namespaces and re-executes
 /// itself in them.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validity> {
     match options.lab {

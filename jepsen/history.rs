@@ -40,7 +40,7 @@ pub(crate) struct Operation {
     #[serde(rename = "type")]
     pub(crate) kind: Kind,
     pub(crate) f: Cow<'static, str>,
-    /// The key operated on, for histories that are checked per key.
+    /// The register that the operation accesses, such as a room's metadata.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) key: String,
     pub(crate) value: String,

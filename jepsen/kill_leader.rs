@@ -23,7 +23,7 @@ const RECOVERY_MAX: Duration = Duration::from_secs(2);
 /// Maximum media gap between the surviving nodes.
 const SILENCE_MAX: Duration = Duration::from_millis(50);
 
-/// Runs the rounds, restarting the killed node after each.
+/// Kills and restarts the Raft leader `rounds` times.
 pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Validity> {
     let mut cluster = Cluster::start(3)?;
     let mut violations = Vec::new();

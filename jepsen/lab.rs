@@ -52,7 +52,7 @@ pub(crate) async fn connect(url: &str, token: String) -> Result<Client> {
     .await
 }
 
-/// Address of a node.
+/// Returns a node's IP address in the test network.
 pub(crate) fn node_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, u8::try_from(id).unwrap_or(u8::MAX))
 }
@@ -62,7 +62,7 @@ pub(crate) fn floating_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, 200 + u8::try_from(id).unwrap_or(50))
 }
 
-/// Address of a client.
+/// Returns a client's IP address in the test network.
 pub(crate) fn client_address(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, 101 + u8::try_from(index).unwrap_or(100))
 }
@@ -88,7 +88,7 @@ impl Lab {
         lab.add(&switch)
             .context("namespaces need root and iproute2")?;
         ip(&["-n", &switch, "link", "add", "sw", "type", "bridge"])?;
-        // No spanning tree and no learning delay: ports forward at once.
+        // Disable spanning tree and the learning delay, so that bridge ports forward immediately.
         ip(&[
             "-n",
             &switch,
@@ -288,7 +288,7 @@ impl Network {
         }
     }
 
-    /// Cuts a node off from peers and clients.
+    /// Partitions a node from all other nodes and all clients.
     pub(crate) fn cut_node(&self, id: u64) -> Result<()> {
         load(
             &self.switch,
@@ -296,7 +296,7 @@ impl Network {
         )
     }
 
-    /// Cuts off all nodes atomically.
+    /// Partitions all nodes from each other and from the clients, in one atomic update.
     pub(crate) fn cut_all(&self) -> Result<()> {
         let ports: Vec<String> = (1..=NODES).map(|id| format!("n{id}")).collect();
         let ports = ports.join(", ");

@@ -41,7 +41,7 @@ use clap::{Parser, Subcommand};
 struct Arguments {
     #[command(subcommand)]
     command: Command,
-    /// Output folder for histories. By default they are not written.
+    /// Output directory for the operation histories. By default they are not written.
     #[arg(long, global = true)]
     out: Option<PathBuf>,
 }
@@ -50,7 +50,7 @@ struct Arguments {
 enum Command {
     /// Kill the Raft leader while clients join, publish and create rooms.
     KillLeader {
-        /// Number of kills.
+        /// Number of times to kill the Raft leader.
         #[arg(long, default_value_t = 5)]
         rounds: u32,
     },
@@ -66,13 +66,13 @@ enum Command {
     RegionLatency(regions::latency::Options),
     /// Show which faults this machine can inject.
     Doctor,
-    /// Generate a fault plan from a seed, run it and check the history (needs root).
+    /// Generate a fault schedule from a seed, run it and check the results (needs root).
     Run(run::Options),
-    /// Run a short plan of kills, pauses and partitions (needs root).
+    /// Run a short schedule of kills, pauses and partitions (needs root).
     Smoke(run::Smoke),
     /// Run every kind of fault, alone and overlapping, on three and five nodes (needs root).
     Matrix(run::matrix::Options),
-    /// Verify that the checkers detect deliberately planted bugs (needs root).
+    /// Verify that the checkers detect deliberately injected server bugs (needs root).
     Broken(run::broken::Options),
     /// Check that one abusive client cannot disturb a call (needs root).
     Abuse(abuse::Options),
@@ -85,7 +85,7 @@ enum Command {
 
 /// Result of a run.
 enum Validity {
-    /// All checks passed with sufficient coverage.
+    /// All checks passed, and the run had enough operations and faults to be conclusive.
     Passed,
     /// The run found these violations.
     Violated(Vec<String>),

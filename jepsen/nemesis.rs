@@ -23,15 +23,15 @@ use serde::{Deserialize, Serialize};
 use crate::net::emulator::Rng;
 use crate::run::world::World;
 
-/// A kind of fault.
+/// A kind of fault that `chaos run` can inject into a cluster.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum FaultClass {
-    /// SIGKILL.
+    /// A node is killed with SIGKILL.
     Kill,
-    /// SIGSTOP and SIGCONT.
+    /// A node is paused with SIGSTOP and later resumed with SIGCONT.
     Pause,
     /// Partition into a majority and a minority.
     Halves,
@@ -91,7 +91,7 @@ pub(crate) enum FaultClass {
     MemoryStarved,
     /// A node is removed and rejoins with an empty disk.
     Replace,
-    /// A node is down until its missing log entries are purged, so it needs a snapshot.
+    /// A node stays down until the log entries it missed are purged, so it needs a Raft snapshot.
     SnapshotCatchUp,
     /// Each node is restarted in turn.
     RollingRestart,
@@ -118,7 +118,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// All roles.
+    /// Every node role that a fault can target.
     pub(crate) const ALL: [Self; 4] = [Self::Leader, Self::Standby, Self::Home, Self::Relay];
 }
 
@@ -131,7 +131,7 @@ pub(crate) enum Guarantee {
     SafetyOnly,
 }
 
-/// An active fault.
+/// An active fault, with the state needed to undo it.
 #[derive(Default)]
 pub(crate) struct Injected {
     /// The affected nodes.
@@ -144,7 +144,7 @@ pub(crate) struct Injected {
     stopped: Vec<u64>,
     /// Nodes whose disks must be remounted before they restart.
     unpowered: Vec<u64>,
-    /// Further healing steps.
+    /// Additional steps that undo the fault, such as rejoining a removed node.
     undo: Vec<Undo>,
 }
 
@@ -255,7 +255,8 @@ impl FaultClass {
     pub(crate) fn guarantee(self) -> Guarantee {
         match self {
             Self::PowerQuorum | Self::PowerAll => Guarantee::SafetyOnly,
-            // A slow node takes longer to detect than a dead one.
+            // Allow more time for these faults, because a slow node takes longer to detect than a
+            // dead node.
             Self::CpuStarved | Self::Bandwidth | Self::SlowDisk | Self::StalledDisk => {
                 Guarantee::AvailableWithin(Duration::from_secs(15))
             }

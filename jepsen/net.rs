@@ -18,12 +18,12 @@ impl Host {
     /// The harness, which calls the server API.
     pub(crate) const HARNESS: Self = Self(254);
 
-    /// Returns a node's host.
+    /// Returns the emulated host on which node `id` runs.
     pub(crate) fn node(id: u64) -> Self {
         Self(u8::try_from(id).unwrap_or(99))
     }
 
-    /// Returns a client's host. Indices wrap at 150.
+    /// Returns the emulated host of client `index`. Indices wrap at 150.
     pub(crate) fn client(index: usize) -> Self {
         Self(101 + u8::try_from(index % 150).unwrap_or(0))
     }

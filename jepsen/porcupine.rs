@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::check::CheckResult;
 
-/// Number of keys to check per history.
+/// Number of registers that Porcupine checks in each operation history.
 const KEYS: &str = "60";
 
 fn program() -> Result<PathBuf> {

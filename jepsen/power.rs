@@ -33,7 +33,7 @@ use crate::{Validity, check::durability, print_line};
 
 /// Duration of the write workload before the power loss.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Minimum number of acknowledged writes for a conclusive round.
+/// Minimum number of acknowledged writes for a power loss test to be conclusive.
 const WRITES_MIN: usize = 20;
 
 /// Options of `chaos power-loss`.
@@ -73,7 +73,7 @@ pub(crate) struct Options {
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/power-loss.json")]
     json: PathBuf,
-    /// ID of the network namespaces, set by the parent process.
+    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -95,7 +95,7 @@ impl Options {
     }
 }
 
-/// Runs the power loss rounds. The parent process first creates network namespaces and re-executes
+/// Runs `chaos power-loss`. The parent process first creates network namespaces and re-executes
 /// itself in them.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validity> {
     if let Err(missing) = disk::available() {

@@ -19,13 +19,13 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// RTP timestamp increment per packet, at 48 kHz.
 const TIMESTAMP_STEP: u32 = 240;
 
-/// A running media probe.
+/// A running publisher and subscriber that measure media gaps between two nodes.
 pub(crate) struct Probe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<Record>>,
 }
 
-/// Send and arrival times of the probe's packets. Each payload carries the packet's number.
+/// Send and arrival times of the test RTP packets. Each payload carries the packet's number.
 #[derive(Default)]
 pub(crate) struct Record {
     sent: Vec<Instant>,
@@ -38,12 +38,12 @@ struct Arrival {
     at: Instant,
 }
 
-/// Gap statistics of a probe stream.
+/// Statistics on the interruptions of a test RTP stream.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct GapStats {
     /// Longest time between two packets.
     pub(crate) gap: Duration,
-    /// Longest time between two packets, excluding the probe's own send delays.
+    /// Longest time between two received packets, excluding the sender's own delays.
     pub(crate) silence: Duration,
     /// Number of sequence number discontinuities.
     pub(crate) breaks: usize,
@@ -51,7 +51,7 @@ pub(crate) struct GapStats {
 }
 
 impl Probe {
-    /// Joins both clients and returns once media flows.
+    /// Connects a publisher at URL `from` and a subscriber at URL `to`. Returns once media flows.
     pub(crate) async fn start(from: String, to: String, room: String) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (flows, is_flowing) = oneshot::channel();
@@ -74,7 +74,7 @@ impl Probe {
         }
     }
 
-    /// Stops the probe and returns its record.
+    /// Stops the measurement and returns the packets' send and arrival times.
     pub(crate) fn stop(self) -> Result<Record> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn network_delay_counts_as_a_media_gap() {
+    fn network_delay_is_reported_as_a_media_gap() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (10, Some(80))]);
         let found = record.gap_stats(start);
         assert_eq!(
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_loss_counts_as_a_media_gap_and_a_sequence_number_discontinuity() {
+    fn packet_loss_is_reported_as_a_media_gap_and_a_sequence_number_jump() {
         let (record, start) = record(&[(0, Some(1)), (5, None), (10, None), (15, Some(16))]);
         let found = record.gap_stats(start);
         assert_eq!((found.silence, found.breaks, found.packets), (ms(15), 1, 1));

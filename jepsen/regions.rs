@@ -50,8 +50,8 @@ const CLIENTS: ClientMix = ClientMix {
 };
 /// The initial home node of each client.
 const HOMES: [u64; 4] = [1, 4, 5, 6];
-/// Home nodes that the observing client alternates between: one in the unaffected region, one in
-/// the region that takes over.
+/// Alternating homes of the client outside the failing region: a node in the unaffected region, and
+/// a node in the region that takes over.
 const OBSERVER_HOMES: [u64; 2] = [1, 8];
 /// Time for which DNS still points to the dead region in [`Fault::KillLate`].
 const DNS_LATE: Duration = Duration::from_secs(2);
@@ -87,7 +87,7 @@ pub(crate) struct Options {
     /// Faults to inject, in order.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
     faults: Vec<Fault>,
-    /// Number of rounds per fault.
+    /// Number of times that each fault is injected.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Subscribing to all nearly
@@ -97,7 +97,7 @@ pub(crate) struct Options {
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
-    /// ID of the network namespaces, set by the parent process.
+    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -167,7 +167,8 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
         HOMES.to_vec(),
     )
     .await?;
-    // Nine nodes and four clients share the machine, so slow health checks are normal.
+    // Use the longer health check timeout, because nine nodes and four clients slow the machine
+    // down.
     testbed.balancer.expect_silence(false);
     let mut run = Run {
         testbed,
@@ -231,7 +232,8 @@ impl Run {
         Ok(())
     }
 
-    /// Injects a fault. Returns the guard of a partition that must last through the measurement.
+    /// Injects a region fault. Returns a guard if a partition must stay active during the
+    /// measurement.
     async fn inject(&mut self, fault: Fault) -> Result<Option<ImpairmentGuard>> {
         let mut others = hosts((1..=NODES).filter(|id| !TARGET_NODES.contains(id)));
         match fault {

@@ -61,7 +61,7 @@ pub(crate) struct Options {
     /// Skip the packet capture and its checks.
     #[arg(long)]
     no_capture: bool,
-    /// ID of the network namespaces, set by the parent process.
+    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -127,8 +127,8 @@ async fn run_plan(
     let all: Vec<u64> = (1..=NODES).collect();
     let mut phases = vec![(forward, new, all.clone())];
     if options.back {
-        // Roll back before the last node is upgraded. After that, the log may hold entries that the
-        // previous version cannot read.
+        // Roll back before the last node is upgraded. Afterwards, the Raft log may contain entries
+        // that the previous version cannot read.
         let some: Vec<u64> = (1..NODES).collect();
         let back = some.iter().rev().copied().collect();
         phases = vec![
@@ -255,7 +255,7 @@ impl Testbed {
         Ok(())
     }
 
-    /// Formats the version that each node has registered.
+    /// Formats the software version that each node has registered with the cluster.
     fn versions(&self) -> Result<String> {
         let listed = tokio::task::block_in_place(|| self.cluster.admin(&["nodes"]))?;
         let nodes = listed["nodes"].as_array().context("nodes are listed")?;

@@ -1,7 +1,7 @@
-//! `chaos run`: generates a fault plan from a seed, executes it on a cluster under load, and checks
-//! the history.
+//! `chaos run`: generates a fault schedule from a seed, executes it on a cluster under load, and
+//! checks the operation history.
 //!
-//! After setup and a baseline, each part of the plan injects faults, heals them and waits for
+//! After a fault-free baseline, each phase of the schedule injects faults, heals them and waits for
 //! recovery. Then all checkers run and a report is written. The exit code is 1 for a violation and
 //! 2 for an inconclusive run.
 
@@ -27,39 +27,39 @@ use plan::Plan;
 /// Options of `chaos run`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Seed of the plan generator.
+    /// Random seed that determines the fault schedule.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: u64,
-    /// Number of parts in the plan. Each part injects faults and waits for recovery.
+    /// Number of phases in the fault schedule. Each phase injects faults and waits for recovery.
     #[arg(long, default_value_t = 8)]
     parts: u32,
     /// Inject only these faults, one at a time and `parts` times each. By default, faults of all
     /// kinds overlap.
     #[arg(long, value_delimiter = ',')]
     faults: Vec<FaultClass>,
-    /// Run a saved plan instead of generating one.
+    /// Run the fault schedule in this JSON file instead of generating a schedule.
     #[arg(long)]
     plan: Option<PathBuf>,
     #[command(flatten)]
     common: CommonOptions,
 }
 
-/// Options shared by the commands that run plans.
+/// Options shared by the commands that execute fault schedules.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CommonOptions {
-    /// Output folder for plans, histories and reports.
+    /// Output directory for fault schedules, operation histories and reports.
     #[arg(long, default_value = "artifacts/chaos")]
     reports: PathBuf,
-    /// Media packets per second for each probe.
+    /// RTP packets per second that each test publisher sends.
     #[arg(long, default_value_t = 200)]
     probe_hz: u32,
-    /// Reliable messages per second for each probe.
+    /// Reliable data messages per second that each test publisher sends.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     message_hz: u32,
-    /// ID of the network namespaces, set by the parent process.
+    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -67,7 +67,7 @@ pub(crate) struct CommonOptions {
 /// Options of `chaos smoke`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Smoke {
-    /// Seed of the plan generator.
+    /// Random seed that determines the fault schedule.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// How often each fault is injected.
@@ -77,7 +77,7 @@ pub(crate) struct Smoke {
     common: CommonOptions,
 }
 
-/// Runs one plan.
+/// Runs `chaos run`: generates or loads a fault schedule and executes it.
 pub(crate) async fn run(options: Options) -> Result<Validity> {
     let plan = match (&options.plan, options.faults.is_empty()) {
         (Some(path), _) => Plan::read(path)?,
@@ -96,7 +96,7 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
     run_plan(plan, options.common).await
 }
 
-/// Runs the smoke test plan: kills, pauses and partitions.
+/// Runs `chaos smoke`: a short schedule of kills, pauses and partitions.
 pub(crate) async fn smoke(options: Smoke) -> Result<Validity> {
     let classes = [FaultClass::Kill, FaultClass::Pause, FaultClass::Halves];
     let plan = Plan::alone("smoke", options.seed, 3, &classes, options.times);
@@ -117,7 +117,7 @@ async fn run_plan(plan: Plan, common: CommonOptions) -> Result<Validity> {
     })
 }
 
-/// Executes a plan and writes its report.
+/// Executes a fault schedule and writes its report.
 fn execute_and_report(
     plan: Plan,
     names: Names,

@@ -32,10 +32,11 @@ pub(crate) enum Field {
     WriteTorn = 8,
 }
 
-/// Index of the page field in which the shim counts injected disk faults.
+/// Index of the shared memory field in which the `LD_PRELOAD` shim counts injected disk faults.
 const INJECTED: u64 = 9;
 
-/// The compiled shim and the folder of its control pages.
+/// The compiled `LD_PRELOAD` fault injection library, and the directory of its per-node control
+/// files.
 pub(crate) struct Shim {
     library: PathBuf,
     folder: PathBuf,
@@ -67,7 +68,8 @@ impl Shim {
         })
     }
 
-    /// Creates a node's control page, with no fault set.
+    /// Creates the shared memory page that controls a node's clock and disk faults. No fault is
+    /// set.
     pub(crate) fn page(&self, node: u64) -> Result<Page> {
         let path = self.folder.join(format!("page-{node}"));
         let file = File::options()
@@ -100,7 +102,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Sets a field. Running processes see the change at once.
+    /// Sets one fault parameter. It takes effect immediately in the running node.
     pub(crate) fn set(&self, field: Field, value: i64) -> Result<()> {
         let at = 8 * field as u64;
         self.file.write_all_at(&value.to_ne_bytes(), at)?;
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_faults_affect_only_the_configured_folder() -> Result<()> {
+    fn disk_faults_affect_only_the_configured_directory() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let disk = folder.path().join("disk");
         fs::create_dir_all(&disk)?;

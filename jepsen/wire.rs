@@ -1,4 +1,4 @@
-//! Checks takeover safety on captured packets, without any key.
+//! Checks takeover safety on captured packets, without decrypting them.
 //!
 //! [`capture`] runs tcpdump on the bridge and reads its output. [`checker`] verifies that no SRTP
 //! index is reused under one key, and that a previous home never sends after the new home.

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use crate::history::{Action, History, Kind};
 
-/// The history and stop signals shared by all workers of a run.
+/// The operation history and stop signals shared by all workload clients of a run.
 #[derive(Clone)]
 pub(crate) struct WorkerContext {
     pub(crate) history: History,
     stop: Arc<AtomicBool>,
     release: Arc<AtomicBool>,
-    /// Number of registered workers that may still change room membership.
+    /// Number of workload clients that may still join or leave a room.
     busy: Arc<AtomicU64>,
     processes: Arc<AtomicU64>,
 }
@@ -43,22 +43,22 @@ impl WorkerContext {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Signals all workers to stop after their current operation.
+    /// Signals all workload clients to stop after their current operation.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Registers a worker that must finish before the final reads.
+    /// Registers a workload client that must finish before the final cluster state is read.
     pub(crate) fn register_worker(&self) {
         self.busy.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Records that a registered worker has made its last change.
+    /// Records that a client registered with `register_worker` has made its last change.
     pub(crate) fn finish_worker(&self) {
         self.busy.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Returns true if all registered workers have finished their changes.
+    /// Returns true if every `register_worker` call has been matched by `finish_worker`.
     pub(crate) fn is_quiet(&self) -> bool {
         self.busy.load(Ordering::Acquire) == 0
     }
@@ -80,7 +80,7 @@ impl WorkerContext {
         }
     }
 
-    /// Creates a logical process that sends its operations to `node`.
+    /// Creates a Jepsen process: a sequential client whose operations are recorded against `node`.
     pub(crate) fn process(&self, node: u64) -> Process {
         let mut process = Process {
             context: self.clone(),
@@ -141,7 +141,7 @@ impl Process {
         self.node = node;
     }
 
-    /// Records an invocation.
+    /// Records the start of an operation in the Jepsen history.
     pub(crate) fn begin(&self, f: &'static str, key: &str, value: &str) -> Action {
         let action = Action {
             process: self.name.clone(),
@@ -154,7 +154,7 @@ impl Process {
         action
     }
 
-    /// Records a completion.
+    /// Records the outcome of an operation in the Jepsen history.
     pub(crate) fn end(
         &mut self,
         action: &Action,

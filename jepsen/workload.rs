@@ -15,7 +15,7 @@ use testkit::{room_service, token};
 use crate::check::durability;
 use crate::history::{History, Kind, Operation};
 
-/// A worker that runs operations against one node until stopped.
+/// A workload client that runs operations against one node until stopped.
 #[derive(Clone)]
 pub(crate) struct Worker {
     /// The node that receives the requests.
@@ -129,7 +129,7 @@ fn outcome_of(failure: &anyhow::Error) -> Kind {
     }
 }
 
-/// The final state, as read from one node.
+/// The participants, publishers and rooms that one node reports after the workload.
 pub(crate) struct FinalState {
     joined: BTreeSet<String>,
     published: BTreeSet<String>,

@@ -37,7 +37,8 @@ use self::replay::{CallId, ReplayFilter};
 /// Prefix of the gRPC metadata keys that the request's HMAC covers.
 const SIGNED_PREFIX: &str = "flotilla-";
 const PROOF: &str = "flotilla-proof";
-/// Metadata key of the RPC id: challenge, caller and sequence number.
+/// gRPC metadata key of the RPC id, which consists of the server's authentication challenge, the
+/// caller id and a sequence number.
 const CALL: &str = "flotilla-call";
 /// Metadata key under which a node returns its authentication challenge. Its value in a request is
 /// ignored.
@@ -100,7 +101,8 @@ fn from_hex(text: &[u8]) -> Option<[u8; 32]> {
     Some(bytes)
 }
 
-/// Builds the HMAC input: the path and all `flotilla-` metadata except the proof, length-prefixed.
+/// Builds a request's HMAC input from the gRPC method path and all `flotilla-` metadata except the
+/// HMAC itself. Each part is length-prefixed.
 fn message(path: &str, headers: &http::HeaderMap) -> Vec<u8> {
     let covered = headers.iter().filter_map(|(name, value)| {
         let name = name.as_str();
@@ -145,7 +147,8 @@ struct Caller {
     /// Random id that selects this caller's replay window on the server.
     id: u128,
     next: AtomicU64,
-    /// The challenge in the node's last response, and its arrival time. Concurrent RPCs update it.
+    /// The authentication challenge from the server's last response, and its arrival time. Locked
+    /// because concurrent RPCs update it.
     challenge: Mutex<Option<(u128, Instant)>>,
 }
 
@@ -170,7 +173,8 @@ impl Caller {
         (received.elapsed() < CHALLENGE_TTL).then_some(challenge)
     }
 
-    /// Caches and returns the challenge in a response, if it has one.
+    /// Caches and returns the server's authentication challenge, if the response headers contain
+    /// one.
     fn update_challenge(&self, response: &http::HeaderMap) -> Option<u128> {
         let challenge = response.get(CHALLENGE).and_then(|text| text.to_str().ok());
         let challenge = challenge.and_then(|text| u128::from_str_radix(text, 16).ok());
@@ -194,7 +198,7 @@ impl Caller {
     }
 }
 
-/// Builds an unsigned request that makes the peer respond with its challenge.
+/// Builds an unsigned request that fetches the server's authentication challenge.
 fn challenge_request(uri: http::Uri) -> http::Request<Body> {
     let mut challenge_request = http::Request::new(Body::empty());
     *challenge_request.method_mut() = http::Method::POST;
@@ -301,7 +305,8 @@ impl Guard {
             .and_then(|call| call.parse().ok())
             .ok_or_else(wrong)?;
         if call.challenge != self.replay_filter().challenge() {
-            // The error response carries the current challenge, so the caller can retry with it.
+            // Return a retryable error. The response carries this node's current authentication
+            // challenge, which the caller needs to sign its retry.
             return Err(Status::unavailable(
                 "stale challenge: the call was signed for another node or before a restart",
             ));
@@ -321,7 +326,7 @@ impl Guard {
     }
 }
 
-/// A service wrapper that rejects RPCs without a valid proof of the cluster secret.
+/// A service wrapper that rejects RPCs unless they are signed with the cluster secret.
 #[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
@@ -363,7 +368,8 @@ where
         let (serving, guard) = (self.inner.call(request), Arc::clone(&self.guard));
         Box::pin(async move {
             let mut response = serving.await?;
-            // Every response refreshes the caller's cached challenge.
+            // Attach the authentication challenge to every response, so that the caller's cached
+            // copy stays fresh.
             guard.insert_challenge(response.headers_mut());
             Ok(response)
         })

@@ -1,4 +1,4 @@
-//! The pool of connections to other nodes, shared by all groups and the mesh.
+//! The pool of gRPC connections to other nodes, shared by Raft and all other inter-node RPCs.
 //!
 //! Each peer address and [`Lane`] has one HTTP/2 connection, which connects and reconnects lazily.
 //! HTTP/2 pings detect an unresponsive peer within [`KEEPALIVE_INTERVAL`] plus
@@ -33,8 +33,8 @@ use crate::auth::{Authenticated, Guard, Guarded, Secret};
 pub use crate::connector::Tunnel;
 use crate::connector::{Connector, RouteTable};
 
-/// Idle time before an HTTP/2 ping. Lower values detect dead peers sooner but add idle traffic. It
-/// exceeds the one-second mesh heartbeat interval, so mesh links need no extra pings.
+/// Idle time before an HTTP/2 ping. Lower values detect dead nodes sooner but add idle traffic. It
+/// exceeds one second, so inter-node links with a heartbeat every second need no pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1100);
 /// Timeout for the acknowledgement of an HTTP/2 ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -56,13 +56,13 @@ pub type PeerChannel = Authenticated<Channel>;
 /// A traffic class with its own connection, so that heartbeats never queue behind bulk data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
-    /// Consensus: appends, forwarded commands, reads.
+    /// Raft appends, commands forwarded to the leader, and ReadIndex requests.
     Consensus,
     /// Leader heartbeats and votes, which must not queue behind a large append.
     Heartbeat,
-    /// Snapshot transfers.
+    /// Raft snapshot transfers.
     Bulk,
-    /// The mesh between nodes.
+    /// Direct messages between nodes, which bypass Raft.
     Mesh,
     /// Liveness pings between nodes. They never use a detour.
     Ping,
@@ -71,7 +71,7 @@ pub enum Lane {
 /// Certificates for mutual TLS between nodes, all PEM.
 #[derive(Clone)]
 pub struct Tls {
-    /// Authority that signed every node's certificate.
+    /// Certificate of the CA that signed every node's certificate.
     pub authority: String,
     /// This node's certificate chain.
     pub certificate: String,
@@ -84,7 +84,7 @@ pub struct Tls {
 /// Configuration of the connection pool.
 #[derive(Clone)]
 pub struct ChannelsConfig {
-    /// The cluster's secret.
+    /// The shared secret that authenticates RPCs between nodes.
     pub secret: Secret,
     /// TLS certificates, or `None` for plain TCP.
     pub tls: Option<Tls>,
@@ -113,7 +113,7 @@ pub enum ChannelError {
     /// Certificates do not parse.
     #[error("invalid cluster certificates: {0}")]
     Tls(String),
-    /// The pool is full.
+    /// The pool has reached its maximum number of channels.
     #[error("more than {PEERS_MAX} peer addresses")]
     Full,
 }
@@ -123,7 +123,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> ByteStream for T {}
 
-/// An open connection.
+/// A connection between two nodes over a custom transport.
 pub type Connection = Pin<Box<dyn ByteStream>>;
 
 /// A custom transport that replaces TCP: opens a connection to `host:port`.
@@ -193,7 +193,8 @@ pub struct Channels {
 
 struct Shared {
     config: ChannelsConfig,
-    /// The runtime that drives all peer connections, isolated from client tasks.
+    /// The tokio runtime that drives inter-node connections. It is separate from the runtime that
+    /// serves clients.
     runtime: Option<Handle>,
     dialer: Option<Dialer>,
     /// The channels by peer address and lane. All tasks share the map and lock it only for a
@@ -258,8 +259,9 @@ impl Channels {
         Ok(channel)
     }
 
-    /// Routes connections to `address` through `tunnel`, or directly for `None`. A change aborts
-    /// open connections. [`Lane::Ping`] stays direct, because it probes the direct route.
+    /// Routes connections to `address` through `tunnel`, or directly for `None`. Changing this
+    /// setting aborts open connections. [`Lane::Ping`] never uses the tunnel, because it tests the
+    /// direct link.
     pub fn set_detour(&self, address: &str, tunnel: Option<Arc<dyn Tunnel>>) {
         self.shared.routes.set(address, tunnel);
     }
@@ -295,7 +297,7 @@ impl Channels {
         }
     }
 
-    /// Wraps a service so that it requires proof of the cluster secret.
+    /// Wraps a gRPC service so that it accepts only RPCs signed with the cluster secret.
     #[must_use]
     pub fn guard<S>(&self, service: S) -> Guarded<S> {
         Guarded::new(service, Arc::clone(&self.shared.guard))
@@ -379,7 +381,7 @@ impl Channels {
     }
 }
 
-/// An error from serving the cluster port.
+/// An error from running the inter-node gRPC server.
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The TLS configuration is invalid.
@@ -405,7 +407,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn malformed_addresses_are_rejected() {
+    async fn connection_pool_rejects_malformed_node_addresses() {
         let channels = Channels::new(ChannelsConfig::new("s"));
         for bad in ["", "host", "http://h:1", "a b:1", "h:1/x"] {
             let result = channels.get(bad, Lane::Consensus);

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_model::id::UnixMillis;
 
-/// Limits the slew rate: after a wall clock jump, timestamps are corrected by at most the elapsed
-/// time divided by this value. Higher values limit the harm of a wrong clock but delay corrections.
+/// Limits how fast timestamps follow a wall clock jump: by at most one second per this many
+/// seconds. Higher values limit the harm of a wrong clock but delay corrections.
 const SLEW_DIVISOR: u32 = 20;
 
 /// The machine's wall clock, shifted by an offset that is zero outside tests.
@@ -63,7 +63,8 @@ pub fn wall() -> Duration {
     since_epoch.unwrap_or_default()
 }
 
-/// A slewed wall clock: its last reading and the instant of that reading.
+/// A clock that follows wall clock jumps gradually. Stores its last reading and the instant of that
+/// reading.
 #[derive(Clone, Copy, Debug)]
 struct SlewedClock {
     at: Instant,

@@ -10,18 +10,18 @@ use crate::clock::Clock;
 use crate::error::StartError;
 use crate::network::Timeouts;
 
-/// Maximum length of a group name in bytes.
+/// Maximum length of a Raft group name in bytes.
 const NAME_MAX: usize = 64;
 
 /// Identifies a Raft group in the registry, on the wire and on disk.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum GroupId {
-    /// A region's rooms, participants, tracks and nodes.
+    /// The Raft group that replicates one region's rooms, participants, tracks and nodes.
     Region(Region),
 }
 
 impl GroupId {
-    /// Returns the group's name, as used on the wire and on disk.
+    /// Returns the Raft group's name, as used on the wire and on disk.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -33,13 +33,13 @@ impl GroupId {
 /// Configuration of a Raft group on this node.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// The group's id.
+    /// The Raft group to run.
     pub id: GroupId,
     /// This node's id.
     pub node: NodeId,
     /// Advertised address of this node's cluster port (`host:port`).
     pub address: String,
-    /// Folder for the log and snapshots.
+    /// Data directory for the Raft log and snapshots.
     pub data: PathBuf,
     /// Leader heartbeat interval, 50 ms by default. Lower values detect a dead leader sooner but
     /// add idle traffic. The interval doubles while all members acknowledge in time. That requires
@@ -56,7 +56,7 @@ pub struct GroupConfig {
     pub call_timeout: Duration,
     /// Timeout for an append, including the peer's disk write.
     pub append_timeout: Duration,
-    /// Timeout for a snapshot transfer.
+    /// Timeout for a Raft snapshot transfer.
     pub snapshot_timeout: Duration,
     /// Target number of voters, usually 3 or 5. Other members stay learners.
     pub voters_target: usize,
@@ -64,19 +64,19 @@ pub struct GroupConfig {
     pub replace_dead_after: Duration,
     /// Maximum clock skew between a joining node and the cluster.
     pub clock_skew_max: Duration,
-    /// Log entries after which a snapshot is built.
+    /// Number of new log entries that triggers a Raft snapshot.
     pub snapshot_entries: u64,
-    /// Bytes of commands after which a snapshot is built.
+    /// Total size of newly applied commands that triggers a Raft snapshot, in bytes.
     pub snapshot_bytes: u64,
-    /// Number of log entries to keep although a snapshot covers them. A briefly absent node can
-    /// then catch up from the log.
+    /// Number of log entries to keep although a Raft snapshot covers them. A briefly absent node
+    /// can then catch up from the log.
     pub retained_entries: u64,
-    /// Bytes of commands to retain in the log. Older entries that a snapshot covers are purged
+    /// Bytes of commands to retain in the log. Older entries that a Raft snapshot covers are purged
     /// regardless of [`GroupConfig::retained_entries`].
     pub retained_bytes: u64,
-    /// Maximum size of a snapshot accepted from a leader, in bytes.
+    /// Maximum size of a Raft snapshot accepted from a leader, in bytes.
     pub snapshot_bytes_max: u64,
-    /// The wall clock.
+    /// The wall clock that timestamps commands. Tests can offset it.
     pub clock: Clock,
 }
 
@@ -162,10 +162,12 @@ impl GroupConfig {
             // Purge in small batches: deleting thousands of keys takes tens of milliseconds.
             purge_batch_size: (self.snapshot_entries / 8).clamp(1, 256),
             enable_pre_vote: Some(true),
-            // `follow_members` enables elections once the membership lists this incarnation.
+            // Start with elections disabled, so that a wiped node cannot elect itself.
+            // `follow_members` enables them once the membership lists this node with its current
+            // data directory.
             enable_elect: false,
-            // A restarted leader must win a new election, because its stored commit index may be
-            // stale. That index has no fsync of its own.
+            // Make a restarted leader win a new election. Its stored commit index may be stale,
+            // because that index is persisted lazily.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_settings_give_a_config_error() {
+    fn raft_config_validation_rejects_invalid_settings() {
         let mut election = config();
         election.election.0 = Duration::from_millis(60);
         let mut voters = config();

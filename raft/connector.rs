@@ -1,7 +1,7 @@
-//! Connects to other nodes directly, or through a tunnel while the direct route is down.
+//! Connects to other nodes directly, or tunnels through a third node while the direct link is down.
 //!
-//! A route change aborts existing connections immediately, so that callers reconnect on the new
-//! route. HTTP/2 keepalive would take seconds to detect the failure.
+//! Changing the network path aborts existing connections, so that callers reconnect immediately.
+//! HTTP/2 keepalive would take seconds to detect the failure.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -19,22 +19,23 @@ use tower_service::Service;
 
 type ConnectFuture<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
 
-/// A route to a peer through another node.
+/// Opens connections to a remote node through a third node.
 pub trait Tunnel: Send + Sync {
     /// Opens a byte stream to the peer.
     fn open(&self) -> ConnectFuture<DuplexStream>;
 }
 
-/// The current route to each peer address. Cheap to clone.
+/// Stores whether each node address is reached directly or through a tunnel. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct RouteTable {
-    /// The route to each peer address. Route changes write it, and each new connection reads it.
+    /// The network path (direct or tunnelled) to each node address. `set` writes the map, and each
+    /// new connection reads it.
     routes: Arc<Mutex<HashMap<String, Route>>>,
 }
 
 struct Route {
     tunnel: Option<Arc<dyn Tunnel>>,
-    /// Signals a route change, which aborts existing connections.
+    /// Notifies open connections that the tunnel has changed, so that they abort.
     changes: watch::Sender<()>,
 }
 
@@ -69,13 +70,13 @@ impl RouteTable {
     }
 }
 
-/// Opens the connections of one gRPC channel on the current route.
+/// Opens the connections of one gRPC channel, directly or through the current tunnel.
 #[derive(Clone)]
 pub(crate) struct Connector {
     /// The peer's address, `host:port`.
     pub(crate) address: String,
     pub(crate) routes: RouteTable,
-    /// Whether to ignore tunnels, for traffic that probes the direct route.
+    /// Whether to bypass tunnels. Set for pings, which test the direct link.
     pub(crate) is_direct: bool,
 }
 
@@ -108,7 +109,8 @@ impl Service<Uri> for Connector {
                 Box::pin(std::future::pending())
             } else {
                 Box::pin(async move {
-                    // An error means that the pool was dropped, which also ends its connections.
+                    // Ignore the error: it means that the connection pool was dropped, which must
+                    // also abort this connection.
                     let _ = changes.changed().await;
                 })
             };
@@ -125,7 +127,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A connection that fails when the route to its peer changes.
+/// An inter-node connection that fails when the tunnel to the remote node is set or cleared.
 pub(crate) struct RoutedStream {
     stream: Box<dyn Stream>,
     route_changed: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -133,7 +135,8 @@ pub(crate) struct RoutedStream {
 }
 
 impl RoutedStream {
-    /// Fails if the route has changed. Otherwise registers the waker for a change.
+    /// Fails if the network path to the remote node has changed. Otherwise registers the waker for
+    /// that event.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         self.is_aborted = self.is_aborted || self.route_changed.as_mut().poll(context).is_ready();
         if self.is_aborted {
@@ -155,8 +158,8 @@ impl AsyncRead for RoutedStream {
     }
 }
 
-/// Only reads check for a route change. That is enough, because gRPC reads its connections
-/// continuously.
+/// Writes do not check whether the network path has changed. Checking on reads is enough, because
+/// gRPC reads continuously.
 impl AsyncWrite for RoutedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn route_change_forces_reconnection_over_the_new_route() {
+    async fn changing_the_tunnel_to_a_node_forces_a_reconnect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(async move {
@@ -248,7 +251,7 @@ mod tests {
         assert_eq!(read(&mut connection).await.expect("direct"), 1);
         assert_eq!(read(&mut ping).await.expect("direct"), 1);
 
-        // A route change also aborts a pending read.
+        // Check that changing the network path also aborts a pending read.
         let waiting = tokio::spawn(async move { read(&mut connection).await });
         routes.set(&address, Some(Arc::new(TaggedTunnel(2))));
         let ended = waiting.await.expect("no panic").expect_err("ended");

@@ -1,8 +1,8 @@
-//! Sender and receiver metadata of every consensus RPC.
+//! Sender and receiver metadata of every Raft RPC.
 //!
-//! An RPC names the cluster, group, sender, receiver and receiver's incarnation. [`Local::check`]
-//! rejects misaddressed RPCs. This protects other clusters with the same secret, nodes that reuse
-//! an address, and wiped nodes that reuse an id.
+//! An RPC identifies the cluster, Raft group, sender, receiver and receiver's incarnation (data
+//! directory id). [`Local::check`] rejects misaddressed RPCs. These occur when clusters share a
+//! secret, a node reuses an address, or a wiped node reuses an id.
 
 use std::sync::{Arc, Once, PoisonError, RwLock};
 
@@ -43,7 +43,8 @@ impl Cluster {
             .clone()
     }
 
-    /// Persists `cluster` as this node's cluster id. Fails if the node already has another.
+    /// Persists `cluster` as this node's cluster id. Fails if the node already has a different
+    /// cluster id.
     pub(crate) fn adopt(&self, cluster: &str) -> Result<(), String> {
         let mut id = self.id.write().unwrap_or_else(PoisonError::into_inner);
         match id.as_deref() {
@@ -72,7 +73,7 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    /// Builds a request addressed to a member of the group.
+    /// Builds a request addressed to a member of the Raft group.
     pub(crate) fn request<T>(&self, to: NodeId, member: &Member, body: T) -> Request<T> {
         let mut request = Request::new(body);
         let metadata = request.metadata_mut();
@@ -86,15 +87,15 @@ impl Local {
         request
     }
 
-    /// Builds a request for a node whose id and incarnation are unknown.
+    /// Builds a request without receiver metadata, for a node known only by its address.
     pub(crate) fn unaddressed_request<T>(&self, body: T) -> Request<T> {
         let mut request = Request::new(body);
         insert(request.metadata_mut(), GROUP, &self.group);
         request
     }
 
-    /// Verifies that a request is addressed to this node and incarnation, and returns the sender. A
-    /// node without a cluster id adopts the sender's.
+    /// Verifies that a request is addressed to this node id and incarnation (data directory id).
+    /// Returns the sender's node id. A node without a cluster id adopts the sender's cluster id.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
         let from = number(metadata, FROM)?;
         let to = number(metadata, TO)?;
@@ -109,7 +110,7 @@ impl Local {
             WARNED.call_once(|| {
                 warn!(
                     from,
-                    "the cluster expects another data folder for this node: if it cannot join, \
+                    "the cluster expects another data directory for this node: if it cannot join, \
                      remove it from the cluster and rejoin under a new id"
                 );
             });
@@ -126,13 +127,13 @@ impl Local {
     }
 }
 
-/// Returns the group name in a request's metadata.
+/// Returns the Raft group name in a request's metadata.
 pub(crate) fn group(metadata: &MetadataMap) -> Result<&str, Status> {
     text(metadata, GROUP)
 }
 
 fn insert(metadata: &mut MetadataMap, key: &'static str, value: &str) {
-    // The conversion cannot fail: group and cluster names are validated as printable ASCII on
+    // The conversion cannot fail: Raft group and cluster names are validated as printable ASCII on
     // creation.
     if let Ok(value) = MetadataValue::<Ascii>::try_from(value) {
         metadata.insert(key, value);

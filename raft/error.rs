@@ -56,7 +56,7 @@ pub enum ProposeError {
     /// Not applied: the leader does not accept commands from this node.
     #[error("the leader refuses changes from this node: {0}")]
     Refused(String),
-    /// The group stopped on this node; outcome unknown.
+    /// The Raft group stopped on this node; outcome unknown.
     #[error("the group stopped on this node")]
     Stopped,
 }
@@ -72,32 +72,32 @@ pub enum ReadError {
         /// This node's view of the leader and voters.
         reason: String,
     },
-    /// This node did not apply the log up to the read index in time.
+    /// This node timed out while applying the Raft log up to the read index.
     #[error("this node did not catch up with log index {index} within {waited:?}")]
     Lagging {
         /// Time spent on the read.
         waited: Duration,
-        /// The read index.
+        /// The log index that this node must apply before it can serve the read.
         index: u64,
     },
     /// Too many reads are waiting on this node.
     #[error("too many reads are waiting on this node")]
     Overloaded,
-    /// The group stopped on this node.
+    /// The Raft group stopped on this node.
     #[error("the group stopped on this node")]
     Stopped,
 }
 
-/// Why a group could not be started on this node.
+/// Why a Raft group could not be started on this node.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// A setting is out of range.
     #[error("raft setting: {0}")]
     Config(String),
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Storage(#[from] flotilla_storage::OpenError),
-    /// A metadata file in the data folder cannot be read or written.
+    /// A metadata file in the data directory cannot be read or written.
     #[error("{path}: {error}")]
     File {
         /// Path of the file.
@@ -116,10 +116,10 @@ pub enum BootstrapError {
     /// The node already belongs to a cluster.
     #[error("cannot bootstrap: this node is in a cluster already ({0})")]
     Initialized(String),
-    /// The data folder cannot be written.
+    /// The data directory cannot be written.
     #[error("cannot store the cluster id: {0}")]
     Storage(String),
-    /// The group stopped.
+    /// The Raft group stopped.
     #[error("the group stopped on this node: {0}")]
     Stopped(String),
 }
@@ -127,47 +127,47 @@ pub enum BootstrapError {
 /// Why a node could not join.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum JoinError {
-    /// No seed was given.
+    /// The list of seed node addresses is empty.
     #[error("no address of a cluster member was given")]
     NoSeeds,
     /// An address does not parse.
     #[error("{0}")]
     Address(String),
-    /// The seed has a different cluster secret.
+    /// The seed node has a different cluster secret.
     #[error("{seed} refuses this node: {reason}")]
     WrongSecret {
-        /// Address of the seed.
+        /// Address of the seed node.
         seed: String,
-        /// The seed's error message.
+        /// The seed node's error message.
         reason: String,
     },
     /// The node's data belongs to another cluster.
     #[error(
         "this node's data belongs to cluster {own}, but {seed} is in cluster {found}: use an empty \
-         data folder, or the address of a member of {own}"
+         data directory, or the address of a member of {own}"
     )]
     OtherCluster {
-        /// Cluster id in this node's data folder.
+        /// Cluster id in this node's data directory.
         own: String,
-        /// Address of the seed.
+        /// Address of the seed node.
         seed: String,
-        /// The seed's cluster id.
+        /// The seed node's cluster id.
         found: String,
     },
-    /// A member with a different data folder (incarnation) already has this node id.
+    /// A member with a different data directory (incarnation) already has this node id.
     #[error("{0}")]
     DuplicateNode(String),
-    /// The clocks differ too much.
+    /// The clock skew between this node and the seed node exceeds the limit.
     #[error(
         "this node's clock is {skew_ms} ms {direction} {seed}'s, at most {max_ms} ms are allowed: \
          synchronize the clocks (NTP) and retry"
     )]
     ClockSkew {
-        /// Address of the seed.
+        /// Address of the seed node.
         seed: String,
         /// Measured clock skew in milliseconds.
         skew_ms: u64,
-        /// Whether this node's clock is "ahead of" or "behind" the seed's clock.
+        /// Whether this node's clock is "ahead of" or "behind" the seed node's clock.
         direction: &'static str,
         /// Maximum allowed skew in milliseconds.
         max_ms: u64,
@@ -205,10 +205,10 @@ pub enum ChangeError {
         /// Result of the last attempt.
         last: String,
     },
-    /// The group stopped on this node.
+    /// The Raft group stopped on this node.
     #[error("the group stopped on this node")]
     Stopped,
-    /// The node is not a member of the group.
+    /// The node is not a member of the Raft group.
     #[error("node {0} is not a member of the group")]
     UnknownNode(NodeId),
 }

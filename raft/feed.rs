@@ -1,9 +1,9 @@
-//! The latest applied state and the history of changes that led to it.
+//! Publishes the latest applied state and a change feed of recently applied commands.
 //!
 //! [`crate::machine`] publishes here after each applied batch. Sessions, the reconciler and watch
-//! streams read through [`Feed`]. The history is bounded by [`HISTORY_MAX`] and [`HISTORY_BYTES`].
-//! A reader that falls further behind gets [`Lagged`] and restarts from the latest state. States
-//! share structure, so only modified records cost memory.
+//! streams read through [`Feed`]. The buffer of recent changes is bounded by [`HISTORY_MAX`] and
+//! [`HISTORY_BYTES`]. A reader that falls further behind gets [`Lagged`] and restarts from the
+//! latest state. States are copy-on-write, so only modified data costs memory.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,14 +16,15 @@ use tokio::sync::watch;
 
 use crate::stop::stopped;
 
-/// Maximum number of changes in the history. Higher values tolerate slower readers but use more
-/// memory.
+/// Maximum number of state changes buffered for change feed readers. Higher values tolerate slower
+/// readers but use more memory.
 pub const HISTORY_MAX: usize = 4096;
 
-/// Memory budget of the history in bytes. The latest change is retained regardless of its size.
+/// Memory budget for buffered state changes, in bytes. The latest change is retained regardless of
+/// its size.
 const HISTORY_BYTES: usize = 8 << 20;
 
-/// One applied command.
+/// The effect of one applied command on the replicated state.
 #[derive(Clone, Debug)]
 pub struct Change {
     /// The state's revision after this change. Each change increments it by one.
@@ -34,9 +35,10 @@ pub struct Change {
     pub at: UnixMillis,
     /// The events that the command produced, in order. May be empty.
     pub events: Vec<Event>,
-    /// The state before this change's log entry.
+    /// The replicated state before the Raft log entry that contains this command.
     pub before: Arc<State>,
-    /// The state after this change's whole log entry, without the request deduplication table.
+    /// The replicated state after all commands of the same Raft log entry. Omits the request
+    /// deduplication table.
     pub state: Arc<State>,
 }
 
@@ -51,7 +53,7 @@ pub struct Applied {
     pub at: UnixMillis,
 }
 
-/// The requested changes were evicted from the history, or are not yet applied on this node.
+/// The requested state changes are no longer buffered, or are not yet applied on this node.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("changes after revision {after} are no longer kept: start again from the newest state")]
 pub struct Lagged {
@@ -59,13 +61,14 @@ pub struct Lagged {
     pub after: Revision,
 }
 
-/// Why a feed has no next change.
+/// An error from reading the change feed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum FeedError {
-    /// The reader fell behind the history. [`Feed::restart`] continues from the latest state.
+    /// The reader was too slow, and its next change is no longer buffered. [`Feed::restart`]
+    /// continues from the latest state.
     #[error(transparent)]
     Lagged(#[from] Lagged),
-    /// The group stopped on this node.
+    /// The Raft group stopped on this node.
     #[error("the group stopped on this node")]
     Stopped,
 }
@@ -106,8 +109,8 @@ impl ChangeBuffer {
     }
 }
 
-/// The published state and its history, shared by the state machine and all feeds. The lock is held
-/// only to append or clone references.
+/// The latest applied state and a buffer of recent changes. The state machine writes them, and
+/// change feeds read them. The lock is held only to append or clone references.
 #[derive(Debug)]
 pub(crate) struct History {
     buffer: Mutex<ChangeBuffer>,
@@ -137,11 +140,12 @@ impl History {
         for change in new {
             buffer.push(change);
         }
-        // Publish under the lock, so that a reader of the state also finds its changes.
+        // Publish the state while the change buffer is locked, so that readers always see the two
+        // in agreement.
         self.applied.send_replace(applied);
     }
 
-    /// Publishes a state installed from a snapshot, and clears the history.
+    /// Publishes a state installed from a Raft snapshot, and discards all buffered changes.
     pub(crate) fn replace(&self, applied: Applied) {
         let mut buffer = self.lock();
         buffer.clear();
@@ -193,9 +197,10 @@ impl History {
     }
 }
 
-/// Maximum number of changes that a feed fetches from the history at once.
+/// Maximum number of changes that a reader copies from the shared change buffer at once.
 const FETCH_MAX: usize = 256;
-/// Byte limit of one fetch from the history. Bounds the memory that a stalled reader pins.
+/// Maximum bytes that a reader fetches from the shared change buffer at once. Bounds the memory
+/// that a stalled reader retains.
 const FETCH_BYTES: usize = 256 << 10;
 
 /// A reader of one Raft group's applied changes. It yields them in order and skips none.
@@ -210,7 +215,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Creates a feed that starts at the latest state.
+    /// Creates a change feed that starts at the latest applied state.
     pub(crate) fn new(history: Arc<History>, stop: watch::Receiver<bool>) -> Self {
         let applied = history.watch();
         let start = history.state();
@@ -225,7 +230,8 @@ impl Feed {
         }
     }
 
-    /// Creates a feed that starts after revision `after`. Fails if the history lacks those changes.
+    /// Creates a change feed that starts after revision `after`. Fails if the changes since then
+    /// are not buffered.
     pub(crate) fn resume(
         history: Arc<History>,
         stop: watch::Receiver<bool>,
@@ -237,9 +243,8 @@ impl Feed {
         Ok(feed)
     }
 
-    /// Returns the state that was current when the feed was created or restarted. If the feed
-    /// resumed from an older revision, this state already includes the first changes that it
-    /// yields.
+    /// Returns the state that was current when this reader was created or restarted. If the reader
+    /// resumed from an older revision, this state is ahead of the first changes delivered.
     #[must_use]
     pub fn start(&self) -> &Arc<State> {
         &self.start
@@ -268,7 +273,8 @@ impl Feed {
     /// Returns the next change without waiting.
     pub fn try_next(&mut self) -> Result<Option<Arc<Change>>, Lagged> {
         if self.fetched.is_empty() {
-            // Mark the watch as seen first, so that a concurrent publish still wakes the feed.
+            // Mark the watch channel as seen before fetching, so that a concurrently published
+            // change still wakes this reader.
             self.applied.borrow_and_update();
             self.fetched = self.history.since(self.after, FETCH_MAX)?.into();
         }
@@ -337,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn feed_yields_every_revision_in_order() {
+    async fn change_feed_yields_every_state_revision_in_order() {
         let (history, _stop, mut feed) = setup();
         publish(&history, 1..=3);
         publish(&history, 4..=700);
@@ -350,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_by_log_index_returns_the_last_retained_change() {
+    fn change_lookup_returns_the_latest_change_at_or_before_a_log_index() {
         let (history, _stop, _feed) = setup();
         let at = |log_index| history.at(log_index).map(|change| change.revision.0);
         assert_eq!(at(7), None);
@@ -363,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_feed_reader_wakes_when_a_change_is_published() {
+    async fn change_feed_reader_wakes_when_a_change_is_published() {
         let (history, _stop, mut feed) = setup();
         let waiting = tokio::spawn(async move { feed.next().await });
         tokio::task::yield_now().await;
@@ -373,7 +379,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn feed_reader_must_restart_after_its_next_change_is_evicted() {
+    async fn change_feed_reports_lag_when_an_unread_change_is_evicted() {
         let (history, _stop, mut feed) = setup();
         publish(&history, 1..=1);
         publish(&history, 2..=HISTORY_MAX as u64 + 5);
@@ -390,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn history_evicts_changes_beyond_its_byte_limit() {
+    fn change_buffer_evicts_old_changes_when_over_its_byte_limit() {
         let (history, _stop, mut feed) = setup();
         publish_large(&history, 1..=100, HISTORY_BYTES / 10);
         assert_eq!(history.lock().changes.len(), 10);
@@ -408,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn installing_a_snapshot_forces_feed_readers_to_restart() {
+    async fn installing_a_raft_snapshot_forces_change_feed_readers_to_restart() {
         let (history, _stop, mut feed) = setup();
         publish(&history, 1..=4);
         history.replace(applied(90));
@@ -419,7 +425,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn feed_resumes_after_a_given_revision() {
+    async fn change_feed_resumes_after_a_given_state_revision() {
         let (history, stop, _feed) = setup();
         publish(&history, 1..=10);
         let mut feed =
@@ -430,7 +436,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn feeds_end_when_the_group_stops() {
+    async fn change_feed_returns_an_error_after_the_stop_signal() {
         let (_history, stop, mut feed) = setup();
         stop.send_replace(true);
         assert_eq!(feed.next().await.expect_err("stopped"), FeedError::Stopped);

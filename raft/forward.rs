@@ -1,4 +1,4 @@
-//! Forwards commands to the leader over one pipelined gRPC stream per group.
+//! Forwards commands to the leader over one pipelined gRPC stream per Raft group.
 //!
 //! [`crate::proposer`] opens a [`Forwarder`] for the current leader and drops it when the leader
 //! changes. Batches still unanswered then have an unknown outcome.
@@ -23,7 +23,8 @@ use crate::types::Member;
 
 /// Maximum number of command batches queued for forwarding to the leader.
 const QUEUE_MAX: usize = 8;
-/// Timeout for the leader's next response. Batches are then retried on a new stream.
+/// Timeout for the leader's response to forwarded commands. On expiry, unanswered batches are
+/// retried on a new stream.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The outcome of appending a batch to the leader's log.
@@ -156,11 +157,12 @@ impl Stream {
             Outcome::Unknown => AppendOutcome::Unknown,
             Outcome::Invalid => AppendOutcome::Invalid(response.reason),
         };
-        // The proposer may have stopped waiting.
+        // Ignore a send error: the proposer task may have dropped its receiver.
         let _ = waiting.send(outcome);
     }
 
-    /// Closes the queue and reports unsent batches as refused, since they cannot be in the log.
+    /// Closes the queue and reports unsent batches as refused, because they never reached the
+    /// leader.
     fn refuse_queued(&mut self) {
         self.queue.close();
         while let Ok(batch) = self.queue.try_recv() {

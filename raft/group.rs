@@ -43,12 +43,12 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Clone)]
 pub struct Group {
     pub(crate) core: Arc<Core>,
-    /// The participant session on whose behalf this handle proposes, if any. It is logged with each
-    /// command.
+    /// The participant session on whose behalf this handle proposes, if any. It is stored with each
+    /// command in the Raft log.
     origin: Option<Origin>,
 }
 
-/// State shared by the group's handles, tasks and gRPC service.
+/// State shared by the Raft group's handles, tasks and gRPC service.
 pub(crate) struct Core {
     pub(crate) config: GroupConfig,
     pub(crate) local: Local,
@@ -64,14 +64,15 @@ pub(crate) struct Core {
     pub(crate) stop: watch::Sender<bool>,
     /// Serializes membership changes.
     pub(crate) changing: Mutex<()>,
-    /// Allows only one incoming snapshot at a time.
+    /// Allows only one incoming Raft snapshot at a time.
     pub(crate) receiving: Mutex<()>,
     /// Queue of request ids for the proposer task. Their commands are stored in `pending`.
     queue: mpsc::Sender<RequestId>,
     reads: mpsc::Sender<PendingRead>,
 }
 
-/// Opens the storage, with the deliberate bug that `FLOTILLA_PLANTED` selects.
+/// Opens the storage. For tests, `FLOTILLA_PLANTED=no-fsync` deliberately injects a bug that skips
+/// fdatasync.
 #[cfg(feature = "planted-bugs")]
 fn open(
     data: &std::path::Path,
@@ -93,8 +94,8 @@ fn open(
 }
 
 impl Group {
-    /// Opens the storage in `config.data` and starts the group. An existing member resumes from its
-    /// data. A new node waits for [`Group::bootstrap`] or [`Group::join`].
+    /// Opens the storage in `config.data` and starts the Raft group. An existing member resumes
+    /// from its data. A new node waits for [`Group::bootstrap`] or [`Group::join`].
     ///
     /// The caller must register the group and serve [`crate::Groups::routes`] on the cluster port.
     pub async fn start(config: GroupConfig, channels: Channels) -> Result<Self, StartError> {
@@ -109,7 +110,7 @@ impl Group {
         Self::start_with(storage, true, config, channels).await
     }
 
-    /// Starts the group on an already open storage, so that several groups can share one log
+    /// Starts the Raft group on an already open storage, so that several groups can share one log
     /// writer. The storage stays open when the group stops.
     pub async fn start_in(
         storage: Storage,
@@ -199,7 +200,7 @@ impl Group {
             .await
     }
 
-    /// Like [`Group::bootstrap`], for another group of an existing cluster.
+    /// Like [`Group::bootstrap`], but uses an existing cluster id instead of generating one.
     pub async fn bootstrap_in(&self, cluster: String) -> Result<(), BootstrapError> {
         let core = &self.core;
         if self.is_initialized() {
@@ -227,14 +228,14 @@ impl Group {
         Ok(())
     }
 
-    /// Returns whether this node's log holds a membership, committed or not.
+    /// Returns whether this node has stored a Raft membership, committed or not.
     #[must_use]
     pub fn is_initialized(&self) -> bool {
         self.core.is_initialized()
     }
 
-    /// Returns whether the committed membership lists this node with its current incarnation. This
-    /// becomes true shortly after a join, and immediately after a restart.
+    /// Returns whether the committed membership lists this node with its current incarnation (data
+    /// directory id). This becomes true shortly after a join, and immediately after a restart.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.core.is_member()
@@ -257,11 +258,11 @@ impl Group {
             .await
     }
 
-    /// Like [`Group::propose`], but answers a no-op command with a linearizable read instead of a
-    /// log entry.
+    /// Like [`Group::propose`], but skips the Raft log if a linearizable read shows that the
+    /// command would change nothing.
     ///
     /// Do not call this while an earlier command's outcome is unknown: that command could still be
-    /// applied after this one.
+    /// applied later.
     pub async fn propose_unless_noop(
         &self,
         request: RequestId,
@@ -275,7 +276,7 @@ impl Group {
                         return Ok(reply);
                     }
                 }
-                // Fail now. Without a leader, a proposal would only wait for another timeout.
+                // Do not fall back to proposing: without a leader, the proposal would time out too.
                 Err(ReadError::NoLeader { waited, reason }) => {
                     return Err(ProposeError::NoLeader { waited, reason });
                 }
@@ -377,7 +378,8 @@ impl Group {
     /// Encodes a command for the log, checking its version and size.
     fn item(&self, request: RequestId, command: Command) -> Result<EncodedCommand, ProposeError> {
         let entry = LoggedCommand {
-            // The leader's batch timestamp replaces this value.
+            // This timestamp is a placeholder. The leader's timestamp for the whole log entry
+            // overrides it.
             at: UnixMillis(0),
             request,
             command,
@@ -435,15 +437,15 @@ impl Group {
         self.core.history.state()
     }
 
-    /// Waits until the state applied here meets a condition.
+    /// Waits until the locally applied state satisfies `is_met`.
     pub async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {
         let mut applied = self.core.history.watch();
         // This cannot fail, because `self` keeps the watch channel's sender alive.
         let _ = applied.wait_for(|applied| is_met(&applied.state)).await;
     }
 
-    /// Returns the state at `revision`, if it is still in the history. Only the last revision of
-    /// each log entry has a stored state.
+    /// Returns the state at `revision`, if it is still buffered. If a log entry contains several
+    /// commands, only the state after the last command is available.
     #[must_use]
     pub fn state_at(&self, revision: Revision) -> Option<Arc<State>> {
         let newest = self.state();
@@ -458,13 +460,15 @@ impl Group {
         self.core.history.applied()
     }
 
-    /// Returns a feed that starts at the latest state and yields every later change in order.
+    /// Returns a change feed that starts at the latest applied state and yields every later change
+    /// in order.
     #[must_use]
     pub fn feed(&self) -> Feed {
         Feed::new(Arc::clone(&self.core.history), self.core.stop.subscribe())
     }
 
-    /// Returns a feed of the changes after revision `after`. Fails if the history lacks them.
+    /// Returns a change feed that starts after revision `after`. Fails if the changes since then
+    /// are not buffered.
     pub fn feed_since(&self, after: Revision) -> Result<Feed, Lagged> {
         let stop = self.core.stop.subscribe();
         Feed::resume(Arc::clone(&self.core.history), stop, after)
@@ -492,20 +496,20 @@ impl Group {
         }
     }
 
-    /// Builds a snapshot now.
+    /// Builds a Raft snapshot now.
     pub async fn trigger_snapshot(&self) -> Result<(), ProposeError> {
         let triggered = self.core.raft.trigger().snapshot().await;
         triggered.map_err(|_| ProposeError::Stopped)
     }
 
-    /// Purges this node's log through index `up_to`, as far as a snapshot covers it. Followers that
-    /// lack purged entries receive the snapshot.
+    /// Purges this node's log through index `up_to`, as far as a Raft snapshot covers it. Followers
+    /// that lack purged entries receive the snapshot.
     pub async fn purge_log(&self, up_to: u64) -> Result<(), ProposeError> {
         let purged = self.core.raft.trigger().purge_log(up_to).await;
         purged.map_err(|_| ProposeError::Stopped)
     }
 
-    /// Stops the group on this node. A leader first tries to transfer leadership.
+    /// Stops the Raft group on this node. A leader first tries to transfer leadership.
     pub async fn shutdown(&self) {
         let core = &self.core;
         if core.raft.is_leader()
@@ -527,11 +531,11 @@ impl Group {
         }
     }
 
-    /// Waits until the group stops and returns the reason: a storage failure, an unreadable log
-    /// entry, or [`Group::shutdown`].
+    /// Waits until the Raft group stops and returns the reason: a storage failure, an unreadable
+    /// log entry, or [`Group::shutdown`].
     pub async fn stopped(&self) -> String {
-        // Watch the server metrics, which change rarely. The full metrics change with every
-        // message.
+        // Detect openraft's exit by the closing of its server metrics channel. The full metrics
+        // channel would wake this task on every message.
         let mut roles = self.core.raft.server_metrics();
         while roles.changed().await.is_ok() {}
         match self.core.metrics().running_state {
@@ -623,7 +627,8 @@ impl Core {
         let node = self.config.node;
         let is_in =
             |members: &StoredMembership| has_incarnation(members, node, self.local.incarnation);
-        // A sole voter is its own quorum, so its membership counts before it is committed.
+        // Accept an uncommitted membership if this node is the only voter, because it forms a
+        // quorum alone.
         let newest = &metrics.membership_config;
         let is_alone = newest.voter_ids().all(|voter| voter == node);
         is_in(&metrics.committed_membership_config) || is_alone && is_in(newest)
@@ -679,14 +684,14 @@ impl Core {
     }
 }
 
-/// Returns whether `members` lists `node` with this incarnation.
+/// Returns whether `members` lists `node` with the given incarnation (data directory id).
 pub(crate) fn has_incarnation(members: &StoredMembership, node: NodeId, incarnation: u64) -> bool {
     let known = members.get_node(&node);
     known.is_some_and(|known| known.incarnation == incarnation)
 }
 
 /// Tracks member addresses, and enables elections only while the membership lists this node's
-/// incarnation.
+/// incarnation (data directory id).
 ///
 /// A wiped node that rejoins under its id replays old memberships, where it may be the only voter.
 /// It could then elect itself and overwrite committed entries.

@@ -1,4 +1,4 @@
-//! The groups of this node, by id, and the gRPC services through which other nodes reach them.
+//! The Raft groups of this node, by id, and the gRPC services through which other nodes reach them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,8 +13,8 @@ use crate::proto::consensus_server::ConsensusServer;
 use crate::proto::membership_server::MembershipServer;
 use crate::service::Service;
 
-/// The registry of this node's groups. It is locked because groups are added while the services
-/// run.
+/// The registry of this node's Raft groups. It is locked because groups are added while the
+/// services run.
 #[derive(Clone, Default)]
 pub struct Groups {
     by_name: Arc<RwLock<BTreeMap<String, Group>>>,
@@ -27,7 +27,7 @@ impl Groups {
         Self::default()
     }
 
-    /// Makes a group reachable for other nodes.
+    /// Registers a Raft group, so that incoming RPCs are dispatched to it.
     pub fn insert(&self, group: Group) {
         let name = group.core.local.group.to_string();
         self.by_name
@@ -36,13 +36,13 @@ impl Groups {
             .insert(name, group);
     }
 
-    /// Returns the group with this id.
+    /// Returns the Raft group with this id.
     #[must_use]
     pub fn get(&self, id: &GroupId) -> Option<Group> {
         self.named(&id.name())
     }
 
-    /// Returns all groups, ordered by name.
+    /// Returns all Raft groups, ordered by name.
     #[must_use]
     pub fn all(&self) -> Vec<Group> {
         let groups = self.by_name.read().unwrap_or_else(PoisonError::into_inner);

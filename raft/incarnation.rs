@@ -1,7 +1,7 @@
-//! The incarnation: a random number that identifies a data folder.
+//! The incarnation: a random number that identifies a data directory.
 //!
-//! The membership and every message to a node carry it. A node that lost its folder has a new
-//! incarnation, so it cannot vote or acknowledge entries as the old member.
+//! The Raft membership stores each node's incarnation, and Raft RPCs carry the receiver's. A wiped
+//! node has a new incarnation, so it cannot vote or acknowledge entries as the old member.
 
 use std::io::ErrorKind;
 
@@ -11,7 +11,7 @@ use crate::error::StartError;
 
 const FILE: &str = "incarnation";
 
-/// Reads the data folder's incarnation, or generates and persists one.
+/// Reads the data directory's random id (incarnation). Generates and persists the id on first use.
 pub(crate) fn load(storage: &Storage) -> Result<u64, StartError> {
     let failed = |error| StartError::File {
         path: FILE.to_owned(),
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn each_data_folder_keeps_its_own_incarnation_across_restarts() {
+    fn each_data_directory_keeps_its_own_random_id_across_restarts() {
         let one = tempfile::tempdir().expect("a folder");
         let two = tempfile::tempdir().expect("a folder");
         let drawn = load(&open(one.path())).expect("drawn");
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_incarnation_file_is_reported() {
+    fn corrupt_data_directory_id_file_fails_to_load() {
         let folder = tempfile::tempdir().expect("a folder");
         let storage = open(folder.path());
         let path = folder.path().join(FILE);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn incarnation_file_without_a_checksum_is_rejected() {
+    fn data_directory_id_file_without_a_checksum_is_rejected() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::write(folder.path().join(FILE), "17\n").expect("written");
         assert!(load(&open(folder.path())).is_err());

@@ -1,7 +1,7 @@
 //! Aligned timers, so that the periodic tasks of an idle node share one wakeup.
 //!
-//! A wakeup costs more CPU than the work of such a task. Ticks fall on wall-clock multiples of
-//! their period. The wall clock sets only the phase: timers run on the monotonic clock.
+//! Waking a thread costs more CPU than these tasks do. Ticks fall on wall-clock multiples of their
+//! period. The wall clock sets only the phase: timers run on the monotonic clock.
 
 use std::time::Duration;
 

@@ -35,16 +35,16 @@ use crate::weight::weight;
 /// Number of commands applied before their results are published. Higher values speed up catch-up,
 /// lower values reduce latency.
 const UNPUBLISHED_MAX: usize = 512;
-/// Version of the snapshot header, stored in its first byte.
+/// Version of the Raft snapshot header, stored in its first byte.
 const SNAPSHOT_VERSION: u8 = 1;
 
-/// openraft's handle of a group.
+/// openraft's handle of a Raft group.
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// Log size counters that the state machine shares with the maintenance task.
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// Bytes of commands applied since the last snapshot; decides when the next is built.
+    /// Bytes of commands applied since the last Raft snapshot; decides when the next is built.
     pub(crate) bytes_since_snapshot: AtomicU64,
     /// Cumulative command sizes by log index. The state machine writes them, and the log purge task
     /// reads them.
@@ -104,7 +104,7 @@ pub(crate) struct Machine {
     at: UnixMillis,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// Metadata of the snapshot that this machine last loaded or installed.
+    /// Metadata of the Raft snapshot that this machine last loaded or installed.
     stored: Option<SnapshotMeta>,
 }
 
@@ -117,8 +117,8 @@ struct Unpublished {
 }
 
 impl Unpublished {
-    /// Returns the state after the last unpublished change, or the published state if there is no
-    /// such change.
+    /// Returns the state after the most recent change, whether or not that change is published to
+    /// readers yet.
     fn state(&self, history: &History) -> Arc<State> {
         let last = self.changes.last();
         last.map_or_else(|| history.state(), |last| Arc::clone(&last.change.state))
@@ -272,7 +272,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             .snapshots
             .run_blocking(move || decode(&encoded))
             .await?;
-        // After a restart, openraft installs the stored snapshot, which needs no second save.
+        // Skip saving a Raft snapshot that is already on disk. After a restart, openraft reinstalls
+        // the stored snapshot.
         if self.stored.as_ref() != Some(meta) {
             self.snapshots.save(meta.clone(), data).await?;
             self.stored = Some(meta.clone());
@@ -305,8 +306,8 @@ impl Machine {
     }
 }
 
-/// Decodes a command. An error stops the group, because skipping the command would make replicas
-/// diverge.
+/// Decodes a command. An error stops the Raft group, because skipping the command would make
+/// replicas diverge.
 fn read(id: impl Display, command: &[u8]) -> io::Result<LoggedCommand> {
     decode_entry(command).map_err(|error| {
         io::Error::new(
@@ -316,7 +317,7 @@ fn read(id: impl Display, command: &[u8]) -> io::Result<LoggedCommand> {
     })
 }
 
-/// Builds a snapshot from a copy of the state, while the machine keeps applying entries.
+/// Builds a Raft snapshot from a copy of the state, while the machine keeps applying entries.
 pub(crate) struct Builder {
     state: State,
     at: UnixMillis,
@@ -354,7 +355,7 @@ fn published_state(state: &State) -> State {
     published_state
 }
 
-/// Async access to the snapshot store.
+/// Async access to the Raft snapshot store.
 #[derive(Clone)]
 struct Snapshots {
     store: SnapshotStore,
@@ -448,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn command_of_a_newer_version_gives_a_version_error() {
+    fn command_in_a_newer_log_format_fails_with_a_version_error() {
         let entry = LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(1),
@@ -471,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_of_a_newer_version_gives_a_version_error() {
+    fn raft_snapshot_in_a_newer_format_fails_with_a_version_error() {
         let mut bytes = encode(UnixMillis(7), &State::default()).to_vec();
         assert_eq!(decode(&bytes).expect("is known").0, UnixMillis(7));
         bytes[9] = VERSION + 1;

@@ -1,8 +1,8 @@
-//! Background maintenance of a group: expiry, voter promotion and replacement, and snapshots.
+//! Background maintenance of a Raft group: expiry, voter promotion and replacement, and snapshots.
 //!
-//! Every node builds its own snapshots. Only the leader expires state and changes voters, always
-//! through the log. `Command::Expire` uses the log's timestamp, so a deposed leader that resumes
-//! after a pause cannot evict participants.
+//! Every node builds its own snapshots. Only the leader expires state and changes voters, and both
+//! are committed through Raft. `Command::Expire` uses its log entry's timestamp, so a deposed
+//! leader that resumes after a pause cannot evict participants.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -26,8 +26,8 @@ use crate::types::Metrics;
 const EXPIRE_TICK: Duration = Duration::from_millis(100);
 /// Interval between checks of the voter set.
 const VOTERS_TICK: Duration = Duration::from_millis(200);
-/// Delay between timer ticks from which this process counts as having been paused. The pause does
-/// not count as time in which peers were unreachable.
+/// Gap between timer ticks that indicates that this process was suspended. Time spent suspended is
+/// excluded when measuring how long a voter has been unreachable.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 
 pub(crate) struct Maintenance {
@@ -39,7 +39,7 @@ impl Maintenance {
         Self { group }
     }
 
-    /// Runs until the group stops.
+    /// Runs until the Raft group stops.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let voters = VoterManager {
             group: self.group.clone(),
@@ -94,7 +94,7 @@ impl Maintenance {
         }
     }
 
-    /// Purges entries beyond `retained_bytes`, as far as a snapshot covers them.
+    /// Trims the Raft log to `retained_bytes`. Only entries included in a snapshot are purged.
     async fn purge_by_size(&self) {
         let core = &self.group.core;
         let metrics = core.metrics();
@@ -224,7 +224,7 @@ impl VoterManager {
                 ChangeMembers::RemoveVoters(BTreeSet::from([*dead])),
             ]),
         };
-        // A replaced voter stays a learner, because it may recover.
+        // Keep a replaced voter as a learner, because it may recover.
         match core.commit(change, true).await {
             ChangeOutcome::Done => tracing::info!(?step, "voters changed"),
             ChangeOutcome::NotLeader => {}

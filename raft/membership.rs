@@ -32,9 +32,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a join or membership request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Delay between attempts to announce a new address.
+/// Delay between attempts to update this node's address in the Raft membership.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(300);
-/// Time after its last acknowledgement for which a member still counts as alive.
+/// Time without an acknowledgement after which the leader considers a member dead.
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of seed addresses tried per join.
 const SEEDS_MAX: usize = 64;
@@ -137,9 +137,9 @@ impl Group {
             .await
     }
 
-    /// Removes a node from the group. A live learner replaces a removed voter, and a leader first
-    /// transfers leadership. A new incarnation may safely reuse the id. The node's record in the
-    /// replicated state is removed separately, by `Command::RemoveNode`.
+    /// Removes a node from the Raft group. A live learner replaces a removed voter, and a leader
+    /// first transfers leadership. A new incarnation may safely reuse the id. The node's record in
+    /// the replicated state is removed separately, by `Command::RemoveNode`.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), ChangeError> {
         self.change(Change::RemoveNode(node.0)).await
     }
@@ -367,7 +367,8 @@ impl Core {
         }
         let now = self.config.clock.now().0;
         let skew = now.abs_diff(request.clock_ms);
-        // Allow for the request's transit time.
+        // Add the RPC timeout to the allowed clock skew, because the measured skew includes the
+        // request's transit time.
         if skew > self.skew_max_ms() + self.call_timeout_ms() {
             return self.respond(ChangeOutcome::Refused(format!(
                 "node {node}'s clock differs from the leader's by {skew} ms: synchronize the \
@@ -399,7 +400,7 @@ impl Core {
     async fn duplicate_reason(&self, node: NodeId, known: &Member, joining: &Member) -> String {
         if known.address == joining.address {
             return format!(
-                "node {node} at {} is a member already, but with other data: its data folder was \
+                "node {node} at {} is a member already, but with other data: its data directory was \
                  lost or replaced. Remove node {node} from the cluster, then let this node join \
                  under a new id",
                 known.address
@@ -436,8 +437,9 @@ impl Core {
                     Some(known) if known.incarnation != member.incarnation => {
                         ChangeOutcome::Refused(format!("node {node} is a member already"))
                     }
-                    // The member has a new address. openraft warns that messages could then reach
-                    // the wrong node, but the incarnation check prevents that.
+                    // Update the member's address. openraft warns that RPCs could then reach the
+                    // wrong node, but receivers reject RPCs meant for another node or data
+                    // directory.
                     Some(_) => {
                         let nodes = BTreeMap::from([(node, member)]);
                         self.commit(ChangeMembers::SetNodes(nodes), true).await
@@ -464,7 +466,8 @@ impl Core {
     }
 
     async fn remove(&self, node: NodeId) -> ChangeOutcome {
-        // A new or recently paused leader needs time to collect acknowledgements.
+        // Retry for a while before refusing the removal. A new or recently paused leader lacks
+        // recent acknowledgements, so live voters appear dead at first.
         let deadline = Instant::now() + LIVENESS_TIMEOUT;
         loop {
             let metrics = self.metrics();
@@ -580,7 +583,8 @@ impl Core {
         }
     }
 
-    /// Returns the live learners within [`LAG_MAX`] entries of the leader. Empty on other nodes.
+    /// Returns the live learners within [`LAG_MAX`] entries of the leader. Returns an empty list if
+    /// this node is not leader.
     pub(crate) fn ready_learners(&self, metrics: &Metrics) -> Vec<NodeId> {
         let Some(replication) = &metrics.replication else {
             return Vec::new();

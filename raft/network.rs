@@ -40,7 +40,7 @@ use crate::types::{LogId, Member, Snapshot, TypeConfig, Vote};
 const APPENDS_IN_FLIGHT_MAX: usize = 32;
 /// Unacknowledged command bytes per peer at which replication pauses.
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
-/// Bytes of a snapshot per message.
+/// Size of the chunks in which a Raft snapshot is sent, in bytes.
 const SNAPSHOT_CHUNK: usize = 256 << 10;
 /// Maximum gRPC message size between nodes, in bytes. It fits a full append request of the largest
 /// commands.
@@ -55,14 +55,14 @@ pub(crate) struct Timeouts {
     pub(crate) call: Duration,
     /// Timeout for an append's acknowledgement, including the peer's disk write.
     pub(crate) append: Duration,
-    /// Timeout for a whole snapshot transfer.
+    /// Timeout for a whole Raft snapshot transfer.
     pub(crate) snapshot: Duration,
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type AppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
-/// Makes connections to the members of one group.
+/// Makes connections to the members of one Raft group.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) local: Local,
@@ -89,7 +89,7 @@ impl Addresses {
     fn of(&self, member: NodeId, known: &Member) -> String {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         let current = members.get(&member);
-        // Ignore the new address if it belongs to another incarnation (data folder) of this node
+        // Ignore the new address if it belongs to another incarnation (data directory) of this node
         // id.
         let current = current.filter(|current| current.incarnation == known.incarnation);
         current.unwrap_or(known).address.clone()
@@ -109,7 +109,8 @@ pub(crate) struct Connection {
     target: NodeId,
     member: Member,
     purpose: Purpose,
-    /// The open heartbeat stream, kept if the peer accepted the last heartbeat.
+    /// The gRPC stream to reuse for the next heartbeat. Set only if the follower accepted the
+    /// previous heartbeat.
     heartbeats: Option<AppendStream>,
 }
 
@@ -231,7 +232,8 @@ impl Connection {
     ) -> Result<AppendResult, Status> {
         let mut stream = match self.heartbeats.take() {
             Some(stream) => {
-                // If the stream has ended, reading the response returns the error.
+                // Ignore a send error: if the stream has closed, reading the response reports the
+                // cause.
                 let _ = stream.outgoing.send(request.into()).await;
                 stream
             }
@@ -327,7 +329,7 @@ where
     async fn next(&mut self) -> Option<Result<AppendResult, Status>> {
         loop {
             if self.requests.is_none() {
-                // Tells the peer that no request follows.
+                // Close the request stream, because no further appends will be sent.
                 self.outgoing = None;
                 if self.in_flight.is_empty() {
                     return None;
@@ -355,7 +357,7 @@ where
                             None => false,
                         };
                         if !sent {
-                            // The send failed. The response stream carries the error.
+                            // Sending failed, so read the response stream to obtain the error.
                             let response = self.responses.message().await;
                             return Some(self.handle_response(response));
                         }
@@ -534,7 +536,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     }
 }
 
-/// Splits a snapshot into a header message and data chunks.
+/// Splits a Raft snapshot into a header message and data chunks.
 fn chunks(vote: Vote, snapshot: Snapshot) -> impl Iterator<Item = proto::SnapshotChunk> + Send {
     use proto::snapshot_chunk::Part;
     let data = snapshot.snapshot;
@@ -622,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_chunks_reassemble_to_the_original() {
+    fn raft_snapshot_chunks_reassemble_to_the_original_bytes() {
         let bytes: Vec<u8> = (0..SNAPSHOT_CHUNK * 2 + 17).map(|n| n as u8).collect();
         let snapshot = Snapshot {
             meta: SnapshotMeta::default(),

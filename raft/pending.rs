@@ -21,7 +21,8 @@ use crate::error::ProposeError;
 pub(crate) const PENDING_MAX: usize = 16_384;
 /// Maximum total size of pending commands in bytes. The largest command fits several times.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// Extra time that a timed-out caller waits for the outcome of an in-flight retry.
+/// Extra time that a timed-out proposal waits to learn whether the leader refused its last send
+/// attempt.
 const RETRY_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) type CommandResult = Result<Reply, Rejection>;
@@ -78,7 +79,7 @@ impl Proposal {
     fn reply(mut self, reply: ProposeResult) {
         let last = self.callers.pop();
         for caller in self.callers {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the caller may have timed out or been cancelled.
             let _ = caller.send(reply.clone());
         }
         if let Some(caller) = last {
@@ -122,14 +123,15 @@ impl Pending {
         })
     }
 
-    /// The command of a request, if a caller still waits for it.
+    /// Returns the pending command with this request id, unless all its callers have stopped
+    /// waiting.
     pub(crate) fn item(&self, request: RequestId) -> Option<EncodedCommand> {
         let table = self.lock();
         let command = table.by_request.get(&request)?.command.clone();
         Some(EncodedCommand { request, command })
     }
 
-    /// Answers the callers of applied commands.
+    /// Sends the result of each applied command to the callers that proposed it.
     pub(crate) fn complete(&self, results: impl Iterator<Item = (RequestId, CommandResult)>) {
         let mut waiting = self.lock();
         if waiting.by_request.is_empty() {
@@ -142,7 +144,7 @@ impl Pending {
         }
     }
 
-    /// Answers the callers of commands that will not be applied.
+    /// Sends `error` to the callers that proposed these commands.
     pub(crate) fn fail(&self, items: &[EncodedCommand], error: &ProposeError) {
         let mut waiting = self.lock();
         for item in items {
@@ -189,7 +191,7 @@ impl Pending {
     }
 
     /// Returns commands that the leader applied more than `age` ago but that are still pending
-    /// here. This node may have received their effects in a snapshot, which yields no replies.
+    /// here. This node may have received their effects in a Raft snapshot, which yields no replies.
     /// Resending a command gets its reply from the deduplication table.
     pub(crate) fn overdue(&self, now: Instant, age: Duration) -> Vec<EncodedCommand> {
         let mut waiting = self.lock();
@@ -222,10 +224,11 @@ impl Pending {
 }
 
 impl Ticket {
-    /// Cancels the proposal. Returns true if the command is not in the log and will not be resent.
+    /// Cancels the proposal. Returns true if the command never reached the Raft log and will not be
+    /// resent.
     ///
-    /// A refused command is retried every few milliseconds, so a retry is often in flight. This
-    /// method waits briefly for that retry's outcome.
+    /// A command that the leader refuses is retried every few milliseconds, so a retry is often in
+    /// flight. This method waits briefly for that retry's outcome.
     pub(crate) async fn withdraw(self) -> bool {
         let until = Instant::now() + RETRY_GRACE;
         loop {
@@ -310,7 +313,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn proposal_can_be_cancelled_only_if_every_send_attempt_was_refused() {
-        // Steps before and after the timeout: s = send, r = refuse, a = apply.
+        // Each case lists the events before and after the proposal times out: s = sent, r =
+        // refused, a = applied.
         for (before, after, is_withdrawn) in [
             ("", "", true),
             ("s", "", false),
@@ -343,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn command_applied_only_on_the_leader_is_reported_overdue_once() {
+    fn command_applied_on_the_leader_but_not_locally_is_due_for_one_resend() {
         let pending = Arc::new(Pending::default());
         let _ticket = pending.register(&item(1)).expect("not full");
         let now = Instant::now();

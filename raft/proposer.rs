@@ -43,8 +43,8 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Maximum command size in bytes. It fits the command that moves all participants of a lost node,
 /// and keeps a batch below the storage's 8 MiB entry limit.
 pub(crate) const COMMAND_MAX: usize = 6 << 20;
-/// Maximum number of batches in flight. With one, a command waits up to two replication rounds.
-/// With many, batches shrink and overhead grows.
+/// Maximum number of command batches in flight. A limit of 1 would delay a command by up to two
+/// replication round trips. A high limit shrinks batches and adds overhead.
 const WINDOW: usize = 3;
 /// Delay before retrying a batch that was refused or has an unknown outcome.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -148,7 +148,7 @@ struct Running {
 }
 
 impl Driver {
-    /// Runs until the group stops.
+    /// Runs until the Raft group stops.
     pub(crate) async fn run(self, queue: mpsc::Receiver<RequestId>) {
         let mut stop = self.stop.clone();
         let leader = Leader::of(&self.raft, self.network.local.node);
@@ -212,7 +212,8 @@ impl Running {
     fn set_leader(&mut self, leader: Leader) {
         if self.leader != leader {
             tracing::debug!(?leader, "leader changed");
-            // Dropping the forwarder makes unanswered batches retry with the new leader.
+            // Close the forwarding stream to the old leader, so that its unanswered batches are
+            // retried with the new leader.
             self.forwarder = None;
             self.paused_until = None;
             self.leader = leader;
@@ -246,7 +247,7 @@ impl Running {
         items
     }
 
-    /// The next command in the queue for which a caller still waits.
+    /// Dequeues the next command, skipping commands whose callers have stopped waiting.
     fn next_queued(&mut self) -> Option<EncodedCommand> {
         loop {
             let request = self.queue.try_recv().ok()?;

@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_header_round_trips_through_protobuf() {
+    fn raft_snapshot_header_round_trips_through_protobuf() {
         let meta = types::SnapshotMeta {
             last_log_id: Some(log_id(3, 1, 9)),
             last_membership: types::StoredMembership::new(Some(log_id(1, 1, 1)), membership()),

@@ -36,7 +36,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Runs until the group stops.
+    /// Runs until the Raft group stops.
     pub(crate) async fn run(
         self,
         mut queue: mpsc::Receiver<PendingRead>,
@@ -60,7 +60,8 @@ impl Reader {
         }
     }
 
-    /// Obtains one read index for all `waiting` reads, retrying while any still waits.
+    /// Obtains one read index for all `waiting` reads. Retries until it succeeds or all reads are
+    /// cancelled.
     async fn round(self, mut waiting: Vec<PendingRead>) {
         // Create the watch receiver outside the loop. A new receiver would report old updates as
         // changes and skip the retry delay.
@@ -69,7 +70,7 @@ impl Reader {
             match self.index().await {
                 Ok(index) => {
                     for read in waiting {
-                        // The reader may have stopped waiting.
+                        // Ignore a send error: the read may have timed out or been cancelled.
                         let _ = read.send(index);
                     }
                     return;
@@ -108,7 +109,8 @@ impl Reader {
 
 /// Confirms leadership with a quorum and returns the read index. Fails if this node is not leader.
 pub(crate) async fn confirmed_index(raft: &Raft, deadline: Duration) -> Result<u64, Status> {
-    // A maximum age of zero disables lease reads: only heartbeats sent from now on count.
+    // Disable lease reads with a maximum age of zero, so that only new heartbeats can confirm
+    // leadership.
     let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(deadline);
     raft.get_read_linearizer(option)
         .await

@@ -34,12 +34,12 @@ use crate::types::{Batch, Snapshot, TypeConfig};
 
 /// Maximum number of in-flight forwarded batches per follower. Further batches wait in the stream.
 const FORWARDED_MAX: usize = 16;
-/// Timeout for the next chunk of a snapshot.
+/// Timeout for the next chunk of a Raft snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of bytes preallocated for an incoming snapshot.
+/// Maximum number of bytes preallocated for an incoming Raft snapshot.
 const SNAPSHOT_RESERVE: usize = 64 << 20;
 
-/// The gRPC service for all groups of this node.
+/// The gRPC service for all Raft groups of this node.
 #[derive(Clone)]
 pub(crate) struct Service {
     groups: Groups,
@@ -56,7 +56,7 @@ impl Service {
         group.ok_or_else(|| Status::not_found(format!("this node has no group {name}")))
     }
 
-    /// Checks that an RPC is addressed to this node, and returns its group and sender.
+    /// Checks that an RPC is addressed to this node, and returns its Raft group and sender.
     fn addressed(&self, metadata: &MetadataMap) -> Result<(Arc<Core>, NodeId), Status> {
         let core = self.group(metadata)?.core;
         let from = core.local.check(metadata)?;

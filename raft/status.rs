@@ -39,9 +39,9 @@ pub enum Role {
     Follower,
     /// Requests votes in an election.
     Candidate,
-    /// Leads the group.
+    /// Leads the Raft group.
     Leader,
-    /// The group was shut down or failed on this node.
+    /// The Raft group was shut down or failed on this node.
     Stopped,
 }
 
@@ -62,12 +62,12 @@ pub struct MemberStatus {
     pub silent: Option<Duration>,
 }
 
-/// A group as one node sees it.
+/// The status of a Raft group, as seen by one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
     /// The cluster id, once the node is in a cluster.
     pub cluster: Option<String>,
-    /// The group's name.
+    /// The Raft group's name.
     pub group: String,
     /// The reporting node.
     pub node: NodeId,
@@ -87,7 +87,7 @@ pub struct Status {
     pub committed: Option<Position>,
     /// Last entry applied on the node.
     pub applied: Option<Position>,
-    /// Last entry in the node's newest snapshot.
+    /// Last entry in the node's newest Raft snapshot.
     pub snapshot: Option<Position>,
     /// Last entry purged from the node's log.
     pub purged: Option<Position>,
@@ -99,11 +99,11 @@ pub struct Status {
     pub waiting: usize,
     /// Time since the last acknowledgement by a quorum. Only the leader reports it.
     pub quorum_silent: Option<Duration>,
-    /// The fatal error that stopped the group on this node, if any.
+    /// The fatal error that stopped the Raft group on this node, if any.
     pub fault: Option<String>,
 }
 
-/// Hash of a state.
+/// A hash of the replicated state, for checking that replicas agree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StateHash {
     /// Revision of the state.
@@ -132,7 +132,8 @@ impl Group {
         (metrics.current_leader, voters.collect())
     }
 
-    /// The group as this node sees it. Cheap; see [`Group::state_hash`] for the hash.
+    /// Returns this node's view of the Raft group. It omits the expensive state hash, which
+    /// [`Group::state_hash`] computes.
     #[must_use]
     pub fn status(&self) -> Status {
         let core = &self.core;

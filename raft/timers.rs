@@ -4,8 +4,8 @@
 //! ([`crate::interval`]), and a follower enables ticks only when the leader is silent.
 //! [`crate::service`] records each message from the leader.
 //!
-//! While all members acknowledge in time, the group is steady and the heartbeat interval doubles.
-//! Election timeouts do not change.
+//! While all members acknowledge in time, the Raft group is steady and the heartbeat interval
+//! doubles. Election timeouts do not change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,15 +19,15 @@ use crate::config::GroupConfig;
 use crate::group::Core;
 use crate::interval::next_aligned_tick;
 
-/// Number of heartbeat intervals between a follower's checks for messages from the leader.
-/// Detecting a silent leader takes up to two checks, or four intervals. openraft waits at least
-/// that long before an election, so none is delayed.
+/// How often a follower checks for messages from the leader, in heartbeat intervals. Detecting a
+/// silent leader takes up to two checks. This delays no election, because openraft waits at least
+/// that long anyway.
 const HEARTBEATS_PER_CHECK: u32 = 2;
-/// Minimum number of heartbeats that must fit in the maximum election timeout after the heartbeat
-/// interval is doubled.
+/// The leader doubles its heartbeat interval only if this many doubled intervals fit in the maximum
+/// election timeout.
 const STEADY_HEARTBEATS_PER_LEASE: u32 = 3;
-/// Time without a late acknowledgement before the heartbeat interval doubles. It spans many
-/// heartbeats, because delays tend to come in bursts.
+/// How long all members must acknowledge heartbeats on time before the leader doubles the heartbeat
+/// interval. It spans many heartbeats, because delays occur in bursts.
 const STEADY_AFTER: Duration = Duration::from_secs(3);
 
 /// Whether this node has accepted an append or heartbeat since the last check.
@@ -47,10 +47,11 @@ impl LeaderContact {
 /// The time between a leader's heartbeats.
 struct Interval {
     configured: Duration,
-    /// The steady-state interval: twice `configured`, if the election timeout allows it.
+    /// The heartbeat interval while all members acknowledge on time: twice `configured`, if the
+    /// election timeout allows it.
     steady: Duration,
     current: Duration,
-    /// Time of the last late acknowledgement.
+    /// When a member's heartbeat acknowledgement was last found to be overdue.
     late: Instant,
 }
 
@@ -66,8 +67,8 @@ impl Interval {
         }
     }
 
-    /// Returns the next heartbeat interval. `silence` is the result of [`longest_silence`], which
-    /// also grows if the leader sent late.
+    /// Returns the next heartbeat interval. `silence` is the age of the latest message that all
+    /// members acknowledged ([`longest_silence`]). A high value restores the configured interval.
     fn next(&mut self, now: Instant, silence: Duration) -> Duration {
         if silence > self.current + self.configured / 2 {
             self.late = now;
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn late_acknowledgement_restores_the_configured_heartbeat_interval() {
+    fn doubled_heartbeat_interval_is_reset_when_a_member_acknowledges_late() {
         let start = Instant::now();
         let mut interval = Interval::new(&defaults(), start);
         for (at, silence, next, why) in [

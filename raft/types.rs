@@ -11,7 +11,7 @@ use flotilla_model::id::{NodeId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// The openraft type configuration of a group.
+    /// The openraft type configuration of a Raft group.
     pub TypeConfig:
         D = Batch,
         R = (),
@@ -29,13 +29,13 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Bytes>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
-/// A member of a group, voter or learner.
+/// A member of a Raft group, voter or learner.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Member {
     /// Address of the member's cluster port (`host:port`).
     pub address: String,
-    /// Random id of the member's data folder. Messages for another incarnation are rejected, so a
-    /// wiped node cannot vote as the old member.
+    /// Random id of the member's data directory. Messages for another incarnation are rejected, so
+    /// a wiped node cannot vote as the old member.
     pub incarnation: u64,
 }
 

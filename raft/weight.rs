@@ -1,21 +1,21 @@
-//! Estimates the memory that a change pins in the history ([`crate::feed`]).
+//! Estimates the memory that a buffered state change retains ([`crate::feed`]).
 //!
-//! States share unchanged records, but any modification copies a whole record. Muting a participant
-//! with large metadata therefore costs as much as that metadata.
+//! Successive states share unchanged data, but modifying a participant copies the whole participant
+//! record. Muting a participant with large metadata therefore costs as much as that metadata.
 
 use flotilla_model::State;
 use flotilla_model::command::Command;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::participant::Participant;
 
-/// Estimated size in bytes of an event with a typical record.
+/// Estimated size of a typical state change event, in bytes.
 const EVENT_BYTES: usize = 512;
 /// Estimated overhead of a map entry in bytes: its string allocation plus its share of a map at
 /// two-thirds load.
 const MAP_ENTRY_BYTES: usize = 96;
 
-/// Estimates the memory in bytes that a change retains in the feed's history, excluding the
-/// command. `state` is the state after the change.
+/// Estimates the bytes of memory that a buffered state change retains, excluding the command.
+/// `state` is the state after the change.
 pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usize {
     let changed = events.iter().filter_map(|event| match event {
         Event::Room { change, .. } => record_of(change),
@@ -57,8 +57,8 @@ fn record_bytes(participant: &Participant) -> usize {
         entries(&mut permitted.keys().map(|identity| identity.as_str().len())),
         entries(&mut permitted_tracks.map(|track| track.as_str().len())),
         entries(&mut explicit.map(|track| track.as_str().len())),
-        // Count only the keys: all copies of the record share the tracks and the contents of data
-        // blobs.
+        // Count only the map keys, because clones of a participant share the tracks and the data
+        // blob contents.
         entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
         entries(&mut participant.data_blobs.keys().map(Vec::len)),
     ];
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_estimate_counts_the_whole_record_for_a_small_change() {
+    fn memory_estimate_of_a_small_update_includes_the_whole_participant() {
         let mut state = State::default();
         apply(&mut state, 1, Command::PutNode(node(1)));
         apply(&mut state, 2, join("r", "a", 1));

@@ -22,12 +22,12 @@ use crate::fault::{HealthCell, StoreError};
 use crate::keys::GroupId;
 use crate::tree::Tree;
 
-/// Exclusive upper bound on the duration of a simulated checkpoint, measured in journal commits.
+/// Exclusive upper bound on the duration of a simulated journal checkpoint, measured in commits.
 #[cfg(feature = "simulation")]
 const SIMULATED_DELAY_MAX: u64 = 12;
 
-/// Memtable size in bytes that triggers a checkpoint before the journal file is full. With small
-/// commits the file fills first, so such a checkpoint rarely delays the switch to the other file.
+/// Memtable size in bytes that triggers an early flush to the database. With small commits, the
+/// journal file fills first, so early flushes rarely delay journal rotation.
 const ACTIVE_BYTES: usize = 8 << 20;
 
 /// The latest write for each database key. A `None` value deletes the key.
@@ -43,9 +43,9 @@ pub(crate) struct Backlog {
     executor: Executor,
 }
 
-/// Executes checkpoints.
+/// Runs journal checkpoints, which copy a memtable into the database.
 enum Executor {
-    /// A dedicated checkpoint thread.
+    /// A dedicated thread writes the memtable to the database.
     Thread {
         work: Option<SyncSender<Arc<Memtable>>>,
         outcomes: Receiver<Result<(), StoreError>>,
@@ -57,7 +57,7 @@ enum Executor {
     Inline {
         database: Database,
         disk: crate::simulation::SimulatedDisk,
-        /// Number of polls until the checkpoint completes.
+        /// Number of polls until the journal checkpoint completes.
         polls_left: u64,
     },
 }
@@ -67,17 +67,18 @@ struct Frozen {
     mark: CheckpointMark,
 }
 
-/// The journal and log positions that a checkpoint covers.
+/// The journal and Raft log positions that are durable in the database once a memtable flush
+/// completes.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointMark {
-    /// Sequence number of the first journal record that the checkpoint does not include.
+    /// Sequence number of the first journal record that the flushed memtable does not include.
     pub(crate) journal: u64,
-    /// For each Raft group, the log index after the last entry that the checkpoint includes.
+    /// For each Raft group, the log index after the last entry that the memtable flush covers.
     pub(crate) next: BTreeMap<GroupId, u64>,
 }
 
 impl Backlog {
-    /// Creates a backlog and spawns its checkpoint thread.
+    /// Creates an empty memtable and spawns the thread that flushes memtables to the database.
     pub(crate) fn start(database: Database, health: Arc<HealthCell>) -> std::io::Result<Self> {
         let tree = database.reader();
         let (work, memtables) = sync_channel(1);
@@ -98,7 +99,7 @@ impl Backlog {
         })
     }
 
-    /// Creates a backlog that runs checkpoints inline, on a simulated disk.
+    /// Creates an empty memtable that is flushed to a simulated disk on the caller's thread.
     #[cfg(feature = "simulation")]
     pub(crate) fn simulated(database: Database, disk: crate::simulation::SimulatedDisk) -> Self {
         Self {
@@ -123,7 +124,8 @@ impl Backlog {
             }));
     }
 
-    /// Returns whether the active memtable is large enough to freeze and no checkpoint is running.
+    /// Returns whether the active memtable has reached its size limit and no flush to the database
+    /// is running.
     pub(crate) fn is_due(&self) -> bool {
         self.active_bytes >= ACTIVE_BYTES && self.frozen.is_none()
     }
@@ -144,7 +146,8 @@ impl Backlog {
         database::read(&self.tree, key)
     }
 
-    /// Freezes the active memtable and starts a checkpoint. Panics if one is already running.
+    /// Freezes the active memtable and starts flushing it to the database. Panics if a flush is
+    /// already running.
     pub(crate) fn freeze(&mut self, mark: CheckpointMark) {
         assert!(self.frozen.is_none(), "only one checkpoint runs at a time");
         let writes = Arc::new(std::mem::take(&mut self.active));
@@ -152,7 +155,8 @@ impl Backlog {
         match &mut self.executor {
             Executor::Thread { work, .. } => {
                 if let Some(work) = work {
-                    // Sending fails only after a checkpoint error, which `outcomes` reports.
+                    // Ignore a send error: it means that the checkpoint thread has failed, which
+                    // the `outcomes` channel reports.
                     let _ = work.send(Arc::clone(&writes));
                 }
             }
@@ -164,8 +168,8 @@ impl Backlog {
         self.frozen = Some(Frozen { writes, mark });
     }
 
-    /// Records that a group's log was truncated at index `from`. The running checkpoint may still
-    /// write the removed entries, and readers must not use them.
+    /// Records that a Raft log was truncated at index `from`. A running memtable flush may still
+    /// write the removed entries, so they must not be marked as readable.
     pub(crate) fn truncated(&mut self, group: GroupId, from: u64) {
         if let Some(frozen) = &mut self.frozen
             && let Some(next) = frozen.mark.next.get_mut(&group)
@@ -174,8 +178,8 @@ impl Backlog {
         }
     }
 
-    /// Returns the running checkpoint's mark if it has completed. With `wait`, blocks until it
-    /// completes.
+    /// If the running memtable flush has completed, returns the journal and log positions that it
+    /// covers. With `wait`, blocks until completion.
     pub(crate) fn poll_checkpoint(
         &mut self,
         wait: bool,
@@ -268,7 +272,7 @@ mod tests {
     use crate::identity::Layout;
 
     #[test]
-    fn checkpoint_is_due_at_the_memtable_size_limit() {
+    fn memtable_is_due_for_flushing_when_it_reaches_its_size_limit() {
         const RECORD: usize = 16 * 1024;
         let folder = tempfile::tempdir().expect("a temporary folder");
         let layout = Layout {

@@ -48,7 +48,7 @@ const MARKER: &[u8] = b"flotilla log";
 /// A record to write, or a key to delete.
 pub(crate) type Write = (sled::IVec, Option<Vec<u8>>);
 
-/// An open database together with the descriptor that makes it durable.
+/// An open sled database, with a file descriptor for calling fdatasync on it.
 #[derive(Debug)]
 pub(crate) struct Database {
     tree: Tree,
@@ -61,9 +61,9 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Opens the folder's database, or creates it in a new folder.
+    /// Opens the sled database, or creates it in a new data directory.
     ///
-    /// If the folder is `initialized` (it has an identity file), a missing or empty database is
+    /// If the directory is `initialized` (it has an identity file), a missing or empty database is
     /// reported as data loss.
     pub(crate) fn open(layout: &Layout, initialized: bool) -> Result<Self, OpenError> {
         #[cfg(feature = "simulation")]
@@ -226,7 +226,8 @@ impl Database {
         };
         let key = Key::Marker.encode();
         let record = read(&self.tree, &key)?;
-        // A missing marker record means that the database has lost all writes since its creation.
+        // The marker record is written when the database is created, so its absence means data
+        // loss.
         let record = record.ok_or_else(|| corruption(RecordError::Missing))?;
         let body = record::verify(Kind::Marker, &key, &record).map_err(corruption)?;
         if body != MARKER {
@@ -249,7 +250,7 @@ impl Database {
     }
 }
 
-/// Reads one record.
+/// Reads the database value under `key`, if any.
 pub(crate) fn read(tree: &Tree, key: &[u8]) -> Result<Option<sled::IVec>, StoreError> {
     tree.get(key).map_err(|error| sled_failed("read", &error))
 }
@@ -285,7 +286,7 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     let tree = loop {
         match open() {
             Ok(tree) => break tree,
-            // This process holds the data folder's lock, so sled's file lock must belong to a
+            // This process holds the data directory's lock, so sled's file lock must belong to a
             // recently closed sled instance. Retry until that instance's threads, or a forked child
             // process, have closed the file.
             Err(reason) if reason.contains("could not acquire lock") => {
@@ -312,7 +313,7 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     })
 }
 
-/// Syncs every file and folder of the database, and the folder that holds it.
+/// Syncs the database's directory recursively, and also its parent directory.
 fn sync_tree(path: &Path) -> Result<(), OpenError> {
     for entry in fs::read_dir(path).map_err(failed("cannot list", path))? {
         let entry = entry.map_err(failed("cannot list", path))?.path();
@@ -322,7 +323,7 @@ fn sync_tree(path: &Path) -> Result<(), OpenError> {
                 sync_folder(&inner).map_err(failed("cannot sync", &inner))?;
             }
         }
-        // A read-only descriptor is sufficient for fsync, on both files and folders.
+        // A read-only descriptor is sufficient for fsync, on both files and directories.
         sync_folder(&entry).map_err(failed("cannot sync", &entry))?;
     }
     sync_folder(path).map_err(failed("cannot sync", path))?;
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_database_in_an_initialized_folder_is_data_loss() {
+    fn open_reports_data_loss_when_an_initialized_store_has_no_database() {
         let (_folder, layout) = layout();
         assert!(matches!(
             Database::open(&layout, true),

@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::handles::with_fd_reserve;
+use crate::fd_reserve::with_fd_reserve;
 #[cfg(feature = "simulation")]
 use crate::simulation::{SimulatedDisk, SimulatedFile};
 
@@ -22,7 +22,7 @@ pub(crate) enum Disk {
     Simulated(SimulatedDisk),
 }
 
-/// An open file.
+/// An open file on the real or simulated file system.
 #[derive(Debug)]
 pub(crate) enum DiskFile {
     System(File),
@@ -49,7 +49,7 @@ impl Disk {
         }
     }
 
-    /// Creates a folder and its missing parents.
+    /// Creates a directory and its missing parents.
     pub(crate) fn create_folder(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::System => fs::create_dir_all(path),
@@ -58,7 +58,7 @@ impl Disk {
         }
     }
 
-    /// Removes a folder recursively.
+    /// Removes a directory recursively.
     pub(crate) fn remove_folder(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::System => fs::remove_dir_all(path),
@@ -75,7 +75,7 @@ impl Disk {
         }
     }
 
-    /// Renames a file or folder within its parent folder.
+    /// Renames a file or directory within its parent directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match self {
             Self::System => fs::rename(from, to),
@@ -84,7 +84,7 @@ impl Disk {
         }
     }
 
-    /// Returns the full paths of a folder's entries.
+    /// Returns the full paths of a directory's entries.
     pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         match self {
             Self::System => with_fd_reserve(|| fs::read_dir(path))?
@@ -131,7 +131,7 @@ impl Disk {
         }
     }
 
-    /// Syncs a folder, which makes its directory entries durable.
+    /// Syncs a directory, which makes its entries durable.
     pub(crate) fn sync_folder(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::System => with_fd_reserve(|| File::open(path))?.sync_all(),

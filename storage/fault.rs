@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::handles;
+use crate::fd_reserve;
 use crate::keys::Key;
 pub use crate::record::RecordError;
 
@@ -50,72 +50,72 @@ pub(crate) fn describe(key: &Key, bytes: &[u8], problem: RecordError) -> Corrupt
 /// Recovery instructions for the operator, appended to data loss and corruption errors.
 const REJOIN: &str = "this node must not vote with it. Keep a copy of the folder for analysis, \
     check the disk, remove the node from the cluster (`flotilla cluster remove`), and let it join \
-    again with an empty data folder; the other members hold everything it knew";
+    again with an empty data directory; the other members hold everything it knew";
 
-/// An error from opening a data folder or a Raft group.
+/// An error from opening a data directory or a Raft group.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The data folder is already open, in this process or in another process.
+    /// The data directory is already open, in this process or in another process.
     #[error(
-        "the data folder {} is in use by {holder}: stop that process, or give this one its own \
-         data folder",
+        "the data directory {} is in use by {holder}: stop that process, or give this one its own \
+         data directory",
         path.display()
     )]
     Locked {
-        /// The data folder.
+        /// Path of the locked data directory.
         path: PathBuf,
-        /// The process named in the lock file.
+        /// The process that holds the lock, according to the lock file.
         holder: String,
     },
-    /// The folder belongs to another node.
+    /// The data directory belongs to another node.
     #[error(
-        "the data folder {} belongs to node {found}, but this node is {expected}: correct the node \
-         id or the data folder in the configuration",
+        "the data directory {} belongs to node {found}, but this node is {expected}: correct the node \
+         id or the data directory in the configuration",
         path.display()
     )]
     OtherNode {
-        /// The data folder.
+        /// Path of the rejected data directory.
         path: PathBuf,
         /// The configured node id.
         expected: u64,
-        /// The node id stored in the folder.
+        /// The node id stored in the data directory.
         found: u64,
     },
-    /// The folder belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
-        "the data folder {} belongs to cluster `{found}`, but this node is of cluster \
-         `{expected}`: correct the configuration, or start with an empty data folder to join \
+        "the data directory {} belongs to cluster `{found}`, but this node is of cluster \
+         `{expected}`: correct the configuration, or start with an empty data directory to join \
          `{expected}`",
         path.display()
     )]
     OtherCluster {
-        /// The data folder.
+        /// Path of the rejected data directory.
         path: PathBuf,
         /// The cluster that the node expects.
         expected: String,
-        /// The cluster that the folder belongs to.
+        /// The cluster that the data directory belongs to.
         found: String,
     },
-    /// The folder has a storage format that this build does not read.
+    /// The data directory has a storage format that this build does not read.
     #[error(
-        "the data folder {} has format {found}, but this build reads only format {supported}; \
+        "the data directory {} has format {found}, but this build reads only format {supported}; \
          the folder was not changed: run the build that wrote it, or start with an empty \
          cluster.data_dir (see Upgrading in docs/operations.md)",
         path.display()
     )]
     Format {
-        /// The data folder.
+        /// Path of the rejected data directory.
         path: PathBuf,
-        /// The storage format version of the data folder.
+        /// The storage format version of the data directory.
         found: u64,
         /// The storage format version that this build supports.
         supported: u64,
     },
-    /// A file or folder of an initialized store is missing.
-    #[error("the data folder {} lost data: {what}; {REJOIN}", path.display())]
+    /// A file or directory of an initialized store is missing.
+    #[error("the data directory {} lost data: {what}; {REJOIN}", path.display())]
     Lost {
-        /// The data folder.
+        /// Path of the incomplete data directory.
         path: PathBuf,
         /// A description of the missing data.
         what: String,
@@ -136,7 +136,7 @@ pub enum OpenError {
     /// The sled database cannot be opened.
     #[error("the database in {} does not open: {reason}; {REJOIN}", path.display())]
     Database {
-        /// The database's folder.
+        /// The database's directory.
         path: PathBuf,
         /// The error message from sled.
         reason: String,
@@ -146,27 +146,27 @@ pub enum OpenError {
     Io {
         /// The failed operation.
         what: &'static str,
-        /// The affected file or folder.
+        /// The affected file or directory.
         path: PathBuf,
         /// The underlying error.
         source: io::Error,
     },
-    /// The group name is invalid.
+    /// The Raft group name is invalid.
     #[error("the group name `{name}` is not 1 to 64 letters, digits, `-`, `_` or `.`")]
     GroupName {
-        /// The rejected name.
+        /// The invalid Raft group name.
         name: String,
     },
     /// The cluster id is invalid.
     #[error("the cluster id {cluster:?} is not one line of 1 to 128 bytes without outer spaces")]
     ClusterId {
-        /// The rejected id.
+        /// The invalid cluster id.
         cluster: String,
     },
-    /// The group is already open in this process.
+    /// The Raft group is already open in this process.
     #[error("group `{name}` is already open: drop every handle of it before opening it again")]
     GroupOpen {
-        /// The group's name.
+        /// The Raft group's name.
         name: String,
     },
     /// The store is closed or has failed.
@@ -193,7 +193,7 @@ pub enum StoreError {
     /// An append would leave a hole in the log.
     #[error("the log ends before index {expected}, appending {found} would leave a hole")]
     Hole {
-        /// The next index of the log.
+        /// The index that the next log entry must have.
         expected: u64,
         /// The index of the rejected entry.
         found: u64,
@@ -203,7 +203,7 @@ pub enum StoreError {
     TooLarge {
         /// The encoded size, in bytes.
         size: usize,
-        /// The limit, in bytes.
+        /// The maximum size of a log entry, in bytes.
         limit: usize,
     },
     /// A value cannot be serialized.
@@ -240,7 +240,7 @@ impl StoreError {
 /// Returns whether an error reports a lack of file descriptors, memory or disk space.
 fn is_resource_exhausted(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
-    handles::are_exhausted(error)
+    fd_reserve::are_exhausted(error)
         || matches!(error.kind(), OutOfMemory | QuotaExceeded | StorageFull)
 }
 
@@ -257,22 +257,22 @@ impl From<StoreError> for io::Error {
     }
 }
 
-/// The store's failure state and commit latency.
+/// The store's failure state and disk commit latency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     /// The fatal error, or `None` while the store is healthy.
     pub failure: Option<StoreError>,
-    /// Commits made durable since opening.
+    /// Number of disk commits since the store was opened.
     pub commits: u64,
-    /// Latency of the most recent commit.
+    /// Latency of the most recent disk commit.
     pub latency_last: Duration,
-    /// Moving average of the latency over roughly the last 16 commits.
+    /// Moving average of the latency over roughly the last 16 disk commits.
     pub latency_mean: Duration,
     /// Highest commit latency since the store was opened.
     pub latency_max: Duration,
-    /// Elapsed time of the commit in progress, if any. It reveals a stalled disk.
+    /// Elapsed time of the disk commit in progress, if any. A high value reveals a stalled disk.
     pub pending: Option<Duration>,
-    /// Number of retried snapshot saves and loads.
+    /// Number of retried Raft snapshot saves and loads.
     pub retries: u64,
 }
 
@@ -384,7 +384,7 @@ pub enum Plant {
     FailCheckpoint(u64),
     /// Overrides the journal file size, in bytes, to force frequent rotation.
     JournalSize(u64),
-    /// Stalls checkpoints while the flag is set.
+    /// Stalls journal checkpoints while the flag is set.
     HoldCheckpoints(Arc<std::sync::atomic::AtomicBool>),
 }
 
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn health_reports_mean_latency_and_a_pending_commit() {
+    fn storage_health_reports_mean_latency_and_the_commit_in_progress() {
         let cell = HealthCell::new();
         let began = cell.opened;
         cell.commit_began(began);

@@ -1,4 +1,4 @@
-//! The data folder's layout, lock and `identity` file.
+//! The data directory's layout, lock and `identity` file.
 //!
 //! ```text
 //! DATA/lock        held with flock while open; names the holding process
@@ -18,13 +18,13 @@ use std::path::{Path, PathBuf};
 use crate::disk::Disk;
 use crate::fault::{Corruption, OpenError, RecordError};
 
-/// The storage format version of the data folder. This build opens no other version.
+/// The storage format version of the data directory. This build opens no other version.
 pub const FORMAT: u64 = 3;
 
 /// Longest cluster id, in bytes.
 const CLUSTER_LENGTH_MAX: usize = 128;
 
-/// The cluster and node that own a data folder.
+/// The cluster and node that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster id, or `None` before the node joins a cluster.
@@ -33,7 +33,7 @@ pub struct Identity {
     pub node: u64,
 }
 
-/// The paths inside a data folder.
+/// The paths inside a data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     pub(crate) root: PathBuf,
@@ -79,21 +79,22 @@ pub(crate) fn failed(
     move |source| OpenError::Io { what, path, source }
 }
 
-/// The exclusive lock of a data folder. Dropping it frees the folder at once.
+/// The exclusive lock of a data directory. Dropping it releases the lock immediately.
 #[derive(Debug)]
 pub(crate) struct FolderLock(File);
 
 impl Drop for FolderLock {
     fn drop(&mut self) {
-        // Closing is not enough: a child process has a copy of the descriptor until it calls `exec`.
-        // The kernel keeps the lock while any copy is open, see flock(2).
+        // Unlock explicitly, because a forked child keeps a copy of the descriptor until it calls
+        // `exec`. Closing only this copy would not release the lock, see flock(2).
         if let Err(error) = self.0.unlock() {
-            tracing::warn!(%error, "cannot unlock the data folder");
+            tracing::warn!(%error, "cannot unlock the data directory");
         }
     }
 }
 
-/// Creates the folder if needed and locks it. A simulated disk is not shared, so it has no lock.
+/// Creates the data directory if needed and locks it. A simulated disk is not shared, so it has no
+/// lock.
 pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
     if layout.disk.is_simulated() {
         let made = layout.disk.create_folder(&layout.root);
@@ -107,8 +108,8 @@ pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
         let absolute =
             fs::canonicalize(&layout.root).map_err(failed("cannot find", &layout.root))?;
         for ancestor in absolute.ancestors().skip(1) {
-            // Stop at a parent folder that cannot be opened. This process did not create that
-            // folder, so it needs no sync.
+            // Stop at a parent directory that cannot be opened. This process did not create that
+            // directory, so it needs no sync.
             if sync_folder(ancestor).is_err() {
                 break;
             }
@@ -147,7 +148,7 @@ pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
     Ok(Some(held))
 }
 
-/// Syncs all ancestors of the data folder.
+/// Syncs all ancestors of the data directory.
 fn sync_ancestors(layout: &Layout) -> std::io::Result<()> {
     let mut above = layout.root.ancestors().skip(1);
     above.try_for_each(|folder| layout.disk.sync_folder(folder))
@@ -159,9 +160,10 @@ pub fn stored_format(root: &Path) -> Option<u64> {
     parse_format(&fs::read_to_string(root.join("identity")).ok()?)
 }
 
-/// Checks that this build can open the data folder at `path`, which has the format `found`.
+/// Checks that this build can open the data directory at `path`, which has the format `found`.
 ///
 /// # Errors
+///
 /// Returns [`OpenError::Format`] for any format other than [`FORMAT`].
 pub fn check_format(path: &Path, found: u64) -> Result<(), OpenError> {
     if found == FORMAT {
@@ -187,7 +189,7 @@ pub(crate) fn read(layout: &Layout) -> Result<Option<Identity>, OpenError> {
     }
     parse(&text).map(Some).map_err(|problem| {
         OpenError::Corrupt(Corruption {
-            record: "identity of the data folder".into(),
+            record: "identity of the data directory".into(),
             location: path.display().to_string(),
             problem,
         })
@@ -249,7 +251,7 @@ pub(crate) fn lost(layout: &Layout, what: &str) -> OpenError {
     }
 }
 
-/// Syncs a folder, which makes its directory entries durable.
+/// Syncs a directory, which makes its entries durable.
 pub(crate) fn sync_folder(path: &Path) -> std::io::Result<()> {
     File::open(path)?.sync_all()
 }
@@ -323,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_round_trips() {
+    fn identity_file_round_trips_node_and_cluster_ids() {
         let (_folder, layout) = layout();
         assert!(matches!(read(&layout), Ok(None)));
         for cluster in [None, Some("crc32c harbour".to_owned())] {
@@ -334,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_identity_and_newer_format_give_distinct_errors() {
+    fn identity_file_errors_distinguish_corruption_from_a_newer_format() {
         let (_folder, layout) = layout();
         write(
             &layout,
@@ -367,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_lock_is_exclusive() {
+    fn data_directory_cannot_be_locked_twice() {
         let (_folder, layout) = layout();
         let held = lock(&layout).expect("a free folder");
         let Err(OpenError::Locked { holder, .. }) = lock(&layout) else {
@@ -379,10 +381,11 @@ mod tests {
     }
 
     #[test]
-    fn an_inherited_descriptor_does_not_keep_the_folder_locked() {
+    fn inherited_file_descriptor_does_not_keep_the_data_directory_locked() {
         let (_folder, layout) = layout();
         let held = lock(&layout).expect("a free folder").expect("a real disk");
-        // `dup` shares the lock in the same way as `fork`.
+        // Simulate a forked child by duplicating the descriptor. `dup` shares the file lock in the
+        // same way as `fork`.
         let inherited = held.0.try_clone().expect("a second descriptor");
         drop(held);
         let _next = lock(&layout).expect("a free folder");

@@ -42,10 +42,12 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 /// Names of the two journal files.
 pub(crate) const FILES: [&str; 2] = ["first", "second"];
 
-/// The constant that replaces a database key in the checksum of a journal record.
+/// The key included in the checksum of every journal record. The shared record format requires a
+/// key, but journal records have none.
 const NAME: &[u8] = b"journal";
 
-/// Size of the record number and the checkpoint position that precede a record's writes.
+/// Size in bytes of the two fields that start a journal record: its sequence number and the
+/// checkpoint position.
 const PREFIX: usize = 8 + 8;
 
 /// The journal, open for appending.
@@ -60,7 +62,7 @@ pub(crate) struct Journal {
     /// The checkpoint position: journal records with a lower sequence number are durable in the
     /// database.
     checkpointed: u64,
-    /// The value of `checkpointed` in the newest durable record.
+    /// The value of `checkpointed` that was last persisted in a journal record.
     recorded: u64,
     /// File size that triggers rotation, in bytes.
     size: u64,
@@ -77,7 +79,7 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 struct Segment {
     file: DiskFile,
-    /// File offset of the next record.
+    /// File offset of the next journal record.
     position: u64,
     /// Length of the preallocated part of the file, in bytes.
     written: u64,
@@ -97,7 +99,7 @@ struct ScannedRecord<'a> {
 impl Journal {
     /// Opens or creates the journal. Also returns the writes that recovery must replay, in order.
     ///
-    /// If the folder is `initialized`, a missing journal is reported as data loss.
+    /// If the data directory is `initialized`, a missing journal is reported as data loss.
     pub(crate) fn open(
         layout: &Layout,
         initialized: bool,
@@ -219,23 +221,25 @@ impl Journal {
         self.plant = Some(plant);
     }
 
-    /// Returns the next record number. All earlier records are durable.
+    /// Returns the sequence number of the next journal record. All earlier records are durable.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// Marks the records numbered less than `below` as durable in the database.
+    /// Marks the journal records with a sequence number less than `below` as durable in the
+    /// database.
     pub(crate) fn mark_checkpointed(&mut self, below: u64) {
         self.checkpointed = self.checkpointed.max(below);
     }
 
-    /// Returns whether `writes` fit into the active file.
+    /// Returns whether `writes` fit into the active journal file.
     pub(crate) fn fits(&self, writes: &[Write]) -> bool {
         let position = self.files[self.current].position;
         position == 0 || position + padded(size(writes)) <= self.size
     }
 
-    /// Persists the checkpoint position if needed, so that the inactive file can be reused.
+    /// Prepares the inactive journal file for reuse, by durably recording that all its writes are
+    /// in the database.
     pub(crate) fn release_other(&mut self) -> Result<(), StoreError> {
         let last = self.files[1 - self.current].last;
         let covers = |number: u64| last.is_none_or(|last| last < number);
@@ -249,7 +253,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Switches to the start of the inactive file. Call [`Self::release_other`] first.
+    /// Continues writing at the start of the inactive journal file. Call [`Self::release_other`]
+    /// first.
     pub(crate) fn rotate(&mut self) -> Result<(), StoreError> {
         let other = 1 - self.current;
         let segment = &mut self.files[other];
@@ -273,8 +278,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Persists the checkpoint position if all records are checkpointed, so that the next open
-    /// replays nothing.
+    /// If all journaled writes are in the database, records that fact durably, so that the next
+    /// open replays nothing.
     pub(crate) fn close(&mut self) -> Result<(), StoreError> {
         if self.checkpointed == self.next && self.recorded != self.next {
             self.checkpointed += 1;
@@ -283,7 +288,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends and syncs one record with `writes` and the current checkpoint position.
+    /// Appends and syncs one journal record, which contains `writes` and the current value of
+    /// `checkpointed`.
     pub(crate) fn append(&mut self, writes: &[Write]) -> Result<(), StoreError> {
         let mut buffer = std::mem::take(&mut self.buffer);
         encode(self.next, self.checkpointed, writes, &mut buffer);
@@ -396,7 +402,7 @@ fn create(disk: &Disk, path: &Path) -> io::Result<()> {
     disk.sync_folder(path)
 }
 
-/// Returns the size of a record in bytes, without padding.
+/// Returns the size in bytes of the journal record for `writes`, without padding.
 fn size(writes: &[Write]) -> usize {
     let each = |(key, record): &Write| 2 + key.len() + 4 + record.as_ref().map_or(0, Vec::len);
     HEADER + PREFIX + writes.iter().map(each).sum::<usize>()
@@ -409,7 +415,7 @@ fn padded(size: usize) -> u64 {
 /// The length value that marks a deleted key.
 const DELETED: u32 = u32::MAX;
 
-/// Encodes a padded record into `buffer`, replacing its contents.
+/// Encodes a padded journal record into `buffer`, replacing its contents.
 fn encode(number: u64, checkpointed: u64, writes: &[Write], buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.reserve(size(writes).next_multiple_of(BLOCK));
@@ -433,8 +439,8 @@ fn encode(number: u64, checkpointed: u64, writes: &[Write], buffer: &mut Vec<u8>
     buffer.resize(buffer.len().next_multiple_of(BLOCK), 0);
 }
 
-/// Collects a file's intact records by number. Skips invalid blocks, because intact records may
-/// follow them.
+/// Collects a journal file's intact records by sequence number. Skips invalid blocks, because
+/// intact records may follow them.
 fn search<'a>(file: usize, bytes: &'a [u8], found: &mut BTreeMap<u64, ScannedRecord<'a>>) {
     let mut start = 0;
     while start < bytes.len() {
@@ -458,8 +464,8 @@ fn search<'a>(file: usize, bytes: &'a [u8], found: &mut BTreeMap<u64, ScannedRec
     }
 }
 
-/// Parses the record at the start of `bytes`. Returns its number, checkpoint position and encoded
-/// writes if it is intact.
+/// Parses the journal record at the start of `bytes`. If it is intact, returns its sequence number,
+/// checkpoint position and encoded writes.
 fn read(bytes: &[u8]) -> Option<(u64, u64, &[u8])> {
     let header = bytes.first_chunk::<HEADER>()?;
     if header[1] != Kind::Journal as u8 {
@@ -477,7 +483,7 @@ fn read(bytes: &[u8]) -> Option<(u64, u64, &[u8])> {
     ))
 }
 
-/// Decodes the writes of a record.
+/// Decodes the database writes in a journal record.
 fn decode_writes(mut bytes: &[u8], writes: &mut Vec<Write>) -> Result<(), RecordError> {
     while !bytes.is_empty() {
         let short = || RecordError::Contents("a write is truncated".into());

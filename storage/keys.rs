@@ -15,13 +15,13 @@ pub(crate) struct GroupId(pub(crate) u32);
 /// The kind of a Raft group's metadata record. Each group has at most one record of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Slot {
-    /// The last vote.
+    /// This node's most recent Raft vote.
     Vote = 1,
     /// The id of the last log entry known to be committed. It may lag behind Raft's commit index.
     Committed = 2,
     /// The last log id that was purged.
     Purged = 3,
-    /// The pointer to the current snapshot file.
+    /// The pointer to the current Raft snapshot file.
     Snapshot = 4,
 }
 
@@ -32,16 +32,16 @@ pub(crate) enum Key {
     Marker,
     /// The key of the record that maps a Raft group's name to its [`GroupId`].
     Group(String),
-    /// A metadata record of a group.
+    /// A metadata record of a Raft group.
     Slot(GroupId, Slot),
     /// The key of a run, which is a batch of consecutive log entries. An oversized run is split
     /// into parts with one key each.
     Run {
-        /// The group that owns the log.
+        /// The Raft group that owns the log.
         group: GroupId,
         /// Log index of the first entry stored under this key.
         first: u64,
-        /// The part number, starting at 0.
+        /// Index of this part, starting at 0. Only an oversized log entry has several parts.
         part: u16,
     },
 }
@@ -109,12 +109,12 @@ impl Key {
         }
     }
 
-    /// Returns the key prefix of all group name records.
+    /// Returns the key prefix of all Raft group name records.
     pub(crate) fn groups_prefix() -> [u8; 1] {
         [GROUP]
     }
 
-    /// Returns the key prefix of a group's log entries.
+    /// Returns the key prefix of a Raft group's log entries.
     pub(crate) fn runs_prefix(group: GroupId) -> [u8; 5] {
         let mut bytes = [RUN; 5];
         bytes[1..].copy_from_slice(&group.0.to_be_bytes());
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_round_trip() {
+    fn database_keys_round_trip_through_their_encoding() {
         let keys = [
             Key::Marker,
             Key::Group("europe".into()),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn log_keys_sort_by_group_then_index() {
+    fn database_keys_sort_by_raft_group_then_log_index() {
         let run = |group, first, part| {
             Key::Run {
                 group: GroupId(group),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_keys_are_rejected() {
+    fn malformed_database_keys_fail_to_decode() {
         for bytes in [
             &[][..],
             &[9],

@@ -13,7 +13,7 @@ mod checkpoint;
 mod database;
 mod disk;
 pub mod fault;
-mod handles;
+mod fd_reserve;
 mod identity;
 mod journal;
 mod keys;
@@ -54,10 +54,10 @@ pub use crate::snapshot::{SnapshotReader, SnapshotStore, SnapshotWriter, StoredS
 use crate::tree::Tree;
 use crate::writer::Writer;
 
-/// A node's open and locked data folder. Clones share it.
+/// A node's open and locked data directory. Clones share it.
 ///
-/// The folder closes on [`Storage::close`], or when all clones and all log and snapshot stores are
-/// dropped. Closing blocks until pending writes are durable.
+/// The directory closes on [`Storage::close`], or when all clones and all log and snapshot stores
+/// are dropped. Closing blocks until pending writes are durable.
 #[derive(Clone, Debug)]
 pub struct Storage {
     inner: Arc<Inner>,
@@ -71,17 +71,18 @@ pub(crate) struct Inner {
     pub(crate) health: Arc<HealthCell>,
     /// The database's read handle, or `None` after closing.
     tree: RwLock<Option<Tree>>,
-    /// The writer and the folder lock. The first call to `close` takes them.
+    /// The writer and the data directory lock. The first call to `close` takes them.
     resources: Mutex<Option<(WriterMode, Option<FolderLock>)>>,
-    /// The writer under simulation, or `None` if a thread owns it.
+    /// The journal writer, which callers run inline under simulation. `None` if a dedicated thread
+    /// owns the writer.
     #[cfg(feature = "simulation")]
     inline_writer: Option<Arc<Mutex<Writer>>>,
-    /// The open groups. The lock also serializes the assignment of group ids.
+    /// The open Raft groups. The lock also serializes the assignment of group ids.
     groups: Mutex<BTreeSet<GroupId>>,
     identity: Mutex<Identity>,
 }
 
-/// The execution context of the writer.
+/// Whether the journal writer runs on its own thread or inline.
 #[derive(Debug)]
 enum WriterMode {
     /// A dedicated writer thread.
@@ -93,12 +94,12 @@ enum WriterMode {
 }
 
 impl Storage {
-    /// Opens or creates a node's data folder, and replays its journal. Blocks on disk I/O.
+    /// Opens or creates a node's data directory, and replays its journal. Blocks on disk I/O.
     pub fn open(path: impl AsRef<Path>, identity: Identity) -> Result<Self, OpenError> {
         Self::open_with(path.as_ref(), Disk::System, identity, |_, _| {})
     }
 
-    /// Opens a data folder with an injected fault, for testing.
+    /// Opens a data directory with an injected fault, for testing.
     #[cfg(any(test, feature = "planted-bugs"))]
     pub fn open_planted(
         path: impl AsRef<Path>,
@@ -116,7 +117,7 @@ impl Storage {
         )
     }
 
-    /// Opens a data folder on a simulated disk, using the current tokio runtime and its clock.
+    /// Opens a data directory on a simulated disk, using the current tokio runtime and its clock.
     /// Panics outside a runtime.
     #[cfg(feature = "simulation")]
     pub fn open_simulated(
@@ -143,9 +144,9 @@ impl Storage {
         };
         if !layout.disk.is_simulated() {
             // Check the format version before taking the lock. Taking the lock writes a file, and a
-            // folder with an unsupported format must stay unchanged.
+            // directory with an unsupported format must stay unchanged.
             check_format(path, stored_format(path).unwrap_or(FORMAT))?;
-            handles::reserve();
+            fd_reserve::reserve();
         }
         let lock = identity::lock(&layout)?;
         let stored = identity::read(&layout)?;
@@ -166,7 +167,7 @@ impl Storage {
         if stored.as_ref() != Some(&identity) {
             identity::write(&layout, &identity)?;
         }
-        // Replay the writes that the previous process did not checkpoint.
+        // Replay the journaled writes that may not have reached the database before the last exit.
         database.store(writes.iter().map(|(key, record)| (key, record.as_deref())))?;
         journal.mark_checkpointed(journal.next());
         journal.close()?;
@@ -229,7 +230,8 @@ impl Storage {
         open::group(&self.inner, name)
     }
 
-    /// Binds the folder to a cluster, durably. Fails if it belongs to another one already.
+    /// Durably stores the cluster id in the data directory. Fails if the directory already belongs
+    /// to a different cluster.
     pub fn set_cluster(&self, cluster: &str) -> Result<(), OpenError> {
         identity::check_cluster(cluster)?;
         let mut identity = lock(&self.inner.identity);
@@ -245,7 +247,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Returns the cluster and node that own the folder.
+    /// Returns the cluster and node that own the data directory.
     pub fn identity(&self) -> Identity {
         lock(&self.inner.identity).clone()
     }
@@ -269,8 +271,8 @@ impl Storage {
         Ok(Some(body.to_owned()))
     }
 
-    /// Atomically and durably replaces a small checksummed file in the data folder. `text` must end
-    /// with a newline.
+    /// Atomically and durably replaces a small checksummed file in the data directory. `text` must
+    /// end with a newline.
     ///
     /// # Errors
     ///
@@ -302,8 +304,8 @@ impl Storage {
         self.inner.health.watch()
     }
 
-    /// Flushes queued writes, runs a checkpoint and closes the folder. Remaining handles get
-    /// [`StoreError::Closed`].
+    /// Flushes queued writes, copies the journal into the database and closes the store. Remaining
+    /// handles get [`StoreError::Closed`].
     pub fn close(self) {
         self.inner.close();
     }
@@ -338,7 +340,7 @@ impl Inner {
         self.reader().is_ok() && !self.queue.is_closed()
     }
 
-    /// Marks a group as closed after its last handle is dropped.
+    /// Marks a Raft group as closed after its last handle is dropped.
     pub(crate) fn release(&self, group: GroupId) {
         lock(&self.groups).remove(&group);
     }

@@ -1,4 +1,4 @@
-//! The openraft log storage of one group.
+//! The openraft log storage of one Raft group.
 //!
 //! A [`LogStore`] encodes each entry once and queues it for the writer thread. It serves recent
 //! entries, the vote and the log bounds from memory, and older entries from the database. The
@@ -34,7 +34,7 @@ const CACHE_BYTES: usize = if cfg!(test) { 4096 } else { 8 * 1024 * 1024 };
 /// Maximum encoded bytes returned by `limited_get_log_entries`.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The log of one group. Clones share it.
+/// The log of one Raft group. Clones share it.
 pub struct LogStore<C: RaftTypeConfig> {
     pub(crate) shared: Arc<Shared<C>>,
 }
@@ -55,7 +55,7 @@ impl<C: RaftTypeConfig> Debug for LogStore<C> {
     }
 }
 
-/// Marks a group as open until its last handle is dropped.
+/// Marks a Raft group as open until its last handle is dropped.
 #[derive(Debug)]
 pub(crate) struct GroupGuard {
     pub(crate) inner: Arc<Inner>,
@@ -87,7 +87,8 @@ pub(crate) struct State<C: RaftTypeConfig> {
     /// The newest log entries, with consecutive indices.
     cache: VecDeque<Cached<C>>,
     cache_bytes: usize,
-    /// Number of truncations and purges. A reader retries if it changes during a read.
+    /// Number of log truncations and purges so far. A read is retried if this counter changes while
+    /// it runs.
     removals: u64,
 }
 

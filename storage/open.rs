@@ -25,7 +25,7 @@ use crate::snapshot::{Pointer, SnapshotStore, open_error};
 use crate::tree::Tree;
 use crate::{Inner, lock};
 
-/// Longest group name, in bytes.
+/// Longest Raft group name, in bytes.
 const NAME_MAX: usize = 64;
 
 pub(crate) fn group<C: RaftTypeConfig>(
@@ -47,14 +47,14 @@ pub(crate) fn group<C: RaftTypeConfig>(
         });
     }
     drop(groups);
-    // Dropping the guard releases the group, also on an early return.
+    // Dropping the guard releases the Raft group, also on an early return.
     let guard = Arc::new(GroupGuard {
         inner: Arc::clone(inner),
         group,
         name: name.to_owned(),
     });
-    // If this group was open before, some of its writes may exist only in the journal. Run a
-    // checkpoint before reading the database.
+    // Flush the journal to the database before reading. If this Raft group was open before, some of
+    // its writes may exist only in the journal.
     inner.run(Op::Checkpoint)?;
 
     let vote: Option<VoteOf<C>> = slot(&tree, group, Slot::Vote, Kind::Vote)?;
@@ -93,7 +93,7 @@ pub(crate) fn group<C: RaftTypeConfig>(
     ))
 }
 
-/// Returns the group's id, and durably assigns one if the name is new.
+/// Returns the Raft group's id, and durably assigns one if the name is new.
 fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> {
     let mut next = 1;
     for found in tree.scan_prefix(Key::groups_prefix()) {
@@ -116,8 +116,8 @@ fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> 
     encode(&next, &mut record)?;
     record::finish(&mut record, &key);
     inner.run(Op::Put { key, record })?;
-    // Write the new group id to the database now, because the next call scans the database to find
-    // a free id.
+    // Write the new Raft group id to the database now, because the next call scans the database to
+    // find a free id.
     inner.run(Op::Checkpoint)?;
     Ok(GroupId(next))
 }
@@ -167,7 +167,8 @@ fn scan<C: RaftTypeConfig>(
             && part > 0
             && first < live
         {
-            // This part belongs to a purged multi-part entry whose first part is already deleted.
+            // Schedule this leftover for deletion. It belongs to a purged, oversized log entry
+            // whose first part is already deleted.
             scan.garbage.push(bytes);
             continue;
         }

@@ -26,13 +26,13 @@ openraft::declare_raft_types!(
 pub struct Entry {
     /// The log index.
     pub index: u64,
-    /// The term of the leader that proposed it.
+    /// The term of the leader that proposed the entry.
     pub term: u64,
-    /// The payload.
+    /// The entry's payload, which is arbitrary test text.
     pub text: String,
 }
 
-/// A group's persistent state, except for its snapshot.
+/// A Raft group's persistent state, except for its snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
     /// Term of the last vote.
@@ -55,7 +55,7 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Opens a group.
+    /// Opens a Raft group.
     pub fn open(storage: &Storage, name: &str) -> Result<Self, OpenError> {
         let (log, snapshots) = storage.group(name)?;
         Ok(Self { log, snapshots })
@@ -100,12 +100,12 @@ impl Probe {
         self.log.save_vote(&Vote::new(term, NODE)).await
     }
 
-    /// Saves the committed log id. It becomes durable later.
+    /// Saves the committed log id without waiting for it to become durable.
     pub async fn commit(&mut self, term: u64, index: u64) -> io::Result<()> {
         self.log.save_committed(Some(log_id(term, index))).await
     }
 
-    /// Reads the group's metadata and all its entries.
+    /// Reads the Raft group's metadata and all its entries.
     pub async fn contents(&mut self) -> io::Result<Contents> {
         let state = self.log.get_log_state().await?;
         let plain = |id: LogIdOf<Types>| (id.leader_id.term, id.index);
@@ -125,7 +125,7 @@ impl Probe {
         Ok(read.into_iter().map(entry).collect())
     }
 
-    /// The snapshots of the group.
+    /// The snapshots of the Raft group.
     pub fn snapshots(&self) -> &SnapshotStore {
         &self.snapshots
     }

@@ -17,7 +17,7 @@ use crate::keys::GroupId;
 /// Queue capacity, in KiB. A full queue applies backpressure to appends.
 const QUEUE_KIB_MAX: u32 = 32 * 1024;
 
-/// Maximum bytes per commit. A larger batch saves fdatasyncs under load, but adds latency.
+/// Maximum bytes per disk commit. A larger batch saves fdatasyncs under load, but adds latency.
 const COMMIT_BYTES: usize = 1024 * 1024;
 
 /// A completion callback, called on the writer thread.
@@ -35,7 +35,7 @@ pub(crate) struct Encoded {
 /// A stored batch of consecutive log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
-    /// Number of entries.
+    /// Number of log entries in the batch.
     pub(crate) count: u64,
     /// Number of database records. Only a single oversized entry needs more than one.
     pub(crate) parts: u16,
@@ -63,7 +63,7 @@ pub(crate) enum Op {
         runs: BTreeMap<u64, Run>,
         garbage: Vec<IVec>,
     },
-    /// Flushes deferred writes and waits for a full checkpoint.
+    /// Persists deferred writes, then waits until all journaled writes are in the database.
     Checkpoint,
 }
 
@@ -95,14 +95,14 @@ impl Job {
     }
 }
 
-/// Log positions shared between a group's `LogStore` and the writer.
+/// Log positions shared between a Raft group's `LogStore` and the writer.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     /// The log index below which entries can be read from the database. Later entries are in the
     /// `LogStore`'s cache.
     pub(crate) applied: AtomicU64,
-    /// The encoded committed log id and its dirty flag. The `LogStore` updates it on every commit,
-    /// and the writer persists it periodically.
+    /// The encoded committed log id and its dirty flag. The `LogStore` updates them when Raft's
+    /// commit index advances, and the writer thread persists the id periodically.
     pub(crate) committed: Mutex<(Vec<u8>, bool)>,
 }
 
@@ -123,7 +123,7 @@ pub(crate) struct Queue {
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
-    /// Whether a group's committed index has changed and is not persisted yet.
+    /// Whether a Raft group's committed index has changed and is not persisted yet.
     committed_dirty: bool,
     closed: bool,
 }
@@ -202,7 +202,7 @@ impl Queue {
         receiver.recv().unwrap_or(Err(StoreError::Closed))
     }
 
-    /// Notifies the writer that a group's committed index has changed.
+    /// Notifies the writer that a Raft group's committed index has changed.
     pub(crate) fn mark_committed_dirty(&self) {
         let mut state = self.lock();
         if !state.committed_dirty {
@@ -273,7 +273,7 @@ impl Queue {
     }
 }
 
-/// The jobs of one commit.
+/// The jobs that the writer thread commits to disk together.
 pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
     /// Whether a committed index needs to be persisted.

@@ -30,13 +30,13 @@ pub(crate) enum Kind {
     RunHead = 7,
     /// A subsequent part of an entry that spans several records.
     RunPart = 8,
-    /// A pointer to the current snapshot file.
+    /// A pointer to the current Raft snapshot file.
     Snapshot = 9,
-    /// The first frame of a snapshot file, with the caller's metadata.
+    /// The first frame of a Raft snapshot file, with the caller's metadata.
     SnapshotMeta = 10,
-    /// A data chunk of a snapshot file.
+    /// A data chunk of a Raft snapshot file.
     SnapshotData = 11,
-    /// The last frame of a snapshot file, with the frame count and data length.
+    /// The last frame of a Raft snapshot file, with the frame count and data length.
     SnapshotEnd = 12,
     /// A batch of writes in the journal.
     Journal = 13,
@@ -144,7 +144,7 @@ pub(crate) fn begin(kind: Kind, capacity: usize) -> Vec<u8> {
     record
 }
 
-/// Begins a record in an empty buffer.
+/// Writes an incomplete record header into the empty `buffer`. The caller then appends the body.
 pub(crate) fn begin_in(kind: Kind, buffer: &mut Vec<u8>) {
     debug_assert!(buffer.is_empty(), "a record begins its buffer");
     buffer.extend_from_slice(&[VERSION, kind as u8, 0, 0, 0, 0, 0, 0, 0, 0]);
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_verifies_only_with_its_own_key_and_type() {
+    fn stored_record_fails_verification_under_another_key_or_type() {
         let record = frame(Kind::Vote, b"here", b"body");
         assert_eq!(verify(Kind::Vote, b"here", &record), Ok(&b"body"[..]));
         assert!(matches!(
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bit_flip_is_detected() {
+    fn stored_record_fails_verification_after_any_bit_flip() {
         let record = frame(Kind::Run, b"k", b"some log entries");
         for bit in 0..record.len() * 8 {
             let mut corrupt = record.clone();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_is_detected() {
+    fn stored_record_fails_verification_after_any_truncation() {
         let record = frame(Kind::Run, b"k", b"some log entries");
         for length in 0..record.len() {
             assert!(

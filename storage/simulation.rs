@@ -26,7 +26,7 @@ pub(crate) const SEGMENT: u64 = 128 * 1024;
 /// Simulated journal preallocation step, in bytes.
 pub(crate) const PREALLOCATION_BYTES: u64 = 32 * 1024;
 
-/// A disk in memory. Clones share it; it outlives the node that uses it.
+/// An in-memory disk that survives restarts of its simulated node. Clones share the contents.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk {
     state: Arc<Mutex<State>>,
@@ -364,7 +364,7 @@ impl SimulatedDisk {
         done
     }
 
-    /// Makes the database durable.
+    /// Makes all writes to the simulated database durable.
     pub(crate) fn commit_records(&self) -> io::Result<()> {
         let mut state = self.state();
         state.operation()?;
@@ -503,8 +503,8 @@ impl State {
 
     fn recover_after_cut(&mut self) {
         for index in 0..self.nodes.len() {
-            // Each file or folder independently keeps none (0), all (1) or some (2) of its unsynced
-            // changes.
+            // Each file or directory independently keeps none (0), all (1) or some (2) of its
+            // unsynced changes.
             let survival = self.draw(3);
             let mut node = std::mem::replace(&mut self.nodes[index], folder());
             match &mut node {

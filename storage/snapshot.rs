@@ -4,7 +4,7 @@
 //! current file. Storing the data in sled would amplify writes four to five times, slow down
 //! startup, and stall log writes.
 //!
-//! A save writes the file, syncs it, renames it, syncs the folder, and commits the pointer. Only
+//! A save writes the file, syncs it, renames it, syncs the directory, and commits the pointer. Only
 //! then is the snapshot acknowledged and the previous file removed.
 
 use std::io::{self, BufReader, Read, Write};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disk::{Disk, DiskFile};
 use crate::fault::{Corruption, OpenError, RecordError, StoreError};
-use crate::handles;
+use crate::fd_reserve;
 use crate::identity::failed;
 use crate::keys::{Key, Slot};
 use crate::log::GroupGuard;
@@ -88,7 +88,7 @@ pub struct StoredSnapshot {
 }
 
 impl SnapshotStore {
-    /// Opens a group's snapshot store. Verifies the current snapshot, and removes partial and
+    /// Opens a Raft group's snapshot store. Verifies the current snapshot, and removes partial and
     /// superseded files.
     pub(crate) fn open(
         guard: Arc<GroupGuard>,
@@ -163,7 +163,7 @@ impl SnapshotStore {
             let outcome = work();
             let is_simulated = inner.layout.disk.is_simulated();
             if !is_simulated {
-                handles::reserve();
+                fd_reserve::reserve();
             }
             // Do not retry under simulation, where a thread must not sleep.
             let fault = match &outcome {
@@ -357,7 +357,8 @@ impl SnapshotWriter {
                 .folder
                 .join(file_name(&shared.guard.name, previous.sequence));
             if let Err(error) = self.store.disk().remove_file(&path) {
-                // The stale file only wastes space, and the next open removes it.
+                // Only warn: the old snapshot file merely wastes space, and the next open removes
+                // it.
                 tracing::warn!(path = %path.display(), %error, "cannot remove the previous snapshot");
             }
         }
@@ -384,7 +385,7 @@ impl SnapshotWriter {
         disk.sync_folder(&self.store.shared.folder)
     }
 
-    /// Writes the frame under construction and begins one of kind `next`.
+    /// Writes the buffered frame to the snapshot file, and starts a new frame of kind `next`.
     fn write_frame(&mut self, next: Kind) -> io::Result<()> {
         record::finish(&mut self.frame, &frame_key(&self.name, self.chunks));
         self.file.write_all(&self.frame)?;
@@ -431,7 +432,7 @@ impl Write for SnapshotWriter {
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
         if !self.committed {
-            // If this fails, the next open removes the file.
+            // Ignore errors, because the next open also removes unfinished snapshot files.
             let _ = self.store.disk().remove_file(&self.path);
         }
     }

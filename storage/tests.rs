@@ -2,8 +2,8 @@
 //! and a model check.
 
 mod conformance;
-mod damage;
-mod handles;
+mod corruption;
+mod fd_reserve;
 mod journal;
 mod model;
 #[cfg(feature = "simulation")]

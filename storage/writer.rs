@@ -51,7 +51,7 @@ struct GroupLog {
     logged: u64,
 }
 
-/// A record of consecutive entries that still accepts appends.
+/// A partly filled batch of consecutive log entries, which will be stored under one database key.
 struct OpenRun {
     first: u64,
     count: u64,
@@ -133,7 +133,7 @@ impl Writer {
         batch.closed
     }
 
-    /// Commits `jobs`, calls their callbacks, and starts a checkpoint if one is due.
+    /// Commits `jobs`, calls their callbacks, and starts a journal checkpoint if one is due.
     fn process_jobs(&mut self, mut jobs: Vec<Job>, closed: bool, now: Instant) {
         let checkpoint = closed || jobs.iter().any(|job| matches!(job.op, Op::Checkpoint));
         let outcome = self.guarded(|writer| {
@@ -148,7 +148,8 @@ impl Writer {
             job.finish(outcome.clone());
         }
         if outcome.is_ok() {
-            // No job waits for this result. `guarded` records any failure in the health state.
+            // Discard the result, because no job waits for it. `guarded` already marks the store as
+            // failed on an error.
             self.guarded(Self::maybe_checkpoint).ok();
         }
     }
@@ -226,7 +227,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for the running checkpoint, then starts the next one.
+    /// Waits for the running memtable flush, then starts flushing the active memtable to the
+    /// database.
     fn freeze(&mut self) -> Result<(), StoreError> {
         self.poll_checkpoint(true)?;
         if self.backlog.is_empty() {
@@ -241,17 +243,18 @@ impl Writer {
         Ok(())
     }
 
-    /// Runs a full checkpoint and waits for it.
+    /// Copies all journaled writes into the database, and blocks until they are durable there.
     fn checkpoint(&mut self) -> Result<(), StoreError> {
         self.freeze()?;
         self.poll_checkpoint(true)?;
-        // Mark all journal records as checkpointed. This includes the empty records that
-        // `Journal::release_other` writes, which no checkpoint contains.
+        // Mark the whole journal as copied to the database. This also covers the empty records from
+        // `Journal::release_other`, which are in no memtable.
         self.journal.mark_checkpointed(self.journal.next());
         self.journal.close()
     }
 
-    /// Collects a completed checkpoint, and starts another if the memtable is too large.
+    /// Handles a completed memtable flush, and starts the next flush if the active memtable is too
+    /// large.
     fn maybe_checkpoint(&mut self) -> Result<(), StoreError> {
         self.poll_checkpoint(false)?;
         if self.backlog.is_due() {
@@ -341,7 +344,8 @@ impl Writer {
         log.next = index + 1;
     }
 
-    /// Stages an oversized entry by splitting it across several records.
+    /// Splits an oversized log entry into several database records, and adds them to the next
+    /// journal write.
     fn stage_long(&mut self, group: GroupId, index: u64, entry: &[u8]) {
         let parts = entry.len().div_ceil(PART_MAX);
         let parts = u16::try_from(parts).expect("ENTRY_MAX keeps entries below 65,536 parts");
@@ -390,7 +394,7 @@ impl Writer {
         self.insert(key, run.record);
     }
 
-    /// Stages the removal of all entries with an index of at least `from`.
+    /// Adds the removal of all log entries from index `from` onward to the next journal write.
     fn stage_truncate(&mut self, group: GroupId, from: u64) -> Result<(), StoreError> {
         self.close_run(group);
         self.backlog.truncated(group, from);
@@ -424,7 +428,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the record under `key`, truncated to its first `count` entries.
+    /// Returns the stored batch of log entries under `key`, truncated to its first `count` entries.
     fn shortened(&self, key: &Key, count: u64) -> Result<Vec<u8>, StoreError> {
         let bytes = key.encode();
         let corrupt = |problem| corruption(key, problem);
@@ -491,7 +495,7 @@ impl Writer {
         self.staged.push((key, None));
     }
 
-    /// Finishes each group's partly filled batch of log entries (run), and adds it to the next
+    /// Finishes each Raft group's partly filled batch of log entries (run), and adds it to the next
     /// journal record.
     fn close_runs(&mut self) {
         let open = self.groups.iter();

@@ -1,7 +1,8 @@
 //! A LiveKit client for `tests/e2e`, `tests/load` and `jepsen`, built on the `webrtc` crate.
 //!
-//! It uses v0 signalling (`/rtc`, two peer connections) and reports every RTP packet and data
-//! message with its arrival time. One task per client owns the negotiation.
+//! It uses the `/rtc` endpoint with separate publisher and subscriber peer connections. It reports
+//! every RTP packet and data message with its arrival time. One task per client performs all SDP
+//! negotiation.
 
 mod peer;
 mod resume;
@@ -27,7 +28,7 @@ use crate::tunnel::Tunnel;
 pub use peer::Sender;
 pub use tap::{Reading, Tap};
 
-/// One RTP packet as it arrived.
+/// A received RTP packet with its arrival time.
 #[derive(Clone, Debug)]
 pub struct Packet {
     /// Track sid, from the SDP's msid.
@@ -38,20 +39,20 @@ pub struct Packet {
     pub sequence: u16,
     /// RTP timestamp.
     pub timestamp: u32,
-    /// RTP marker.
+    /// RTP marker bit.
     pub marker: bool,
-    /// Payload.
+    /// Decrypted RTP payload.
     pub payload: Bytes,
     /// Arrival time.
     pub at: Instant,
 }
 
-/// One data message as it arrived.
+/// A received data channel message with its arrival time.
 #[derive(Clone, Debug)]
 pub struct Message {
     /// Whether the message arrived on the reliable data channel.
     pub reliable: bool,
-    /// The packet.
+    /// The decoded LiveKit `DataPacket`.
     pub packet: proto::DataPacket,
     /// Arrival time.
     pub at: Instant,
@@ -73,7 +74,7 @@ impl Message {
 pub struct Options {
     /// Base URL of a node, `http://host:port`.
     pub url: String,
-    /// Join token.
+    /// LiveKit access token (JWT) for joining the room.
     pub token: String,
     /// Subscribes to all tracks automatically.
     pub auto_subscribe: bool,
@@ -214,10 +215,10 @@ impl Client {
         self.responses.subscribe()
     }
 
-    /// Sends a request.
+    /// Sends a signal request to the server.
     ///
     /// # Errors
-    /// If the session has ended.
+    /// Fails if the session has ended.
     pub async fn request(&self, request: Request) -> Result<()> {
         self.requests
             .send(request)
@@ -338,7 +339,8 @@ async fn drive(mut driver: Driver) -> Result<()> {
             Step::Continue => {}
             Step::Left => break Ok(()),
             Step::Ended(why) => break Err(why),
-            // Keep the peer connections open without signalling.
+            // The signal connection is gone. Wait forever, so that the peer connections stay open
+            // and media continues.
             Step::Lost(_) if driver.options.keeps_media => std::future::pending().await,
             Step::Lost(why) if driver.options.resume_at.is_empty() => break why,
             Step::Lost(_) => {

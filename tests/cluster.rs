@@ -48,7 +48,7 @@ pub struct NodeSpec {
     pub namespace: Option<String>,
     /// The binary to run. `None` uses [`binary`].
     pub binary: Option<PathBuf>,
-    /// Data folder. `None` puts it next to the configuration file.
+    /// The node's data directory. `None` puts it next to the configuration file.
     pub data: Option<PathBuf>,
     /// Floating IP for media, which another node takes over if this node fails.
     pub floating: Option<IpAddr>,
@@ -76,7 +76,7 @@ impl NodeSpec {
     }
 }
 
-/// A node's process and where it listens.
+/// A test node: its `flotilla` process and its listen addresses.
 pub struct Node {
     /// Node id, starting at 1.
     pub id: u64,
@@ -102,7 +102,8 @@ impl Node {
     ) -> Result<Self> {
         let home = folder.join(format!("n{id}"));
         std::fs::create_dir_all(&home)?;
-        // The default ports are free in a dedicated namespace.
+        // Use the default ports if the node has its own network namespace, because they cannot
+        // conflict there.
         let (port, cluster, admin, udp) = if spec.namespace.is_some() {
             (7880, 7890, 7891, 7882)
         } else {
@@ -244,7 +245,7 @@ impl Node {
     /// Fails if the process is not running.
     pub fn signal(&self, name: &str) -> Result<()> {
         let pid = self.pid().context("the node does not run")?;
-        // The shell has `kill` built in, so the tests need no procps.
+        // Use the `kill` builtin of `sh`, so that the tests do not need the procps package.
         let done = Command::new("sh")
             .args(["-c", &format!("kill -{name} {pid}")])
             .status()?;
@@ -258,7 +259,7 @@ impl Node {
         self.url.trim_start_matches("http://")
     }
 
-    /// Returns the cluster listener's `host:port`.
+    /// Returns the `host:port` on which the node listens for other nodes.
     #[must_use]
     pub fn cluster_address(&self) -> &str {
         &self.cluster_address
@@ -371,13 +372,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Adds a node through node 1 and returns its id.
+    /// Joins a new node to the cluster, using node 1 as the seed. Returns the new node's id.
     ///
     /// # Errors
     /// Fails if `cluster join` fails or the node does not start.
     pub fn add(&mut self, spec: NodeSpec, settings: &Value) -> Result<u64> {
         let id = self.nodes.len() as u64 + 1;
-        // Remove the folder that a refused earlier join may have left.
+        // Remove the node's directory, because an earlier rejected `cluster join` may have left
+        // files in it.
         let _ = std::fs::remove_dir_all(self.folder.path().join(format!("n{id}")));
         let mut node = Node::new(id, self.folder.path(), &[], spec, settings)?;
         node.join(&self.nodes[0].cluster_address)?;
@@ -505,7 +507,8 @@ impl Cluster {
         Ok(serde_json::from_str(&flotilla(&all)?)?)
     }
 
-    /// Wipes the data folder of a stopped and removed node, and joins it again through node `seed_node`.
+    /// Wipes the data directory of a stopped and removed node, then rejoins that node to the
+    /// cluster through `seed_node`.
     ///
     /// # Errors
     /// Returns the output of `cluster join` if it fails.

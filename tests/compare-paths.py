@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Compares failover media gaps on other transports with those on UDP. Fails if one is over 300 ms longer.
+"""Compares media outages during failover on other transports with UDP. Fails if an outage is over 300 ms longer
+than on UDP.
 
-usage: compare-paths.py UDP.json OTHER.json...     (reports of `chaos failover` with the same clients)
-"""
+usage: compare-paths.py UDP.json OTHER.json... (reports of `chaos failover` with the same clients)"""
 
 import json
 import sys
@@ -12,7 +12,7 @@ MORE_MS_MAX = 300
 
 
 def medians(report):
-    """Median gap of the killed node's clients, by SDK, direction and kind of media."""
+    """Returns the median media outage of the killed node's clients, by SDK, direction and kind of media."""
     (kills,) = json.loads(Path(report).read_text())["faults"]
     received = [row for row in kills["down"] if row["way"] == "others_to_hit"]
     return {(row["kind"], row["side"], row["media"]): row["ms"]["p50"] for row in received + kills["up"]}

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-/// Image size in bytes, enough for all runs that reuse one disk.
+/// Size of the disk image in bytes, enough for all test runs that reuse one disk.
 const SIZE: u64 = 768 * 1024 * 1024;
 
 /// The ioctl that shuts down an ext4 file system: `_IOR('X', 125, __u32)` in the kernel's header.
@@ -130,7 +130,8 @@ impl Disk {
             if tries == 100 {
                 return Err(error);
             }
-            // A killed process's files can stay open briefly after it has been reaped.
+            // Wait and retry the unmount, because a killed process's files can stay open briefly
+            // after it has been reaped.
             std::thread::sleep(Duration::from_millis(50));
         }
         self.mounted = false;
@@ -183,7 +184,7 @@ impl DiskSet {
         Ok(rack)
     }
 
-    /// The disks, in order.
+    /// Returns the disks in creation order.
     pub fn disks(&mut self) -> &mut [Disk] {
         &mut self.disks
     }

@@ -26,8 +26,8 @@ pub fn issue(folder: &Path, names: &str) -> Result<Value> {
     Ok(json!({ "cert_file": folder.join("cert.pem"), "key_file": folder.join("key.pem") }))
 }
 
-/// Returns a TLS client configuration that trusts the CA in `folder`. Its ClientHello spans several
-/// records, like one with a post-quantum key share.
+/// Returns a TLS client configuration that trusts the CA in `folder`. The ClientHello is split over
+/// several TLS records, to imitate a large post-quantum ClientHello.
 ///
 /// # Errors
 /// Fails if the CA certificate cannot be read.

@@ -291,7 +291,7 @@ impl AsyncUdpSocket for TunnelSocket {
     ) -> Poll<io::Result<usize>> {
         let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
         // Stay pending after the tunnel has closed, because a real UDP socket reports no error when
-        // its path fails.
+        // the network fails.
         let Poll::Ready(Some((from, datagram))) = incoming.poll_recv(cx) else {
             return Poll::Pending;
         };

@@ -34,7 +34,7 @@ const TOPIC: &str = "call";
 /// State and events recorded by one participant.
 #[derive(Default)]
 pub(super) struct Observations {
-    /// The participant's sid.
+    /// The participant sid that the server assigned at join.
     pub(super) sid: String,
     pub(super) track: String,
     /// The reason why the session ended, if it has.
@@ -49,7 +49,7 @@ pub(super) struct Observations {
     pub(super) received: BTreeMap<String, Vec<(u32, UnixSeconds)>>,
 }
 
-/// A participant of the call.
+/// A well-behaved participant in the call under attack. It runs on its own thread.
 pub(super) struct Caller {
     pub(super) node: u64,
     pub(super) identity: String,

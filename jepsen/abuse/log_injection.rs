@@ -24,7 +24,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
         for line_break in ["\n", "\r\n", "\r", "\u{2028}", "\u{85}"] {
             let name = format!("a{line_break}{FORGED_PREFIX} {number}");
             let handle = tokio::runtime::Handle::current();
-            // The node may either reject the name or escape it.
+            // Ignore the join's result, because the node may either reject the name or escape it.
             let _ = handle.block_on(join(number, node.http, &name));
             let api = Api::new(&format!("http://{}", node.http));
             api.call(
@@ -47,7 +47,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     for node in &testbed.cluster.nodes {
         let log = node.log();
         named += log.matches(FORGED_PREFIX).count();
-        // Each of these characters starts a new line in a terminal.
+        // Split at every character that a terminal may display as a line break.
         let lines = log.split(['\n', '\r', '\u{2028}', '\u{85}']);
         forged.extend(
             lines

@@ -16,7 +16,7 @@ use crate::wire::packet::PacketKind;
 /// Capture filter for the participants' RTP, excluding RTCP (RFC 5761 §4).
 const FILTER: &str =
     "udp and net 10.79.1.0/24 and udp[8] & 0xc0 = 0x80 and (udp[9] < 192 or udp[9] > 223)";
-/// Seconds before a measurement in which a stream needs a packet to count as active.
+/// A stream is measured only if it had a packet within this many seconds before the measurement.
 const ACTIVE_WINDOW: f64 = 1.0;
 /// Maximum delay from sender to receiver, in seconds. A sender's pause can appear this much later
 /// at the receiver.
@@ -41,12 +41,12 @@ pub(super) struct MediaCapture {
     arrivals: Arc<Mutex<Arrivals>>,
 }
 
-/// The longest pause of a stream.
+/// The longest interval without RTP packets on one stream.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct MediaPause {
     /// Seconds without packets, excluding sender pauses and machine stalls.
     pub(super) own: f64,
-    /// Seconds without packets.
+    /// Seconds without packets, including sender pauses and stalls of the test machine.
     pub(super) whole: f64,
 }
 
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn subtracting_a_machine_stall_from_one_media_gap_does_not_hide_another() {
+    fn longest_media_gap_is_selected_after_subtracting_machine_stalls() {
         let discount = |begin: UnixSeconds, _| if begin < 1.5 { 0.5 } else { 0.0 };
         let found = silence(&[1.0, 1.6, 2.0, 2.3], 1.0, 2.3, discount);
         assert!((found.whole - 0.6).abs() < 1e-9, "{found:?}");

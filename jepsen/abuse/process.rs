@@ -15,7 +15,8 @@ pub(super) fn raise_priority() {
     // SAFETY: the call has no arguments and touches no memory.
     let session = unsafe { libc::setsid() };
     if session > 0 {
-        // If the file is missing, the kernel has no autogroups and niceness is enough.
+        // Ignore errors: a kernel without this file has no autogroups, so process niceness is
+        // enough.
         let _ = std::fs::write("/proc/self/autogroup", GROUP_NICENESS);
     }
 }

@@ -12,7 +12,7 @@ use super::scenario::Scenario;
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Measurements {
     pub(super) scenario: Scenario,
-    /// Duration of the measurement.
+    /// Duration of the measurement, in seconds.
     pub(super) seconds: f64,
     /// Longest media gap at a participant, excluding machine stalls and sender pauses.
     pub(super) silence_ms: f64,
@@ -22,7 +22,7 @@ pub(super) struct Measurements {
     pub(super) stall_ms: f64,
     /// Greatest growth of a node's resident memory.
     pub(super) growth_mb: f64,
-    /// Number of acknowledged writes.
+    /// Number of room metadata writes that the cluster acknowledged during the scenario.
     pub(super) writes: usize,
     /// Longest interval between acknowledged writes.
     pub(super) write_pause_ms: f64,
@@ -59,7 +59,7 @@ impl Measurements {
     }
 }
 
-/// All scenarios of a run.
+/// The measurements of all scenarios in one `chaos abuse` run.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct AbuseReport {
     pub(super) results: Vec<Measurements>,
@@ -71,7 +71,7 @@ impl AbuseReport {
             .with_context(|| path.display().to_string())
     }
 
-    /// Every violation with its scenario.
+    /// Returns all violations, each labeled with its scenario's name.
     pub(super) fn violations(&self) -> Vec<String> {
         let results = self.results.iter();
         results

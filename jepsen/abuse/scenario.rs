@@ -15,20 +15,20 @@ pub(super) const LOG_LINES_PER_SECOND_MAX: f64 = 300.0;
 /// Maximum signal traffic to one participant during an attack.
 pub(super) const SIGNAL_BYTES_PER_SECOND_MAX: f64 = 2e6;
 
-/// An abuse scenario.
+/// An attack or security check that `chaos abuse` runs against the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Scenario {
     /// No attack: the baseline.
     #[value(skip)]
     Idle,
-    /// Idle connections on every port while the nodes take snapshots.
+    /// Idle TCP connections on every port while the nodes take Raft snapshots.
     IdleConnections,
     /// Requests for unknown server API methods while metrics are scraped.
     MethodNames,
     /// Unauthenticated requests with slow headers or bodies.
     SlowBodies,
-    /// Replies that a client does not read, on WebSockets and HTTP.
+    /// Clients that send WebSocket and HTTP requests but never read the responses.
     UnreadReplies,
     /// Joins with large but valid session descriptions.
     LargeJoins,

@@ -110,7 +110,8 @@ fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
     if let Some(mut output) = node.stderr.take() {
         output.read_to_string(&mut error_output)?;
     }
-    // A node that only warns and keeps running has not rejected the settings.
+    // Discard the stderr of a node that kept running, so that a warning is not mistaken for a
+    // rejection.
     Ok(if runs {
         "it starts".to_owned()
     } else {

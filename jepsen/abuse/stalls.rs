@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use super::{UnixSeconds, now};
 
-/// Sleep interval of a probe thread.
+/// Sleep interval of the threads that detect machine stalls by waking up late.
 const SLEEP: Duration = Duration::from_millis(2);
-/// Wakeup delay that does not yet count as a stall, in seconds.
+/// A thread that wakes up more than this many seconds late indicates a machine stall.
 const TOLERANCE: f64 = 0.004;
 
 type Stalls = Arc<Mutex<Vec<(UnixSeconds, UnixSeconds)>>>;
 
-/// Records stalls on every CPU until dropped.
+/// Records the periods in which a CPU of the test machine was unavailable, until dropped.
 pub(super) struct StallProbe {
     stop: Arc<AtomicBool>,
-    /// Stalls per CPU. Each list is shared by its probe thread and the testbed.
+    /// The stalls detected on each CPU. That CPU's measuring thread appends them, and the testbed
+    /// reads them.
     cpus: Vec<Stalls>,
 }
 

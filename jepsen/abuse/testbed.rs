@@ -47,8 +47,8 @@ const COOLDOWN: Duration = Duration::from_millis(1500);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a node to report three voters and a leader.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Length of a machine stall, in seconds, from which a Raft election no longer counts as a
-/// violation.
+/// A Raft election during an attack is a violation, unless the test machine stalled for this many
+/// seconds.
 const LEADER_STALL_MAX: f64 = 0.3;
 /// Time by which the attacker may exceed its configured duration.
 const ATTACKER_GRACE: Duration = Duration::from_secs(20);
@@ -57,7 +57,7 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between the joins that probe availability during an attack.
 const NEWCOMER_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// A three-node cluster with a running call and the probes that measure it.
+/// A three-node cluster with a running call, monitored for media gaps and machine stalls.
 pub(super) struct Testbed {
     pub(super) cluster: Cluster,
     callers: Vec<Caller>,
@@ -431,7 +431,7 @@ impl Testbed {
             .collect()
     }
 
-    /// Copies the nodes' logs.
+    /// Copies each node's log file into `folder`.
     pub(super) fn save_logs(&self, folder: &Path) -> Result<()> {
         std::fs::create_dir_all(folder)?;
         for node in &self.cluster.nodes {

@@ -25,7 +25,7 @@ pub(super) struct Writer {
     thread: JoinHandle<WriteResults>,
 }
 
-/// A room whose metadata is a number that only grows.
+/// A room used as a test register: the workload writes increasing numbers to its metadata.
 #[derive(Debug)]
 struct Register {
     name: String,
@@ -128,7 +128,7 @@ impl WriteResults {
         longest
     }
 
-    /// Reads all registers at a node and returns a violation for each lost write.
+    /// Reads the test rooms' metadata at one node. Returns a violation for each lost write.
     pub(super) fn missing_at(&self, url: &str) -> Vec<String> {
         let api = Api::new(url);
         let names: Vec<&str> = self.registers.iter().map(|one| one.name.as_str()).collect();
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn register_rejects_a_value_older_than_the_acknowledged_write() {
+    fn metadata_older_than_the_acknowledged_write_is_a_violation() {
         let register = |indeterminate| Register {
             name: "a".to_owned(),
             acknowledged: 7,

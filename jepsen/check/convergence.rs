@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_a_diverged_state_hash() {
+    fn different_state_hashes_at_one_log_index_are_a_violation() {
         let sample = |hashes: [&str; 3]| HashSample {
             when: "at the end".to_owned(),
             index: 7,

@@ -2,7 +2,7 @@
 
 use super::CheckResult;
 
-/// A minimum count that a run must reach.
+/// A minimum number of events, such as writes or faults, that a run needs to be conclusive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Requirement {
     /// Description of the counted events, such as "acknowledged writes during faults".
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_few_operations_make_the_result_undecided() {
+    fn run_with_too_few_operations_is_inconclusive() {
         let requirement = |seen| Requirement {
             what: "writes".to_owned(),
             minimum: 10,

@@ -158,12 +158,12 @@ mod tests {
     }
 
     #[test]
-    fn accepts_exactly_once_in_order_delivery() {
+    fn checker_accepts_messages_delivered_once_and_in_order() {
         assert_eq!(check(&[received(&[1, 2, 3, 4, 5])], &[], &[]).count, 0);
     }
 
     #[test]
-    fn detects_a_message_stream_that_never_resumes() {
+    fn checker_detects_message_delivery_that_never_resumes() {
         let description = "10 of 20 messages".to_owned();
         assert_eq!(
             check(&[received(&[1, 2, 3, 4])], &[], &[description]).count,

@@ -1,5 +1,5 @@
-//! Checks that the watchers at all nodes receive every change once and in the same order, including
-//! across reconnects.
+//! Checks the change feeds from `flotilla admin watch`. Every node must deliver each state change
+//! once and in the same order, even across reconnects.
 //!
 //! These are the guarantees of etcd's watch: ordered, unique, reliable, atomic and resumable.
 
@@ -7,26 +7,27 @@ use std::collections::BTreeMap;
 
 use super::CheckResult;
 
-/// One message of a node's change feed.
+/// One message that `flotilla admin watch` received from a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FeedMessage {
-    /// Number of commands applied up to this message.
+    /// Number of commands applied to the replicated state, up to this message.
     pub(crate) revision: u64,
     pub(crate) content: FeedContent,
 }
 
-/// Content of a feed message.
+/// Payload of an `admin watch` message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum FeedContent {
-    /// The full state, which restarts the feed.
+    /// A snapshot of the full watched state. Later changes build on it.
     Snapshot,
-    /// The events of one command as text, without the feed position.
+    /// The events caused by one committed command, as text, without their position in the watch
+    /// stream.
     Change(String),
     /// No watched change occurred up to this revision.
     Progress,
 }
 
-/// The messages that one watcher received.
+/// All messages that `flotilla admin watch` received from one node.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Feed {
     /// Node that was watched.
@@ -34,14 +35,14 @@ pub(crate) struct Feed {
     pub(crate) messages: Vec<FeedMessage>,
 }
 
-/// The part of a feed from one snapshot to the next: a revision range and its changes.
+/// The part of a watch stream between two full-state snapshots: a revision range and its changes.
 struct Segment {
     after: u64,
     until: u64,
     changes: BTreeMap<u64, String>,
 }
 
-/// Checks each feed's order and compares the feeds with each other.
+/// Checks that each node's watch stream is in revision order, and that all streams agree.
 pub(crate) fn check(feeds: &[Feed]) -> CheckResult {
     let mut result = CheckResult::new("feeds");
     let mut all: BTreeMap<u64, (u64, String)> = BTreeMap::new();
@@ -97,8 +98,8 @@ fn split(feed: &Feed, result: &mut CheckResult) -> Vec<Segment> {
                     feed.node
                 ));
             }
-            // A snapshot can span several messages with the same revision. Only the first starts a
-            // segment.
+            // Start a segment only at a state snapshot's first message. Its further messages repeat
+            // the revision.
             if segments.last().is_none_or(|last| last.until != *revision) {
                 segments.push(Segment {
                     after: *revision,
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_equal_feeds_that_start_at_different_revisions() {
+    fn matching_watch_streams_may_start_at_different_revisions() {
         let progress = FeedMessage {
             revision: 9,
             content: FeedContent::Progress,
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_change_feed_that_skips_a_revision() {
+    fn watch_stream_that_skips_a_change_is_a_violation() {
         let one = [begin(1), change(2, "a"), change(3, "b"), change(4, "c")];
         let other = [begin(1), change(2, "a"), change(4, "c")];
         let result = check_feeds(&[&one, &other]);
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_repeated_or_reordered_change() {
+    fn watch_stream_that_repeats_or_reorders_a_change_is_a_violation() {
         assert_eq!(
             check_feeds(&[&[begin(1), change(2, "a"), change(2, "a")]]).count,
             1
@@ -199,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn detects_different_changes_at_one_revision() {
+    fn watch_streams_that_disagree_at_one_revision_are_a_violation() {
         let one = [begin(1), change(2, "a")];
         let other = [begin(1), change(2, "x")];
         assert_eq!(check_feeds(&[&one, &other]).count, 1);
     }
 
     #[test]
-    fn detects_a_feed_without_an_initial_snapshot() {
+    fn watch_stream_without_the_initial_state_is_a_violation() {
         assert!(check_feeds(&[&[change(2, "a")]]).count >= 1);
     }
 }

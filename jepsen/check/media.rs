@@ -1,4 +1,4 @@
-//! Checks the media probes' streams for gaps and packet integrity.
+//! Checks the test clients' RTP streams for gaps and packet integrity.
 
 use super::CheckResult;
 
@@ -6,7 +6,7 @@ use super::CheckResult;
 /// client's ten seconds of resume attempts plus a rejoin.
 const SILENT_MAX: u64 = 15_000_000_000;
 
-/// A packet that a media probe received. Times are nanoseconds since the run began.
+/// An RTP packet that a test subscriber received. Times are nanoseconds since the run began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arrival {
     /// The sender's packet counter, which starts at 0 and continues across sessions.
@@ -19,7 +19,7 @@ pub(crate) struct Arrival {
     pub(crate) intact: bool,
 }
 
-/// One stream from a sender to a receiver.
+/// The send and arrival records of one test RTP stream.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Stream {
     /// Label that names the sender and the receiver.
@@ -77,7 +77,8 @@ pub(crate) fn check_silence(streams: &[Stream], faults: &[(u64, u64)]) -> CheckR
         let Some(last_sent) = stream.sent.last() else {
             continue;
         };
-        // Time before the first packet is no gap, because the receiver has not subscribed yet.
+        // Measure gaps only from the first packet on, because the receiver was not subscribed
+        // before.
         let mut times: Vec<u64> = stream.arrivals.iter().map(|one| one.at).collect();
         if times.is_empty() {
             result.violated(format!("{}: no packet arrived", stream.name));
@@ -229,11 +230,12 @@ mod tests {
         const S: u64 = 1000 * MS;
         let violations =
             |lost, faults: &[(u64, u64)]| check_silence(&[stream(8000, lost)], faults).count;
-        // A 16 s gap in the middle of the stream, and one at its end.
+        // A 16 s gap is a violation, both in the middle of the stream and at its end.
         assert_eq!(violations(1000..4200, &[]), 1);
         assert_eq!(violations(4800..8000, &[]), 1);
         assert_eq!(violations(1000..3800, &[]), 0);
-        // A 2 s fault that overlaps the gap raises the limit. An earlier fault does not.
+        // A 2 s fault that overlaps the gap extends the allowed gap length. An earlier fault does
+        // not.
         assert_eq!(violations(1000..4200, &[(4 * S, 6 * S)]), 0);
         assert_eq!(violations(1000..4200, &[(S, 4 * S)]), 1);
         assert_eq!(violations(0..8000, &[]), 1);

@@ -1,22 +1,23 @@
 //! Checks that a participant has one home per epoch and that epochs only increase. The input is
-//! each node's change feed, which reflects the committed log.
+//! each node's `admin watch` stream of committed changes.
 
 use std::collections::BTreeMap;
 
 use super::CheckResult;
 
-/// A participant's home and epoch, as reported by one change feed.
+/// A participant's home and epoch, as reported by one node's `admin watch` stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct HomeAssignment {
-    /// The node whose feed reported the assignment.
+    /// The node whose `admin watch` stream reported the assignment.
     pub(crate) reporter: u64,
-    /// The participant's sid.
+    /// The sid of the participant whose home was assigned.
     pub(crate) sid: String,
     pub(crate) epoch: u64,
     pub(crate) home: u64,
 }
 
-/// Checks all home assignments of a run. Each feed's assignments must be in feed order.
+/// Checks that each participant has one home per epoch and that its epoch never decreases. `served`
+/// must preserve the order in which each node reported.
 pub(crate) fn check(served: &[HomeAssignment]) -> CheckResult {
     let mut result = CheckResult::new("ownership");
     let mut homes: BTreeMap<(&str, u64), &HomeAssignment> = BTreeMap::new();
@@ -59,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_a_new_home_at_a_higher_epoch() {
+    fn checker_accepts_a_new_home_at_a_higher_epoch() {
         let assignments = [
             served(1, 1, 1),
             served(1, 2, 2),
@@ -70,13 +71,13 @@ mod tests {
     }
 
     #[test]
-    fn detects_two_homes_in_one_epoch() {
+    fn participant_with_two_homes_in_one_epoch_is_a_violation() {
         let result = check(&[served(1, 1, 1), served(2, 1, 3)]);
         assert!(result.violations[0].contains("node 1 and to node 3"));
     }
 
     #[test]
-    fn detects_a_decreasing_epoch() {
+    fn decreasing_participant_epoch_is_a_violation() {
         assert_eq!(check(&[served(1, 2, 2), served(1, 1, 1)]).count, 1);
     }
 }

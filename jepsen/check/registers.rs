@@ -8,7 +8,7 @@ use super::versioned::{self, Access, Versions};
 use super::wgl::{self, Validity};
 use crate::history::{Kind, Operation, spans};
 
-/// Prefix of the history keys for room metadata. Only writes increase the version of such a key.
+/// Key prefix of room metadata in the operation history. A room's version increases only on writes.
 pub(crate) const ROOMS: &str = "room ";
 /// The value recorded for a read of a missing key.
 pub(crate) const ABSENT: &str = "(absent)";
@@ -29,7 +29,8 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
             _ => continue,
         };
         let kind = span.kind();
-        // Failed operations and reads without a response do not constrain the order.
+        // Skip failed operations and unanswered reads, because they do not constrain the
+        // linearization.
         if kind == Kind::Fail || (!write && kind != Kind::Ok) {
             continue;
         }
@@ -53,7 +54,8 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
     keys
 }
 
-/// Runs the version check on all keys, and the linearizability search on about `searched` keys.
+/// Checks linearizability in two ways: from the reported versions for all keys, and by search for
+/// about `searched` keys.
 pub(crate) fn check(operations: &[Operation], searched: usize) -> [CheckResult; 2] {
     let keys = accesses(operations);
     let mut by_version = CheckResult::new("registers by version");
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn version_check_and_linearizability_search_detect_a_stale_read() {
+    fn both_linearizability_checkers_detect_a_stale_read() {
         let sound = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn version_check_and_linearizability_search_detect_a_lost_key() {
+    fn both_linearizability_checkers_detect_a_lost_register() {
         let gone = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),

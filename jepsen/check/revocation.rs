@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_join_after_removal() {
+    fn successful_join_of_a_removed_participant_is_a_violation() {
         let lines = [
             ("revoke", Kind::Invoke),
             ("revoke", Kind::Ok),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_a_join_when_the_removal_is_concurrent_or_indeterminate() {
+    fn participant_may_join_if_its_removal_is_concurrent_or_unacknowledged() {
         let race = [
             ("enter", Kind::Invoke),
             ("revoke", Kind::Invoke),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_message_forwarded_too_long_after_removal() {
+    fn forwarding_messages_long_after_their_sender_is_removed_is_a_violation() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let forwarded = |after| LastDelivered {
             identity: "mallory".to_owned(),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_extends_the_deadline_to_stop_forwarding_after_removal() {
+    fn partition_extends_the_deadline_to_block_a_removed_participant() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let acknowledged = operations[1].time;
         let forwarded = |after| LastDelivered {
@@ -208,7 +208,8 @@ mod tests {
         let bound = FORWARDED_MAX + 4 * second;
         assert_eq!(check(&operations, &[forwarded(bound)], &cuts).count, 0);
         assert_eq!(check(&operations, &[forwarded(bound + 1)], &cuts).count, 1);
-        // Partitions before the removal or after the message do not extend the limit.
+        // Partitions before the removal or after the message do not extend the deadline to stop
+        // forwarding.
         let others = [(0, acknowledged), (acknowledged + 9 * second, u64::MAX)];
         let late = forwarded(FORWARDED_MAX + 1);
         assert_eq!(check(&operations, &[late], &others).count, 1);

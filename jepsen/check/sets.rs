@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::CheckResult;
 use crate::history::{Kind, Operation, spans};
 
-/// The final read of the room at one node.
+/// The room's participants, as listed by one node at the end of the run.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Scan {
     pub(crate) node: u64,
@@ -16,8 +16,8 @@ pub(crate) struct Scan {
     pub(crate) publishing: BTreeSet<String>,
 }
 
-/// Compares the `join`, `announce` and `leave` operations with each node's final read. `stayed`
-/// holds the identities that were connected until the end.
+/// Compares the recorded joins, track publications and leaves with each node's final participant
+/// list. `stayed` contains the identities that were connected until the end.
 pub(crate) fn check(
     operations: &[Operation],
     stayed: &BTreeSet<String>,
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn final_membership_must_match_joins_and_leaves() {
+    fn final_participant_list_must_match_joins_and_leaves() {
         let operations = history(&[
             ("join", "a", Kind::Ok),
             ("join", "b", Kind::Ok),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_lost_track() {
+    fn published_track_missing_from_the_final_state_is_a_violation() {
         let operations = history(&[("join", "a", Kind::Ok), ("announce", "a", Kind::Ok)]);
         assert_eq!(
             check(&operations, &stayed(&["a"]), &[scan(&["a"])]).count,

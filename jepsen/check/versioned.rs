@@ -210,7 +210,7 @@ fn real_time(accesses: &[Access], violations: &mut Vec<String>) {
     }
 }
 
-/// Checks that enough writes of unknown version exist to explain the gaps between versions.
+/// Checks that each skipped version number can be attributed to a write whose version is unknown.
 fn gaps(accesses: &[Access], writes: &Writes<'_>, violations: &mut Vec<String>) {
     let (Some((first, _)), Some(last)) = (
         writes.first_key_value(),

@@ -11,7 +11,7 @@ use super::versioned::Access;
 /// Result of the linearizability search.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Validity {
-    /// A sequential order explains every response.
+    /// Some sequential order of the operations is consistent with every response.
     Linearizable,
     /// No valid order exists. Describes the operation at which the longest partial linearization
     /// failed.
@@ -29,7 +29,7 @@ struct Entry {
     next: usize,
 }
 
-/// Head of the list.
+/// Index of the linked list's sentinel head entry.
 const HEAD: usize = 0;
 
 struct List {
@@ -120,7 +120,8 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Validity {
     let mut linearized = vec![0_u64; accesses.len().div_ceil(64)];
     let mut stack: Vec<(usize, usize)> = Vec::new();
     let (mut state, mut steps, mut furthest) = (0, 0, (0, 0));
-    // Operations of unknown outcome need not be linearized.
+    // Count only completed operations, because an operation of unknown outcome need not be
+    // linearized.
     let mut missing = accesses.iter().filter(|one| one.ret != u64::MAX).count();
     let mut at = list.entries[HEAD].next;
     while missing > 0 {
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_writes_may_take_either_order() {
+    fn concurrent_writes_are_linearizable_in_either_order() {
         let history = [
             access(true, "a", 0, 10),
             access(true, "b", 5, 15),

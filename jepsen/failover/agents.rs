@@ -64,7 +64,8 @@ pub(crate) enum Media {
 impl Media {
     pub(crate) const ALL: [Self; 2] = [Self::Audio, Self::Video];
 
-    /// Returns the expected interval between an agent's receive timestamps for this media kind.
+    /// Returns the normal interval between the arrival times that a test client reports for this
+    /// media kind.
     pub(crate) fn interval_ms(self) -> Ms {
         match self {
             Self::Audio => 20.0,
@@ -73,7 +74,7 @@ impl Media {
     }
 }
 
-/// One JSON line of an agent's output.
+/// One JSON line that an SDK client process prints to stdout.
 #[derive(Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 enum Line {
@@ -101,7 +102,7 @@ pub(crate) struct Event {
     pub(crate) at: Ms,
     pub(crate) name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) who: Option<String>,
+    pub(crate) subject: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -115,7 +116,8 @@ pub(crate) struct TimedMessage {
     pub(crate) at: Ms,
 }
 
-/// An agent's observations since the last [`Agent::discard_before`].
+/// The events, media and messages that an SDK client reported since the last
+/// [`Agent::discard_before`].
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Observations {
     pub(crate) events: Vec<Event>,
@@ -179,7 +181,7 @@ impl Agent {
         tokio::spawn(async move {
             let mut lines = BufReader::new(stdout).lines();
             while let Ok(Some(line)) = lines.next_line().await {
-                // Skip the SDKs' own output.
+                // Skip lines that do not parse, because the SDKs also log to stdout.
                 if let Ok(line) = serde_json::from_str(&line) {
                     into.lock().expect("lock is not poisoned").record(line);
                 }
@@ -199,7 +201,7 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Joins the room and waits until the agent has published.
+    /// Makes the client join the room, and waits until it has published its tracks.
     pub(crate) async fn join(
         &mut self,
         url: &str,
@@ -225,7 +227,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Leaves the room and waits for the confirmation.
+    /// Makes the client leave the room, and waits until it reports having left.
     pub(crate) async fn leave(&mut self) -> Result<()> {
         let requested = now_ms();
         self.send(&json!({ "do": "leave" })).await?;
@@ -234,7 +236,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Stops the agent, and kills it if it does not exit within 10 s.
+    /// Stops the client process, and kills it if it does not exit within 10 s.
     pub(crate) async fn quit(mut self) {
         let requested = self.send(&json!({ "do": "quit" })).await;
         let ended = tokio::time::timeout(Duration::from_secs(10), self.child.wait()).await;
@@ -271,7 +273,7 @@ impl Agent {
         )
     }
 
-    /// Runs a closure on the agent's observations.
+    /// Locks the client's recorded observations and passes them to `inspect`.
     pub(crate) fn with<T>(&self, inspect: impl FnOnce(&Observations) -> T) -> T {
         inspect(&self.seen.lock().expect("lock is not poisoned"))
     }
@@ -336,10 +338,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agent_output_is_recorded_and_pruned_by_time() -> Result<()> {
+    fn sdk_client_output_is_recorded_and_old_entries_are_discarded() -> Result<()> {
         let mut seen = Observations::default();
         for line in [
-            r#"{"kind":"event","at":5,"name":"reconnected","who":null,"sid":"PA_x"}"#,
+            r#"{"kind":"event","at":5,"name":"reconnected","subject":null,"sid":"PA_x"}"#,
             r#"{"kind":"stamps","media":"audio","sender":"b","at":[10.5,30]}"#,
             r#"{"kind":"data","sender":"b","n":[1,2],"at":[10,60]}"#,
             r#"{"kind":"sent","n":[7],"at":[50],"failed":[8]}"#,

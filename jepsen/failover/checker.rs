@@ -25,13 +25,13 @@ pub(crate) struct Client {
 pub(crate) enum FaultScope {
     /// No fault: the baseline.
     None,
-    /// A node with its clients.
+    /// The fault affects this node and the clients that it serves.
     Node(u64),
     /// An inclusive range of node IDs (a region), with their clients.
     Nodes(u64, u64),
     /// The link between two nodes.
     Link(u64, u64),
-    /// Every node with its clients.
+    /// The fault affects all nodes and all clients.
     All,
 }
 
@@ -45,17 +45,17 @@ impl FaultScope {
     }
 }
 
-/// A stream's route relative to the fault.
+/// Location of a stream's publisher and subscriber, relative to the failed node or link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Path {
-    /// From a client of the target node to a client of another node.
+    /// From a client of the failed node to a client of another node.
     HitToOthers,
-    /// From a client of another node to a client of the target node.
+    /// From a client of another node to a client of the failed node.
     OthersToHit,
-    /// Between two clients of the target node.
+    /// Between two clients of the failed node.
     WithinHit,
-    /// Across the cut link.
+    /// Between clients of two nodes that are partitioned from each other.
     AcrossLink,
     /// Between clients that the fault should not affect.
     Untouched,
@@ -93,7 +93,8 @@ pub(crate) struct Gap {
     pub(crate) open: bool,
 }
 
-/// Anomaly counts. All should be zero.
+/// Counts of client-visible failures, such as lost messages and full reconnects. All should be
+/// zero.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Counts {
     pub(crate) participants_lost: usize,
@@ -156,11 +157,11 @@ pub(crate) struct Window {
     pub(crate) scope: FaultScope,
     /// Injection time of the fault.
     pub(crate) fault: Ms,
-    /// When observation ended.
+    /// End time of the measurement.
     pub(crate) end: Ms,
-    /// Connections that clients opened.
+    /// Connections that clients opened to the load balancer during the measurement.
     pub(crate) attempts: Vec<ConnectAttempt>,
-    /// Identities that the cluster lists at the end.
+    /// Participant identities that the cluster lists at the end of the measurement.
     pub(crate) listed: Vec<String>,
 }
 
@@ -200,16 +201,17 @@ pub(crate) struct LostMessage {
     pub(crate) sent_ms: Ms,
 }
 
-/// Minimum stall at the end of a measurement for a stream to count as lost.
+/// A track is reported as lost if it has been stalled this long when the measurement ends.
 const OPEN_AFTER: Ms = 2000.0;
-/// Media gap across a cut link from which the detour counts as failed. It is below the 4 s for
-/// which the link is cut.
+/// A media gap this long between two partitioned nodes means that the detour failed. It must be
+/// shorter than the 4 s partition.
 const STALLED_AFTER: Ms = 3000.0;
 /// Final period of a measurement whose messages are not checked for loss, because they may still be
 /// in flight.
 const IN_FLIGHT_MARGIN: Ms = 1500.0;
 
-/// Analyzes the clients' observations in one window.
+/// Derives the media gaps, reconnections and lost messages of one fault from the clients'
+/// observations.
 pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
     let mut gaps = Vec::new();
     let mut lost = Vec::new();
@@ -246,7 +248,7 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
     }
 }
 
-/// Returns all SDK events between the fault and the window's end.
+/// Returns all SDK events between the fault and the end of the measurement.
 fn events(window: &Window, clients: &[Client]) -> Vec<(String, Event)> {
     let events_of = |client: &Client| {
         let events = client.seen.events.clone();
@@ -283,7 +285,7 @@ fn gap_of(window: &Window, from: &Client, to: &Client, media: Media) -> Gap {
     }
 }
 
-/// An interval in which a stream made no progress.
+/// An interval in which a subscriber received no new media on a stream.
 struct Silence {
     /// The last time at which media was received before the gap.
     begins: Ms,

@@ -2,7 +2,7 @@
 
 use crate::clock::{Ms, wall_ms};
 
-/// Log messages that show that a peer's failure was detected.
+/// Messages that a node logs when it detects the failure of another node.
 const NOTICES: [&str; 2] = ["mesh link is down", "node is lost"];
 
 /// Returns the time from the fault until another node first logged the failure of `victim`.
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn detection_time_ignores_other_peers_and_earlier_log_lines() {
+    fn failure_detection_time_ignores_earlier_and_unrelated_log_lines() {
         let log = |peer: u64| {
             format!("2024-02-29T12:00:00.500000Z  INFO m: mesh link is down peer={peer} reason=x")
         };

@@ -11,7 +11,7 @@ use super::checker::FaultScope;
 use crate::clock::{Ms, now_ms};
 use crate::lab::{NODES, Network};
 
-/// A kind of fault.
+/// A fault that `chaos failover` injects during a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     KillFollower,
     /// SIGKILL of the leader.
     KillLeader,
-    /// SIGSTOP of a node, SIGCONT after the others have taken over.
+    /// SIGSTOP of a node, then SIGCONT after other nodes have taken over its participants.
     Freeze,
     /// Temporary partition of a node from its peers and clients.
     CutNode,
@@ -75,7 +75,8 @@ impl Fault {
         }
     }
 
-    /// Selects the target of a round, rotating through the eligible nodes or links.
+    /// Selects the node or link to fail. Successive values of `round` rotate through the
+    /// candidates.
     pub(crate) fn target(self, round: u32, leader: u64) -> FaultScope {
         let followers: Vec<u64> = (1..=NODES).filter(|id| *id != leader).collect();
         let turn = usize::try_from(round).unwrap_or(0);
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn target_rotates_through_eligible_nodes() {
+    fn repeated_fault_targets_each_eligible_node_in_turn() {
         let hit = |fault: Fault, round| match fault.target(round, 2) {
             FaultScope::Node(id) => id,
             other => panic!("{other:?}"),

@@ -1,4 +1,4 @@
-//! Firewall rules and node settings that force clients onto a media path without UDP.
+//! Firewall rules and node settings that force clients to send media over TCP or TLS.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use testkit::cluster::{NodeSpec, merge, wait};
 use super::testbed::{MEDIA_TIMEOUT, ROOM, Testbed};
 use crate::lab::load;
 
-/// A media path, named as in the admin API.
+/// The media transport between a client and its node, named as in the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum MediaPath {
     /// ICE over TCP.
@@ -22,8 +22,8 @@ pub(crate) enum MediaPath {
 }
 
 impl MediaPath {
-    /// Returns the node settings for this path. For TURN, writes a hosts file and a certificate to
-    /// `home`.
+    /// Returns the node settings for this transport. For TURN, writes a hosts file and a
+    /// certificate to the directory `home`.
     pub(super) fn settings(self, specs: &mut [NodeSpec], home: &Path) -> Result<Value> {
         let mut turn = json!({ "enabled": true, "domain": "node1.test", "allow_restricted_peer_cidrs": ["10.0.0.0/8"] });
         match self {
@@ -34,7 +34,7 @@ impl MediaPath {
         let (mut hosts, mut names) = ("127.0.0.1 localhost\n".to_owned(), Vec::new());
         for (id, spec) in (1..).zip(specs) {
             let name = format!("node{id}.test");
-            // Chromium first resolves the name with a trailing dot.
+            // Also list the name with a trailing dot, because Chromium resolves that form first.
             hosts += &format!("{} {name} {name}.\n", spec.address);
             names.push(format!("DNS:{name}"));
             spec.environment
@@ -55,7 +55,7 @@ impl MediaPath {
         )
     }
 
-    /// Waits until the admin API reports this path for every client.
+    /// Waits until the admin API reports that every client uses this transport.
     pub(super) fn confirm(self, testbed: &Testbed) -> Result<()> {
         let kind = self.to_possible_value().context("a name")?;
         tokio::task::block_in_place(|| {

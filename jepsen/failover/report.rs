@@ -46,7 +46,7 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    /// Writes the round as JSON to `folder`, if given.
+    /// Writes this fault injection's results as JSON to `folder`, if given.
     pub(crate) fn write(&self, folder: Option<&Path>, name: &str) -> Result<()> {
         if let Some(folder) = folder {
             std::fs::create_dir_all(folder)?;
@@ -65,7 +65,7 @@ enum Side {
     Publisher,
 }
 
-/// Gap percentiles for one media kind, path and SDK.
+/// Media gap percentiles for one combination of media kind, SDK and location relative to the fault.
 #[derive(Serialize)]
 struct Row {
     media: Media,
@@ -78,7 +78,7 @@ struct Row {
     open: usize,
 }
 
-/// All rounds of one fault.
+/// Aggregated results of all injections of one fault kind.
 #[derive(Serialize)]
 struct Section {
     /// Name of the fault.
@@ -241,7 +241,7 @@ impl Gap {
     }
 }
 
-/// Prints a progress line for one round.
+/// Prints a one-line summary of one fault injection.
 pub(crate) fn print_round(fault: &str, round: &Round) {
     let worst = |route: Route| {
         let gaps = round.analysis.gaps.iter();

@@ -20,7 +20,7 @@ use crate::wire::capture::{Capture, Reader};
 use crate::wire::checker::{Findings, WireChecker};
 use crate::{Validity, print_line};
 
-/// Runs all rounds inside the network namespaces.
+/// Injects and measures all configured faults. Runs inside the network namespaces.
 pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) -> Result<Validity> {
     let faults: Vec<Fault> = options
         .faults
@@ -134,8 +134,8 @@ impl Testbed {
         Ok(round)
     }
 
-    /// Assigns a home node to each browser client. The first client uses the fault's target node in
-    /// two of three rounds. The other clients use the next node IDs.
+    /// Assigns a home to each browser client. For two of every three faults, the first browser is
+    /// on the failing node. The other browsers use the following node IDs.
     fn place_browsers(&mut self, scope: FaultScope, round: u32) {
         let first = match scope {
             FaultScope::Node(id) | FaultScope::Link(id, _) => id,

@@ -107,7 +107,8 @@ impl Testbed {
         Self::start_on_path(None, client_mix, names, specs.to_vec()).await
     }
 
-    /// Starts the nodes and clients, optionally behind a firewall that allows only `path`.
+    /// Starts the nodes and clients. If `path` is set, a firewall forces the clients onto that
+    /// media transport.
     pub(super) async fn start_on_path(
         path: Option<MediaPath>,
         client_mix: ClientMix,
@@ -171,15 +172,15 @@ impl Testbed {
         }
     }
 
-    /// Waits for recovery from a fault injected at `at` and healed at `healed`, then analyzes the
-    /// window.
+    /// Waits for recovery from a fault injected at `at` and healed at `healed`. Then analyzes the
+    /// clients' observations.
     pub(crate) async fn observe(&self, scope: FaultScope, at: Ms, healed: Ms) -> Analysis {
         self.wait_for_recovery(healed).await;
         let end = now_ms() - REPORT_DELAY.as_secs_f64() * 1e3;
         self.analyze_settled(scope, at, end).await
     }
 
-    /// Waits until all streams flow steadily, or until the window reaches its maximum length.
+    /// Waits until all media streams flow steadily, but at most `WINDOW_MAX` after `healed`.
     async fn wait_for_recovery(&self, healed: Ms) {
         let mut flowing_since = None;
         while now_ms() < healed + WINDOW_MAX {
@@ -196,7 +197,8 @@ impl Testbed {
         }
     }
 
-    /// Analyzes the window after all in-flight messages have arrived or timed out.
+    /// Analyzes the clients' observations from `at` to `end`, once in-flight messages have arrived
+    /// or timed out.
     async fn analyze_settled(&self, scope: FaultScope, at: Ms, end: Ms) -> Analysis {
         let deadline = now_ms() + DELIVERY_TIMEOUT;
         loop {
@@ -237,7 +239,8 @@ impl Testbed {
     /// Measures media gaps and timer delays without a fault.
     pub(crate) async fn quiet(&mut self, seconds: f64) -> Result<Baseline> {
         self.record_from(now_ms());
-        // Agents report in batches. Wait until earlier batches have arrived.
+        // Clients report in batches, so let their first reports arrive before the measurement
+        // starts.
         tokio::time::sleep(Duration::from_millis(PRE_FAULT_WINDOW as u64)).await;
         let at = now_ms();
         let mut lateness = Vec::new();
@@ -262,7 +265,7 @@ impl Testbed {
             self.cluster
                 .admin_of(node, &["participants", ROOM, "--consistency", "stale"])
         });
-        // Before the first join there is no room.
+        // Treat an error as an empty list, because the room does not exist before the first join.
         let listed = listed.unwrap_or_default();
         Ok(listed["participants"]
             .as_array()
@@ -468,7 +471,7 @@ impl Testbed {
         Ok(Validity::of(violations, report_only))
     }
 
-    /// Copies the node and agent logs next to the report.
+    /// Copies the logs of the nodes and SDK clients next to the report.
     pub(crate) fn save_logs(&self, beside: &Path) -> Result<()> {
         let folder = beside.with_extension("logs");
         std::fs::create_dir_all(&folder)?;

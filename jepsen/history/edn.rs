@@ -17,7 +17,7 @@ pub(crate) fn of(operations: &[Operation]) -> String {
     text
 }
 
-/// Assigns numbers to named processes.
+/// Maps process names to the numeric process IDs that Jepsen requires.
 struct Names {
     numbers: BTreeMap<String, u64>,
     next: u64,
@@ -59,7 +59,7 @@ fn line(text: &mut String, operation: &Operation, process: &str) {
     };
     let value = match operation.key.as_str() {
         "" => quoted(&operation.value),
-        // A key-value tuple, as in `jepsen.independent`.
+        // Format the value as a `[key value]` tuple, as `jepsen.independent` expects.
         key => format!("[{} {}]", quoted(key), quoted(&operation.value)),
     };
     let _ = write!(

@@ -19,7 +19,8 @@ use crate::shim::{Field, Page};
 /// Checks that this machine can simulate power loss on a disk.
 ///
 /// # Errors
-/// Names the missing prerequisite.
+///
+/// Returns a description of the missing prerequisite.
 pub(crate) fn available() -> Result<(), String> {
     testkit::disk::available()
 }
@@ -60,7 +61,7 @@ pub(super) fn torn_tail(world: &mut World, target: u64, rng: &mut Rng) -> Result
     Ok(injected)
 }
 
-/// Kills a node and flips one bit in its data folder.
+/// Kills a node and flips one bit in its data directory.
 pub(super) fn flipped_bit(world: &mut World, target: u64, rng: &mut Rng) -> Result<Injected> {
     world.kill(target)?;
     let mut files = Vec::new();
@@ -121,7 +122,7 @@ fn files_below(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Ends an injected disk fault on drop, by clearing its field in the shim's shared memory.
+/// Ends an injected disk fault on drop, by clearing its setting in the `LD_PRELOAD` shim.
 struct FieldGuard(Arc<Page>, Field);
 
 impl Drop for FieldGuard {
@@ -179,8 +180,8 @@ pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
         "{target}: the disk is full ({} MiB of filler)",
         length >> 20
     );
-    // The journal is preallocated, so its writes succeed on a full disk. Make the shim fail them
-    // with ENOSPC.
+    // Also inject ENOSPC through the `LD_PRELOAD` shim, because writes to the preallocated journal
+    // succeed on a full disk.
     let page = world.page(target)?;
     page.set(Field::WriteEnospc, 1)?;
     let mut injected = Injected::of(vec![target], description)

@@ -17,10 +17,10 @@ const ENTRIES: usize = 480;
 /// Minimum number of log entries that the stopped node must miss and that the other nodes must
 /// purge.
 const MISSING_MIN: u64 = 100;
-/// Number of concurrent writers that grow the log.
+/// Number of concurrent writers that grow the Raft log while a node is down.
 const WRITERS: usize = 24;
 
-/// Runs one healing step. Returns a remark for the report, if any.
+/// Runs one step that undoes a fault. Returns a note for the report, if any.
 pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
     match undo {
         Undo::Resume(id) => {
@@ -69,7 +69,8 @@ pub(super) fn replace(world: &mut World, target: u64) -> Result<Injected> {
     Ok(injected)
 }
 
-/// Kills a node, then grows and purges the log, so that the node needs a snapshot to catch up.
+/// Kills a node, then grows and purges the Raft log, so that the node needs a Raft snapshot to
+/// catch up.
 pub(super) fn force_snapshot(world: &mut World, target: u64) -> Result<Injected> {
     world.kill(target)?;
     let mut injected = Injected::of(vec![target], String::new());
@@ -126,7 +127,7 @@ pub(super) fn rolling_restart(world: &mut World) -> Result<Injected> {
     Ok(Injected::of(ids, "all, one after the other".to_owned()))
 }
 
-/// Drains a node. Healing resumes it.
+/// Drains a node. The node accepts participants again once the fault is healed.
 pub(super) fn drain(world: &mut World, target: u64) -> Result<Injected> {
     let mut injected = Injected::of(vec![target], format!("{target} drained"));
     injected.undo.push(Undo::Resume(target));

@@ -137,7 +137,8 @@ fn affected_links(
             (pairs, vec![target], format!("{target} is flapping"))
         }
         FaultClass::ClientCut => {
-            // The admin and server APIs stay reachable.
+            // Exclude the test harness from the partition, so that it still reaches the admin and
+            // server APIs.
             let participants: Vec<Host> = clients
                 .iter()
                 .copied()

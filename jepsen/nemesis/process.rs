@@ -33,7 +33,7 @@ struct Paused(PidFd);
 
 impl Drop for Paused {
     fn drop(&mut self) {
-        // Another fault may have killed the process.
+        // Ignore errors, because an overlapping fault may have killed the process.
         let _ = self.0.signal(libc::SIGCONT);
     }
 }
@@ -72,9 +72,9 @@ impl PidFd {
 /// The machine's cgroup version and mount points.
 #[derive(Clone, Debug)]
 pub(crate) enum Controllers {
-    /// One hierarchy for each controller.
+    /// cgroup v1, with a separate mount point for each controller.
     V1 { cpu: PathBuf, memory: PathBuf },
-    /// A unified hierarchy.
+    /// cgroup v2, with one mount point for all controllers.
     V2(PathBuf),
 }
 
@@ -124,7 +124,8 @@ struct Cgroup {
 }
 
 impl Cgroup {
-    /// Creates the cgroup in a controller's folder. `name` must be unique in this run.
+    /// Creates an empty cgroup in the directory `controller`. `name` must be unique in this
+    /// run.
     fn create(controller: &Path, name: &str, pid: u32) -> Result<Self> {
         let folder = controller.join(name);
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
@@ -152,7 +153,8 @@ impl Drop for Cgroup {
             if fs::remove_dir(&self.folder).is_ok() {
                 return;
             }
-            // A killed process leaves its cgroup shortly after it is reaped.
+            // Retry the removal, because a killed process stays in its cgroup briefly after it is
+            // reaped.
             std::thread::sleep(Duration::from_millis(20));
         }
     }

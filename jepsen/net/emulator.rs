@@ -24,8 +24,8 @@ use crate::wire::packet::{Datagram, MacAddress};
 const POLL_TIMEOUT_NS: u64 = 20_000_000;
 /// Maximum number of packets read from one device per poll.
 const BATCH: usize = 64;
-/// Maximum number of captured datagrams queued for the wire checker. An overflow makes its result
-/// undecided.
+/// Maximum number of captured datagrams queued for `WireChecker`. An overflow makes the check
+/// inconclusive.
 const TAPPED_MAX: usize = 100_000;
 /// Capacity of the delay queue. Further packets are dropped.
 const DELAYED_MAX: usize = 200_000;
@@ -57,14 +57,14 @@ pub(crate) struct Stats {
     pub(crate) duplicated: u64,
     pub(crate) corrupted: u64,
     pub(crate) reordered: u64,
-    /// Datagrams that the wire checker missed because its queue was full.
+    /// Datagrams not copied to `WireChecker`, because the capture queue was full.
     pub(crate) untapped: u64,
     /// Maximum time by which a packet was delivered later than scheduled, since the counters were
     /// last read.
     pub(crate) late_max_ms: f64,
 }
 
-/// State shared by the emulator thread and the nemesis. The thread locks `effects` only when
+/// State shared by the emulator thread and the fault injector. The thread locks `effects` only when
 /// `version` has changed.
 struct Shared {
     effects: Mutex<Effects>,
@@ -293,7 +293,7 @@ impl Router {
         }
     }
 
-    /// Reloads the impairments and the tap if they have changed.
+    /// Reloads the link impairments and the capture channel if they have changed.
     fn refresh(&mut self) {
         let version = self.shared.version.load(Ordering::Acquire);
         if version == self.version {
@@ -336,8 +336,8 @@ impl Router {
         let count = |counter: &AtomicU64| counter.fetch_add(1, Ordering::Relaxed);
         let known = self.links.get(&(from, to));
         if !known.is_some_and(|link| link.impairment.cut) {
-            // Capture the packet before applying impairments, so that the wire checker sees it as
-            // sent.
+            // Capture the packet before it is dropped or corrupted, so that `WireChecker` sees it
+            // as sent.
             self.copy(from, to, packet);
         }
         let Some(link) = self.links.get_mut(&(from, to)) else {
@@ -415,8 +415,8 @@ impl Router {
             .push(Reverse((due, self.sequence, device, slot)));
     }
 
-    /// Copies a UDP datagram to the tap if it is between a node and a client with a dedicated
-    /// address.
+    /// Copies a UDP datagram between a node and a client to the capture channel. Skips clients that
+    /// share an IP address.
     fn copy(&self, from: Host, to: Host, packet: &[u8]) {
         let Some(tap) = &self.tap else {
             return;
@@ -515,7 +515,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_addresses_only_within_the_emulated_subnet() {
+    fn emulator_ignores_addresses_outside_its_subnet() {
         let mut packet = vec![0; 40];
         packet[0] = 0x45;
         packet[9] = 17;

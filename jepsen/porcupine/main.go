@@ -18,7 +18,7 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// line is one line of a history.
+// line is one JSON entry of the operation history: an invocation or a completion.
 type line struct {
 	Time    int64  `json:"time"`
 	Process string `json:"process"`

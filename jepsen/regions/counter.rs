@@ -16,7 +16,7 @@ const WARM_UP: Duration = Duration::from_millis(1500);
 
 /// Handle of the worker that writes an increasing counter to a room's metadata.
 pub(super) struct CounterWriter {
-    /// The writer ends when this is dropped.
+    /// Dropping this handle stops the counter writes.
     _alive: Arc<()>,
     writer: JoinHandle<Acknowledged>,
 }

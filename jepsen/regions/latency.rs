@@ -26,7 +26,7 @@ pub(crate) struct Options {
     /// Duration of the CPU measurement and of the latency measurement, in seconds each.
     #[arg(long, default_value_t = 20)]
     seconds: u32,
-    /// ID of the network namespaces, set by the parent process.
+    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }

@@ -13,15 +13,15 @@ use crate::failover::agents::{Kind, Media};
 use crate::failover::checker::{Analysis, Path as Route, Percentiles};
 use crate::print_line;
 
-/// Period before a region's failure in which its accepted data messages may be lost.
+/// Data messages sent within this time before their region fails may be lost.
 const LOSS_WINDOW: Ms = 300.0;
 
 /// Results of one region fault.
 #[derive(Serialize)]
 pub(super) struct Round {
     fault: Fault,
-    /// Time from a client's connection to its new region until media flows to and from the
-    /// observer.
+    /// Time from a client's first reconnect attempt until it again exchanges media with the client
+    /// outside the failed region.
     time_to_media_ms: Vec<(Kind, Media, Ms)>,
     pub(super) violations: Vec<String>,
     analysis: Analysis,
@@ -37,8 +37,8 @@ impl Round {
                         && matches!(gap.path, Route::HitToOthers | Route::OthersToHit)
                         && [&gap.from, &gap.to].contains(&&client.identity)
                 });
-                // Count only the part of the media gap after the client's first reconnect attempt.
-                // If the old region forwarded media until then, that is the whole gap.
+                // Subtract the part of the media gap that precedes the client's first reconnect
+                // attempt.
                 let times = gaps.filter_map(|gap| {
                     let before_arrival = (client.first_attempt_ms? - gap.begins_ms).max(0.0);
                     Some((gap.ms + media.interval_ms() - before_arrival).max(0.0))
@@ -84,8 +84,8 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
             .iter()
             .find(|client| client.identity == *identity)
     };
-    // On a full reconnect, an SDK reports all other participants as disconnected and drops its
-    // buffered messages.
+    // Exempt clients that did a full reconnect. Their SDK reports all other participants as
+    // disconnected and drops buffered messages.
     let rejoined = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
     let is_loss = matches!(fault, Fault::Kill | Fault::KillLate | Fault::Cut);
     let mut found = Vec::new();
@@ -97,7 +97,10 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
         ]
         .contains(&&*event.name);
         if event.name == "disconnected" || is_of_others && !rejoined(identity) {
-            found.push(format!("{identity} saw {} of {:?}", event.name, event.who));
+            found.push(format!(
+                "{identity} saw {} of {:?}",
+                event.name, event.subject
+            ));
         }
     }
     let lost = analysis.lost.iter().filter(|lost| {
@@ -124,7 +127,7 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
     found
 }
 
-/// Writes the rounds as JSON and prints a summary table. Returns the violations.
+/// Writes each fault's results as JSON and prints a summary table. Returns the violations.
 pub(super) fn finish(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
     if let Some(folder) = file.parent() {
         std::fs::create_dir_all(folder)?;

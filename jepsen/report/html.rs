@@ -121,7 +121,7 @@ fn x(ns: u64) -> f64 {
     LABEL_WIDTH + ns as f64 / 1e9 * PIXELS_PER_SECOND
 }
 
-/// Draws the timeline: operations, each node's faults and each probe's media gaps.
+/// Draws the timeline: operations, each node's faults and each test stream's media gaps.
 fn timeline(page: &mut String, outcome: &Outcome) {
     let end = outcome.operations.last().map_or(0, |last| last.time);
     let nodes = outcome.plan.nodes as usize;

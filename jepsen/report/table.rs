@@ -10,22 +10,22 @@ use crate::nemesis::FaultClass;
 use crate::run::executor::Outcome;
 use crate::run::timeline::{Outcome as Installation, Percentiles};
 
-/// One kind of fault on clusters of one size.
+/// Aggregated results for one fault class and one cluster size.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) fault: String,
     pub(crate) nodes: u64,
-    /// Number of confirmed injections.
+    /// Number of times that the fault was injected successfully.
     pub(crate) n: usize,
-    /// Number of injections with an unknown result.
+    /// Number of fault injections that failed and may have taken partial effect.
     pub(crate) indeterminate: usize,
     /// The reason why the fault could not be injected.
     pub(crate) missing: Option<String>,
     /// Longest time without an acknowledged write, in milliseconds, from the fault to the recovery.
     pub(crate) unavailable: Percentiles,
-    /// From the end of the fault until every node reads and writes, in milliseconds.
+    /// Milliseconds from the end of the fault until every node serves reads and writes again.
     pub(crate) recovery: Percentiles,
-    /// Longest gap of each media probe, minus the packet interval, in milliseconds.
+    /// Longest gap in each test RTP stream, minus the packet interval, in milliseconds.
     pub(crate) media: Percentiles,
     /// Number of violations in the runs that included this fault.
     pub(crate) violations: usize,

@@ -1,4 +1,4 @@
-//! `chaos broken`: tests the checkers against deliberately planted server bugs.
+//! `chaos broken`: verifies that the checkers detect deliberately injected server bugs.
 //!
 //! The server is built with the `planted-bugs` feature, and `FLOTILLA_PLANTED` selects the bug. The
 //! run fails unless one of the expected checkers reports a violation.
@@ -15,7 +15,7 @@ use crate::lab::{self, Names};
 use crate::nemesis::FaultClass;
 use crate::{Validity, porcupine, print_line};
 
-/// A planted server bug.
+/// A deliberately injected server bug that the checkers must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum PlantedBug {
     /// Changes are acknowledged before they are on the disk.
@@ -32,7 +32,7 @@ impl PlantedBug {
             .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// Returns the plan that must expose this bug.
+    /// Returns the fault schedule that must expose this bug.
     fn plan(self, seed: u64) -> Plan {
         let name = format!("broken-{}", self.name());
         match self {
@@ -71,7 +71,7 @@ impl PlantedBug {
 /// Options of `chaos broken`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Seed of the plan generator.
+    /// Random seed that determines the fault schedules.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Bugs to test. Defaults to all.

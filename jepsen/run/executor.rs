@@ -1,4 +1,5 @@
-//! Executes a plan: starts the cluster and the workload, drives the nemesis, and runs the checkers.
+//! Executes a fault schedule: starts the cluster and the workload, injects the faults, and runs the
+//! checkers.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,9 +31,10 @@ const BASELINE: Duration = Duration::from_secs(3);
 /// Minimum baseline rate of acknowledged operations per second. A lower rate indicates a broken
 /// harness.
 const BASELINE_RATE_MIN: f64 = 10.0;
-/// Fault-free delay before each group of faults (`Part`) in a plan.
+/// Fault-free delay before each group of faults in the schedule.
 const PART_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of keys that are also checked by linearizability search.
+/// Number of registers that get a full linearizability search, in addition to the version-based
+/// check.
 const SEARCHED: usize = 40;
 /// Media gap above which the node logs are saved.
 const SILENCE_MS: f64 = 10_000.0;
@@ -47,9 +49,9 @@ pub(crate) struct Outcome {
     /// Acknowledged operations per second before the first fault.
     pub(crate) baseline_rate: f64,
     pub(crate) lasted_s: f64,
-    /// The longest gap of each media probe, for each entry of `faults`.
+    /// The longest gap in each test RTP stream, for each entry of `faults`.
     pub(crate) gaps_ms: Vec<Vec<f64>>,
-    /// Number of session resumes by the media probes.
+    /// Number of session resumes by the clients that measure media gaps.
     pub(crate) resumes: u64,
     pub(crate) rejoins: u64,
     #[serde(skip)]
@@ -66,7 +68,7 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Frees the data that the matrix table does not need.
+    /// Frees the data that the summary table of `chaos matrix` does not need.
     pub(crate) fn forget_details(&mut self) {
         self.probes.clear();
         self.history = History::new();
@@ -104,9 +106,10 @@ impl Outcome {
     }
 }
 
-/// Executes a plan and runs the checkers.
+/// Executes a fault schedule and runs the checkers.
 ///
 /// # Errors
+///
 /// Fails on harness errors only. Violations are part of the outcome.
 pub(crate) fn execute(
     plan: &Plan,

@@ -20,10 +20,10 @@ use crate::{Validity, porcupine, print_line};
 /// Options of `chaos matrix`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Seed of the plan generator.
+    /// Random seed that determines the fault schedules.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Number of single injections per fault class, summed over all cluster sizes.
+    /// Number of times that each fault class is injected alone, summed over all cluster sizes.
     #[arg(long, default_value_t = 20)]
     times: u32,
     /// Number of runs with overlapping faults, summed over all cluster sizes.
@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// Cluster sizes, in nodes.
     #[arg(long, value_delimiter = ',', default_values_t = [3, 5])]
     sizes: Vec<u64>,
-    /// Only these families of faults.
+    /// Run only these named groups of related fault classes.
     #[arg(long, value_delimiter = ',')]
     families: Vec<String>,
     /// The cluster size that this child process runs.
@@ -112,7 +112,7 @@ const FAMILIES: [(&str, &[FaultClass]); 8] = [
     ),
 ];
 
-/// Number of parts in a plan with overlapping faults.
+/// Number of inject-and-recover phases in a run with overlapping faults.
 const COMBINED_PARTS: u32 = 6;
 
 impl Options {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_class_is_in_exactly_one_family() {
+    fn fault_matrix_lists_every_fault_class_exactly_once() {
         let mut in_families: Vec<FaultClass> =
             FAMILIES.iter().flat_map(|(_, all)| all.to_vec()).collect();
         in_families.sort_unstable();
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn default_matrix_has_twenty_injections_per_class_and_ten_combined_runs() {
+    fn default_matrix_injects_each_fault_20_times_and_has_10_multi_fault_runs() {
         let options = CommandLine::parse_from(["matrix"]).options;
         let plans: Vec<Plan> = options
             .sizes

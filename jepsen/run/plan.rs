@@ -1,4 +1,4 @@
-//! The generator: derives a run's fault schedule from a seed. A plan can be printed, saved and
+//! Generates a run's fault schedule (`Plan`) from a seed. A schedule can be printed, saved and
 //! replayed.
 
 use std::path::Path;
@@ -55,7 +55,7 @@ fn is_exclusive(class: FaultClass) -> bool {
 }
 
 impl Plan {
-    /// Generates a plan that injects each class `times` times, without overlap.
+    /// Generates a schedule that injects each fault class `times` times, without overlap.
     pub(crate) fn alone(
         name: &str,
         seed: u64,
@@ -71,7 +71,7 @@ impl Plan {
                 let step = Step {
                     at_ms: 0,
                     class: *class,
-                    // Rotate through the target roles.
+                    // Target the next node role, such as leader or follower, on each repetition.
                     role: roles[round % roles.len()],
                     lasts_ms: class.lasts_ms() * 3 / 4 + rng.below(class.lasts_ms() / 2),
                     seed: rng.next(),
@@ -87,8 +87,8 @@ impl Plan {
         }
     }
 
-    /// Generates a plan with two or three faults per part, from a random subset of `classes` (swarm
-    /// testing).
+    /// Generates a schedule of `parts` phases with two or three faults each, from a random subset
+    /// of `classes` (swarm testing).
     pub(crate) fn combined(seed: u64, nodes: u64, classes: &[FaultClass], parts: u32) -> Self {
         let mut rng = Rng(seed);
         let eligible: Vec<FaultClass> = classes
@@ -133,7 +133,7 @@ impl Plan {
         self.parts.iter().flat_map(|part| &part.steps)
     }
 
-    /// Formats the plan for the terminal.
+    /// Formats the fault schedule for the terminal.
     pub(crate) fn describe(&self) -> String {
         let mut text = format!(
             "plan {}: seed {}, {} nodes, {} faults in {} parts\n",
@@ -162,13 +162,13 @@ impl Plan {
         text
     }
 
-    /// Saves the plan as JSON.
+    /// Saves the fault schedule as JSON.
     pub(crate) fn write(&self, path: &Path) -> Result<()> {
         std::fs::write(path, serde_json::to_vec_pretty(self)?)
             .with_context(|| path.display().to_string())
     }
 
-    /// Loads a plan from JSON.
+    /// Loads a fault schedule from JSON.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
         serde_json::from_slice(&bytes).with_context(|| path.display().to_string())
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn same_seed_generates_the_same_plan_of_overlapping_faults() {
+    fn same_seed_generates_the_same_fault_schedule() {
         let plan = |seed| Plan::combined(seed, 5, &FaultClass::all(), 10);
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1).parts, plan(2).parts);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn single_fault_plan_targets_each_role_equally_often() {
+    fn sequential_fault_schedule_targets_each_node_role_equally_often() {
         let plan = Plan::alone("x", 3, 3, &[FaultClass::Kill, FaultClass::Pause], 8);
         assert_eq!(plan.parts.len(), 16);
         for role in Role::ALL {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_round_trips_through_json() -> Result<()> {
+    fn fault_schedule_round_trips_through_json() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("plan.json");
         let plan = Plan::combined(9, 3, &FaultClass::all(), 4);

@@ -1,4 +1,4 @@
-//! The workload of a run: starts and stops all workers, and collects their observations.
+//! The workload of `chaos run`: starts and stops all test clients, and collects their observations.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -30,13 +30,13 @@ use crate::workers::registers::{self, Registers};
 use crate::workers::stream::{self, ProbeConfig, ProbeResult, Progress};
 use crate::workers::{WorkerContext, churn, revoke, watch};
 
-/// Number of workers per node that read and write metadata registers.
+/// Number of API clients per node that read and write room and participant metadata.
 const REGISTERS_PER_NODE: u64 = 2;
 /// Timeout for the rooms to empty. Participants may remain for LiveKit's departure timeout.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(40);
-/// Timeout for the workers' last join or leave.
+/// Timeout for the test clients to finish their last join or leave when the workload stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time allowed for in-flight requests after the workers stop.
+/// Time allowed for in-flight requests after the workload stops.
 const DRAIN: Duration = Duration::from_secs(2);
 /// Timeout for media to flow again before the next fault. On expiry the run continues, and the
 /// media checker reports the gap.
@@ -44,7 +44,7 @@ const MEDIA_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the delivery of messages that a publisher buffered while its node was unreachable.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The workers of a run.
+/// The running test clients that load the cluster while faults are injected.
 pub(crate) struct Workload {
     context: WorkerContext,
     seed: u64,
@@ -59,7 +59,8 @@ pub(crate) struct Workload {
     before: Vec<ResourceUsage>,
 }
 
-/// The workers' observations that are not in the history.
+/// Workload results other than the operation history, such as received media and `admin watch`
+/// output.
 pub(crate) struct Observations {
     pub(crate) probes: Vec<ProbeResult>,
     /// A description of each data message stream that never resumed after a fault.
@@ -70,7 +71,7 @@ pub(crate) struct Observations {
     served: Vec<HomeAssignment>,
     forwarded: Vec<LastDelivered>,
     wire: Findings,
-    /// One line per datagram that the wire checker processed.
+    /// A text dump of the captured datagrams between nodes and clients, one per line.
     pub(crate) datagrams: String,
     untapped: u64,
     before: Vec<ResourceUsage>,
@@ -79,7 +80,7 @@ pub(crate) struct Observations {
 }
 
 impl Workload {
-    /// Starts all workers and the wire checker.
+    /// Starts all test clients, and the `WireChecker` that inspects their packets.
     pub(crate) fn start(
         world: &World,
         history: &History,
@@ -145,7 +146,8 @@ impl Workload {
         })
     }
 
-    /// Waits until every probe receives media, so that the next fault affects active streams.
+    /// Waits until every test subscriber receives media, so that the next fault affects active
+    /// streams.
     pub(crate) fn await_media(&self) {
         let since = self.context.history.now();
         let _ = wait(MEDIA_TIMEOUT, "every probe receives media", || {
@@ -283,7 +285,7 @@ impl Observations {
         result
     }
 
-    /// Returns the workload's coverage requirements.
+    /// Returns the minimum event counts that the workload must reach for a conclusive run.
     pub(crate) fn requirements(&self, faults: &[Fault]) -> Vec<Requirement> {
         let requirement = |what: &str, minimum: u64, seen: usize| Requirement {
             what: what.to_owned(),

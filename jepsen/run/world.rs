@@ -1,7 +1,7 @@
 //! The system under test: the cluster with its network, disks and clocks.
 //!
-//! Each node is a `flotilla` process in its own namespace, with the shim preloaded. Its data is on
-//! a separate ext4 image if the machine supports that.
+//! Each node is a `flotilla` process in its own network namespace. An `LD_PRELOAD` shim injects
+//! clock and disk faults. A node's data is on a separate ext4 image if the machine supports that.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::shim::{Page, Shim};
 
 /// Timeout for a node to recover after a fault is healed.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
-/// Timeout for finding a log index whose state all nodes still retain.
+/// Timeout for finding a Raft log index at which every node can report its state hash.
 const HASHES_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of client addresses in the emulated network.
 pub(crate) const CLIENTS: usize = 140;
@@ -41,7 +41,8 @@ pub(crate) struct World {
     _emulator: Emulator,
 }
 
-/// Returns true if the error says that the node no longer retains the requested state.
+/// Returns true if the error means that the node no longer retains the state at the requested Raft
+/// log index.
 fn is_compacted(error: &anyhow::Error) -> bool {
     format!("{error:#}").contains("is no longer kept on this node")
 }
@@ -252,7 +253,7 @@ impl World {
         self.ids().find(|id| *id != not).context("another node")
     }
 
-    /// Last log entry that a node has applied.
+    /// Returns the index of the last Raft log entry that a node has applied.
     pub(crate) fn applied(&self, id: u64) -> Result<u64> {
         let hash = self.cluster.admin_of(id, &["hash"])?;
         hash["applied"].as_u64().context("applied")
@@ -319,7 +320,7 @@ impl World {
         format!("flotilla-chaos-{}-{what}", self.names.node(id))
     }
 
-    /// Returns a node's data folder.
+    /// Returns a node's data directory.
     pub(crate) fn data(&self, id: u64) -> PathBuf {
         let text = std::fs::read(self.cluster.nodes[Self::index(id)].config()).unwrap_or_default();
         let config: Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -383,8 +384,8 @@ impl World {
     /// # Errors
     /// Fails if a node does not reach the index in time.
     pub(crate) fn hashes(&self) -> Result<(u64, Vec<(u64, String)>)> {
-        // Retry at a newer log index: a node that installed a snapshot cannot hash the states
-        // before it.
+        // Retry at a newer log index, because a node that installed a Raft snapshot cannot hash
+        // earlier states.
         let deadline = Instant::now() + HASHES_TIMEOUT;
         loop {
             match self.hashes_at_present() {
@@ -432,7 +433,7 @@ impl World {
         Ok(found)
     }
 
-    /// Copies the nodes' logs.
+    /// Copies each node's log file into `folder`.
     pub(crate) fn save_logs(&self, folder: &std::path::Path) -> Result<()> {
         std::fs::create_dir_all(folder)?;
         for node in &self.cluster.nodes {

@@ -16,10 +16,10 @@ use crate::lab::Names;
 /// Number of bytes captured per packet. It covers whole audio and RTCP packets, and the start of
 /// video packets.
 const SNAPLEN: usize = 400;
-/// Maximum record length. A longer record indicates a corrupt file.
+/// Maximum length of a pcap record, in bytes. A longer record indicates a corrupt file.
 const RECORD_MAX: usize = 256 * 1024;
 
-/// A running capture.
+/// A running tcpdump process that writes the clients' UDP traffic to a pcap file.
 pub(crate) struct Capture {
     process: Child,
     pub(crate) file: PathBuf,

@@ -43,7 +43,7 @@ const INDEX_JUMP: u64 = 1 << 12;
 /// home skips.
 const RECORD_JUMP: u64 = 1 << 23;
 
-/// Results of the wire checker.
+/// Packet counts and takeover safety violations found in a packet capture.
 #[derive(Clone, Default, Debug, Serialize)]
 pub(crate) struct Findings {
     /// Number of encrypted packets from nodes to clients.
@@ -59,9 +59,9 @@ pub(crate) struct Findings {
     pub(crate) unattributed: u64,
     /// Number of truncated SRTCP packets, whose index is unknown.
     pub(crate) unreadable: u64,
-    /// Number of packets that a previous home proxied for the new home.
+    /// Number of packets that a previous home forwarded to a client on behalf of the new home.
     pub(crate) proxied: u64,
-    /// Changes of the node that serves a client.
+    /// Number of times that a client's home changed.
     pub(crate) moves: u64,
     pub(crate) index_reused: u64,
     pub(crate) older_after_newer: u64,
@@ -102,7 +102,8 @@ struct Sessions {
     begun: u64,
 }
 
-/// The wire checker's state. It consumes datagrams in capture order.
+/// Detects SRTP index reuse, and previous homes that still send. It consumes datagrams in capture
+/// order.
 pub(crate) struct WireChecker {
     is_node: fn(Ipv4Addr) -> bool,
     findings: Findings,
@@ -110,14 +111,14 @@ pub(crate) struct WireChecker {
     /// The SRTP key generation in use at each client address, with the ClientHello random of its
     /// handshake.
     generations: HashMap<SocketAddrV4, (Generation, Option<[u8; 32]>)>,
-    /// Placeholder key generation per client, for RTP whose DTLS handshake is unknown.
+    /// Per client, a placeholder ID for SRTP keys whose DTLS handshake is unknown.
     unknown: HashMap<Ipv4Addr, Generation>,
     unknown_reports: HashMap<SocketAddrV4, Generation>,
     /// Number of SRTP key generations so far, including placeholders for unknown keys.
     count: usize,
-    /// The key generation in which each stream to a client was last seen.
+    /// ID of the SRTP keys that each stream to a client last used.
     last_seen: HashMap<(Ipv4Addr, Stream), Generation>,
-    /// Highest SRTP or SRTCP index, per key generation and stream.
+    /// Highest SRTP or SRTCP index, per set of SRTP keys and stream.
     highest: HashMap<(Generation, Stream), u64>,
     /// Hash of the packet sent with each SRTP index, to tell retransmissions from index reuse.
     digests: HashMap<(Generation, Stream, u64), u64>,
@@ -128,17 +129,18 @@ pub(crate) struct WireChecker {
     /// The nodes that responded in each ICE session, in order.
     answered: HashMap<(Ipv4Addr, String), Vec<MacAddress>>,
     homes: HashMap<Ipv4Addr, (Home, Vec<MacAddress>)>,
-    /// Per node and stream: the highest SRTP index that the node sent as home, and the first index
-    /// that it proxied.
+    /// Per node and stream: the highest SRTP index sent as the home, and the first index forwarded
+    /// for a new home.
     sent: HashMap<(MacAddress, Generation, Stream), SentRange>,
     /// Highest DTLS sequence number sent to each client address.
     records: HashMap<SocketAddrV4, u64>,
     /// RTCP streams, each with the node that first sent it.
     first_reporters: HashSet<(MacAddress, Generation, Stream)>,
-    /// Per node and client, the position in the capture from which the node proxies the client's
-    /// packets.
+    /// Per node and client, the position in the capture at which the node began forwarding for the
+    /// client's new home.
     proxies: HashMap<(MacAddress, Ipv4Addr), u64>,
-    /// Each client's recent events, and whether they have been reported.
+    /// Each client's recent ICE and takeover events, and whether a violation report already
+    /// includes them.
     traces: HashMap<Ipv4Addr, (VecDeque<String>, bool)>,
 }
 
@@ -174,7 +176,7 @@ impl WireChecker {
         }
     }
 
-    /// Returns the results.
+    /// Ends the check and returns the packet counts and violations.
     pub(crate) fn findings(self) -> Findings {
         self.findings
     }
@@ -282,7 +284,8 @@ impl WireChecker {
         self.check_index(generation, stream, u64::from(index), datagram);
     }
 
-    /// Returns true if the sender is proxying this packet for a new home.
+    /// Returns true if the sending node only forwards this packet on behalf of the client's new
+    /// home.
     fn is_proxied(
         &mut self,
         datagram: &Datagram,
@@ -307,14 +310,15 @@ impl WireChecker {
         if let Some(since) = self.proxies.get(&path)
             && self.has_returned(datagram, *since)
         {
-            // The proxy has become the client's home again.
+            // The client reconnected to this node, so stop treating the node's packets as forwarded
+            // for another home.
             self.proxies.remove(&path);
             let of_client = |known: &(MacAddress, Generation, Stream)| {
                 known.0 != path.0 || known.1 != generation
             };
             self.sent.retain(|known, _| of_client(known));
         }
-        // A stream that starts while the node is proxying belongs to the new home.
+        // If the node already forwards for the new home, attribute any new SSRC to that home too.
         let is_new_at_proxy = !self.sent.contains_key(&key) && self.is_proxy(datagram);
         let is_proxied = match self.sent.get_mut(&key) {
             None if is_new_at_proxy => true,
@@ -341,7 +345,7 @@ impl WireChecker {
         is_proxied
     }
 
-    /// Returns the key generation of a packet to a client.
+    /// Returns the ID of the SRTP keys that protect this packet to a client.
     fn generation(&mut self, datagram: &Datagram, stream: Stream) -> Generation {
         let client = datagram.to;
         let at_address = self.generations.get(&client).copied();
@@ -446,7 +450,7 @@ impl WireChecker {
         self.trace_event(datagram, &format!("serves, by {:?}", datagram.classify()));
     }
 
-    /// Adds an event to the client's trace.
+    /// Adds to the client's recent events, which are printed with a violation.
     fn trace_event(&mut self, datagram: &Datagram, what: &str) {
         let (trace, reported) = self.traces.entry(*datagram.to.ip()).or_default();
         if trace.len() == TRACE_LENGTH {
@@ -462,15 +466,15 @@ impl WireChecker {
         *reported = false;
     }
 
-    /// Returns true if the client began an ICE session with the sender after datagram `since`, and
-    /// the current home did not respond first.
+    /// Returns true if the client reconnected to the sending node after capture position `since`.
+    /// That requires a new ICE session in which the current home did not respond first.
     fn has_returned(&self, datagram: &Datagram, since: u64) -> bool {
         let session = self.sessions.get(&(datagram.to, datagram.from));
         session.is_some_and(|session| session.begun > since) && !self.answered_later(datagram)
     }
 
-    /// Returns true if the sender responded in the client's newest ICE session after the current
-    /// home did.
+    /// Returns true if the sending node answered the client's newest ICE session later than the
+    /// current home.
     fn answered_later(&self, datagram: &Datagram) -> bool {
         let client = *datagram.to.ip();
         let later = || {
@@ -483,8 +487,8 @@ impl WireChecker {
         later().unwrap_or(false)
     }
 
-    /// Returns true if the sender is a proxy for the client's home. A node counts as a proxy if it
-    /// answered ICE checks after the home, in the same ICE session.
+    /// Returns true if the sending node forwards packets for the client's home. This is inferred
+    /// when it answers ICE checks after the home, in the same ICE session.
     fn is_proxy(&mut self, datagram: &Datagram) -> bool {
         let path = (datagram.mac, *datagram.to.ip());
         if self.proxies.contains_key(&path) {

@@ -12,7 +12,7 @@ pub(crate) struct MacAddress(pub(crate) [u8; 6]);
 /// A captured UDP datagram.
 #[derive(Clone, Debug)]
 pub(crate) struct Datagram {
-    /// Seconds since 1970.
+    /// Capture time, in seconds since the Unix epoch.
     pub(crate) at: f64,
     pub(crate) mac: MacAddress,
     pub(crate) from: SocketAddrV4,

@@ -24,15 +24,16 @@ const JOIN_INTERVAL: Duration = Duration::from_millis(350);
 /// Timeout for a leave to become visible in the server API.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// One node's churn thread. It returns the identities still connected at the end.
+/// The thread that makes participants join and leave at one node. It returns the identities still
+/// connected at the end.
 pub(crate) type Churn = JoinHandle<Result<BTreeSet<String>>>;
 
-/// Returns the name of the churn room.
+/// Returns the name of the room that this workload's participants join and leave.
 pub(crate) fn room(seed: u64) -> String {
     format!("churn-{seed}")
 }
 
-/// Starts the churn worker for one node.
+/// Starts a thread that makes participants repeatedly join and leave at one node.
 pub(crate) fn start(
     context: &WorkerContext,
     node: u64,

@@ -21,9 +21,9 @@ use crate::net::emulator::Rng;
 
 /// Number of operations on one room's metadata before a new room replaces it.
 const OPERATIONS_PER_KEY: u64 = 130;
-/// Number of rooms that serve as registers at the same time.
+/// Number of rooms whose metadata the workload reads and writes at any time.
 const KEYS: usize = 4;
-/// Mean time between two operations of a worker.
+/// Mean time between two metadata operations of one API client.
 const OPERATION_INTERVAL_MS: u64 = 45;
 
 /// The rooms and participants whose metadata currently serves as a register. All workers share this
@@ -37,7 +37,7 @@ pub(crate) struct Registers {
     written: AtomicU64,
 }
 
-/// A participant whose metadata is a register.
+/// A participant whose metadata is read and written for the linearizability check.
 #[derive(Clone)]
 struct ParticipantKey {
     identity: String,
@@ -128,7 +128,7 @@ impl Registers {
         format!("{}-{number}", self.prefix)
     }
 
-    /// Keys whose creation was acknowledged.
+    /// Returns the names of the rooms whose creation was acknowledged.
     fn known(&self) -> BTreeSet<String> {
         self.acknowledged
             .lock()
@@ -158,7 +158,7 @@ impl Registers {
     }
 }
 
-/// Starts workers, `per_node` for each of the nodes at these URLs.
+/// Starts `per_node` threads for each node in `urls`, which read and write metadata.
 pub(crate) fn start(
     context: &WorkerContext,
     registers: &Arc<Registers>,
@@ -275,7 +275,8 @@ impl Worker {
         let action = self.process.begin("write", &name, &value);
         match self.api.call("UpdateRoomMetadata", &key.name, &body) {
             CallOutcome::Done(room) => self.finish_write(&action, &room, room_version(&room)),
-            // The room's creation was acknowledged and no worker deletes it, so it was lost.
+            // `not_found` means data loss here: the room's creation was acknowledged, and the
+            // workload never deletes it.
             CallOutcome::Refused(code, _) if code == "not_found" => {
                 self.record_missing(&action, &name)
             }

@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The revocation thread. It returns the send time of each participant's last delivered message.
 pub(crate) type Revoker = JoinHandle<Result<Vec<LastDelivered>>>;
 
-/// Starts the revocation worker.
+/// Starts the thread that removes participants and revokes publish permissions.
 pub(crate) fn start(
     context: &WorkerContext,
     urls: &[(u64, String)],

@@ -33,7 +33,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Payload size in bytes, typical of speech.
 const PAYLOAD: usize = 60;
 
-/// Results of one probe.
+/// Media and data delivery results of one test publisher and its receivers.
 #[derive(Default)]
 pub(crate) struct ProbeResult {
     pub(crate) stream: Stream,
@@ -44,10 +44,10 @@ pub(crate) struct ProbeResult {
     pub(crate) rejoins: u64,
 }
 
-/// A running probe.
+/// The thread that runs one test publisher and its receivers.
 pub(crate) type Probe = JoinHandle<Result<ProbeResult>>;
 
-/// Live counters of a probe's media and message delivery.
+/// Live delivery counters for one test publisher's media and data messages.
 #[derive(Default, Debug)]
 pub(crate) struct Progress {
     /// Arrival time of the last media packet, in nanoseconds since the run began.
@@ -59,8 +59,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Requires the delivery of all messages sent so far. The publisher keeps sending, so that a
-    /// reader that rejoins later also receives messages.
+    /// Marks all data messages sent so far as required to arrive. The publisher keeps sending, so
+    /// that a receiver that rejoins later also receives messages.
     pub(crate) fn close(&self) {
         self.due
             .store(self.sent.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -71,7 +71,8 @@ impl Progress {
         self.arrived.load(Ordering::Relaxed) > time
     }
 
-    /// Returns true once the reader has received a message numbered above `due`.
+    /// Returns true once the receiver has a data message newer than the last required message
+    /// (`due`).
     pub(crate) fn is_all_read(&self) -> bool {
         self.read.load(Ordering::Relaxed) > self.due.load(Ordering::Relaxed)
     }
@@ -105,13 +106,13 @@ pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, host: Ho
     options
 }
 
-/// Configuration of one probe.
+/// Configuration of a probe: a test publisher at one node, with receivers at another node.
 #[derive(Clone)]
 pub(crate) struct ProbeConfig {
     pub(crate) context: WorkerContext,
     pub(crate) registers: Arc<Registers>,
     pub(crate) urls: Vec<(u64, String)>,
-    /// Index of the probe, which identifies its stream.
+    /// Index of the test publisher, used as the stream ID in its packets.
     pub(crate) number: u32,
     pub(crate) from: u64,
     pub(crate) to: u64,
@@ -127,7 +128,7 @@ pub(crate) fn reader_of(from: u64, nodes: u64) -> u64 {
     from % nodes + 1
 }
 
-/// Starts a probe on its own thread.
+/// Starts a test publisher and its receivers on a new thread.
 pub(crate) fn start(config: ProbeConfig) -> std::io::Result<Probe> {
     on_thread(format!("probe-{}", config.number), move || run(config))
 }
@@ -190,7 +191,7 @@ impl ProbeConfig {
             .unwrap_or(0);
         let node = self.urls[(own + step) % self.urls.len()].0;
         let mut client_options = options(&self.urls, node, token, host);
-        // Data messages need no subscription.
+        // The `reader` client subscribes to no tracks, because it receives only data messages.
         client_options.auto_subscribe = role != "reader";
         Client::connect(client_options).await
     }
@@ -200,8 +201,8 @@ impl ProbeConfig {
     }
 }
 
-/// Runs the probe's publisher, rejoining whenever its session is lost. Returns the numbers of
-/// resumes and rejoins.
+/// Runs the test publisher, rejoining whenever its session is lost. Returns the numbers of resumes
+/// and rejoins.
 async fn publish(config: Arc<ProbeConfig>, current: watch::Sender<Session>) -> (u64, u64) {
     let (mut count, mut resumes, mut joined) = (0, 0, 0);
     while !config.context.is_released() {
@@ -237,7 +238,7 @@ async fn send_leave(client: &Client) {
     let _ = client.request(leave).await;
 }
 
-/// Sends media packets at the probe's rate. Returns each packet's send time.
+/// Sends RTP packets at the configured rate. Returns each packet's send time.
 async fn send_media(config: Arc<ProbeConfig>, session: watch::Receiver<Session>) -> Vec<u64> {
     let history = config.context.history.clone();
     let mut times = Vec::new();
@@ -355,7 +356,7 @@ struct Record {
     rejoins: u64,
 }
 
-/// Runs the probe's media receiver, rejoining whenever its session is lost.
+/// Runs the test subscriber, rejoining whenever its session is lost.
 async fn receive(config: Arc<ProbeConfig>) -> Record {
     let history = config.context.history.clone();
     let mut record = Record::default();
@@ -391,7 +392,7 @@ async fn receive(config: Arc<ProbeConfig>) -> Record {
     record
 }
 
-/// The messages received in one reader session.
+/// The data messages that the receiving client got during one of its sessions.
 struct ReaderSession {
     /// Number of messages sent before the session began.
     begun: u64,
@@ -438,8 +439,7 @@ async fn read(config: Arc<ProbeConfig>) -> Vec<ReaderSession> {
     sessions
 }
 
-/// Number of messages that may be sent before a newly joined reader must receive any (10 s at the
-/// default 20 per second).
+/// A newly joined receiver may miss this many data messages (10 s at the default 20 per second).
 const FIRST_MESSAGE_GRACE: u64 = 200;
 
 /// Computes the messages that each reader session must have received from each publisher session.
@@ -491,7 +491,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_payload_round_trips_and_corruption_is_detected() {
+    fn rtp_test_payload_round_trips_and_corruption_is_detected() {
         let packet = |payload: Bytes| Packet {
             track: String::new(),
             ssrc: 9,

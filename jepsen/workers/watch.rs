@@ -14,13 +14,13 @@ use super::WorkerContext;
 use crate::check::feed::{Feed, FeedContent, FeedMessage};
 use crate::check::owner::HomeAssignment;
 
-/// A watcher of one node.
+/// A `flotilla admin watch` process for one node, and the thread that records its output.
 pub(crate) struct Watcher {
     process: Arc<Mutex<Option<Child>>>,
     thread: JoinHandle<Result<(Feed, Vec<HomeAssignment>)>>,
 }
 
-/// Starts a watcher for `node`.
+/// Starts recording the output of `flotilla admin watch` for `node`.
 pub(crate) fn start(context: &WorkerContext, node: &Node) -> Result<Watcher> {
     let mut arguments = vec!["admin".to_owned()];
     arguments.extend(node.admin_arguments().map(str::to_owned));
@@ -46,8 +46,8 @@ pub(crate) fn start(context: &WorkerContext, node: &Node) -> Result<Watcher> {
 }
 
 impl Watcher {
-    /// Stops the watcher and returns its feed and home assignments. Call it only after
-    /// `WorkerContext::release`.
+    /// Stops `admin watch` and returns its messages and the home assignments in them. Call only
+    /// after `WorkerContext::release`.
     pub(crate) fn end(self) -> Result<(Feed, Vec<HomeAssignment>)> {
         while !self.thread.is_finished() {
             if let Some(process) = self.process.lock().expect("lock is not poisoned").as_mut() {
@@ -76,7 +76,8 @@ fn read(
     let out = child.stdout.take().context("a piped stdout")?;
     *process.lock().expect("lock is not poisoned") = Some(child);
     for line in BufReader::new(out).lines() {
-        // A killed watcher may leave a partial last line.
+        // Tolerate invalid JSON, because a killed `admin watch` process may leave a partial last
+        // line.
         let Ok(message) = serde_json::from_str::<Value>(&line?) else {
             break;
         };
@@ -106,7 +107,7 @@ fn record(message: &Value, feed: &mut Feed, served: &mut Vec<HomeAssignment>) {
     feed.messages.push(FeedMessage { revision, content });
 }
 
-/// Extracts a participant's home and epoch from a feed event.
+/// Extracts a participant's home and epoch from an `admin watch` event.
 fn home(event: &Value, reporter: u64) -> Option<HomeAssignment> {
     let kind = event["event"].as_str()?;
     if !matches!(
@@ -130,7 +131,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn watch_output_is_parsed_into_a_feed_and_home_assignments() {
+    fn admin_watch_output_is_parsed_into_changes_and_home_assignments() {
         let position = json!({ "revision": 7, "node": 2 });
         let moved = json!({
             "event": "participant_moved", "room": "a", "room_version": 3,

@@ -17,12 +17,13 @@ use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Maximum payload of a record in bytes. Bounds the unverified data that a receiver buffers.
+/// Maximum number of request body bytes under one HMAC tag. Bounds the unverified data that a
+/// receiver buffers.
 const RECORD_MAX: usize = 256 << 10;
 const LENGTH: usize = 4;
 const TAG: usize = 16;
 
-/// Computes the HMAC tags of consecutive records.
+/// Computes the HMAC tag of each successive chunk (record) of a request body.
 struct Tagger {
     key: hmac::Key,
     number: u64,
@@ -44,7 +45,7 @@ impl Tagger {
 pub(super) struct Sealed {
     inner: Body,
     tagger: Tagger,
-    /// Data not yet written to a record.
+    /// Request body bytes that are not yet framed and tagged.
     rest: Bytes,
     is_ended: bool,
 }
@@ -86,7 +87,7 @@ impl http_body::Body for Sealed {
                 return Poll::Ready(None);
             }
             match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
-                // gRPC clients send no trailers.
+                // Ignore frames other than data, because gRPC clients send no trailers.
                 Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => {
@@ -98,7 +99,7 @@ impl http_body::Body for Sealed {
     }
 }
 
-/// Verifies the records of an incoming body and yields their payloads.
+/// Verifies the HMAC tags in an incoming request body and yields the original bytes.
 pub(super) struct Opened {
     inner: Body,
     tagger: Tagger,
@@ -116,7 +117,8 @@ impl Opened {
         }
     }
 
-    /// Verifies the next record and returns its payload, or `None` if it is incomplete.
+    /// Verifies the next HMAC-tagged chunk of the body and returns its payload. Returns `None` if
+    /// more bytes are needed.
     fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let wrong = || Status::unauthenticated("body authentication failed");
         if self.is_ended && !self.buffer.is_empty() {

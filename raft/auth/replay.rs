@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// Maximum number of tracked callers. Each channel of each peer process is one caller.
+/// Maximum number of replay windows. Each gRPC channel of each remote process needs its own window.
 const CALLERS_MAX: usize = 16_384;
 /// Size of the replay window, in sequence numbers.
 const WINDOW: u64 = 1024;
@@ -43,7 +43,8 @@ impl FromStr for CallId {
     }
 }
 
-/// The replay windows of all callers under the current challenge.
+/// Detects replayed RPCs. Stores this node's authentication challenge and one replay window per
+/// caller.
 pub(super) struct ReplayFilter {
     challenge: u128,
     callers: HashMap<u128, Window>,
@@ -61,11 +62,12 @@ impl ReplayFilter {
         self.challenge
     }
 
-    /// Records an authenticated RPC. Returns false if it is a replay or its challenge is stale.
+    /// Marks an RPC id as seen. Returns false if the RPC is a replay or uses an outdated
+    /// authentication challenge.
     pub(super) fn accept(&mut self, call: &CallId) -> bool {
         if self.callers.len() >= CALLERS_MAX && !self.callers.contains_key(&call.caller) {
-            // Evicting a caller would allow replays of its RPCs. Instead, pick a new challenge,
-            // which invalidates all earlier RPCs.
+            // The table is full, and evicting a caller would allow replays of its RPCs. Reset the
+            // filter with a new authentication challenge, which invalidates all earlier RPCs.
             *self = Self::new();
         }
         call.challenge == self.challenge

@@ -101,7 +101,7 @@ impl Recorded {
 }
 
 #[tokio::test]
-async fn authenticated_bodies_arrive_unchanged() {
+async fn signed_rpc_body_reaches_the_service_unchanged() {
     let mut channel = Authenticated::new(node("secret"), Secret::new("secret"));
     let long = vec![7; 1_000_000];
     for body in [&b""[..], b"ballot", &long] {
@@ -129,7 +129,8 @@ async fn rpc_signed_for_another_node_is_rejected() {
         .expect_err("other");
     assert!(refused.message().contains("another node"), "{refused}");
 
-    // Substituting the other node's challenge invalidates the proof.
+    // Insert the second node's authentication challenge into the captured RPC. The HMAC must then
+    // fail to verify.
     let mut forged = recorded.replay();
     let own = forged.headers()[CALL].to_str().expect("text").to_owned();
     let (_, rest) = own.split_once('-').expect("three parts");
@@ -144,7 +145,7 @@ async fn rpc_signed_for_another_node_is_rejected() {
 }
 
 #[tokio::test]
-async fn rpc_with_a_tampered_path_destination_or_body_is_rejected() {
+async fn rpc_with_a_tampered_method_destination_or_body_is_rejected() {
     let mut node = node("secret");
     for change in 0..5 {
         let recorded = Recorded::capture(&node, "ballot").await;
@@ -188,11 +189,12 @@ async fn wrong_secret_is_reported_as_unauthenticated() {
 }
 
 #[tokio::test]
-async fn caller_learns_the_new_challenge_after_a_peer_restart() {
+async fn client_refreshes_its_authentication_challenge_after_a_server_restart() {
     let mut channel = Authenticated::new(node("secret"), Secret::new("secret"));
     assert!(call(&mut channel, request("ballot")).await.is_ok());
     channel.inner = node("secret");
-    // The first RPC still uses the cached, stale challenge.
+    // The first RPC after the server's restart fails, because it is signed with the old
+    // authentication challenge.
     let refused = call(&mut channel, request("ballot"))
         .await
         .expect_err("once");

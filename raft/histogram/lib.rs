@@ -11,7 +11,7 @@ use std::fmt::{self, Display};
 pub struct Histogram<T = ()>(T);
 
 impl Histogram {
-    /// An empty histogram.
+    /// Creates the stub histogram.
     #[must_use]
     pub const fn new() -> Self {
         Self(())
@@ -52,12 +52,12 @@ impl Display for PercentileStats {
     }
 }
 
-/// An empty chart.
+/// A stub of the `base2histogram` chart type. It renders nothing.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// An empty chart.
+    /// Creates the stub chart.
     #[must_use]
     pub const fn new() -> Self {
         Self

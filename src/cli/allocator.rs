@@ -11,10 +11,10 @@ use std::ptr;
 
 use mimalloc::MiMalloc;
 
-/// Minimum size of an allocation that uses `mmap`, in bytes. With a lower value, allocating large
-/// log entries and snapshot chunks would cost extra system calls and page faults.
+/// Minimum size of an allocation that uses `mmap`, in bytes. With a lower value, large Raft log
+/// entries and Raft snapshot chunks would cost extra system calls and page faults.
 const MAPPED_MIN: usize = 2 << 20;
-/// Minimum alignment of a mapping, in bytes.
+/// Alignment that `mmap` guarantees, in bytes.
 const PAGE: usize = 4096;
 
 /// Allocates small blocks with mimalloc and large blocks with `mmap`.
@@ -35,8 +35,8 @@ fn map(size: usize) -> *mut u8 {
     }
 }
 
-// SAFETY: the layout alone selects the backend, and callers free a block with the same layout. All
-// other `GlobalAlloc` requirements are forwarded unchanged.
+// SAFETY: the layout alone selects mimalloc or `mmap`, and callers free a block with the same
+// layout. All other `GlobalAlloc` requirements are forwarded unchanged.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_mapped(layout.size(), layout.align()) {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn large_zeroed_allocation_is_not_resident() {
+    fn large_zeroed_allocation_uses_no_physical_memory() {
         use_small_pages();
         let mut zeros = std::hint::black_box(vec![0_u8; MAPPED_MIN]);
         let mut resident = [0; MAPPED_MIN / PAGE];

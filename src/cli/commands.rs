@@ -39,7 +39,7 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Run a node of a cluster.
     Start(ConfigArgs),
-    /// Run a single-node cluster. A `livekit-server` command line does the same.
+    /// Run a single-node cluster. This is the default for `livekit-server` style arguments.
     Single(ConfigArgs),
     /// Check configuration files.
     #[command(subcommand)]
@@ -116,7 +116,7 @@ struct ConfigArgs {
     /// ID of this node.
     #[arg(long, value_name = "NUMBER")]
     node_id: Option<u64>,
-    /// Data folder.
+    /// Data directory.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
     /// Set any configuration key. `--rtc.tcp_port 7881` is short for `--set rtc.tcp_port=7881`.
@@ -270,14 +270,14 @@ fn serve(config: flotilla_config::Config, bootstrap: BootstrapMode) -> anyhow::R
     let runtime = runtime()?;
     let ended = runtime.block_on(flotilla_node::run::run(config, bootstrap));
     // Leak the runtime, so that blocked disk I/O cannot delay the exit. Dropping the runtime would
-    // also drop the session tasks and their pending delivery receipts. Clients would then get
-    // acknowledgements for data messages that were never delivered.
+    // also drop the session tasks, which marks their pending data messages as delivered. Clients
+    // would then get acknowledgements for undelivered messages.
     std::mem::forget(runtime);
     ended
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    // With one worker thread, a long task would delay Raft heartbeats.
+    // Use at least two Tokio worker threads, so that one long task cannot delay Raft heartbeats.
     let threads = std::thread::available_parallelism().map_or(2, |threads| threads.get().max(2));
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)

@@ -40,7 +40,7 @@ pub(crate) struct DemoArgs {
     /// Port that all nodes share. Each node also uses free ports above it.
     #[arg(long, default_value_t = 7880)]
     port: u16,
-    /// Data folder for the nodes. Defaults to a temporary folder.
+    /// Data directory for the nodes. Defaults to a temporary directory.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
     /// Number of regions, with one node each and 80 ms RTT. A single region has three nodes.
@@ -73,7 +73,7 @@ struct Member {
     number: u16,
     config: PathBuf,
     child: Option<Child>,
-    /// Scheduled restart time.
+    /// Time at which to restart the node's exited process.
     restart_at: Option<Instant>,
 }
 
@@ -187,7 +187,8 @@ async fn prepare(member: &Member, subcommand: &str) -> anyhow::Result<()> {
         .output()
         .await
         .with_context(|| format!("starting `flotilla cluster {subcommand}`"))?;
-    // A reused data folder is already initialized. That error is harmless.
+    // Ignore the error about an already initialized data directory, because the demo may reuse one
+    // from an earlier run.
     let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
     if !done.status.success() && !stderr.contains("already") {
         bail!("{}", stderr.trim());
@@ -255,7 +256,7 @@ async fn stop(members: &mut [Member]) {
                 .await
                 .is_err()
         {
-            // If this fails, `kill_on_drop` retries.
+            // Ignore a failed kill, because `kill_on_drop` sends SIGKILL again.
             let _ = child.kill().await;
         }
     }
@@ -310,7 +311,8 @@ struct Ports {
     admin: Vec<u16>,
     udp: Vec<u16>,
     ice_tcp: Vec<u16>,
-    /// Ports of the delaying proxies in front of the `cluster` and `udp` ports.
+    /// Ports of the proxies that add simulated inter-region latency to the `cluster` and `udp`
+    /// ports.
     delayed_cluster: Vec<u16>,
     delayed_udp: Vec<u16>,
 }

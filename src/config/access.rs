@@ -1,7 +1,7 @@
 //! Validation of secrets, tokens and TLS files.
 //!
-//! A setting that appears to restrict access but does not is a startup error. The error names the
-//! key and the fix.
+//! An ineffective security setting, such as an empty token, is a startup error. The error message
+//! includes the configuration key and the fix.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -119,7 +119,8 @@ fn files(
     )
 }
 
-/// Reduces a list that contains `::` to that address, because binding `::` covers all others.
+/// If `addresses` contains `::`, removes all other addresses, because binding `::` already covers
+/// them.
 pub(crate) fn collapse_wildcard(addresses: &mut Vec<IpAddr>) {
     if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
         *addresses = vec![Ipv6Addr::UNSPECIFIED.into()];
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_turn_or_tls_setting_error_names_the_config_key() {
+    fn invalid_turn_or_tls_setting_is_reported_with_its_config_key() {
         for (text, key) in [
             ("turn: {enabled: true}", "turn.enabled"),
             ("turn: {enabled: true, tls_port: 443}", "turn.domain"),

@@ -24,7 +24,7 @@ pub enum Scope {
 pub enum Shape {
     /// A single value; may be given by environment variable.
     Scalar,
-    /// A list.
+    /// A YAML sequence.
     List,
     /// A map with arbitrary keys.
     Map,
@@ -494,7 +494,7 @@ const KEYS: &[Key] = &[
         "cluster.name",
         "text",
         "\"flotilla\"",
-        "Name of the cluster. A data folder remembers it, so that a node never starts with another cluster's data.",
+        "Name of the cluster. A data directory remembers it, so that a node never starts with another cluster's data.",
     ),
     node(
         "cluster.node_id",

@@ -158,7 +158,7 @@ impl std::fmt::Debug for ApiKey {
     }
 }
 
-/// Files of a TLS identity.
+/// Certificate and key files of a TLS endpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsFiles {
     /// Certificate chain, PEM.
@@ -192,7 +192,7 @@ pub struct Config {
     pub region: String,
     /// Multi-region settings.
     pub regions: RegionConfig,
-    /// Folder for the Raft log, snapshots and the cluster certificate.
+    /// Directory for the Raft log, snapshots and the cluster certificate.
     pub data_dir: PathBuf,
     /// HTTP port.
     pub port: u16,
@@ -202,13 +202,14 @@ pub struct Config {
     pub shared_port: Option<u16>,
     /// API keys. The first one signs refreshed tokens.
     pub keys: Vec<ApiKey>,
-    /// Development mode.
+    /// Whether development mode is on. It enables debug logs and loopback media addresses, and
+    /// allows short API secrets.
     pub development: bool,
-    /// Log filter.
+    /// The log level or filter, such as `info`.
     pub log_level: String,
     /// Whether logs are written as JSON.
     pub log_json: bool,
-    /// Metrics port.
+    /// Port that serves Prometheus metrics, if enabled.
     pub prometheus_port: Option<u16>,
     /// User and password of the metrics port.
     pub prometheus_auth: Option<(String, Secret)>,
@@ -228,9 +229,9 @@ pub struct Config {
     pub ping_interval_s: u32,
     /// Seconds without a pong after which clients close the signal connection.
     pub ping_timeout_s: u32,
-    /// Listen address for Raft and mesh traffic.
+    /// Listen address for Raft and all other inter-node RPCs.
     pub cluster_bind: SocketAddr,
-    /// Cluster address advertised to other nodes.
+    /// Address that other nodes use for RPCs to this node.
     pub cluster_advertise: Option<String>,
     /// Address to which other nodes relay media.
     pub relay_ip: Option<IpAddr>,
@@ -252,11 +253,11 @@ pub struct Config {
     pub admin_token: Option<Secret>,
     /// TLS of the admin port.
     pub admin_tls: Option<TlsFiles>,
-    /// Serve the demo page.
+    /// Whether to serve the demo page.
     pub demo: bool,
     /// Whether the demo page may kill this process.
     pub demo_kill: bool,
-    /// Participants may store data blobs for each other.
+    /// Whether participants may store data blobs for each other.
     pub data_blobs: bool,
     /// Webhooks, agents, data tracks and named room configurations.
     pub services: Services,
@@ -448,7 +449,7 @@ impl Config {
             (None, None) => Value::Mapping(serde_norway::Mapping::new()),
         };
         let is_strict = environment(strict::LENIENT).as_deref() != Some("true");
-        // Check the file first, because an environment variable could overwrite a malformed
+        // Check the file before applying environment overrides, which could hide a malformed YAML
         // section.
         strict::check(&root, is_strict)?;
         strict::overlay(&mut root, &environment);
@@ -687,8 +688,8 @@ fn parse_cluster(file: &File, shards: u16) -> Result<ClusterConfig, ConfigError>
             "must be greater than cluster.election_timeout_min",
         ));
     }
-    // Below this range, scheduling delays are mistaken for failures. Above it, clients disconnect
-    // before a failure is detected.
+    // Bound the failure detection timeout. A shorter timeout mistakes scheduling delays for
+    // failures. With a longer timeout, clients disconnect before a failure is detected.
     let sane = Duration::from_millis(100)..=Duration::from_secs(60);
     if !sane.contains(&cluster.failure_detection) {
         return Err(ConfigError::value(

@@ -31,8 +31,8 @@ pub struct LimitConfig {
     pub signal_message_size_limit: usize,
     /// Maximum size of a server API request body, in bytes.
     pub max_api_request_body_size: usize,
-    /// Maximum participants on this node. Parsed here for [`crate::Config::participants_max`], and
-    /// excluded from the cluster hash.
+    /// Maximum participants on this node. Parsed here for [`crate::Config::participants_max`].
+    /// Unlike the other fields, it may differ between nodes.
     #[serde(rename = "num_participants")]
     pub(crate) participants_max: u32,
 }
@@ -62,7 +62,7 @@ pub struct NodeLimits {
     pub max_connections_per_address: usize,
     /// Proxy addresses, which are exempt from the per-address limit.
     pub proxy_addresses: Vec<Network>,
-    /// How long a client may take for a request's headers, and how long its body may pause.
+    /// Timeout for receiving an HTTP request's headers, and for each gap in its body.
     #[serde(deserialize_with = "period")]
     pub request_timeout: Duration,
     /// Time after which a client that does not read pending output is disconnected.
@@ -80,13 +80,13 @@ pub struct NodeLimits {
     pub max_data_blobs_size: usize,
     /// Maximum Raft proposals per second for each session.
     pub session_changes_per_second: u32,
-    /// Maximum proposed bytes per second for each session.
+    /// Maximum bytes per second that each session may propose to Raft.
     pub session_change_bytes_per_second: u32,
     /// Maximum joins per second on this node.
     pub joins_per_second: u32,
     /// Maximum Raft proposals per second from this node's server API.
     pub api_changes_per_second: u32,
-    /// Maximum proposed bytes per second from this node's server API.
+    /// Maximum bytes per second that this node's server API may propose to Raft.
     pub api_change_bytes_per_second: u32,
     /// Maximum SDP offers answered per second for each client.
     pub offers_per_second: u32,

@@ -18,7 +18,8 @@ pub struct RegionConfig {
     pub url: Option<String>,
     /// Client networks for which this region is the nearest.
     pub networks: Vec<IpNet>,
-    /// Time without a message after which another region is reported as silent.
+    /// Time without a message from another region after which this region reports it as
+    /// unreachable.
     pub failure_detection: Duration,
 }
 

@@ -21,7 +21,7 @@ pub struct Services {
     pub webhooks: Webhooks,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
-    /// Clients may publish data tracks.
+    /// Whether clients may publish data tracks.
     pub data_tracks: bool,
     /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
@@ -72,8 +72,8 @@ impl Services {
         let mut webhooks = file.webhook;
         webhooks.allow_own_addresses.get_or_insert(file.development);
         for url in std::mem::take(&mut webhooks.urls) {
-            // An empty signing key selects the leader's configured key, so queued events survive a
-            // key rotation.
+            // Leave the signing key empty, so that the Raft leader uses its configured API key when
+            // sending. Queued events then survive a key rotation.
             let config = WebhookConfig {
                 url,
                 signing_key: String::new(),
@@ -148,8 +148,8 @@ impl Webhooks {
     pub fn check(&self, ip: IpAddr, own: &[IpAddr]) -> Result<(), String> {
         let ip = ip.to_canonical();
         let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
-        // Link-local addresses count as this node's own, because cloud metadata services expose
-        // credentials there.
+        // Restrict link-local addresses like this node's own addresses, because cloud metadata
+        // services expose credentials there.
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
@@ -184,7 +184,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn invalid_or_blocked_webhook_error_names_the_config_key() {
+    fn invalid_or_blocked_webhook_is_reported_with_its_config_key() {
         for (webhook, refusal) in [
             ("urls: ['http://10.9.8.7/hook', 'https://example.org']", ""),
             ("urls: ['example.org']", "http://"),

@@ -89,7 +89,7 @@ fn unknown_key_error_suggests_a_similar_key() {
 }
 
 #[test]
-fn invalid_value_error_names_the_key() {
+fn invalid_value_is_reported_with_its_config_key() {
     for (text, part) in [
         ("port: many\n", "`port`"),
         ("rtc:\n  shards: 0\n", "`rtc.shards`"),
@@ -191,7 +191,7 @@ fn short_api_secrets_need_development_mode_or_private_addresses() {
 }
 
 #[test]
-fn node_limits_are_validated_and_excluded_from_the_cluster_hash() {
+fn per_node_limits_are_validated_and_do_not_affect_the_config_hash() {
     let config = load(
         "limit:\n  max_connections: 5\n  proxy_addresses: [10.0.0.0/8, '::1']\n  request_timeout: 3s\n",
     )
@@ -250,7 +250,7 @@ fn config_hash_covers_only_cluster_wide_settings() {
 }
 
 #[test]
-fn supported_keys_are_unique_and_not_ignored() {
+fn supported_config_keys_are_unique_and_absent_from_the_ignore_list() {
     let mut seen = BTreeSet::new();
     for key in keys::all() {
         assert!(seen.insert(key.path), "{} twice", key.path);
@@ -263,8 +263,9 @@ fn supported_keys_are_unique_and_not_ignored() {
 }
 
 #[test]
-fn every_documented_key_is_parsed() {
-    // No key accepts this value, so loading fails exactly if the key is parsed.
+fn every_documented_config_key_is_parsed() {
+    // Set each configuration key to an invalid value. Loading must fail, which proves that the key
+    // is parsed.
     for key in keys::all().filter(|key| key.path != "keys") {
         let mut root = serde_norway::Value::Null;
         let wrong = serde_norway::from_str("{a: [b]}").expect("yaml");
@@ -359,7 +360,7 @@ fn table_of_limits() -> Vec<String> {
     rows.map(str::to_owned).collect()
 }
 
-/// Concatenates all Rust sources in a folder, except tests.
+/// Concatenates all Rust sources in a directory, except tests.
 fn sources(folder: &Path) -> String {
     let mut all = String::new();
     for entry in std::fs::read_dir(folder).expect("is readable") {
@@ -385,7 +386,7 @@ fn names(row: &str) -> Vec<&str> {
 }
 
 #[test]
-fn documented_limits_match_keys_and_metrics() {
+fn documented_limits_match_the_config_keys_and_metric_names() {
     let rows = table_of_limits();
     let named: BTreeSet<&str> = rows.iter().flat_map(|row| names(row)).collect();
     for key in keys::all().filter(|key| key.path.starts_with("limit.")) {
@@ -428,7 +429,7 @@ fn migration_guide_key_table_is_up_to_date() {
 }
 
 #[test]
-fn environment_variables_set_lists_and_ignored_ones_are_reported() {
+fn env_vars_set_list_values_and_unsupported_env_vars_are_reported() {
     let variables = [
         (
             "LIVEKIT_WEBHOOK_URLS",

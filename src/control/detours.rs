@@ -1,8 +1,8 @@
 //! Routes traffic through a third node when the direct link between two nodes fails.
 //!
 //! ```text
-//! missed pings ─ indirect ping ─ a node reaches the target ─┬─ shards: relay packets
-//!                                                           └─ mesh: connections
+//! missed pings ─ indirect ping ─ a node reaches the target ─┬─ relayed media packets
+//!                                                           └─ inter-node connections
 //! ```
 //!
 //! Each end of a link routes its own outbound traffic. Packets are detoured after a few missed
@@ -13,12 +13,13 @@ use flotilla_model::id::NodeId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Interval for rechecking that a detour's next hop reaches the target. At this interval, detours
-/// are also resent to the shards, in case a media engine has restarted.
+/// Interval for rechecking that a detour's intermediate node still reaches the destination. Detours
+/// are also resent to the media shards at this interval, in case a shard's engine has restarted.
 pub const CONFIRM_INTERVAL: Duration = Duration::from_millis(1000);
-/// How long the direct link must be healthy before it is used again.
+/// How long the direct link to a node must be healthy before its detour is removed.
 const HEALTHY_FOR: Duration = Duration::from_millis(1000);
-/// Maximum number of indirect pings for one node per failure timeout.
+/// Maximum number of indirect pings (pings through a third node) per target within one failure
+/// timeout.
 const PROBES_PER_TIMEOUT: u32 = 5;
 
 /// The state of the direct link to another node.
@@ -37,16 +38,16 @@ pub struct Peer {
 pub enum Step {
     /// Ping the node indirectly through these candidates, listed by increasing RTT.
     IndirectPing(NodeId, Vec<NodeId>),
-    /// Route packets for the node through this next hop, or directly if `None`.
+    /// Send relayed media packets for the node through this next hop, or directly if `None`.
     Packets(NodeId, Option<NodeId>),
-    /// Route connections to the node through this next hop, or directly if `None`.
+    /// Route inter-node connections to the node through this next hop, or directly if `None`.
     Connections(NodeId, Option<NodeId>),
 }
 
 #[derive(Debug)]
 struct Route {
     via: Option<NodeId>,
-    /// Whether connections are detoured in addition to packets.
+    /// Whether inter-node connections use the detour too, rather than only relayed media packets.
     includes_connections: bool,
     /// Whether an indirect ping is in flight.
     is_probing: bool,
@@ -73,8 +74,8 @@ impl Detours {
         }
     }
 
-    /// Returns how long a direct link may be silent before its packets are detoured. This equals
-    /// two or three missed pings.
+    /// Returns the time without a message after which a link's media packets are routed through a
+    /// third node. This equals two or three missed pings.
     fn detour_after(&self) -> Duration {
         self.failure_timeout * 3 / 5
     }

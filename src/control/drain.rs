@@ -38,8 +38,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Creates a plan that moves `per_second` participants per second after an initial delay of
-    /// `notice`.
+    /// Creates a drain scheduler that moves `per_second` participants per second, after an initial
+    /// delay of `notice`.
     #[must_use]
     pub fn new(node: NodeId, per_second: u32, notice: Duration) -> Self {
         Self {
@@ -60,8 +60,9 @@ impl Plan {
     }
 
     /// Returns the next participant moves, if this node is draining and another node or region can
-    /// accept them. A move whose new home is this node means that the client should resume in
-    /// another region.
+    /// accept them.
+    ///
+    /// If the client should resume in another region, the move's `home` is this node itself.
     pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Rehome> {
         let is_draining = state
             .nodes
@@ -211,7 +212,7 @@ mod tests {
         assert_eq!(plan.pick(start, &world.state), []);
         assert_eq!(plan.pick(start + notice - STEP, &world.state), []);
         assert_eq!(plan.pick(start + notice, &world.state).len(), 100);
-        // A second drain has the same initial delay.
+        // Cancel and restart the drain, to check that the initial delay applies again.
         set(&mut world, NodeState::Serving);
         assert_eq!(plan.pick(start + notice * 2, &world.state), []);
         set(&mut world, NodeState::Draining);

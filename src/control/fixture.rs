@@ -1,4 +1,4 @@
-//! A small cluster's state for the control tasks' tests.
+//! Test fixture: the replicated state of a small cluster.
 
 pub mod regions;
 
@@ -14,7 +14,7 @@ use flotilla_model::{State, fixture};
 use crate::liveness::detector::View;
 use crate::liveness::table::{HealthFault, LivenessTable};
 
-/// Builds a view of a cluster whose leader is node 1.
+/// Builds the failure detector's input for a cluster whose Raft leader is node 1.
 pub fn view<'a>(
     now: Instant,
     liveness: &'a LivenessTable,
@@ -40,7 +40,7 @@ pub fn table_with_replies_at(start: Instant, nodes: [NodeId; 2]) -> LivenessTabl
     liveness
 }
 
-/// A state machine that generates request ids for test commands.
+/// Test wrapper around the replicated state that applies commands directly, without Raft.
 pub struct World {
     /// The replicated state.
     pub state: State,
@@ -61,7 +61,7 @@ impl World {
         world
     }
 
-    /// A participant joins room `r` at node 1.
+    /// Adds a participant to room `r`, with node 1 as its home.
     pub fn join(&mut self, identity: &str) {
         self.apply(fixture::join("r", identity, 1));
     }

@@ -5,7 +5,7 @@
 //!
 //! - A node holds its own address once it is registered and no other node's record lists the
 //!   address.
-//! - It acquires a lost node's address when the log assigns it, which is after that node's lease
+//! - It acquires a lost node's address once Raft commits the takeover, after that node's lease
 //!   expired. When the owner returns, the address is released once no local client depends on it.
 //! - A node that has no lease or is declared lost holds no address.
 
@@ -16,9 +16,9 @@ use std::net::IpAddr;
 /// Selects the floating IPs that this node should hold.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// This node.
+    /// Id of the local node.
     pub node: NodeId,
-    /// This process's boot id.
+    /// Random id of the current run of this node's process.
     pub boot: BootId,
     /// This node's configured floating IP.
     pub own: IpAddr,
@@ -29,7 +29,8 @@ pub struct Plan {
 pub struct Assignment {
     /// The floating IPs that this node should hold.
     pub held: Vec<IpAddr>,
-    /// The held addresses to release soon, because their owner has returned.
+    /// Floating IPs taken over from a lost node that has since recovered. This node should release
+    /// them soon.
     pub to_release: Vec<IpAddr>,
 }
 

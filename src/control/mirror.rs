@@ -1,8 +1,8 @@
 //! The leader's copy of another region's exported state, and the imports that apply it to the local
-//! log.
+//! state.
 //!
 //! ```text
-//! feed ─ batches ─► Mirror ─ records that would change the state ─► Import ─► this region's log
+//! other region ─ batches ─► Mirror ─ changed records ─► Import command ─► local Raft log
 //! ```
 //!
 //! The copy is in memory only. A new leader requests the full export and proposes only the
@@ -20,28 +20,29 @@ use thiserror::Error;
 
 /// Size in bytes at which an `Import` command is full. Larger log entries delay joins.
 const IMPORT_BYTES: usize = 256 * 1024;
-/// Interval at which records that lost a merge conflict are imported again. The winning record may
-/// have been removed since.
+/// Interval for retrying the import of another region's records that lost a merge conflict. The
+/// winning record may have been removed since.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a batch of another region's exported records was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BatchError {
-    /// A batch is missing. The feed has to be opened again.
+    /// A batch is missing, so the cross-region replication stream must be reopened.
     #[error("the feed has a gap: it continues after revision {after}, but {known} came last")]
     Gap {
         /// The revision after which the batch starts.
         after: Revision,
-        /// The mirror's revision.
+        /// The revision that the local copy of the export has reached.
         known: Revision,
     },
-    /// Another Raft group uses the region's name.
+    /// The batch comes from a different Raft group than the one registered under the region's name.
     #[error(
         "the feed comes from a group that node {} bootstrapped in term {}, not from the region's current group: \
-         empty the data folders of that group and let its nodes join again", .0.node, .0.term
+         empty the data directories of that group and let its nodes join again", .0.node, .0.term
     )]
     OtherGroup(Bootstrap),
-    /// The exporting region has lost a part of its log.
+    /// The batch is older than the state already imported, so the exporting region has lost part of
+    /// its Raft log.
     #[error(
         "the feed is at revision {revision}, but {imported} is imported: if the region was restored from a backup, \
          remove it and let its nodes join again"
@@ -82,17 +83,18 @@ impl Mirror {
         }
     }
 
-    /// Returns the revision from which the feed should resume.
+    /// Returns the revision from which the cross-region replication stream should resume.
     #[must_use]
     pub const fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Applies the next batch of the feed to the copy.
+    /// Applies the next batch of the cross-region replication stream to this copy of the export.
     ///
     /// # Errors
-    /// Fails if the batch does not follow the copy's revision or comes from another group. The copy
-    /// is then unchanged.
+    ///
+    /// Fails if the batch does not follow the copy's revision, or comes from another Raft group.
+    /// The copy is then unchanged.
     pub fn take(&mut self, now: Instant, batch: Batch, state: &State) -> Result<(), BatchError> {
         if batch.bootstrap != self.bootstrap {
             return Err(BatchError::OtherGroup(batch.bootstrap));
@@ -120,14 +122,15 @@ impl Mirror {
         }
         for record in batch.records {
             if let Record::Participant(room, ..) = &record {
-                // Import the room again, because it may have closed in this region.
+                // Also reimport the participant's room, because the room may have closed in this
+                // region.
                 self.pending.insert(Key::Room(room.clone()));
             }
             self.pending.insert(record.key());
             self.records.insert(record.key(), record);
         }
-        // Retry records that lost a conflict only now, when a batch proves the mirror up to date. A
-        // stale mirror would restore participants that have left.
+        // Retry the records that lost a merge conflict. Do so only after a batch arrives, because
+        // an outdated copy of the export would restore participants that have left.
         if self.retry_at.is_none_or(|at| at <= now) {
             self.retry_at = Some(now + RETRY_INTERVAL);
             let lost = self
@@ -139,8 +142,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Marks all records for comparison with the state. Call it when the outcome of an import is
-    /// unknown.
+    /// Marks all of the other region's records for comparison with the local state. Call it when it
+    /// is unknown whether an `Import` command was committed.
     pub fn compare_all(&mut self, state: &State) {
         let nodes = state.nodes_in(&self.region).map(|node| Key::Node(node.id));
         let participants = state.imported_from(&self.region);
@@ -172,8 +175,9 @@ impl Mirror {
         );
     }
 
-    /// Returns the next import to propose, or `None` if the state is up to date. `state` must
-    /// include the previous import. `at` is the leader's wall clock time.
+    /// Returns the next `Import` command to propose, or `None` if the local state is up to date.
+    /// The previous `Import` must already be applied to `state`. `at` is the leader's wall clock
+    /// time.
     pub fn next_import(&mut self, at: UnixMillis, state: &State) -> Option<Import> {
         let mut trial = state.clone();
         let (mut records, mut withdrawn, mut bytes) = (Vec::new(), Vec::new(), 0);

@@ -10,7 +10,7 @@ use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
 
-/// A participant without a session.
+/// A participant whose home is this node, but whose client has no session here.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Orphan {
     /// The participant's room.
@@ -147,8 +147,8 @@ mod tests {
             []
         );
         assert_eq!(orphans.count(), 0);
-        // When the participant moves back under a newer epoch, the timeout starts again, and the
-        // earlier `Orphan` stays outdated.
+        // Move the participant back to node 1. Its new epoch must restart the resume timeout, and
+        // the `Orphan` reported earlier must stay invalid.
         world.rehome(1);
         assert!(!due[0].is_unchanged(&world.state, NodeId(1)));
         assert_eq!(

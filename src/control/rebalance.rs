@@ -54,14 +54,15 @@ pub struct Plan {
     moving: BTreeMap<SelectedParticipant, Instant>,
     moved: u32,
     stayed: u32,
-    /// Whether at least half of the last trial moves reached another node.
+    /// Whether the load balancer routed at least half of the last sample of moved clients to
+    /// another node.
     trials_succeeded: bool,
     paused_until: Option<Instant>,
 }
 
 impl Plan {
-    /// Creates a plan that moves up to `per_second` participants per second once an overload has
-    /// lasted for `after`.
+    /// Creates a rebalancer that moves up to `per_second` participants per second, once this node
+    /// has been overloaded for `after`.
     #[must_use]
     pub fn new(node: NodeId, per_second: u32, after: Duration) -> Self {
         Self {
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_participants_move_to_an_empty_second_node() {
+    fn rebalancing_moves_half_of_the_participants_to_an_empty_second_node() {
         let mut world = loaded_node(40);
         let mut plan = Plan::new(NodeId(1), 6, AFTER);
         let mut idle = Plan::new(NodeId(2), 6, AFTER);
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn imbalance_within_the_tolerance_causes_no_moves() {
+    fn rebalancing_ignores_an_imbalance_within_the_tolerance() {
         let mut world = loaded_node(20);
         let chosen: Vec<_> =
             Plan::new(NodeId(1), 9, Duration::ZERO).pick(Instant::now(), &world.state);
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn no_moves_when_disabled_or_without_another_serving_node() {
+    fn rebalancing_does_nothing_when_disabled_or_no_other_node_serves() {
         let mut world = loaded_node(100);
         let now = Instant::now();
         let mut off = Plan::new(NodeId(1), 0, Duration::ZERO);

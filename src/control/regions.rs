@@ -1,8 +1,8 @@
-//! Failure detection between regions, run by each region's leader.
+//! Failure detection between regions, run by each region's Raft leader.
 //!
-//! Each leader exports a report that lists the silent regions. A region is declared lost when a
-//! majority of all regions lists it. That status only directs new clients; running calls do not
-//! wait for it. `node/control/regions.rs` is the driver.
+//! Each leader exports a list of the regions that it cannot reach. A region is declared lost when a
+//! majority of all regions lists it. That status only affects the routing of new clients; existing
+//! calls fail over independently. `node/control/regions.rs` performs the I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ use flotilla_model::State;
 use flotilla_model::id::Region;
 use flotilla_model::region::{RegionCommand, RegionStatus, Regions, Report};
 
-/// Time for a silent region's participants to resume in another region before they are evicted.
+/// Time for an unreachable region's participants to resume in another region before they are
+/// removed from their rooms.
 pub const EVICTION_GRACE: Duration = Duration::from_secs(60);
 /// Maximum normal time between two ticks. A longer time means that this process was paused, and
 /// does not count toward any region's failure timeout.
@@ -32,7 +33,8 @@ pub struct Observations {
 #[derive(Debug)]
 pub struct RegionDetector {
     detection: Duration,
-    /// This region's client URL and client networks, which every report includes.
+    /// The fixed part of this region's status report: its client URL and the client networks
+    /// nearest to it.
     profile: Report,
     /// Start of this leader's uninterrupted monitoring of each region.
     monitored_since: BTreeMap<Region, Instant>,
@@ -43,8 +45,8 @@ pub struct RegionDetector {
 }
 
 impl RegionDetector {
-    /// Creates the detector of a new leader. A region counts as silent if none of its export
-    /// batches arrives for the time `detection`.
+    /// Creates the detector for a newly elected Raft leader. A region is considered unreachable if
+    /// no replication message arrives from it for `detection`.
     #[must_use]
     pub fn new(now: Instant, detection: Duration, profile: Report) -> Self {
         Self {
@@ -82,8 +84,8 @@ impl RegionDetector {
                 .get(name)
                 .filter(|last_batch_at| **last_batch_at >= monitored_since);
             let silence = now.saturating_duration_since(*last_batch_at.unwrap_or(&monitored_since));
-            // A region that the previous leader reported as silent stays silent until this leader
-            // receives a batch from it.
+            // If the previous Raft leader reported a region as unreachable, keep that status until
+            // a replication message arrives from the region.
             if silence >= self.detection || last_batch_at.is_none() && regions.is_silent(name) {
                 report.silent.insert(name.clone());
             }
@@ -106,7 +108,7 @@ impl RegionDetector {
         own: &Region,
         seen: &Observations,
     ) -> Vec<RegionCommand> {
-        // Ignore the reports of silent regions, which may be stale.
+        // Ignore the status reports of unreachable regions, because they may be stale.
         let is_reachable = |name: &Region| {
             let last_batch_at = seen.last_batch_at.get(name);
             name == own

@@ -1,8 +1,8 @@
 //! Chooses how a new home takes over a participant's connections. See `docs/takeover.md`.
 //!
-//! A home continues with the SRTP indices and DTLS record numbers that follow its snapshot. Two
-//! homes that restore the same snapshot would reuse nonces (RFC 3711 §9.1). All rules that reject
-//! stale snapshots are in [`choose_mode`].
+//! A new home continues with the SRTP indices and DTLS record numbers that follow those in a
+//! connection snapshot. Two homes that restore the same snapshot would reuse nonces (RFC 3711
+//! §9.1). All rules that reject stale snapshots are in [`choose_mode`].
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ pub enum Mode {
     Proxied,
     /// The floating IP that the client sends to has moved to the new home.
     FloatingIp,
-    /// A checkpoint has the connection's DTLS and SRTP keys. The client restarts ICE and receives
-    /// new SSRCs.
+    /// The DTLS and SRTP keys are restored from a takeover checkpoint. The client restarts ICE and
+    /// receives new SSRCs.
     IceRestart,
     /// No node has the connection's DTLS and SRTP keys. The client makes a new DTLS handshake.
     Handshake,
@@ -50,13 +50,15 @@ pub enum Trigger {
         /// The participant's epoch immediately before the move. `None` if the session missed the
         /// `ParticipantMoved` event.
         replaced: Option<Epoch>,
-        /// The epoch of the connection snapshot from a previous home that offers to proxy, if there
-        /// is one.
+        /// If a previous home offers to forward the client's packets, the epoch of the connection
+        /// snapshot that it sent.
         proxied: Option<Epoch>,
     },
-    /// A floating IP moved to the new home, which has a checkpoint of a connection on that address.
+    /// A floating IP moved to the new home, which stores a takeover checkpoint of a client
+    /// connection to that address.
     FloatingIp {
-        /// The last epoch at which another node may have become the home.
+        /// The last epoch at which another node may have become the participant's home. Takeover
+        /// checkpoints from earlier epochs are stale.
         moved_elsewhere: Epoch,
         /// Time since the new home received the connection's checkpoint.
         age: Duration,
@@ -65,12 +67,12 @@ pub enum Trigger {
     Rejoin,
 }
 
-/// The metadata of a checkpoint that one node stores.
+/// The metadata of a takeover checkpoint: a participant's connection state, as stored on one node.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointInfo {
     /// The epoch of the home that made the checkpoint.
     pub epoch: Epoch,
-    /// The checkpoint's sequence number within that epoch.
+    /// The takeover checkpoint's sequence number within `epoch`.
     pub number: u64,
     /// Whether the checkpoint has the DTLS and SRTP keys of a connection.
     pub has_keys: bool,
@@ -81,8 +83,8 @@ pub struct CheckpointInfo {
 pub struct Decision {
     /// The fastest takeover mode that is safe.
     pub mode: Mode,
-    /// Position, in the input of [`choose_mode`], of the checkpoint whose encryption keys the new
-    /// home may use.
+    /// Index of the takeover checkpoint whose encryption keys the new home may use. It refers to
+    /// the slice passed to [`choose_mode`].
     pub checkpoint: Option<usize>,
 }
 
@@ -99,22 +101,22 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
     let usable = newest.filter(|(_, newest)| {
         newest.has_keys
             && match trigger {
-                // Ignore a checkpoint from before a rejoin or region change (an earlier term): the
+                // Ignore a takeover checkpoint from before a rejoin or region change, because the
                 // client may have negotiated new keys since.
                 Trigger::Resume { previous, .. } => newest.epoch.term() >= previous.term(),
                 Trigger::FloatingIp { .. } => true,
                 Trigger::Rejoin => false,
             }
     });
-    // The proxying node must be the most recent home: this move must have replaced its epoch. A
-    // record imported from another region can be stale, so also check that no checkpoint has an
-    // epoch in between.
+    // Only the participant's most recent home may forward the client's packets, so this move must
+    // have replaced that home's epoch. Also check that no takeover checkpoint reveals a home in
+    // between, because state imported from another region can be stale.
     let is_current = |proxied: Epoch, replaced| {
         let is_between = |other: &CheckpointInfo| proxied < other.epoch && other.epoch < epoch;
         replaced == Some(proxied) && !checkpoints.iter().any(is_between)
     };
-    // A checkpoint is superseded if the SRTP indices that follow it may be in use: by a later home,
-    // or by this node at its current epoch.
+    // To avoid SRTP nonce reuse, reject a takeover checkpoint whose next packet indices may already
+    // be used. A later home, or this node at its current epoch, may have sent with them.
     let is_superseded = |made: Epoch, moved_elsewhere| made < moved_elsewhere || made >= epoch;
     let mode = match (trigger, usable) {
         (Trigger::Rejoin, _) => Mode::Rejoin,
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn proxied_takeover_is_chosen_only_if_the_proxy_was_the_most_recent_home() {
+    fn only_the_most_recent_home_may_forward_client_packets_in_a_takeover() {
         let uses = |proxied, replaced: Option<u64>, stored| {
             let trigger = Trigger::Resume {
                 previous: Epoch(17),
@@ -196,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_keys_of_the_newest_checkpoint_are_used() {
+    fn takeover_uses_encryption_keys_only_from_the_newest_checkpoint() {
         let mut stored = [checkpoint(4, 9), checkpoint(5, 2), checkpoint(5, 1)];
         assert_eq!(resume(5, &stored), (Mode::IceRestart, Some(1)));
         stored[1].has_keys = false;

@@ -12,7 +12,7 @@ use flotilla_model::id::RoomName;
 use flotilla_model::map::{Map, changes};
 use flotilla_model::webhook::QueuedEvent;
 
-/// Maximum number of requests in flight to one receiver.
+/// Maximum number of concurrent HTTP requests to one webhook receiver.
 const POSTS_MAX: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Maximum retry backoff. It also caps `Retry-After`.
@@ -52,7 +52,8 @@ struct RoomQueue {
 }
 
 impl Delivery {
-    /// Synchronizes the schedule with the receiver's replicated queue.
+    /// Updates the delivery schedule from the webhook receiver's event queue in the replicated
+    /// state.
     pub fn handle_queue(&mut self, events: &Map<u64, Arc<QueuedEvent>>) {
         let before = std::mem::replace(&mut self.events, events.clone());
         for (number, old, new) in changes(&before, events) {

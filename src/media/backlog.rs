@@ -24,8 +24,8 @@ impl Backlog {
     /// Backlog in bytes at which the client's SCTP window closes.
     pub const FULL: usize = 256 * 1024;
 
-    /// Adds a message of `bytes` bytes to the backlog. It counts until the returned guard and all
-    /// its clones are dropped.
+    /// Adds a message of `bytes` bytes to the backlog. The bytes are subtracted again when the
+    /// returned guard and all its clones are dropped.
     #[must_use]
     pub fn add(&self, bytes: usize) -> Share {
         let bytes = bytes + MESSAGE_BYTES;
@@ -55,7 +55,7 @@ impl Backlog {
 pub struct Share(Arc<Part>);
 
 impl Share {
-    /// The sender's backlog.
+    /// Returns the backlog of the client that sent the message.
     #[must_use]
     pub fn backlog(&self) -> &Backlog {
         &self.0.backlog
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_counts_until_its_last_share_is_dropped() {
+    fn message_stays_in_the_backlog_until_its_last_guard_is_dropped() {
         let backlog = Backlog::default();
         let (one, other) = (backlog.add(1000), backlog.add(0));
         let reader = one.clone();

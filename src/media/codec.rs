@@ -1,6 +1,8 @@
-//! Inspects RTP payloads for frame starts, key frames and the counters that forwarding rewrites.
+//! Inspects RTP payloads for frame starts, key frames and the VP8 counters that forwarding
+//! rewrites.
 //!
-//! `receive` inspects each new packet once and stores the result with it in the packet ring.
+//! The `receive` module inspects each new packet once, and stores the result in the packet ring
+//! buffer.
 
 pub mod h264;
 pub mod opus;
@@ -14,7 +16,8 @@ use flotilla_model::unit::Size;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum Codec {
-    /// Any other format. A subscriber can start at any packet.
+    /// Any other payload format. Forwarding to a subscriber can start at any packet, without
+    /// waiting for a key frame.
     Other = 0,
     /// Opus (RFC 7587).
     Opus = 1,
@@ -130,7 +133,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn codec_is_parsed_from_relay_number_and_mime_type() {
+    fn codec_is_parsed_from_its_numeric_id_and_its_mime_type() {
         for number in 0..6 {
             let codec = Codec::from_number(number).expect("in range");
             assert_eq!(codec as u8, number);
@@ -142,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_vp9_and_av1_key_frames() {
+    fn vp9_and_av1_key_frames_are_detected() {
         assert!(inspect(Codec::Vp9, &[0x8c, 1]).is_key_frame);
         assert!(!inspect(Codec::Vp9, &[0xcc, 1]).is_key_frame);
         assert!(!inspect(Codec::Vp9, &[0x84, 1]).is_key_frame);
@@ -152,7 +155,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_payloads_never_panic(
+        fn codec_inspection_never_panics_on_arbitrary_payloads(
             number in 0_u8..6,
             payload in proptest::collection::vec(any::<u8>(), 0..60)
         ) {

@@ -1,4 +1,5 @@
-//! Commands to the engine. The shard thread passes them in from sessions and from the reconciler.
+//! Commands to the media engine. They originate from client sessions, and from the reconciler that
+//! applies the replicated state to this node.
 
 use std::net::SocketAddr;
 
@@ -17,36 +18,37 @@ use crate::takeover::snapshot::{ParsedSnapshot, TransportSnapshot};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerId(pub u64);
 
-/// Which peer connection of LiveKit's protocol this is.
+/// The role of a peer connection in LiveKit's protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerRole {
-    /// v0 publisher connection: the client offers and sends its tracks.
+    /// The publisher connection in dual peer connection mode. The client sends the SDP offers and
+    /// its tracks.
     Publisher,
-    /// v0 subscriber connection: the server offers, sends subscribed tracks and opens the data
-    /// channels.
+    /// The subscriber connection in dual peer connection mode. The server sends the SDP offers and
+    /// subscribed tracks, and opens the data channels.
     Subscriber,
-    /// v1: one connection for publishing and subscribing. The client always offers.
+    /// The only connection in single peer connection mode, used for publishing and subscribing. The
+    /// client sends all SDP offers.
     Single,
 }
 
-/// The state of a peer connection at its previous home.
+/// The state that a new home needs to take over a peer connection.
 ///
-/// The client keeps its media sections and data channels. It also keeps its DTLS session, unless
-/// the server's fingerprint changes.
+/// The client keeps its SDP media sections and data channels. It also keeps its DTLS session,
+/// unless the server's fingerprint changes.
 #[derive(Clone, Debug)]
 pub struct Restore {
     /// The DTLS and SRTP state, or `None` if the keys are unavailable. Without keys, the engine
     /// forces a new handshake by presenting `EngineConfig::fresh_certificate`.
     pub transport: Option<TransportSnapshot>,
     /// The last SDP offer and answer between the client and its previous home. `None` if no
-    /// exchange completed. Also `None` for a v0 publisher, whose next offer describes all its media
-    /// sections.
+    /// exchange completed. Also `None` for a publisher-only connection, whose next offer describes
+    /// all its media sections.
     pub descriptions: Option<(Parsed, Parsed)>,
     /// Data channels that are open at the client, with their SCTP stream ids.
     pub channels: Vec<(Channel, u16)>,
-    /// Sequence number of the last reliable data message forwarded from this client. When the next
-    /// message in that sequence arrives, the engine learns the client's position in the SCTP
-    /// stream.
+    /// LiveKit sequence number of the last reliable data message forwarded from this client. The
+    /// engine uses it to recognize the following message, and so to resynchronize the SCTP stream.
     pub sequence: u32,
 }
 
@@ -57,40 +59,42 @@ pub enum Command {
     CreatePeer {
         /// The id of the new peer connection.
         peer: PeerId,
-        /// The role of the connection.
+        /// Whether the connection publishes, subscribes or does both.
         role: PeerRole,
         /// Whether data channels have fixed SCTP stream ids (100 reliable, 101 lossy, 102 data
-        /// track) instead of being opened in-band. True for v1 clients of protocol 18 and up.
+        /// track) instead of being opened in-band. True in single peer connection mode from LiveKit
+        /// protocol version 18.
         negotiated_channels: bool,
         /// The client's codec limitations.
         quirks: Quirks,
-        /// The state at the previous home, if this is a takeover. A restored v0 subscriber receives
-        /// no offer before [`Command::RestartIce`].
+        /// The connection's state at the previous home, if this is a takeover. A restored
+        /// subscriber-only connection receives no SDP offer before [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
-    /// Restores a peer connection on its existing network path and SSRCs. The previous home must be
-    /// fenced.
+    /// Restores a peer connection with its existing ICE candidate pair and SSRCs. The previous home
+    /// must no longer be able to send its own packets on them.
     ///
     /// Subscriptions are restored, but published tracks still need [`Command::Publish`]. Data
     /// channels are restored by a later [`Command::CreatePeer`] with the same id. That command
-    /// reuses this connection if the media sections match.
+    /// reuses this connection if the SDP media sections match.
     RestorePeer {
         /// The id of the restored peer connection.
         peer: PeerId,
-        /// The role of the connection.
+        /// Whether the connection publishes, subscribes or does both.
         role: PeerRole,
         /// Whether data channels have fixed stream ids, as in [`Command::CreatePeer`].
         negotiated_channels: bool,
         /// The client's codec limitations.
         quirks: Quirks,
-        /// The previous home, if it proxies the path ([`crate::engine::Engine::start_proxy`]).
-        /// `None` if this node has taken over the floating IP.
+        /// The previous home, if it forwards packets between the client and this node
+        /// ([`crate::engine::Engine::start_proxy`]). `None` if this node has taken over the
+        /// floating IP.
         proxy: Option<NodeId>,
-        /// The state to restore.
+        /// The connection snapshot from the previous home.
         from: Box<ParsedSnapshot>,
     },
-    /// Emits a [`crate::event::Event::Checkpoint`] immediately. Does nothing if the peer is not
-    /// connected.
+    /// Emits a takeover checkpoint ([`crate::event::Event::Checkpoint`]) immediately. Does nothing
+    /// if the peer connection is not established.
     Export {
         /// The peer connection to checkpoint.
         peer: PeerId,
@@ -100,33 +104,34 @@ pub enum Command {
         /// The peer connection to close.
         peer: PeerId,
     },
-    /// A client's offer; answered by `Event::Answer` or `Event::DescriptionRefused`.
+    /// Applies a client's SDP offer. The engine responds with `Event::Answer` or
+    /// `Event::DescriptionRefused`.
     Offer {
-        /// The peer connection.
+        /// The peer connection being negotiated.
         peer: PeerId,
         /// The client's offer id, echoed in the answer.
         id: u32,
         /// The parsed SDP offer.
         sdp: Box<Parsed>,
     },
-    /// A client's answer to `Event::Offer`.
+    /// Applies the client's SDP answer to an `Event::Offer`.
     Answer {
-        /// The peer connection.
+        /// The peer connection being negotiated.
         peer: PeerId,
         /// The id of the answered offer.
         id: u32,
         /// The parsed SDP answer.
         sdp: Box<Parsed>,
     },
-    /// Sends a v0 subscriber an SDP offer with new ICE credentials, after the client has resumed
-    /// its session.
+    /// Sends an SDP offer with new ICE credentials for a subscriber-only connection, after the
+    /// client has resumed its session.
     RestartIce {
-        /// The peer connection.
+        /// The peer connection on which to restart ICE.
         peer: PeerId,
     },
     /// Restores data channels that the client reported only after its connection was taken over.
     RestoreChannels {
-        /// The peer connection.
+        /// The peer connection that owns the data channels.
         peer: PeerId,
         /// The client's open data channels, with their SCTP stream ids.
         channels: Vec<(Channel, u16)>,
@@ -134,30 +139,31 @@ pub enum Command {
         /// [`Restore::sequence`].
         sequence: u32,
     },
-    /// Suspends or resumes a peer that another node may have taken over.
+    /// Suspends or resumes a peer connection that another node may have taken over.
     ///
-    /// The engine sends nothing to a suspended peer and drops its data messages. Queued data is
-    /// sent on resumption.
-    SetQuiet {
-        /// The peer connection.
+    /// While suspended, the engine sends the client nothing and drops the client's data messages.
+    /// Queued data is sent on resumption.
+    SetSuspended {
+        /// The peer connection to suspend or resume.
         peer: PeerId,
         /// True to suspend the peer, false to resume it.
-        quiet: bool,
+        suspended: bool,
     },
     /// A client's trickled ICE candidate. An ICE-lite agent learns addresses from connectivity
     /// checks, so the engine only validates and counts it.
     Candidate {
-        /// The peer connection.
+        /// The peer connection that the candidate belongs to.
         peer: PeerId,
         /// The candidate in SDP syntax (`candidate:...`).
         candidate: String,
     },
-    /// Registers a track that the peer is about to publish. The track gets the media section whose
-    /// msid track id equals a `track.codecs[].cid`, or else the first free section of its kind.
+    /// Registers a track that the client is about to publish. The track is assigned the SDP media
+    /// section whose msid track id equals a `track.codecs[].cid`. Without a match, the first unused
+    /// section of its kind is used.
     Publish {
-        /// The peer connection.
+        /// The publisher's peer connection.
         peer: PeerId,
-        /// The track as announced by the client.
+        /// The track as described in the client's `AddTrackRequest`.
         track: Box<Track>,
         /// The publisher's epoch. Relay packets include it, so that other nodes can reject a
         /// previous home's packets.
@@ -165,21 +171,21 @@ pub enum Command {
     },
     /// Removes a local or relayed track, with its subscriptions and relays.
     Unpublish {
-        /// The sid of the track.
+        /// The track to remove.
         track: TrackSid,
     },
     /// Mutes or unmutes a track. A muted track is neither forwarded nor relayed.
     SetMuted {
-        /// The sid of the track.
+        /// The track to mute or unmute.
         track: TrackSid,
         /// True to mute the track.
         muted: bool,
     },
-    /// Sends a track (local or relayed here) to a peer. Triggers negotiation.
+    /// Subscribes a peer connection to a local or relayed track. Triggers SDP negotiation.
     Subscribe {
-        /// The peer connection.
+        /// The subscriber's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The track to subscribe to.
         track: TrackSid,
         /// Stream id for `a=msid`, e.g. `PA_xxx|TR_xxx`.
         stream: String,
@@ -188,44 +194,44 @@ pub enum Command {
     },
     /// Stops sending a track to a peer. The media section becomes inactive and reusable.
     Unsubscribe {
-        /// The peer connection.
+        /// The subscriber's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The track to unsubscribe from.
         track: TrackSid,
     },
     /// Changes the settings of a subscription.
     SetSettings {
-        /// The peer connection.
+        /// The subscriber's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The subscribed track.
         track: TrackSid,
         /// The new track settings.
         settings: Settings,
     },
     /// Sends a message on a data channel.
     SendData {
-        /// The peer connection.
+        /// The recipient's peer connection.
         peer: PeerId,
-        /// The data channel.
+        /// The data channel to send on.
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// Guard that counts the message in its sender's backlog, if a client sent it
-        /// ([`crate::event::Event::Data`]). The engine drops the guard on delivery, which lets the
-        /// sender send more.
+        /// Flow control guard from [`crate::event::Event::Data`], if a client sent the message. The
+        /// engine drops the guard on delivery, which reopens that client's SCTP receive window.
         share: Option<Share>,
     },
     /// Confirms that a received data message ([`crate::event::Event::Data`]) is replicated, so that
     /// SCTP may acknowledge it. Without this command, the acknowledgement is delayed by
     /// [`crate::peer::sctp::DataLimits::hold_max`].
     DataReplicated {
-        /// The peer connection.
+        /// The peer connection that the message arrived on.
         peer: PeerId,
-        /// The message number from the data event.
+        /// The `number` field of the message's `Event::Data`.
         number: u64,
     },
-    /// Raises the highest SRTP indices that may be sent to a peer. Send this command for a
-    /// checkpoint once no node can restore an older checkpoint.
+    /// Raises the limits on the SRTP packet indices sent to a client. The limits prevent index
+    /// reuse after a takeover. Send this command for a takeover checkpoint once no node can restore
+    /// an older checkpoint.
     GrantCredit {
         /// The peer connection that the checkpoint belongs to.
         peer: PeerId,
@@ -234,9 +240,9 @@ pub enum Command {
     },
     /// Creates or replaces the relay link to another node.
     SetLink {
-        /// The remote node.
+        /// The node at the other end of the link.
         node: NodeId,
-        /// The remote node's boot id.
+        /// The remote node's boot id, which changes at each process restart.
         boot: BootId,
         /// The address of the remote shard that serves the same rooms.
         address: SocketAddr,
@@ -245,42 +251,43 @@ pub enum Command {
     SetDetour {
         /// The destination node.
         node: NodeId,
-        /// The transit node, or `None` for the direct route.
+        /// The third node to forward through, or `None` to send directly.
         via: Option<NodeId>,
     },
     /// Removes the link to a node and ends the relays in both directions.
     RemoveLink {
-        /// The remote node.
+        /// The node at the other end of the link.
         node: NodeId,
     },
-    /// Reports that another node was declared lost. Peers with a TURN allocation on that node fail
-    /// immediately, without waiting for the ICE timeout.
+    /// Reports that another node was declared lost. Peer connections that use a TURN allocation on
+    /// that node fail immediately, without waiting for the ICE timeout.
     NodeLost {
         /// The lost node.
         node: NodeId,
     },
     /// Sends a local track to another node.
     RelayTo {
-        /// The sid of the track.
+        /// The track to relay.
         track: TrackSid,
-        /// The remote node.
+        /// The destination node.
         node: NodeId,
     },
     /// Stops relaying a track to a node.
     StopRelayTo {
-        /// The sid of the track.
+        /// The track to stop relaying.
         track: TrackSid,
-        /// The remote node.
+        /// The destination node.
         node: NodeId,
     },
-    /// Accepts a relayed track and makes it available for `Subscribe`. A stale epoch is refused.
-    /// Repeating the command with another node or epoch changes the relay's source.
+    /// Accepts a track relayed from another node, and makes it available for `Subscribe`. Has no
+    /// effect on the source if the publisher's epoch is stale. Repeat the command with another node
+    /// or epoch to change the source.
     RelayFrom {
         /// The track's record in the replicated state, with its codecs, layers and resolutions.
         track: Box<Track>,
-        /// The remote node.
+        /// The node that sends the track.
         node: NodeId,
-        /// Publisher's epoch.
+        /// The publisher's epoch. Relay packets with a lower epoch are rejected.
         epoch: Epoch,
     },
 }

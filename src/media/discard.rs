@@ -13,7 +13,7 @@ pub enum Discard {
     Malformed,
     /// The first byte matches no supported protocol.
     UnknownProtocol,
-    /// No peer has this address or ICE username fragment.
+    /// No peer connection matches the packet's source address or ICE username fragment.
     UnknownPeer,
     /// STUN without a valid username, integrity or fingerprint.
     StunRefused,
@@ -29,15 +29,16 @@ pub enum Discard {
     UnknownStream,
     /// Payload type that was not negotiated.
     UnknownPayloadType,
-    /// Media packet that arrived already.
+    /// The RTP packet is a duplicate of a packet already received.
     Duplicate,
     /// The packet is older than its stream's receive window.
     TooOld,
     /// The packet exceeds a size limit, such as the slot size of the packet ring buffer.
     TooLarge,
-    /// Relay packet from an unknown link, or from an earlier boot of its node.
+    /// The relay packet's key matches no inter-node link, for example because it predates a node
+    /// restart.
     UnknownLink,
-    /// Relay packet for a track that this node has no route for from the sending node.
+    /// The relay packet belongs to a track that this node does not expect from the sending node.
     UnknownTrack,
     /// Relay packet whose publisher epoch is lower than the highest epoch seen for the track.
     StaleEpoch,
@@ -98,7 +99,7 @@ impl Discard {
     }
 }
 
-/// How often each reason occurred.
+/// The number of discarded packets for each discard reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiscardCounts {
     counts: [u64; Discard::ALL.len()],
@@ -110,19 +111,19 @@ impl DiscardCounts {
         self.counts[reason as usize] += 1;
     }
 
-    /// Count of one reason.
+    /// Returns the number of packets discarded for `reason`.
     #[must_use]
     pub fn get(&self, reason: Discard) -> u64 {
         self.counts[reason as usize]
     }
 
-    /// Sum over all reasons.
+    /// Returns the total number of discarded packets.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Every reason with its count.
+    /// Iterates over all discard reasons with their packet counts.
     pub fn iter(&self) -> impl Iterator<Item = (Discard, u64)> + '_ {
         Discard::ALL
             .iter()

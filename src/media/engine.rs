@@ -70,7 +70,7 @@ const OUTGOING_MAX: usize = 12_288;
 pub struct EngineConfig {
     /// The local node's id.
     pub node: NodeId,
-    /// The local node's boot id.
+    /// The local node's boot id, which changes at each process restart.
     pub boot: BootId,
     /// The shard's index. It must be unique within the node, because relay keys are derived from
     /// it.
@@ -79,21 +79,21 @@ pub struct EngineConfig {
     pub relay_secret: [u8; 32],
     /// The DTLS certificate that all nodes share.
     pub certificate: Arc<Certificate>,
-    /// A DTLS certificate unique to this node. If a takeover lacks the session keys, presenting
-    /// this certificate makes the client start a new handshake. [`EngineConfig::new`] sets it to
-    /// the shared certificate, which has no such effect.
+    /// A DTLS certificate unique to this node. After a takeover without the session keys,
+    /// presenting this certificate makes the client start a new handshake. [`EngineConfig::new`]
+    /// defaults to the shared certificate, which triggers no handshake.
     pub fresh_certificate: Arc<Certificate>,
     /// The shard's local ICE candidates, highest priority first.
     pub candidates: Vec<Candidate>,
-    /// Initial value of the relay packet counters. It must exceed all counters used by earlier
-    /// engines of this boot and shard. The uptime in nanoseconds satisfies this.
+    /// Initial value of the nonce counters for relay encryption. It must exceed all counters used
+    /// by this shard's earlier engines in this process. The uptime in nanoseconds satisfies this.
     pub counters_from: u64,
     /// Seed of the engine's random number generator. It must come from the operating system.
     pub seed: [u8; 32],
-    /// Interval between checkpoints of a connection that has traffic.
+    /// Interval between takeover checkpoints of a peer connection that has traffic.
     pub checkpoint_interval: Duration,
-    /// Whether the node has a floating IP. If so, checkpoints contain all state for
-    /// [`Command::RestorePeer`], and each stream may use only the SRTP indices granted by
+    /// Whether the node has a floating IP. If so, takeover checkpoints contain all state for
+    /// [`Command::RestorePeer`]. Each outbound stream may then use only the SRTP indices granted by
     /// [`Command::GrantCredit`].
     pub has_floating_ip: bool,
     /// ICE timeouts for unresponsive peers.
@@ -104,7 +104,8 @@ pub struct EngineConfig {
     pub peers_max: usize,
     /// Limits of one peer connection.
     pub limits: Limits,
-    /// Media packets that one peer connection may send per second; more are dropped. 0: no limit.
+    /// Maximum number of media packets accepted per second from one peer connection. Excess packets
+    /// are dropped. 0 means no limit.
     pub packets_per_second: u32,
     /// Capacity of the transmit queue, in datagrams.
     pub transmits_max: usize,
@@ -156,7 +157,8 @@ pub struct EngineStats {
     pub data_refused: u64,
     /// Counters of dropped data messages and throttled senders.
     pub data: DataCounts,
-    /// Number of client paths that this engine proxies for other nodes.
+    /// Number of client connections whose packets this engine forwards to their new home after a
+    /// takeover.
     pub paths_proxied: usize,
     /// Number of events dropped because the event queue was full.
     pub events_dropped: u64,
@@ -255,8 +257,8 @@ impl Engine {
     /// Handles a datagram, usually an RTCP receiver report, that has been in a socket buffer since
     /// `arrived`.
     ///
-    /// Returns true if the datagram was latency-sensitive: a client's NACK, PLI, FIR or non-RTCP
-    /// packet.
+    /// Returns true if a client's datagram was latency-sensitive, meaning a NACK, PLI, FIR or
+    /// non-RTCP packet.
     pub fn handle_report(
         &mut self,
         now: Instant,
@@ -298,8 +300,8 @@ impl Engine {
         }
     }
 
-    /// Returns the peer that owns an address. This is safe to call even after the engine has
-    /// panicked.
+    /// Returns the peer connection that uses a client address. Safe to call even after the engine
+    /// has panicked.
     #[must_use]
     pub fn peer_at(&self, address: Path) -> Option<PeerId> {
         self.addresses.get(address)
@@ -311,7 +313,7 @@ impl Engine {
         self.ufrags.contains_key(ufrag)
     }
 
-    /// The path of each connected peer.
+    /// Returns the network path that ICE selected for each established peer connection.
     pub fn paths(&self) -> impl Iterator<Item = (PeerId, Path)> {
         let connected = self
             .peers
@@ -372,7 +374,7 @@ impl Engine {
         }
     }
 
-    /// Drops superseded schedule entries, which would cause spurious wakeups.
+    /// Drops superseded entries from the timer heap, because they would cause spurious wakeups.
     fn drop_stale_entries(&mut self) {
         self.schedule.drop_first_while(|at, id| {
             self.peers
@@ -395,8 +397,8 @@ impl Engine {
         }
         let tick = self.router.next_tick().max(now);
         for _ in 0..self.schedule.len() {
-            // Only checkpoints, which are scheduled on the tick, may run early. Stop at the first
-            // timer with a different deadline.
+            // Pop only timers whose deadline is exactly the next tick. Takeover checkpoints are
+            // scheduled there, and no other timer may run early.
             self.drop_stale_entries();
             let Some(id) = self.schedule.pop_at(tick) else {
                 break;
@@ -551,7 +553,8 @@ impl Engine {
     fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let ufrag = request_ufrag(bytes).ok_or(Discard::StunRefused)?;
         let id = *self.ufrags.get(ufrag).ok_or(Discard::UnknownPeer)?;
-        // A client with a spoofed source address must not displace a connected peer.
+        // Refuse the STUN request if another established connection uses its source address,
+        // because the address may be spoofed.
         if let Some(owner) = self.addresses.get(from)
             && owner != id
             && self
@@ -573,7 +576,7 @@ impl Engine {
     fn handle_dtls(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
-        if peer.quiet {
+        if peer.suspended {
             return Err(Discard::NotConnected);
         }
         let outcome = peer.transport.handle_dtls(now, from, bytes);
@@ -593,9 +596,9 @@ impl Engine {
         };
         // If the transmit queue fills up, the remaining datagrams stay in the transport, and the
         // peer is scheduled to run again immediately.
-        let mut is_backed_up = self.transmits.is_nearly_full() && !peer.quiet;
+        let mut is_backed_up = self.transmits.is_nearly_full() && !peer.suspended;
         while !is_backed_up
-            && !peer.quiet
+            && !peer.suspended
             && let Some((to, bytes)) = peer.transport.poll_transmit()
         {
             self.transmits.push(to, &bytes);
@@ -639,8 +642,8 @@ impl Engine {
                     self.push_event(Event::Failed { peer: id, reason });
                 }
                 TransportEvent::ChannelOpen(channel) => {
-                    // Schedule a checkpoint, because opening a channel changed the SCTP
-                    // association's state.
+                    // Schedule a takeover checkpoint, because opening a data channel changed the
+                    // SCTP association's state.
                     self.checkpoint_soon(now, id);
                     self.push_event(Event::ChannelOpen { peer: id, channel });
                 }
@@ -698,7 +701,8 @@ impl Engine {
         }
     }
 
-    /// Propagates a peer's negotiated media sections to the router and the session.
+    /// Propagates a peer connection's negotiated SDP media sections to the router and the
+    /// signalling session.
     pub(crate) fn sync(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;

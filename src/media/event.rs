@@ -1,4 +1,5 @@
-//! Events from the engine, for a peer's session or for the reconciler.
+//! Events from the media engine. They are handled by client sessions, or by the reconciler that
+//! applies the replicated state to this node.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +15,9 @@ use crate::takeover::snapshot::ConnectionSnapshot;
 /// An event emitted by the engine.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Answer to a client's offer.
+    /// The server's SDP answer to a client's offer.
     Answer {
-        /// The peer connection.
+        /// The peer connection being negotiated.
         peer: PeerId,
         /// The id of the answered offer.
         id: u32,
@@ -25,9 +26,9 @@ pub enum Event {
         /// The track sent on each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
-    /// Offer to a client (v0 subscriber).
+    /// The server's SDP offer for the subscriber connection, in dual peer connection mode.
     Offer {
-        /// The peer connection.
+        /// The peer connection being negotiated.
         peer: PeerId,
         /// The server's offer id.
         id: u32,
@@ -36,19 +37,20 @@ pub enum Event {
         /// The track sent on each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
-    /// A v1 client must send a new SDP offer, with this many additional media sections for
-    /// receiving. `audio` and `video` are both 0 if the client already has enough unused sections.
+    /// A client in single peer connection mode must send a new SDP offer, with additional media
+    /// sections for receiving. `audio` and `video` are both 0 if the client already has enough
+    /// unused sections.
     SectionsNeeded {
-        /// The peer connection.
+        /// The peer connection to renegotiate.
         peer: PeerId,
-        /// Number of additional audio sections.
+        /// Number of audio media sections (m-lines) to add.
         audio: u32,
-        /// Number of additional video sections.
+        /// Number of video media sections (m-lines) to add.
         video: u32,
     },
     /// The engine rejected a client's offer or answer.
     DescriptionRefused {
-        /// The peer connection.
+        /// The peer connection being negotiated.
         peer: PeerId,
         /// The id of the offer or answer.
         id: u32,
@@ -57,17 +59,17 @@ pub enum Event {
     },
     /// ICE and DTLS are up (first time or again after an ICE restart).
     Connected {
-        /// The peer connection.
+        /// The peer connection that was established.
         peer: PeerId,
     },
     /// The client closed the peer connection, usually because it left the room.
     Closed {
-        /// The peer connection.
+        /// The peer connection that was closed.
         peer: PeerId,
     },
     /// The connection failed, for example because ICE consent expired or the DTLS handshake failed.
     Failed {
-        /// The peer connection.
+        /// The peer connection that failed.
         peer: PeerId,
         /// The cause of the failure.
         reason: &'static str,
@@ -75,62 +77,63 @@ pub enum Event {
     /// A published track's encodings changed, because its media section was negotiated or an SSRC
     /// was learned.
     TrackDescribed {
-        /// Publisher's peer.
+        /// The publisher's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The track whose encodings changed.
         track: TrackSid,
         /// The track's current encodings.
         codecs: Vec<TrackCodec>,
     },
     /// First media packet of a track arrived.
     TrackStarted {
-        /// Publisher's peer.
+        /// The publisher's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The track that received its first packet.
         track: TrackSid,
     },
-    /// The client no longer sends a published track: its section went inactive in a later offer.
+    /// The client stopped sending a published track: a new SDP offer marked the track's media
+    /// section as inactive.
     TrackEnded {
-        /// Publisher's peer.
+        /// The publisher's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The track that ended.
         track: TrackSid,
     },
     /// First media packet of a subscription was sent.
     SubscriptionStarted {
-        /// The peer connection.
+        /// The subscriber's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The subscribed track.
         track: TrackSid,
     },
     /// A subscribed track is not sent, because the client does not support its codec.
     CodecUnsupported {
-        /// The peer connection.
+        /// The subscriber's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The track with the unsupported codec.
         track: TrackSid,
     },
     /// A data channel is open both ways.
     ChannelOpen {
-        /// The peer connection.
+        /// The peer connection that owns the data channel.
         peer: PeerId,
-        /// The data channel.
+        /// The data channel that opened.
         channel: Channel,
     },
     /// A message arrived on a data channel.
     Data {
-        /// The peer connection.
+        /// The sender's peer connection.
         peer: PeerId,
-        /// The data channel.
+        /// The data channel that the message arrived on.
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
         /// The number to pass to [`crate::command::Command::DataReplicated`] once the message is
-        /// replicated or needs no replication. 0 if no confirmation is expected.
+        /// replicated or needs no replication. 0 if the engine does not expect that command.
         number: u64,
-        /// Guard that counts the message in its sender's backlog. Hold it until all recipients have
-        /// the message ([`crate::command::Command::SendData`]). The sender is throttled while its
-        /// backlog is too large.
+        /// Flow control guard. Keep it until the message is delivered to all recipients
+        /// ([`crate::command::Command::SendData`]). The sender is throttled while too many of its
+        /// bytes are undelivered.
         share: Share,
     },
     /// Audio levels of recently active local tracks, emitted a few times per second.
@@ -138,12 +141,12 @@ pub enum Event {
         /// The level of each track, from 0 (became silent) to 1 (loudest).
         levels: Vec<(TrackSid, f32)>,
     },
-    /// The highest requested quality of a locally published video track has changed. Subscribers on
-    /// all nodes count.
+    /// The highest quality that subscribers on any node request for a locally published video track
+    /// has changed (dynacast).
     QualityWanted {
-        /// Publisher's peer.
+        /// The publisher's peer connection.
         peer: PeerId,
-        /// The sid of the track.
+        /// The published video track.
         track: TrackSid,
         /// The highest requested quality, or `Off` if no subscriber needs the video.
         quality: Quality,
@@ -153,18 +156,18 @@ pub enum Event {
     /// Emitted on connect, on a new SSRC or sequence number rollover, and every
     /// `EngineConfig::checkpoint_interval` during traffic.
     Checkpoint {
-        /// The peer connection.
+        /// The peer connection that the takeover checkpoint describes.
         peer: PeerId,
         /// The state of the connection.
         snapshot: Box<ConnectionSnapshot>,
-        /// The SRTP index limits that this checkpoint allows. Pass them back in
-        /// [`Command::GrantCredit`](crate::command::Command::GrantCredit).
+        /// The highest SRTP indices that are safe to send once this takeover checkpoint is stored.
+        /// Pass them back in [`Command::GrantCredit`](crate::command::Command::GrantCredit).
         credit: SendCredit,
     },
     /// The first packet of a relayed track arrived from another node. Reported for the admin
     /// interface.
     RelayStarted {
-        /// The sid of the track.
+        /// The relayed track.
         track: TrackSid,
         /// The source node.
         from: NodeId,

@@ -6,9 +6,9 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Map with the fast hasher.
+/// A `HashMap` for integer keys, using the fast `IdHasher`.
 pub type IdMap<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
-/// Set with the fast hasher.
+/// A `HashSet` for integer keys, using the fast `IdHasher`.
 pub type IdSet<K> = HashSet<K, BuildHasherDefault<IdHasher>>;
 
 /// Hasher for keys that are one integer.
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consecutive_ids_vary_high_and_low_hash_bits() {
+    fn hashes_of_consecutive_ids_differ_in_both_high_and_low_bits() {
         let hash = |value: u64| {
             let mut hasher = IdHasher::default();
             hasher.write_u64(value);

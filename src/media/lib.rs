@@ -1,7 +1,7 @@
-//! The packet path: a sans-IO SFU engine.
+//! A sans-IO SFU engine that handles all media packets.
 //!
-//! A shard thread of `flotilla-node`, called the shell, passes datagrams, commands and the time to
-//! [`engine::Engine`] and sends its output. This crate uses no sockets, clocks, threads or locks.
+//! A shard thread of `flotilla-node` passes datagrams, commands and the time to [`engine::Engine`]
+//! and sends its output. This crate uses no sockets, clocks, threads or locks.
 
 pub mod backlog;
 pub mod codec;
@@ -17,7 +17,7 @@ pub mod path;
 pub mod peer;
 mod prefetch;
 mod quota;
-pub mod reach;
+pub mod reachability;
 pub mod receive;
 pub mod relay;
 pub mod rtp;

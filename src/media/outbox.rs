@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 /// Target size in bytes of one socket write. Packets in the write buffer can no longer be dropped.
 const WRITE_BYTES: usize = 8 * 1024;
-/// Video queueing delay that signals congestion. A lower value would trigger on a single key frame
-/// over a slow link.
+/// Queueing delay of video above which the TCP connection is considered congested. A lower value
+/// would trigger on a single key frame over a slow link.
 const VIDEO_WAIT_MAX: Duration = Duration::from_millis(700);
-/// Maximum queueing delay of any packet.
+/// Queueing delay after which a packet of any kind is dropped.
 const WAIT_MAX: Duration = Duration::from_millis(1200);
 /// How long new video packets are dropped after congestion is detected. It leaves time to notify
 /// the sending engine, which may run on another node.
@@ -167,7 +167,7 @@ impl Outbox {
         if exceeds_limit(&self.video, VIDEO_WAIT_MAX) {
             self.losses.is_congested = true;
             self.paused_until = Some(now + VIDEO_PAUSE);
-            // Keep only the packets that complete a partly written frame.
+            // Drop queued video, except the packets that complete a frame already partly written.
             let (before, mut open_frames) = (self.video.len(), self.open_frames.clone());
             self.video.retain(|packet| {
                 let part = packet.video.filter(|part| open_frames.contains(&part.ssrc));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_when_client_never_reads() {
+    fn tcp_send_queue_stays_bounded_when_the_client_never_reads() {
         let (now, mut outbox) = (crate::test_epoch(), Outbox::default());
         push(&mut outbox, now, &"a.".repeat(20_000));
         assert_eq!(

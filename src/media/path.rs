@@ -1,4 +1,5 @@
-//! The network path between a shard and a client: UDP, TCP, a TURN allocation or a proxying node.
+//! The network path between a shard and a client: UDP, TCP, a TURN allocation, or another node that
+//! forwards the packets.
 //!
 //! The shard tags each received datagram with its path, and sends each queued datagram on its path.
 //! ICE, the lookup tables and the router treat paths as opaque keys.
@@ -6,34 +7,34 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-/// Index of a path's local endpoint; 0 is the main UDP socket. Together with the client's address,
-/// it identifies the path to other nodes.
+/// Index of the local socket or transport that a client sends to; 0 is the main UDP socket. Other
+/// nodes identify a client's network path by this index and the client's address.
 pub type Local = u16;
 
-/// Endpoint indexes of UDP sockets bound to floating IPs.
+/// The `Local` indexes reserved for UDP sockets bound to floating IPs.
 pub const FLOATING: RangeInclusive<Local> = 1..=191;
-/// Endpoint indexes of UDP sockets bound to the host's additional addresses.
+/// The `Local` indexes reserved for UDP sockets bound to the host's additional addresses.
 pub const FIXED: RangeInclusive<Local> = 192..=223;
-/// Local endpoint indexes for TURN paths, one per peer address of an allocation.
+/// The `Local` indexes reserved for TURN, one per peer address of an allocation.
 pub(crate) const TURN: RangeInclusive<Local> = 224..=254;
 const TCP: Local = 255;
 
-/// Identifies a client connection. Unique among this node's open connections.
+/// Identifies a client's ICE-TCP or TURN connection. Unique among this node's open connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ConnectionId(pub u32);
 
 /// The transport between a TURN client and this node (RFC 8656 §3.1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Carrier {
-    /// UDP.
+    /// TURN over UDP.
     Udp,
-    /// TCP.
+    /// TURN over TCP.
     Tcp,
-    /// TLS over TCP.
+    /// TURN over TLS.
     Tls,
 }
 
-/// This node's end of a path.
+/// The socket or transport through which this node exchanges packets with a client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum PathKind {
     /// One of the shard's UDP sockets.
@@ -46,14 +47,14 @@ pub enum PathKind {
         connection: ConnectionId,
         /// The address that the client sends to, as an index into the allocation's peer addresses.
         peer: u8,
-        /// The connection's protocol.
+        /// The transport protocol between the TURN client and this node.
         carrier: Carrier,
     },
-    /// A path that ends at another node, which proxies the datagrams.
+    /// The client sends to another node, which forwards datagrams to and from this node.
     Proxied {
-        /// Index of the proxying node in this engine's list of proxies.
+        /// Index of the forwarding node in this engine's list of proxies.
         proxy: u8,
-        /// The path's [`Local`] index on the proxying node.
+        /// The [`Local`] index of the forwarding node's socket that the client sends to.
         local: u8,
     },
 }
@@ -86,7 +87,8 @@ impl PathKind {
         }]
     }
 
-    /// Returns the local endpoint index, or `None` for a proxied path.
+    /// Returns the index of the local socket or transport, or `None` if another node forwards the
+    /// client's packets.
     #[must_use]
     pub const fn local(self) -> Option<Local> {
         match self {
@@ -97,7 +99,8 @@ impl PathKind {
         }
     }
 
-    /// Returns whether the client uses TCP or TURN, directly or through a proxying node.
+    /// Returns whether the client uses TCP or TURN, either to this node or to a node that forwards
+    /// its packets.
     #[must_use]
     pub const fn is_connection(self) -> bool {
         match self {
@@ -121,7 +124,7 @@ pub struct Path {
 const _: () = assert!(size_of::<Path>() < size_of::<SocketAddr>());
 
 impl Path {
-    /// The path to a client's address.
+    /// Creates the network path to the client address `remote` over the transport `kind`.
     #[must_use]
     pub const fn new(remote: SocketAddr, kind: PathKind) -> Self {
         Self {
@@ -139,7 +142,7 @@ impl Path {
 }
 
 impl From<SocketAddr> for Path {
-    /// The path through the main UDP socket.
+    /// Creates the network path to `remote` through the shard's main UDP socket.
     fn from(remote: SocketAddr) -> Self {
         Self::new(remote, PathKind::default())
     }

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn feedback_cost_counts_each_requested_packet() {
+    fn rtcp_rate_limiter_is_charged_for_each_nacked_packet() {
         // A NACK with two entries (RFC 4585 §6.2.1). The first requests 17 packets, and the second
         // requests one.
         let mut nack = vec![0x81, 205, 0, 4, 0, 0, 0, 1, 0, 0, 0, 2];

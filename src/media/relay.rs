@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The receiving node requests the layers that its subscribers need, asks for retransmissions and
-//! key frames, and measures the link. Both nodes follow the routes in the replicated log, and keep
-//! no state for tracks without a route.
+//! key frames, and measures the link. Both nodes follow the routes in the replicated state, and
+//! keep no state for tracks without a route.
 
 pub mod keys;
 pub mod link;

@@ -1,6 +1,6 @@
-//! RTP and RTCP on the wire: parsing without copies, building into the caller's buffer.
+//! Parses RTP and RTCP without copying, and writes them into the caller's buffer.
 //!
-//! Used by `receive`, `forward` and `send`; knows nothing of tracks or peers. RFC 3550, 3551, 4585,
+//! This module is independent of tracks and peer connections. It follows RFC 3550, 3551, 4585,
 //! 4588, 5104, 6464, 8285 and the drafts for REMB and transport-wide congestion control.
 
 pub mod extension;

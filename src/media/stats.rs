@@ -16,13 +16,13 @@ use crate::discard::DiscardCounts;
 pub struct Stats {
     /// Tracks that are published or relayed here, in no particular order.
     pub tracks: Vec<TrackStats>,
-    /// Tracks sent to peers.
+    /// One entry per track and local subscriber.
     pub subscriptions: Vec<SubscriptionStats>,
-    /// Tracks sent to other nodes.
+    /// One entry per relayed track and destination node.
     pub relays: Vec<RelayStats>,
     /// Relay links to other nodes.
     pub links: Vec<LinkStats>,
-    /// Total packets forwarded as the transit node of a detour.
+    /// Total packets that this node forwarded as the intermediate node of a detour.
     pub transit_packets: u64,
     /// Discarded packets, by reason.
     pub discards: DiscardCounts,
@@ -69,9 +69,9 @@ impl std::ops::AddAssign for Traffic {
 pub enum TrackSource {
     /// The track has subscribers but is not published yet.
     Pending,
-    /// A peer of this shard.
+    /// The track is published by a peer connection on this shard.
     Local(PeerId),
-    /// Another node.
+    /// The track is relayed from another node.
     Relay(NodeId),
 }
 
@@ -86,11 +86,11 @@ pub struct TrackStats {
     pub source: TrackSource,
     /// Publisher's epoch.
     pub epoch: Epoch,
-    /// Muted by its publisher.
+    /// Whether the track is muted.
     pub is_muted: bool,
     /// The highest quality that any subscriber requests.
     pub wanted: Quality,
-    /// Layers, lowest first.
+    /// Statistics of each simulcast layer, lowest quality first.
     pub layers: Vec<LayerStats>,
 }
 
@@ -132,9 +132,9 @@ pub struct LayerStats {
 pub struct SubscriptionStats {
     /// The subscriber.
     pub peer: PeerId,
-    /// The sid of the track.
+    /// The subscribed track.
     pub track: TrackSid,
-    /// Quality of the layer being forwarded; `Off`: none.
+    /// Quality of the simulcast layer being forwarded, or `Off` if no layer is forwarded.
     pub quality: Quality,
     /// Packets sent, excluding retransmissions.
     pub packets: u64,
@@ -144,15 +144,15 @@ pub struct SubscriptionStats {
     pub nacks: u64,
     /// Packets retransmitted.
     pub retransmissions: u64,
-    /// Key frames the subscriber asked for.
+    /// Number of key frame requests from the subscriber.
     pub plis: u64,
-    /// Layer switches.
+    /// Number of simulcast layer switches.
     pub switches: u64,
-    /// Cumulative loss the subscriber reports.
+    /// Cumulative number of lost packets, from the subscriber's receiver reports.
     pub packets_lost: u32,
     /// Fraction lost in the last receiver report, from 0 to 1.
     pub fraction_lost: f32,
-    /// The RTT computed from the last receiver report.
+    /// The smoothed RTT, computed from the subscriber's receiver reports.
     pub rtt: Option<Duration>,
 }
 
@@ -161,7 +161,7 @@ pub struct SubscriptionStats {
 pub struct RelayStats {
     /// The destination node.
     pub to: NodeId,
-    /// The sid of the track.
+    /// The relayed track.
     pub track: TrackSid,
     /// Whether the destination node currently requests packets.
     pub is_active: bool,
@@ -184,11 +184,11 @@ pub struct LinkStats {
     pub address: SocketAddr,
     /// Whether an authenticated packet arrived on the link within the last few seconds.
     pub is_up: bool,
-    /// The RTT of the last ping.
+    /// The smoothed RTT, measured by pings on the link.
     pub rtt: Option<Duration>,
-    /// Packets sent.
+    /// Number of relay packets sent on this link.
     pub packets_sent: u64,
-    /// Authentic packets received.
+    /// Number of relay packets received on this link that passed authentication.
     pub packets_received: u64,
     /// Inbound packets lost, inferred from gaps in the packet counter.
     pub packets_lost: u64,

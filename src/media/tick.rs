@@ -1,7 +1,7 @@
 //! The engine's periodic tick.
 //!
-//! The router's timers and all peers' checkpoints share one tick, because a wakeup costs more than
-//! one peer's work.
+//! The router's timers and all takeover checkpoints share one tick, because a thread wakeup costs
+//! more than the work for one connection.
 
 use std::time::{Duration, Instant};
 

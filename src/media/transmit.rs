@@ -12,13 +12,13 @@ pub const DATAGRAM_LEN_MAX: usize = 1_472;
 /// One datagram in the queue.
 #[derive(Clone, Copy, Debug)]
 pub struct Datagram {
-    /// Destination.
+    /// The destination address, and the local socket or transport to send from.
     pub to: Path,
-    /// Byte offset in the arena.
+    /// Byte offset of the datagram in the transmit queue's buffer.
     pub start: u32,
     /// Length in bytes.
     pub len: u16,
-    /// Whether this is a video RTP packet. Set only on TCP and TURN paths.
+    /// Whether this is a video RTP packet. Set only for clients that use TCP or TURN.
     pub is_video: bool,
 }
 
@@ -33,7 +33,7 @@ pub struct TransmitQueue {
 }
 
 impl TransmitQueue {
-    /// Creates a queue for `datagrams_max` datagrams, and at least 16.
+    /// Creates a queue with a capacity of `datagrams_max` datagrams, or 16 if that is larger.
     #[must_use]
     pub fn new(datagrams_max: usize) -> Self {
         let datagrams_max = datagrams_max.max(16);
@@ -59,7 +59,8 @@ impl TransmitQueue {
         &self.arena[start..start + usize::from(datagram.len)]
     }
 
-    /// Returns the used part of the arena. Consecutive datagrams are contiguous, as GSO requires.
+    /// Returns the used part of the queue's buffer. Consecutive datagrams are contiguous, as GSO
+    /// requires.
     #[must_use]
     pub fn arena(&self) -> &[u8] {
         &self.arena[..self.used]
@@ -83,7 +84,8 @@ impl TransmitQueue {
         self.dropped
     }
 
-    /// Removes the datagrams whose path `keep` rejects. Returns the number removed.
+    /// Removes each datagram for whose destination `keep` returns false. Returns the number
+    /// removed.
     pub fn retain(&mut self, mut keep: impl FnMut(Path) -> bool) -> usize {
         let before = self.datagrams.len();
         self.datagrams.retain(|datagram| keep(datagram.to));
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_contiguous_in_the_arena() {
+    fn transmit_queue_stores_datagrams_contiguously() {
         let mut queue = TransmitQueue::new(16);
         assert!(queue.push(address(1), b"abc"));
         assert!(queue.push_with(address(2), |buffer| {

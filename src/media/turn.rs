@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! message ─► TurnSession ─┬─ Reply ─► client
-//!                         └─ Data ──► an engine, as a datagram on a path
+//!                         └─ Data ──► a media engine, as a datagram from the relayed address
 //! ```
 //! The relayed address is virtual: no socket is bound to it. The node owns the session and provides
 //! credentials and policy through [`TurnPolicy`].
@@ -45,7 +45,7 @@ pub const REALM: &str = "livekit";
 const PERMISSION_LIFETIME: Duration = Duration::from_secs(300);
 /// Lifetime of a channel binding (RFC 8656 §12).
 const CHANNEL_LIFETIME: Duration = Duration::from_secs(600);
-/// Maximum number of peers, and of permissions, per allocation.
+/// Maximum number of TURN peer addresses, and of permissions, per allocation.
 const PEERS_MAX: usize = (*TURN.end() - *TURN.start()) as usize + 1;
 /// Maximum requests per client per second.
 const REQUESTS_MAX: u32 = 100;
@@ -77,9 +77,10 @@ pub trait TurnPolicy {
 pub enum TurnOutput {
     /// An encoded response, with its error if it is an error response.
     Reply(Vec<u8>, Option<TurnError>),
-    /// A datagram for an engine.
+    /// A datagram from the client, to be delivered to a media engine.
     Data {
-        /// The client's path, on which the engine responds.
+        /// The client's relayed address and TURN connection, to which the media engine sends
+        /// responses.
         from: Path,
         /// The destination media address.
         to: SocketAddr,
@@ -145,7 +146,8 @@ impl TurnSession {
         self.allocation.as_ref().map(|allocation| allocation.until)
     }
 
-    /// Returns one client path for each TURN peer address of the allocation.
+    /// Returns the `Path` values by which media engines address this client, one per TURN peer
+    /// address.
     pub fn paths(&self) -> impl Iterator<Item = Path> {
         self.allocation.iter().flat_map(move |allocation| {
             (0..allocation.peers.len()).map(move |peer| {
@@ -280,8 +282,8 @@ impl TurnSession {
         }
     }
 
-    /// Returns the response attributes. Sets `key` once the request is authenticated (RFC 8489
-    /// §9.2.4).
+    /// Handles a TURN request and returns the response attributes. Sets `key` once the request is
+    /// authenticated (RFC 8489 §9.2.4).
     fn handle_request(
         &mut self,
         now: Instant,
@@ -450,8 +452,8 @@ impl Allocation {
         Ok(())
     }
 
-    /// Returns a peer's index, adding the peer if new. Indexes are stable, because paths contain
-    /// them.
+    /// Returns the index of a TURN peer address, adding the address if new. Indices never change,
+    /// because `PathKind::Turn` stores them.
     fn peer(&mut self, address: SocketAddr, policy: &impl TurnPolicy) -> Result<usize, TurnError> {
         if !policy.permits(address.ip(), Some(address.port())) {
             return Err(TurnError::ForbiddenPeer);

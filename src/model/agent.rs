@@ -1,11 +1,11 @@
-//! Agents: workers, the dispatches of rooms, and their jobs.
+//! The replicated state of LiveKit agents: workers, dispatches and jobs.
 //!
 //! ```text
 //! Pending ─► Offered ─► Running ⇄ Detached ─► Ended
 //!    ▲──────────┴──────────┴─────────┘   declined, failed, or worker and agent are gone
 //! ```
-//! [`crate::apply`] chooses the workers. The node with a worker's connection follows
-//! [`Agents::assignments`], and proposes the worker's answers.
+//! [`crate::apply`] chooses the workers. The node that a worker is connected to watches
+//! [`Agents::assignments`], and commits the worker's responses through Raft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::id::{
 use crate::map::Map;
 use crate::room::Room;
 
-/// Attribute in an agent's token that names its job, as `JOB:ATTEMPT`.
+/// Attribute in an agent's token that identifies its job, as `JOB:ATTEMPT`.
 pub const JOB_ATTRIBUTE: &str = "lk.agent.job_attempt";
 
 /// The scope of an agent job. The values equal those of `livekit.JobType`.
@@ -40,7 +40,8 @@ pub enum JobKind {
     Participant = 2,
 }
 
-/// A group of interchangeable workers: any of them can run a job of the pool.
+/// A set of interchangeable agent workers, with the same agent name, deployment, namespace and job
+/// kind.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug, Default)]
 pub struct Pool {
     /// Name of the agent. An agent with an empty name is dispatched to every new room that requests
@@ -58,7 +59,7 @@ pub struct Pool {
     pub kind: JobKind,
 }
 
-/// The load that a worker last reported.
+/// The load that an agent worker last reported.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Load {
     /// Load from 0 to 100.
@@ -72,16 +73,16 @@ pub struct Load {
     pub is_full: bool,
 }
 
-/// One connection of a worker process.
+/// The replicated record of one connection from a LiveKit agent worker.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Worker {
-    /// Node that holds the worker's connection.
+    /// Node that the agent worker is connected to.
     #[n(0)]
     pub node: NodeId,
-    /// Boot id that `node` had when the worker connected.
+    /// Process incarnation of `node` when the agent worker connected.
     #[n(1)]
     pub boot: BootId,
-    /// Pool that the worker belongs to.
+    /// Determines which jobs the agent worker can run.
     #[n(2)]
     pub pool: Pool,
     /// Last reported load.
@@ -117,7 +118,8 @@ impl AgentRequest {
     }
 }
 
-/// An agent request and its jobs. The dispatch ends when its room closes.
+/// A LiveKit agent dispatch: a room's request for an agent, and the resulting jobs. It is removed
+/// when the room closes.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Dispatch {
     /// The requested agent.
@@ -141,7 +143,7 @@ pub struct Dispatch {
 /// Lifecycle state of a job.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum JobPhase {
-    /// The job waits for a worker.
+    /// The job is not yet offered to an agent worker.
     #[n(0)]
     Pending,
     /// The job is offered to this worker.
@@ -195,7 +197,7 @@ pub struct Job {
     /// Number of consecutive attempts that failed soon after their start.
     #[n(9)]
     pub failures: u32,
-    /// Workers that were offered the job since the last backoff.
+    /// Agent workers that were already offered the job since its last retry backoff.
     #[n(10)]
     pub tried: BTreeSet<WorkerId>,
 }
@@ -233,7 +235,8 @@ pub struct Agents {
     /// The workers of all regions.
     #[cbor(n(0), with = "adapter")]
     pub workers: Map<WorkerId, Arc<Worker>>,
-    /// When a worker without an agent name last connected or disconnected.
+    /// When an agent worker with an empty agent name last connected or disconnected. Such workers
+    /// enable automatic dispatch to new rooms.
     #[n(1)]
     pub(crate) unnamed_seen_at: Option<UnixMillis>,
     /// Derived index of jobs by worker, including disconnected workers.
@@ -250,13 +253,13 @@ pub struct JobView<'a> {
     pub dispatch_id: &'a DispatchId,
     /// The job's dispatch.
     pub dispatch: &'a Dispatch,
-    /// The job.
+    /// The agent job's replicated record.
     pub job: &'a Job,
 }
 
 impl State {
-    /// Returns a job attempt that is offered, running or detached. Scans all workers that have
-    /// jobs.
+    /// Looks up an agent job attempt that is offered or assigned to a worker, even a disconnected
+    /// worker. Scans all workers that have jobs.
     #[must_use]
     pub fn job(&self, id: &JobId) -> Option<JobView<'_>> {
         self.job_at(
@@ -305,22 +308,22 @@ pub enum JobUpdate {
 /// A command for agent workers, dispatches or jobs.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum AgentCommand {
-    /// A worker has registered.
+    /// Registers a newly connected agent worker.
     #[n(0)]
     AddWorker(#[n(0)] WorkerId, #[n(1)] Worker),
-    /// A worker reports a new load.
+    /// Stores the load that an agent worker has reported.
     #[n(1)]
     SetLoad(#[n(0)] WorkerId, #[n(1)] Load),
-    /// A worker's connection has ended.
+    /// Removes an agent worker whose connection has closed.
     #[n(2)]
     RemoveWorker(#[n(0)] WorkerId),
-    /// A worker reports on a job.
+    /// Applies an agent worker's status report for a job.
     #[n(3)]
     UpdateJob(#[n(0)] WorkerId, #[n(1)] JobId, #[n(2)] JobUpdate),
     /// Dispatches an agent to a room.
     #[n(4)]
     CreateDispatch {
-        /// Room.
+        /// Room that the agent should join.
         #[n(0)]
         room: RoomName,
         /// Parameters to create the room if it does not exist. With `None`, a missing room is an
@@ -334,7 +337,7 @@ pub enum AgentCommand {
         #[cbor(n(3), with = "adapter")]
         request: Arc<AgentRequest>,
     },
-    /// Ends a dispatch and its jobs.
+    /// Deletes an agent dispatch and terminates its jobs.
     #[n(5)]
     DeleteDispatch(#[n(0)] RoomName, #[n(1)] DispatchId),
 }

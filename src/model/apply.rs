@@ -91,15 +91,16 @@ pub struct Applied {
 struct Context<'a> {
     at: UnixMillis,
     events: &'a mut Vec<Event>,
-    /// Changed participants that are forwarded to another room, or that are such a forwarded copy.
+    /// Changed participants that `ForwardParticipant` involves, as the original or as the copy in
+    /// another room.
     forwarded: Vec<(RoomName, Arc<Participant>)>,
-    /// Participants that have left before they were active.
+    /// Participants that left before their media transport connected.
     aborted: BTreeSet<ParticipantSid>,
     /// Rooms whose agent jobs need scheduling.
     to_schedule: BTreeSet<RoomName>,
     /// The agent jobs of all rooms need scheduling.
     schedules_all: bool,
-    /// Jobs whose status has changed.
+    /// Agent job status changes to report through webhooks.
     jobs: Vec<(RoomName, JobNotice)>,
 }
 
@@ -118,8 +119,10 @@ impl<'a> Context<'a> {
 }
 
 impl State {
-    /// Applies one command. A duplicate request id only increments the revision. The reply to a
-    /// duplicate has the original version and outcome, with the current room, participant or track.
+    /// Applies one committed command.
+    ///
+    /// A retry with a known request id is not applied again, and only increments the revision. Its
+    /// reply has the original version and outcome, but the current room, participant or track.
     pub fn apply(&mut self, entry: &LoggedCommand) -> Applied {
         self.revision.0 += 1;
         if let Some(cached) = self.requests.cached(entry.request) {
@@ -141,8 +144,8 @@ impl State {
         if result.is_ok() {
             self.sync_forwards(&mut context);
             self.schedule(&mut context, &entry.command);
-            // Update forwarded copies again: scheduling may have removed an agent that was
-            // forwarded to other rooms.
+            // Synchronize the copies of forwarded participants again, because job scheduling may
+            // have removed an agent that was forwarded to other rooms.
             self.sync_forwards(&mut context);
             self.queue_webhooks(&context, &entry.command);
             self.record_for_export(entry.at, &entry.command, &events);
@@ -185,9 +188,9 @@ impl State {
 
     /// Returns the newest encoding version in which `command` may be proposed.
     ///
-    /// Nodes of other regions must read that version too, because they import the command's
-    /// effects. An `Import` command is exempt, because it may carry the very records that announce
-    /// their upgrade.
+    /// Nodes of other regions must support that version too, because they import the command's
+    /// effects. An `Import` command is exempt, because this region learns of those nodes' upgrades
+    /// only through imports.
     pub(crate) fn version_for(&self, command: &Command) -> u8 {
         let is_import = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Import(_)));
         let remote = self.regions.nodes.values().filter(|_| !is_import);

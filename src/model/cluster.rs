@@ -16,7 +16,7 @@ pub enum NodeState {
     #[n(1)]
     Draining,
     /// `Command::NodeLost` has declared the node lost. The node accepts no participants until it
-    /// writes its record again.
+    /// registers again.
     #[n(2)]
     Lost {
         /// Why the node was declared lost.
@@ -53,7 +53,7 @@ pub enum LossCause {
 }
 
 impl LossCause {
-    /// Every cause, in order.
+    /// All variants, in declaration order.
     pub const ALL: [Self; 4] = [
         Self::Crashed,
         Self::Unreachable,
@@ -77,7 +77,7 @@ impl LossCause {
 /// period, which invalidates the failure detector's earlier observations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub struct LivenessEpoch {
-    /// The node's boot id. See [`Node::boot`].
+    /// Identifies the run of the node's process. See [`Node::boot`].
     #[n(0)]
     pub boot: BootId,
     /// Number of times that the node has returned to service since it started. See
@@ -89,7 +89,7 @@ pub struct LivenessEpoch {
 /// A node's replicated record. Each node writes its own record at startup.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Node {
-    /// Node id.
+    /// Id of the node, which is also its Raft id.
     #[n(0)]
     pub id: NodeId,
     /// Region that the node belongs to.
@@ -98,7 +98,7 @@ pub struct Node {
     /// Identifies the current run of the node's process.
     #[n(2)]
     pub boot: BootId,
-    /// gRPC address for Raft and mesh traffic (`host:port`).
+    /// gRPC address for Raft and other inter-node traffic (`host:port`).
     #[n(3)]
     pub cluster_address: String,
     /// Address of the admin gRPC service (`host:port`).
@@ -119,7 +119,7 @@ pub struct Node {
     /// Version of the software, for display.
     #[n(9)]
     pub version: String,
-    /// Newest log and mesh format versions that the node can read.
+    /// Newest versions of the Raft log encoding and the inter-node protocol that the node can read.
     #[n(10)]
     pub formats: Formats,
     /// Number of times that the node has returned to service since its process started, for example
@@ -132,7 +132,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the node's current liveness epoch.
+    /// Returns the id of the node's current period of service, which changes at each restart or
+    /// recovery.
     #[must_use]
     pub const fn liveness_epoch(&self) -> LivenessEpoch {
         LivenessEpoch {
@@ -145,7 +146,8 @@ impl Node {
 /// The newest format versions that a Flotilla binary can read.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Formats {
-    /// Version of log entries, snapshots and region feeds ([`crate::encoding::VERSION`]).
+    /// Encoding version of Raft log entries, Raft snapshots and cross-region replication
+    /// ([`crate::encoding::VERSION`]).
     #[n(0)]
     pub log: u8,
     /// Version of the messages between nodes.
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_round_trip_through_a_version_label() {
+    fn format_versions_round_trip_through_the_software_version_string() {
         let formats = Formats { log: 7, mesh: 3 };
         for (version, label) in [
             ("1.2.3-rc1", "1.2.3-rc1+log7.mesh3"),

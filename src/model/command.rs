@@ -1,6 +1,6 @@
-//! Commands of the state machine, and their replies.
+//! Commands of the replicated state machine, and their replies.
 //!
-//! Sessions, the API and the reconciler propose commands through `flotilla-raft`.
+//! Client sessions, the API and background tasks propose commands through `flotilla-raft`.
 //! [`crate::State::apply`] applies them, and [`crate::encoding`] serializes them.
 
 use std::collections::BTreeMap;
@@ -73,10 +73,10 @@ pub struct Join {
     /// Display name.
     #[n(4)]
     pub name: String,
-    /// Metadata.
+    /// Application-defined metadata of the participant.
     #[n(5)]
     pub metadata: String,
-    /// Attributes.
+    /// Application-defined key-value attributes of the participant.
     #[n(6)]
     pub attributes: BTreeMap<String, String>,
     /// `livekit.ParticipantInfo.Kind` number.
@@ -108,16 +108,16 @@ pub struct Join {
 /// A room to create.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct CreateRoom {
-    /// Room name.
+    /// Name of the room, unique within the cluster.
     #[n(0)]
     pub name: RoomName,
     /// Sid to use if the room does not exist yet.
     #[n(1)]
     pub sid: RoomSid,
-    /// Options.
+    /// Initial timeouts, limits and other options of the room.
     #[n(2)]
     pub options: RoomOptions,
-    /// Metadata.
+    /// Application-defined metadata of the room.
     #[n(3)]
     pub metadata: String,
 }
@@ -148,18 +148,18 @@ pub enum Command {
     /// Starts or stops draining a node.
     #[n(1)]
     SetNodeState {
-        /// Node.
+        /// The node whose state changes.
         #[n(0)]
         node: NodeId,
-        /// New state.
+        /// Whether the node should now serve or drain.
         #[n(1)]
         state: NodeState,
     },
-    /// Declares a node lost and moves its participants to their standbys. Participants without a standby stay.
-    /// The node accepts no participant until it writes its record again.
+    /// Declares a node lost and moves its participants to their standbys. Participants without a
+    /// standby stay assigned to the node. The node accepts no participant until it registers again.
     #[n(2)]
     NodeLost {
-        /// Node.
+        /// The node to declare lost.
         #[n(0)]
         node: NodeId,
         /// The node's expected boot id. The command is refused if the node has restarted.
@@ -177,13 +177,14 @@ pub enum Command {
         #[n(4)]
         successor: Option<NodeId>,
     },
-    /// Begins a new liveness epoch after the node's lease has expired. Refused if the node is declared lost.
+    /// Records that a node has recovered from an expired lease, which invalidates pending
+    /// `NodeLost` commands. Refused if the node is already declared lost.
     #[n(3)]
     NodeReturns {
-        /// Node.
+        /// The node that has recovered.
         #[n(0)]
         node: NodeId,
-        /// The node's current boot id.
+        /// The node's process incarnation. The command is refused if the node has restarted since.
         #[n(1)]
         boot: BootId,
     },
@@ -191,17 +192,18 @@ pub enum Command {
     /// if there is no standby.
     #[n(4)]
     RemoveNode {
-        /// Node.
+        /// The node to remove from the cluster.
         #[n(0)]
         node: NodeId,
     },
-    /// Returns floating IPs to their owners.
+    /// Releases floating IPs that a node took over, so that their recovered owners can use them
+    /// again.
     #[n(5)]
     ReleaseAddresses {
         /// Node that holds the addresses.
         #[n(0)]
         node: NodeId,
-        /// The node's current boot id.
+        /// The node's process incarnation. The command is refused if the node has restarted since.
         #[n(1)]
         boot: BootId,
         /// Floating IPs to release.
@@ -214,43 +216,43 @@ pub enum Command {
     /// Closes a room; its participants leave.
     #[n(7)]
     DeleteRoom {
-        /// Room.
+        /// Name of the room to close.
         #[n(0)]
         room: RoomName,
     },
     /// Sets a room's metadata.
     #[n(8)]
     SetRoomMetadata {
-        /// Room.
+        /// Name of the room to update.
         #[n(0)]
         room: RoomName,
-        /// Metadata.
+        /// Application-defined metadata that replaces the current value.
         #[n(1)]
         metadata: String,
     },
-    /// A participant joins.
+    /// Adds a participant to a room.
     #[n(9)]
     Join(#[n(0)] Box<Join>),
     /// Marks a participant as active once its media transport is connected.
     #[n(10)]
     Activate {
-        /// Room.
+        /// Name of the participant's room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant whose media transport has connected.
         #[n(1)]
         identity: Identity,
         /// The expected session id. The command is refused if the participant has a different one.
         #[n(2)]
         sid: ParticipantSid,
     },
-    /// A participant leaves.
+    /// Removes a participant from its room.
     #[n(11)]
     Leave {
-        /// Room.
+        /// Name of the participant's room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant to remove.
         #[n(1)]
         identity: Identity,
         /// Session to end. `None` matches any session, as in an administrator's removal.
@@ -262,18 +264,18 @@ pub enum Command {
         /// If set, this identity's tokens that were issued before this time are revoked.
         #[n(4)]
         revoke_before: Option<UnixMillis>,
-        /// The participant's expected epoch, if any. The command is refused on a mismatch, which
-        /// fences a previous home.
+        /// The participant's expected epoch, if any. The command is refused on a mismatch, so that
+        /// a previous home cannot remove the participant.
         #[n(5)]
         epoch: Option<Epoch>,
     },
     /// Changes name, metadata, attributes or permissions.
     #[n(12)]
     UpdateParticipant {
-        /// Room.
+        /// Name of the participant's room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant to update.
         #[n(1)]
         identity: Identity,
         /// Fields to change.
@@ -283,29 +285,30 @@ pub enum Command {
     /// Adds a track.
     #[n(13)]
     PublishTrack {
-        /// Room.
+        /// Name of the publisher's room.
         #[n(0)]
         room: RoomName,
-        /// Publisher.
+        /// Identity of the publishing participant.
         #[n(1)]
         identity: Identity,
-        /// Publisher's session.
+        /// The publisher's expected sid. The command is refused on a mismatch.
         #[n(2)]
         sid: ParticipantSid,
-        /// Track.
+        /// The track to publish.
         #[n(3)]
         track: Box<Track>,
     },
-    /// Replaces a track's negotiated part (codecs, mids, ssrcs, `announced`) once it is known.
+    /// Updates a track's negotiated codecs, mids and SSRCs, and its visibility to other
+    /// participants.
     #[n(14)]
     UpdateTrack {
-        /// Room.
+        /// Name of the publisher's room.
         #[n(0)]
         room: RoomName,
-        /// Publisher.
+        /// Identity of the publishing participant.
         #[n(1)]
         identity: Identity,
-        /// Publisher's session.
+        /// The publisher's expected sid. The command is refused on a mismatch.
         #[n(2)]
         sid: ParticipantSid,
         /// New track record. Its `muted`, `kind` and `source` are ignored.
@@ -315,26 +318,26 @@ pub enum Command {
     /// Removes a track.
     #[n(15)]
     UnpublishTrack {
-        /// Room.
+        /// Name of the publisher's room.
         #[n(0)]
         room: RoomName,
-        /// Publisher.
+        /// Identity of the publishing participant.
         #[n(1)]
         identity: Identity,
-        /// Track.
+        /// The track to unpublish.
         #[n(2)]
         track: TrackSid,
     },
     /// Mutes or unmutes a track.
     #[n(16)]
     SetTrackMuted {
-        /// Room.
+        /// Name of the publisher's room.
         #[n(0)]
         room: RoomName,
-        /// Publisher.
+        /// Identity of the publishing participant.
         #[n(1)]
         identity: Identity,
-        /// Track.
+        /// The track to mute or unmute.
         #[n(2)]
         track: TrackSid,
         /// Whether the track is now muted.
@@ -344,10 +347,10 @@ pub enum Command {
     /// Subscribes to or unsubscribes from tracks.
     #[n(17)]
     UpdateSubscriptions {
-        /// Room.
+        /// Name of the subscriber's room.
         #[n(0)]
         room: RoomName,
-        /// Subscriber.
+        /// The participant whose subscriptions change.
         #[n(1)]
         identity: Identity,
         /// For each track, true to subscribe and false to unsubscribe.
@@ -357,13 +360,13 @@ pub enum Command {
     /// Sets which participants may subscribe to a publisher's tracks.
     #[n(18)]
     SetSubscriptionPermission {
-        /// Room.
+        /// Name of the publisher's room.
         #[n(0)]
         room: RoomName,
-        /// Publisher.
+        /// Identity of the publishing participant.
         #[n(1)]
         identity: Identity,
-        /// Permission.
+        /// The new access list for the publisher's tracks.
         #[n(2)]
         permission: SubscriptionPermission,
     },
@@ -396,13 +399,13 @@ pub enum Command {
     /// Stores a blob that other participants can fetch until its owner leaves.
     #[n(23)]
     StoreDataBlob {
-        /// Room.
+        /// Name of the participant's room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant that owns the blob.
         #[n(1)]
         identity: Identity,
-        /// The participant's session.
+        /// The participant's expected sid. The command is refused on a mismatch.
         #[n(2)]
         sid: ParticipantSid,
         /// Key of the blob. An existing blob with this key is replaced.
@@ -416,8 +419,8 @@ pub enum Command {
         #[n(5)]
         bytes_max: u64,
     },
-    /// Joins again under the participant's existing sid. The tracks stay published, and other
-    /// participants see no departure.
+    /// Applies a full reconnect that keeps the participant's sid. The tracks stay published, and
+    /// other participants see no departure.
     #[n(24)]
     Rejoin(#[n(0)] Box<Join>),
     /// A command for region membership or replication.
@@ -426,13 +429,13 @@ pub enum Command {
     /// Publishes, unpublishes or subscribes to data tracks.
     #[n(26)]
     UpdateDataTracks {
-        /// Room.
+        /// Name of the participant's room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant that publishes or subscribes.
         #[n(1)]
         identity: Identity,
-        /// The participant's session.
+        /// The participant's expected sid. The command is refused on a mismatch.
         #[n(2)]
         sid: ParticipantSid,
         /// The change to apply.
@@ -442,10 +445,10 @@ pub enum Command {
     /// Moves a participant to another room.
     #[n(27)]
     MoveParticipant {
-        /// Room.
+        /// Name of the participant's current room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant to move.
         #[n(1)]
         identity: Identity,
         /// The destination room, which is created if it does not exist.
@@ -455,10 +458,10 @@ pub enum Command {
     /// Makes a participant and its tracks also appear in another room.
     #[n(28)]
     ForwardParticipant {
-        /// Room.
+        /// Name of the participant's current room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant to forward.
         #[n(1)]
         identity: Identity,
         /// The destination room, which is created if it does not exist.
@@ -471,7 +474,7 @@ pub enum Command {
     /// A command for agent workers, dispatches or jobs.
     #[n(29)]
     Agent(#[n(0)] Box<AgentCommand>),
-    /// A command for the webhook outbox.
+    /// A command for the replicated queue of undelivered webhook events.
     #[n(30)]
     Webhook(#[n(0)] WebhookCommand),
 }
@@ -489,7 +492,8 @@ impl From<RegionCommand> for Command {
 }
 
 impl Command {
-    /// Builds a [`Self::NodeLost`] without a successor, for any liveness epoch of `boot`.
+    /// Builds a [`Self::NodeLost`] that specifies no successor node, and applies even if the
+    /// process `boot` has recovered in the meantime.
     #[must_use]
     pub const fn node_lost(node: NodeId, boot: BootId, cause: LossCause) -> Self {
         Self::NodeLost {
@@ -517,19 +521,19 @@ impl Command {
 /// One participant's move to another node.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Rehome {
-    /// Room.
+    /// Name of the participant's room.
     #[n(0)]
     pub room: RoomName,
-    /// Participant.
+    /// The participant to move.
     #[n(1)]
     pub identity: Identity,
-    /// The participant's session.
+    /// The participant's expected sid. The move is refused on a mismatch.
     #[n(2)]
     pub sid: ParticipantSid,
     /// The participant's expected epoch. The move is refused on a mismatch.
     #[n(3)]
     pub epoch: Epoch,
-    /// New home.
+    /// The node that will serve the participant.
     #[n(4)]
     pub home: NodeId,
 }
@@ -557,10 +561,10 @@ pub enum Outcome {
     /// The participant has joined. `room` already includes the participant.
     #[n(2)]
     Joined {
-        /// Room.
+        /// The room after the join.
         #[cbor(n(0), with = "adapter")]
         room: Arc<Room>,
-        /// The participant.
+        /// The record of the participant that joined.
         #[cbor(n(1), with = "adapter")]
         participant: Arc<Participant>,
     },
@@ -573,10 +577,10 @@ pub enum Outcome {
     /// Numbers of rooms and participants that expired.
     #[n(5)]
     Expired {
-        /// Rooms closed.
+        /// Number of empty rooms that timed out and were closed.
         #[n(0)]
         rooms: u32,
-        /// Participants that left.
+        /// Number of participants removed because their deadline passed.
         #[n(1)]
         participants: u32,
     },
@@ -597,7 +601,7 @@ pub enum Rejection {
     #[error("session is no longer current")]
     #[n(2)]
     StaleSession,
-    /// The command's epoch, boot id or home is no longer current.
+    /// The command is stale: the participant has moved, or the node has restarted or recovered.
     #[error("epoch is no longer current")]
     #[n(3)]
     StaleEpoch,
@@ -637,7 +641,7 @@ pub enum Rejection {
     #[error("{0}")]
     #[n(12)]
     RegionRefused(#[n(0)] String),
-    /// No such dispatch or job.
+    /// The agent dispatch or job does not exist.
     #[error("dispatch does not exist")]
     #[n(13)]
     DispatchNotFound,

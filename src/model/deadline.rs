@@ -11,15 +11,15 @@ use crate::region::Subject;
 /// The object that a deadline belongs to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Due {
-    /// A participant's activation timeout.
+    /// The timeout for a joining participant's media transport to connect.
     Participant(RoomName, Identity),
     /// An empty room's timeout.
     Room(RoomName),
     /// Expiry of a token revocation.
     Revocation(RoomName, Identity),
-    /// Expiry of a tombstone.
+    /// Expiry of the tombstone of an ended room or session.
     Tombstone(Subject),
-    /// The earliest job deadline of a dispatch.
+    /// The earliest deadline among the jobs of an agent dispatch.
     Dispatch(RoomName, DispatchId),
 }
 

@@ -1,4 +1,4 @@
-//! The format of log entries, snapshots, region feeds and forwarded replies.
+//! The encoding of Raft log entries, Raft snapshots and cross-region messages.
 //!
 //! A frame is one version byte and one CBOR value (RFC 8949) with numbered fields. A field or variant
 //! that is newer than [`VERSION_MIN`] has its version as a CBOR tag:
@@ -32,35 +32,35 @@ pub const VERSION: u8 = 10;
 /// no CBOR tag.
 pub const VERSION_MIN: u8 = 10;
 
-/// Why a frame could not be decoded.
+/// Why a Raft log entry, Raft snapshot or cross-region message could not be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum DecodeError {
     /// The input is empty.
     #[error("no bytes to decode")]
     Empty,
-    /// The frame's version is below [`VERSION_MIN`].
+    /// The input's encoding version is below [`VERSION_MIN`].
     #[error(
         "encoding version {found} is no longer supported, this program reads from {VERSION_MIN}: run the program that wrote the data, or start a new cluster"
     )]
     ObsoleteVersion {
-        /// Version of the frame.
+        /// Encoding version in the input's first byte.
         found: u8,
     },
-    /// The frame's version is above [`VERSION`].
+    /// The input's encoding version is above [`VERSION`].
     #[error("encoding version {found} is not known, this program reads up to {VERSION}")]
     UnknownVersion {
-        /// Version of the frame.
+        /// Encoding version in the input's first byte.
         found: u8,
     },
-    /// The frame holds no value of the expected type.
+    /// The input is not a CBOR value of the expected type.
     #[error("malformed bytes in encoding version {version}: {reason}")]
     Malformed {
-        /// Version of the frame.
+        /// Encoding version in the input's first byte.
         version: u8,
         /// The CBOR decoder's error.
         reason: String,
     },
-    /// Bytes follow the value.
+    /// The input has extra bytes after the CBOR value.
     #[error("{count} bytes after the value")]
     Trailing {
         /// Number of extra bytes.
@@ -68,7 +68,7 @@ pub enum DecodeError {
     },
 }
 
-/// A command has a field or variant that some node does not read yet.
+/// Error for a command with a field or variant that some node cannot decode until it is upgraded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UpgradePending {
     /// Encoding version that the command needs.
@@ -77,10 +77,12 @@ pub struct UpgradePending {
     pub active: u8,
 }
 
-/// Encodes a command for the log. A stale `state` is safe, because the log version only increases.
+/// Encodes a command for the Raft log, and checks that every node can decode it. A stale `state` is
+/// safe, because the encoding version that all nodes support only increases.
 ///
 /// # Errors
-/// Some node cannot read the command.
+///
+/// Fails if some node cannot decode the command.
 pub fn encode_proposal(state: &State, entry: &LoggedCommand) -> Result<Vec<u8>, UpgradePending> {
     let frame = encode_entry(entry);
     let version = frame[0];
@@ -104,7 +106,7 @@ pub fn decode_entry(frame: &[u8]) -> Result<LoggedCommand, DecodeError> {
     decode(frame, VERSION)
 }
 
-/// Encodes a state without its derived indexes.
+/// Encodes the state as a Raft snapshot, without its derived indexes.
 #[must_use]
 pub fn encode_snapshot(state: &State) -> Vec<u8> {
     encode(state)
@@ -149,7 +151,8 @@ pub fn encoded_len(value: &impl Encode<()>) -> usize {
 #[must_use]
 pub fn digest(value: &impl Encode<()>) -> u64 {
     let mut hasher = Sha256::new();
-    // The encoder writes a few bytes at a time, and SHA-256 is faster on whole blocks. Dropping the buffer flushes it.
+    // Buffer the encoder's small writes, because SHA-256 is faster on whole blocks. Dropping the
+    // buffer flushes it.
     drop(write(
         value,
         Writer::new(BufWriter::with_capacity(1024, &mut hasher)),
@@ -213,8 +216,9 @@ fn required_version(mut cbor: &[u8]) -> u8 {
     version
 }
 
-/// Decodes a frame of at most `version_max`. Time and memory are linear in the frame's size: no
-/// stored type is recursive, and no declared length is preallocated.
+/// Decodes a version byte and a CBOR value, refusing versions above `version_max`. Time and memory
+/// are linear in the input size: no stored type is recursive, and no declared length is
+/// preallocated.
 fn decode<'a, T: Decode<'a, ()>>(frame: &'a [u8], version_max: u8) -> Result<T, DecodeError> {
     let (&version, cbor) = frame.split_first().ok_or(DecodeError::Empty)?;
     if version < VERSION_MIN {

@@ -1,5 +1,5 @@
-//! Events that describe state changes. Sessions, the reconciler and watchers consume them in log
-//! order.
+//! Events that describe changes to the replicated state. Client sessions and other tasks consume
+//! them in Raft log order.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub enum Event {
     NodeRemoved(NodeId),
     /// A room has changed.
     Room {
-        /// Room.
+        /// Name of the room that changed.
         room: RoomName,
         /// The room's version after the change. Several events can share a version.
         version: Version,
@@ -66,28 +66,28 @@ pub enum RoomEvent {
         /// The participant's epoch immediately before the move.
         replaced: Epoch,
     },
-    /// Track added.
+    /// A participant published a track.
     TrackPublished {
         /// The publisher after the change.
         publisher: Arc<Participant>,
-        /// Track.
+        /// The newly published track.
         track: Arc<Track>,
     },
     /// A track's negotiated parameters (codecs, mids, SSRCs) or its mute state changed.
     TrackUpdated {
         /// The publisher after the change.
         publisher: Arc<Participant>,
-        /// Track.
+        /// The track after the change.
         track: Arc<Track>,
         /// The track before this change. It cannot be read from the previous `State`, because one
         /// log entry may change a track several times.
         before: Arc<Track>,
     },
-    /// Track removed.
+    /// A track was unpublished.
     TrackUnpublished {
         /// The publisher after the change.
         publisher: Arc<Participant>,
-        /// Track.
+        /// The last record of the unpublished track.
         track: Arc<Track>,
     },
     /// A participant's subscriptions may have changed, by its own request or by a permission
@@ -96,16 +96,16 @@ pub enum RoomEvent {
     /// Track events and `ParticipantLeft` do not cause this event. On those events, each subscriber
     /// re-evaluates [`crate::placement::is_subscribed`].
     SubscriptionsChanged {
-        /// Subscriber.
+        /// The participant whose subscriptions may have changed.
         identity: Identity,
     },
     /// A publisher's subscription permission changed for a subscriber and a track.
     SubscriptionPermissionChanged {
-        /// Publisher.
+        /// Identity of the publishing participant.
         publisher: Identity,
-        /// Subscriber.
+        /// The participant that gained or lost permission to subscribe.
         subscriber: Identity,
-        /// Track.
+        /// The track that the permission applies to.
         track: TrackSid,
         /// Whether the subscription is now allowed.
         allowed: bool,

@@ -1,8 +1,9 @@
 //! The keyed records that a region exports to other regions.
 //!
-//! A region exports its own nodes, report and participants, but never an imported participant. It
-//! also exports the mergeable values: regions, tombstones, revocations and room settings. The feed
-//! between two regions carries the differences between successive states.
+//! A region exports its own nodes, status report and participants, but never another region's
+//! participants. It also exports the values that any region may write: region membership,
+//! tombstones, token revocations and room settings. The cross-region replication stream carries the
+//! differences between successive states.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,39 +28,39 @@ use crate::webhook::Webhook;
 /// its participants.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub enum Key {
-    /// A region.
+    /// Key of a region's membership record.
     #[n(0)]
     Region(#[n(0)] Region),
     /// The exporting region's report of its URL, RTTs and unreachable regions.
     #[n(1)]
     Report,
-    /// A node.
+    /// Key of a node of the exporting region.
     #[n(2)]
     Node(#[n(0)] NodeId),
-    /// A tombstone.
+    /// Key of the tombstone of an ended room or session.
     #[n(3)]
     Tombstone(#[n(0)] Subject),
-    /// A revocation.
+    /// Key of the token revocation for one identity in one room.
     #[n(4)]
     Revocation(#[n(0)] RoomName, #[n(1)] Identity),
-    /// A room.
+    /// Key of a room's settings, without its participants.
     #[n(5)]
     Room(#[n(0)] RoomName),
-    /// A participant.
+    /// Key of a participant that the exporting region serves.
     #[n(6)]
     Participant(#[n(0)] RoomName, #[n(1)] Identity),
-    /// A worker.
+    /// Key of an agent worker connected to the exporting region.
     #[n(7)]
     Worker(#[n(0)] WorkerId),
-    /// A dispatch.
+    /// Key of an agent dispatch that the exporting region schedules.
     #[n(8)]
     Dispatch(#[n(0)] RoomName, #[n(1)] DispatchId),
-    /// A room's own webhooks.
+    /// Key of the webhooks configured for a single room.
     #[n(9)]
     Webhooks(#[n(0)] RoomName),
 }
 
-/// One value of an export.
+/// One item of state that a region replicates to the other regions.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Record {
     /// The record of a region, which need not be the exporting region.
@@ -74,7 +75,7 @@ pub enum Record {
     /// A room or session that has ended.
     #[n(3)]
     Tombstone(#[n(0)] Subject, #[n(1)] Tombstone),
-    /// Revoked tokens.
+    /// The token revocation for one identity in one room.
     #[n(4)]
     Revocation(#[n(0)] RoomName, #[n(1)] Identity, #[n(2)] Revocation),
     /// A room without its participants.
@@ -92,10 +93,10 @@ pub enum Record {
         #[n(0)] WorkerId,
         #[cbor(n(1), with = "adapter")] Arc<Worker>,
     ),
-    /// A dispatch that the exporting region schedules.
+    /// An agent dispatch whose jobs the exporting region schedules.
     #[n(8)]
     Dispatch(#[n(0)] RoomName, #[n(1)] DispatchId, #[n(2)] Dispatch),
-    /// A room's own webhooks.
+    /// The webhooks configured for a single room.
     #[n(9)]
     Webhooks(#[n(0)] RoomName, #[n(1)] BTreeSet<Webhook>),
 }
@@ -121,19 +122,19 @@ impl Record {
     }
 }
 
-/// A room without its participants.
+/// A room's identity and settings as replicated to other regions, without its participants.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomHeader {
-    /// Room name.
+    /// Name of the room, unique within the cluster.
     #[n(0)]
     pub name: RoomName,
-    /// Room sid.
+    /// Server-assigned id of the room (`RM_…`).
     #[n(1)]
     pub sid: RoomSid,
     /// Creation time.
     #[n(2)]
     pub created_at: UnixMillis,
-    /// Room options.
+    /// The room's timeouts, limits and other options.
     #[n(3)]
     pub options: RoomOptions,
     /// Application metadata.
@@ -154,7 +155,7 @@ pub struct RoomHeader {
 /// revisions.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Batch {
-    /// The exporting Raft group.
+    /// Identity of the exporting region's Raft group.
     #[n(0)]
     pub bootstrap: Bootstrap,
     /// The revision that these changes build on; 0 for a full export.

@@ -95,7 +95,7 @@ pub fn join_of(room: &str, identity: &str, home: u64) -> Join {
     }
 }
 
-/// [`join_of`] as a command.
+/// Returns the result of [`join_of`], wrapped in `Command::Join`.
 #[must_use]
 pub fn join(room: &str, identity: &str, home: u64) -> Command {
     Command::Join(Box::new(join_of(room, identity, home)))
@@ -114,7 +114,7 @@ pub fn leave(room: &str, identity: &str) -> Command {
     }
 }
 
-/// Returns an announced camera track without codecs.
+/// Returns a camera track that is visible to other participants and has no codecs.
 #[must_use]
 pub fn track(sid: &str) -> Track {
     Track {

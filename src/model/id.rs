@@ -67,7 +67,7 @@ text_id!(
     JobId
 );
 text_id!(
-    /// `TR_…`: a published track.
+    /// Id of a published track (`TR_…`).
     TrackSid
 );
 text_id!(
@@ -132,11 +132,12 @@ number_id!(
     Version(u64)
 );
 number_id!(
-    /// Count of the entries applied by one region's group.
+    /// Number of commands that one region's Raft state machine has applied.
     Revision(u64)
 );
 number_id!(
-    /// Wall-clock time, milliseconds since the Unix epoch; stamped by the group's leader.
+    /// Wall-clock time in milliseconds since the Unix epoch. The Raft leader sets it for each
+    /// command.
     UnixMillis(u64)
 );
 number_id!(
@@ -160,14 +161,16 @@ impl UnixMillis {
 }
 
 impl Epoch {
-    /// Number of low bits of an epoch that count moves. The upper bits hold [`Self::term`], a Unix
-    /// time in milliseconds. Epochs thus stay below 2^53, and exact in JSON, until 2039.
+    /// Number of low bits of an epoch that count the participant's home changes. The upper bits
+    /// hold [`Self::term`], a Unix time in milliseconds. Until 2039, epochs thus stay below 2^53,
+    /// so JSON numbers represent them exactly.
     const MOVE_BITS: u32 = 12;
-    /// Lowest nonzero value of [`Self::term`]. Smaller values read as term 0: such epochs derive
-    /// from the log's revision, which stays far below this value.
+    /// Smallest value of an epoch's upper bits that [`Self::term`] interprets as a timestamp.
+    /// Before any rejoin or region change, epochs derive from the count of applied commands, which
+    /// stays far below this value.
     const TERM_MIN: u64 = 1 << 38;
 
-    /// Returns the epoch's term, which is unrelated to Raft terms. It is the Unix time in
+    /// Returns the epoch's timestamp part, which is unrelated to Raft terms. It is the Unix time in
     /// milliseconds of the participant's last rejoin or region change, or 0 if neither has
     /// happened.
     #[must_use]

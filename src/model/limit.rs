@@ -42,7 +42,7 @@ pub const SUBSCRIPTIONS_MAX: usize = 16_384;
 pub const SUBSCRIPTION_PERMISSIONS_MAX: usize = 16_384;
 /// Maximum number of participants that one command moves.
 pub const MOVES_MAX: usize = 65_536;
-/// Maximum number of revocations. At the limit, the revocation that expires first is dropped.
+/// Maximum number of token revocations. At the limit, the revocation that expires first is dropped.
 pub const REVOCATIONS_MAX: usize = 65_536;
 /// Maximum number of deadlines that one `Expire` handles.
 pub const EXPIRED_MAX: usize = 10_000;
@@ -58,9 +58,10 @@ pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// Maximum number of regions. Each region imports from all others.
 pub const REGIONS_MAX: usize = 32;
-/// Grace period before an imported participant is removed, once no region exports it.
+/// How long another region's participant is kept after that region stops exporting it. The
+/// participant may be moving to a third region.
 pub const WITHDRAWN_MS: u64 = 20_000;
-/// How long a join in progress reserves one of a room's `max_participants`.
+/// How long a join in progress reserves a slot under the room's `max_participants` limit.
 pub const SEAT_MS: u64 = 10_000;
 /// Lifetime of an ended session's tombstone.
 pub const SESSION_TOMBSTONE_MS: u64 = 10 * 60 * 1000;
@@ -70,14 +71,14 @@ pub const ROOM_TOMBSTONE_MS: u64 = 24 * 60 * 60 * 1000;
 pub const CONFLICTS_MAX: usize = 100;
 /// Maximum stored size of the overwritten value in a conflict.
 pub const CONFLICT_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of rejoins under one sid.
+/// Maximum number of full reconnects for which a participant keeps its sid.
 pub const REJOINS_MAX: u8 = 63;
 
-/// Maximum number of agent workers, including imported workers.
+/// Maximum number of agent workers, including those connected to other regions.
 pub const WORKERS_MAX: usize = 4_096;
-/// Maximum number of dispatches per room. At the limit, finished dispatches are evicted.
+/// Maximum number of agent dispatches per room. At the limit, finished dispatches are evicted.
 pub const DISPATCHES_MAX: usize = 64;
-/// Maximum number of jobs per dispatch.
+/// Maximum number of jobs per agent dispatch.
 pub const JOBS_MAX: usize = 1_024;
 /// Maximum number of webhooks per room or node.
 pub const WEBHOOKS_MAX: usize = 32;

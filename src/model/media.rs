@@ -24,7 +24,7 @@ pub struct Quirks {
     pub no_red: bool,
     /// Do not negotiate H.264 for publishing, although the client offers it.
     pub no_h264: bool,
-    /// The client's later SDP offers list only the codecs of an earlier SDP answer, even for other
+    /// Once an SDP answer omits a codec, the client omits it from all later offers, even for other
     /// tracks.
     pub forgets_codecs: bool,
     /// The client does not strip the metadata trailer from video frames, so the node strips it.

@@ -13,8 +13,8 @@ use crate::id::{
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::track::Track;
 
-/// Placeholder home of forwarded participants. No node has this id, so no node serves or moves
-/// them.
+/// Placeholder home for the participant copies that `ForwardParticipant` creates in other rooms. No
+/// node has this id, so no node serves or moves the copies.
 pub const FORWARDED_HOME: NodeId = NodeId(0);
 
 /// A participant's connection state. The values equal those of `livekit.ParticipantInfo.State`.
@@ -173,7 +173,7 @@ pub struct Participant {
     /// room from closing.
     #[n(25)]
     pub job: Option<JobId>,
-    /// The room that the client must move to.
+    /// The destination room of a pending `MoveParticipant` request.
     #[n(26)]
     pub moves_to: Option<Box<(RoomName, RoomSid)>>,
     /// Rooms that the participant is forwarded to, with its sid in each.
@@ -193,26 +193,27 @@ pub struct Presence {
     /// The participant's home was lost or restarted, and the client has not resumed yet.
     #[n(1)]
     pub awaits_client: bool,
-    /// Number of rejoins under this sid.
+    /// Number of full reconnects in which the participant has kept its sid.
     #[n(2)]
     pub rejoins: u8,
-    /// Number of home changes since the client joined. It selects the home's range of DTLS record numbers.
+    /// Number of home changes since the client joined. Each value selects a separate range of DTLS
+    /// record sequence numbers, so that two homes never use the same number.
     #[n(3)]
     pub moves: u32,
 }
 
 impl Presence {
-    /// Returns whether this is an imported record that lacks the client's latest rejoin. `rejoins`
-    /// is the client's own count.
+    /// Returns whether this record was replicated from another region before the client's latest
+    /// rejoin. `rejoins` is the client's own count.
     ///
-    /// A leave based on such a record would not remove the newer record, so the participant would
-    /// reappear without a client.
+    /// A `Leave` command based on the stale record would not remove the newer record, so the
+    /// participant would reappear without a client.
     #[must_use]
     pub fn is_stale_import(&self, rejoins: u8) -> bool {
         self.imported_from.is_some() && rejoins > self.rejoins
     }
 
-    /// Whether the participant is imported from `region`.
+    /// Returns whether the remote region `region` serves the participant.
     #[must_use]
     pub fn is_from(&self, region: &Region) -> bool {
         self.imported_from.as_ref() == Some(region)

@@ -15,8 +15,8 @@ use crate::participant::Participant;
 use crate::room::{Room, Route};
 use crate::track::Track;
 
-/// Whether `subscriber` should receive `track`. The track must be announced, permitted, desired,
-/// and published by another participant.
+/// Returns whether `subscriber` should receive `track`. The track must belong to another
+/// participant and be visible in the room. The subscription must be both desired and permitted.
 #[must_use]
 pub fn is_subscribed(subscriber: &Participant, publisher: &Participant, track: &Track) -> bool {
     subscriber.identity != publisher.identity
@@ -90,8 +90,9 @@ pub fn route(to: NodeId, publisher: &Participant) -> Option<Route> {
 }
 
 impl State {
-    /// Returns the relay hops of a track. They equal its routes, except that the track enters each
-    /// other region once, at the room's gateway. The gateway relays to the nodes of its region.
+    /// Returns the node-to-node hops that carry a track. Within the publisher's region, each hop
+    /// leads directly to a subscriber's node. Each other region receives the track once, at the
+    /// room's gateway, which relays it within that region.
     #[must_use]
     pub fn relays<'a>(&self, room: &'a Room, track: &TrackSid) -> Cow<'a, BTreeSet<Route>> {
         let mut routes = room
@@ -133,8 +134,8 @@ impl State {
         Cow::Owned(relays)
     }
 
-    /// Returns the rooms that a track is forwarded to and has subscribers in, with the subscribers'
-    /// nodes. [`Self::relays`] includes these nodes for the track's original room.
+    /// Returns the other rooms in which a track has subscribers through `ForwardParticipant`, with
+    /// the subscribers' nodes. [`Self::relays`] includes these nodes for the track's original room.
     pub fn forwarded_to<'a>(
         &'a self,
         publisher: &'a Participant,
@@ -170,10 +171,10 @@ impl State {
         serving.max_by_key(|region| mix(hash(room.as_str()) ^ hash(region.as_str())))
     }
 
-    /// Returns the nodes that store a participant's checkpoints, starting with the node that would
-    /// take it over. Regions with five or more serving nodes add a second standby, so the
-    /// connection's encryption keys survive the loss of any two nodes. A multi-region cluster adds
-    /// [`Self::remote_standby`].
+    /// Returns the nodes that store a participant's takeover checkpoints, starting with the node
+    /// that would become its new home. Regions with five or more serving nodes add a second
+    /// standby, so the encryption keys survive the loss of any two nodes. A multi-region cluster
+    /// adds [`Self::remote_standby`].
     pub fn standbys(&self, participant: &Participant) -> impl Iterator<Item = NodeId> {
         let first = self.successor(participant);
         let home = self.nodes.get(&participant.home);
@@ -209,8 +210,9 @@ impl State {
             .or_else(|| self.standby(participant))
     }
 
-    /// Returns the node that takes over the floating IPs and all participants of `lost`. Rendezvous hashing
-    /// chooses among the serving nodes with a floating IP. `None` if there is none, or `lost` has no floating IP.
+    /// Returns the node that takes over the floating IPs and all participants of `lost`. Rendezvous
+    /// hashing chooses among the serving nodes with a floating IP. Returns `None` if no node
+    /// qualifies, or if `lost` has no floating IP.
     #[must_use]
     pub fn floating_ip_successor(&self, lost: NodeId) -> Option<NodeId> {
         let node = self.nodes.get(&lost)?;

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_is_amount_divided_by_rate() {
+    fn rate_limiter_cost_is_the_amount_divided_by_the_rate() {
         assert_eq!(cost(3, 10), Duration::from_millis(300));
         assert_eq!(cost(1 << 20, 1 << 19), Duration::from_secs(2));
         assert_eq!(cost(usize::MAX, 0), Duration::ZERO);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn default_burst_refills_within_one_second() {
+    fn default_rate_limiter_refills_its_burst_within_one_second() {
         let (start, mut limiter) = (Instant::now(), RateLimiter::default());
         let mut allowed_at = |ms| {
             let now = start + Duration::from_millis(ms);

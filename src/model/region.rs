@@ -102,7 +102,8 @@ pub struct Report {
     pub silent: BTreeSet<Region>,
 }
 
-/// Import progress for another region, in that region's revisions.
+/// How much of another region's state this region has replicated, measured in the other region's
+/// revisions.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Cursor {
     /// Newest revision that is at least partly imported. Older imports are refused.
@@ -122,18 +123,18 @@ pub enum Subject {
     /// A participant's session.
     #[n(1)]
     Session {
-        /// Room.
+        /// Name of the participant's room.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant whose session has ended.
         #[n(1)]
         identity: Identity,
-        /// Session.
+        /// Id of the session that has ended.
         #[n(2)]
         sid: ParticipantSid,
-        /// The only [`crate::id::Epoch::term`] that the tombstone applies to, or `None` for all
-        /// terms. A timeout ends only one term, because the client may have resumed in another
-        /// region under a later term.
+        /// If set, the tombstone applies only to participant records with this
+        /// [`crate::id::Epoch::term`]. Timeouts set it, because the client may have resumed in
+        /// another region, whose newer record must survive.
         #[n(3)]
         term: Option<u64>,
     },
@@ -207,7 +208,7 @@ pub struct Stamps {
 /// A room setting that a concurrent write in another region has overwritten.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Conflict {
-    /// Room.
+    /// The room whose setting was overwritten.
     #[n(0)]
     pub room: RoomName,
     /// Name of the overwritten setting: `metadata` or `options`.
@@ -339,8 +340,8 @@ impl State {
         inside.map(|(_, count)| count).sum()
     }
 
-    /// Builds the command that initializes the newly added region `own` with all known regions and
-    /// nodes.
+    /// Builds the command that initializes the state of the newly added region `own` with the
+    /// cluster's existing regions and nodes.
     #[must_use]
     pub fn introduction(&self, own: Region) -> RegionCommand {
         let records = self.regions.records.iter();
@@ -353,9 +354,9 @@ impl State {
         }
     }
 
-    /// Returns the nodes that may hold data messages or checkpoints of a participant whose previous
-    /// home is `former`. These are the nodes of this region and of `former`'s region, and the homes
-    /// of the room's other participants.
+    /// Returns the nodes to query for a participant's buffered data messages and takeover
+    /// checkpoints. These are the nodes of this region, those in the region of the previous home
+    /// `former`, and the other participants' homes.
     pub fn takeover_sources(
         &self,
         room: &RoomName,
@@ -407,7 +408,7 @@ pub enum RegionCommand {
     /// Changes a region's status and increments its [`RegionRecord::term`].
     #[n(2)]
     SetStatus {
-        /// Region.
+        /// The region whose status changes.
         #[n(0)]
         region: Region,
         /// The expected [`RegionRecord::term`]. The command is refused on a mismatch.
@@ -427,14 +428,14 @@ pub enum RegionCommand {
     /// region still serves.
     #[n(5)]
     Evict(#[n(0)] Region),
-    /// Reserves one of a room's `max_participants` for a join. Proposed in the region that enforces
-    /// the room's limit ([`State::home_region`]).
+    /// Reserves a slot under a room's `max_participants` limit for a join. Proposed in the region
+    /// that enforces that limit ([`State::home_region`]).
     #[n(6)]
     ReserveSeat {
-        /// Room.
+        /// The room in which to reserve a slot.
         #[n(0)]
         room: RoomName,
-        /// Participant.
+        /// The participant that is about to join.
         #[n(1)]
         identity: Identity,
         /// The room's `max_participants`, as known in the region that handles the join.
@@ -455,7 +456,8 @@ pub struct Import {
     /// Revision of the exporting region.
     #[n(2)]
     pub revision: Revision,
-    /// Whether this is the last import for `revision`.
+    /// Whether this command completes the import of `revision`. A large import is split into
+    /// several commands.
     #[n(3)]
     pub is_complete: bool,
     /// New and changed records, in the order of their keys.

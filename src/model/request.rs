@@ -39,25 +39,25 @@ pub enum OutcomeKind {
     /// No payload.
     #[n(0)]
     Nothing,
-    /// A room.
+    /// The reply contained a room.
     #[n(1)]
     Room,
-    /// A room and the participant that joined it.
+    /// The reply contained a room and the participant that joined it.
     #[n(2)]
     Joined,
-    /// A participant.
+    /// The reply contained a participant.
     #[n(3)]
     Participant,
-    /// A track.
+    /// The reply contained a track.
     #[n(4)]
     Track,
     /// Numbers of rooms and participants that expired.
     #[n(5)]
     Expired {
-        /// Rooms closed.
+        /// Number of empty rooms that timed out and were closed.
         #[n(0)]
         rooms: u32,
-        /// Participants that left.
+        /// Number of participants removed because their deadline passed.
         #[n(1)]
         participants: u32,
     },

@@ -59,13 +59,13 @@ pub struct Route {
 /// The replicated record of a room.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Room {
-    /// Room name.
+    /// Name of the room, unique within the cluster.
     #[n(0)]
     pub name: RoomName,
     /// Distinguishes this room from earlier rooms with the same name.
     #[n(1)]
     pub sid: RoomSid,
-    /// Room options.
+    /// The room's timeouts, limits and other options.
     #[n(2)]
     pub options: RoomOptions,
     /// Application's metadata.
@@ -74,8 +74,8 @@ pub struct Room {
     /// Creation time.
     #[n(4)]
     pub created_at: UnixMillis,
-    /// Deadline for closing the empty room. `None` while it has a participant other than a job's
-    /// agent.
+    /// Deadline for closing the empty room. `None` while the room has any participant other than
+    /// dispatched agents.
     #[n(5)]
     pub close_at: Option<UnixMillis>,
     /// Number of changes applied to the room.
@@ -94,8 +94,8 @@ pub struct Room {
     /// defines. Between regions, packets pass through a gateway: see [`crate::State::relays`].
     #[cbor(n(10), with = "adapter")]
     pub routes: Map<TrackSid, BTreeSet<Route>>,
-    /// Highest epoch assigned in the room. Starts at the revision that created the room, to exceed
-    /// all epochs of earlier rooms with this name.
+    /// Highest participant epoch assigned in the room. Starts at the `State::revision` of the
+    /// room's creation, to exceed all epochs of earlier rooms with this name.
     #[n(11)]
     pub epoch_max: Epoch,
     /// Write timestamps of the options and metadata. Read them with [`Room::stamps`].
@@ -106,7 +106,7 @@ pub struct Room {
     pub services: RoomServices,
 }
 
-/// A room's agents and its own webhooks.
+/// A room's agent dispatches, and the webhooks configured for this room only.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct RoomServices {
     /// Agent dispatches by id.
@@ -135,10 +135,10 @@ pub struct RoomSetup {
 /// The room fields that clients and backends see.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomSummary {
-    /// Room name.
+    /// Name of the room, unique within the cluster.
     #[n(0)]
     pub name: RoomName,
-    /// Room sid.
+    /// Server-assigned id of the room (`RM_…`).
     #[n(1)]
     pub sid: RoomSid,
     /// The room's options, metadata and counts. Some webhook events omit them.
@@ -158,7 +158,7 @@ pub struct RoomDetails {
     /// Creation time.
     #[n(2)]
     pub created_at: UnixMillis,
-    /// Room version.
+    /// Number of changes applied to the room.
     #[n(3)]
     pub version: Version,
     /// Number of participants that count toward `max_participants`.
@@ -280,7 +280,8 @@ impl Room {
             .is_some_and(|one| one.job == Some(job.id()))
     }
 
-    /// Returns a job's target participant, if it is still in the room.
+    /// Returns the participant that an agent job was started for, if that participant is still in
+    /// the room.
     #[must_use]
     pub fn target_of(&self, job: &Job) -> Option<&Arc<Participant>> {
         let (identity, sid) = job.target.as_ref()?;
@@ -303,7 +304,8 @@ impl Room {
         })
     }
 
-    /// Looks up a track and its publisher, even if the track is not announced.
+    /// Looks up a track and its publisher, even if the track is not yet visible to other
+    /// participants.
     #[must_use]
     pub fn track(&self, sid: &TrackSid) -> Option<(&Arc<Participant>, &Arc<Track>)> {
         let publisher = self.participants.get(self.publishers.get(sid)?)?;

@@ -20,13 +20,13 @@ pub enum Kind {
 /// A track's capture source. The values equal those of `livekit.TrackSource`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub enum Source {
-    /// Unspecified.
+    /// The publisher did not specify a source.
     #[n(0)]
     Unknown = 0,
-    /// Camera.
+    /// Video from a camera.
     #[n(1)]
     Camera = 1,
-    /// Microphone.
+    /// Audio from a microphone.
     #[n(2)]
     Microphone = 2,
     /// Screen share video.
@@ -104,7 +104,7 @@ pub struct TrackCodec {
     /// Client's id for this encoding's track: the msid track id in its SDP.
     #[n(2)]
     pub cid: String,
-    /// Media section in the publisher's SDP; empty until negotiated.
+    /// The mid of the media section (m-line) in the publisher's SDP; empty until negotiated.
     #[n(3)]
     pub mid: String,
     /// Simulcast layers, lowest first. A track without simulcast has one layer.
@@ -153,7 +153,7 @@ impl TrackCodec {
 /// A published track; mirrors `livekit.TrackInfo`.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Track {
-    /// Track sid.
+    /// Server-assigned id of the track (`TR_…`).
     #[n(0)]
     pub sid: TrackSid,
     /// Audio or video.
@@ -171,7 +171,7 @@ pub struct Track {
     /// Video resolution that the publisher announced.
     #[n(5)]
     pub size: Size,
-    /// Published as several layers.
+    /// Whether the track is published as several simulcast layers.
     #[n(6)]
     pub simulcast: bool,
     /// Opus discontinuous transmission is off.
@@ -195,7 +195,8 @@ pub struct Track {
     /// `livekit.BackupCodecPolicy` number.
     #[n(13)]
     pub backup_codec_policy: i32,
-    /// Encodings; the first is the primary.
+    /// The codecs in which the track is published. The primary codec comes first, followed by
+    /// backup codecs.
     #[n(14)]
     pub codecs: Vec<TrackCodec>,
     /// Whether other participants see the track. Set once media has arrived or the SDP is

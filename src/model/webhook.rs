@@ -175,7 +175,7 @@ impl QueuedEvent {
     }
 }
 
-/// The undelivered events of one receiver. Never empty.
+/// The undelivered events of one webhook receiver. Never empty.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct EventQueue {
     /// Events by sequence number, oldest first.
@@ -208,8 +208,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Returns whether a room's queued events exceed half of [`ROOM_BYTES_MAX`]. Further events
-    /// then describe the room only by name and sid.
+    /// Returns whether a room's queued webhook events exceed half of [`ROOM_BYTES_MAX`]. To save
+    /// space, further events then include only the room's name and sid.
     pub(crate) fn is_near_quota(&self, receiver: &Receiver, room: &RoomName) -> bool {
         self.bytes_of(receiver, room) > ROOM_BYTES_MAX / 2
     }
@@ -308,7 +308,7 @@ impl Outbox {
     }
 }
 
-/// A command for the webhook outbox.
+/// A command for the replicated queue of undelivered webhook events.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum WebhookCommand {
     /// Sets the webhooks from a node's configuration.

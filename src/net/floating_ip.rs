@@ -31,7 +31,7 @@ pub struct FloatingIps {
     slots: Arc<Mutex<Vec<Slot>>>,
 }
 
-/// A floating IP that this node holds or has held.
+/// A floating IP that is or was assigned to this node.
 struct Slot {
     number: Local,
     address: IpAddr,
@@ -43,8 +43,8 @@ impl FloatingIps {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the floating IP with this socket number, or `None` if this node holds no such
-    /// address.
+    /// Returns the floating IP bound to the UDP socket `number`, or `None` if that IP is not
+    /// assigned to this node.
     #[must_use]
     pub fn address(&self, number: Local) -> Option<IpAddr> {
         let slots = self.lock();
@@ -54,8 +54,9 @@ impl FloatingIps {
         held.map(|held| held.address)
     }
 
-    /// Marks an address as held and returns its socket number, or `None` if all numbers are in use.
-    /// A reacquired address gets its previous number, so that existing client paths work again.
+    /// Marks a floating IP as assigned to this node. Returns the number of its UDP socket, or
+    /// `None` if all numbers are in use. A reacquired IP keeps its previous number, because
+    /// existing client connections refer to that number.
     pub fn insert(&self, address: IpAddr) -> Option<Local> {
         let mut slots = self.lock();
         if let Some(slot) = slots.iter_mut().find(|slot| slot.address == address) {
@@ -77,7 +78,8 @@ impl FloatingIps {
         Some(number)
     }
 
-    /// Marks an address as released. Returns its socket number if it was held.
+    /// Marks a floating IP as released. Returns the number of its UDP socket if the IP was assigned
+    /// to this node.
     pub fn remove(&self, address: IpAddr) -> Option<Local> {
         let mut slots = self.lock();
         let held = slots

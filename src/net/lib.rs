@@ -1,7 +1,8 @@
 //! Sockets and other host resources: batched UDP, TCP ports with connection limits, floating IPs,
 //! memory budgets and thread priorities.
 //!
-//! This crate knows neither rooms nor configuration. Its caller passes limits and counters.
+//! This crate does not depend on rooms or the node configuration. Its caller passes in limits and
+//! metric counters.
 
 pub mod floating_ip;
 pub mod interfaces;

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reservations_respect_the_budget_and_are_released_on_drop() {
+    fn memory_reservations_stay_within_the_budget_and_are_released_on_drop() {
         let budget = Budget::new(10);
         let (mut one, mut two) = (budget.share(), budget.share());
         assert!(one.grow(6));

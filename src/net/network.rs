@@ -9,7 +9,7 @@ use serde::de::{self, Deserialize, Deserializer};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Network {
     address: IpAddr,
-    /// Prefix length.
+    /// The CIDR prefix length, in bits.
     bits: u32,
 }
 

@@ -69,7 +69,7 @@ mod tests {
             niceness()
         });
         let own = own.join().expect("no panic");
-        // Without the privilege to lower it, the niceness is unchanged.
+        // Also accept an unchanged nice value, because the test may lack the privilege to lower it.
         assert!(
             [others, (others - NICENESS_BOOST).max(-20)].contains(&own),
             "{own}"

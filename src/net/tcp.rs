@@ -45,7 +45,8 @@ const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// File descriptors reserved for storage, media, outgoing connections and closing connections.
 const RESERVED: usize = 512;
 
-/// gRPC middleware that protects a connection from eviction after its first successful RPC.
+/// gRPC middleware that exempts a connection from eviction at the connection limit, after its first
+/// successful RPC.
 ///
 /// Use it as the outermost layer. Unauthenticated RPCs fail with a `grpc-status` header, so their
 /// connections stay evictable.
@@ -133,7 +134,7 @@ pub struct Timeouts {
     pub write: Duration,
 }
 
-/// The counters that ports update. Several ports can share them.
+/// Connection metrics of TCP listeners. Several listeners can share one instance.
 pub struct PortMetrics {
     /// Open connections, labelled by port name.
     pub open: IntGaugeVec,
@@ -216,7 +217,8 @@ impl Port {
             protocol: Protocol::Grpc,
             limiter: ConnectionLimiter::new(ConnectionLimits {
                 connections,
-                // A single host must not be able to use all connections.
+                // Limit each host to half the connections, so that one host cannot lock out the
+                // others.
                 per_address: connections.div_ceil(2),
                 proxies: Vec::new(),
             }),
@@ -258,7 +260,7 @@ impl Port {
             };
             match self.limiter.acquire(from.ip()) {
                 Ok(permit) => {
-                    // Nagle's algorithm would delay small signalling messages.
+                    // Disable Nagle's algorithm, because it would delay small signalling messages.
                     let _ = socket.set_nodelay(true);
                     let (config, memory) = (self.config, self.memory.share());
                     return Stream::new(

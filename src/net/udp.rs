@@ -60,8 +60,8 @@ pub struct Socket {
     wake: UnixStream,
     waker: Waker,
     io: Io,
-    /// Descriptors that [`Self::wait`] polls, in order: wake-up pipe, this socket, TCP poller,
-    /// report socket, secondary sockets.
+    /// Descriptors that [`Self::wait`] polls, in order: wake-up pipe, this socket, TCP poller, RTCP
+    /// receiver report socket, and the shard's other UDP sockets.
     poll_fds: Vec<libc::pollfd>,
 }
 
@@ -92,7 +92,7 @@ pub struct Sent {
     /// Datagrams that were dropped, for example because the buffer was full or the destination
     /// unreachable.
     pub dropped: usize,
-    /// System calls used.
+    /// Number of system calls made to send the datagrams.
     pub calls: usize,
 }
 
@@ -107,7 +107,8 @@ impl Waker {
 }
 
 impl Socket {
-    /// Binds with the best available offload. `[::]` also accepts IPv4.
+    /// Binds a UDP socket with the best batching that the kernel supports. `[::]` also accepts
+    /// IPv4.
     ///
     /// # Errors
     /// Returns the OS error, for example `AddrInUse`.
@@ -124,8 +125,8 @@ impl Socket {
         socket2::SockRef::from(&self.socket).set_reuse_address(true)
     }
 
-    /// Binds an additional socket for a shard, identified by the number `local`. It sends only
-    /// datagrams whose path has that number. To share a wildcard socket's port, first call
+    /// Binds an additional UDP socket for a shard, identified by the number `local`. It sends only
+    /// the datagrams queued for that socket number. To share a wildcard socket's port, first call
     /// [`Self::allow_secondary`] on that socket.
     ///
     /// # Errors
@@ -139,12 +140,13 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Opens a second socket on the same address, to which the kernel steers non-urgent RTCP
-    /// receiver reports with arrival timestamps. A second node on this host still cannot bind the
-    /// port.
+    /// Opens a second socket on the same address, with arrival timestamps. The kernel steers RTCP
+    /// receiver reports without a NACK, PLI or FIR to that socket. Another node on this host still
+    /// cannot bind the port.
     ///
     /// # Errors
-    /// Fails if the OS cannot steer datagrams. This socket then continues to receive all of them.
+    /// Fails if the OS cannot steer datagrams. This socket then continues to receive all
+    /// of them.
     pub fn divert_reports(&self) -> io::Result<Self> {
         #[cfg(not(target_os = "linux"))]
         return Err(io::ErrorKind::Unsupported.into());
@@ -199,7 +201,7 @@ impl Socket {
         Ok((socket, waker))
     }
 
-    /// Returns the offload in use, which may be lower than requested.
+    /// Returns the level of system call batching in use, which may be lower than requested.
     #[must_use]
     pub fn offload(&self) -> Offload {
         match &self.io {
@@ -229,7 +231,7 @@ impl Socket {
     /// # Errors
     /// Returns any OS error except `EINTR`.
     pub fn wait(&mut self, secondary: &[Self], timeout: Option<Duration>) -> io::Result<()> {
-        // `poll` does not see datagrams that are already buffered in user space.
+        // Check for datagrams already buffered in user space, because `poll` does not report them.
         let has_more = self.has_more() || secondary.iter().any(Self::has_more);
         let timeout = if has_more {
             Some(Duration::ZERO)
@@ -243,9 +245,9 @@ impl Socket {
         if self.poll_fds[0].revents != 0 {
             let mut drained = [0; 64];
             while matches!(self.wake.read(&mut drained), Ok(count) if count == drained.len()) {}
-            // Clear `pending` only after draining the pipe. In the other order, a concurrent waker
-            // could set the flag and have its byte drained, which would suppress all later
-            // wake-ups. A waker that skips its write meanwhile has already queued its work.
+            // Clear `pending` only after draining the pipe. Otherwise a concurrent waker could set
+            // the flag and have its byte drained, which would suppress all later wake-ups. A
+            // wake-up skipped before this point is harmless, because its work is already queued.
             self.waker.pending.swap(false, Ordering::AcqRel);
         }
         Ok(())

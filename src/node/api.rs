@@ -53,15 +53,15 @@ pub use serve::{Io, serve, serve_one};
 
 /// How long browsers may cache a CORS preflight response.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(86_400);
-/// How long a health check waits for a Raft leader to be elected. It exceeds a normal election, and
-/// is below load balancers' timeouts.
+/// How long a health check waits for a Raft leader. The limit is longer than a normal election, but
+/// shorter than load balancers' timeouts.
 const ELECTION_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Listen backlog: the maximum number of connections that the kernel queues for `accept`.
 const BACKLOG: i32 = 1024;
 
 /// State shared by all HTTP handlers.
 pub struct Shared {
-    /// Configuration.
+    /// The node's configuration.
     pub config: Arc<Config>,
     /// This node's id.
     pub node: NodeId,
@@ -75,13 +75,13 @@ pub struct Shared {
     pub takeovers: History,
     /// The client URL of this region.
     pub region_url: String,
-    /// Limits new joins.
+    /// Rate limiter for participant joins.
     pub joins: JoinLimit,
     /// Allocates ids for signal connections.
     pub connections: ConnectionIds,
     /// Reads request bodies within the size, time and memory limits.
     pub bodies: Bodies,
-    /// Memory for responses that clients have not read yet.
+    /// Memory budget for signalling responses that clients have not read yet.
     pub unread_memory: Budget,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
@@ -104,7 +104,7 @@ impl Shared {
 /// All routes of the HTTP port.
 pub fn router(shared: Arc<Shared>) -> Router {
     let cors = CorsLayer::new()
-        // Like LiveKit, allow any origin: tokens control access.
+        // Allow any CORS origin, as LiveKit does, because access tokens authorize the requests.
         .allow_origin(AllowOrigin::mirror_request())
         .expose_headers(Any)
         .allow_methods(AllowMethods::mirror_request())
@@ -167,7 +167,7 @@ pub fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Addresses that HTTP listens on.
+/// Returns the HTTP listen addresses for the configured bind IPs and port.
 #[must_use]
 pub fn addresses(bind: &[IpAddr], port: u16) -> Vec<SocketAddr> {
     if bind.is_empty() {
@@ -176,7 +176,8 @@ pub fn addresses(bind: &[IpAddr], port: u16) -> Vec<SocketAddr> {
     bind.iter().map(|ip| SocketAddr::new(*ip, port)).collect()
 }
 
-/// The token of a request's `Authorization` header, with or without the scheme of RFC 6750 §2.1.
+/// Returns the token in the `Authorization` header. The `Bearer` prefix (RFC 6750 §2.1) is
+/// optional.
 fn bearer(headers: &HeaderMap) -> &str {
     let value = headers
         .get(header::AUTHORIZATION)

@@ -1,7 +1,8 @@
-//! Rate limits for writes to the log.
+//! Rate limits for writes to the Raft log.
 //!
-//! Each change costs every node memory, disk and time. Each session therefore has its own limit,
-//! and a node's server API has another. Exceeding a limit affects only that writer.
+//! Each write costs every node memory, disk space and CPU time. Each session therefore has its own
+//! limit, and all server API calls on a node share one. Exceeding a limit affects only that session
+//! or the API.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +11,16 @@ use flotilla_model::rate::{RateLimiter, cost};
 
 /// Burst allowance of the change and byte rate limits, as a duration at the full rate.
 const BURST: Duration = Duration::from_secs(10);
-/// A new writer's burst allowance for bytes. It is small, so that a client cannot gain a full burst
-/// by rejoining.
+/// Initial burst allowance of the byte rate limit. It is small, so that a client cannot gain a full
+/// burst by rejoining.
 const INITIAL_BYTE_BURST: Duration = Duration::from_secs(1);
 
 /// A rate limit for Raft log writes. A field of 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteRate {
-    /// Changes per second.
+    /// Maximum number of proposed commands per second.
     pub changes: u32,
-    /// Bytes of changes per second.
+    /// Maximum bytes of proposed commands per second.
     pub bytes: u32,
 }
 
@@ -32,7 +33,7 @@ pub struct WriteRates {
     pub api: WriteRate,
 }
 
-/// Rate limiter for one writer's changes and bytes.
+/// Rate limiter for the Raft log writes of one session, or of the server API.
 #[derive(Debug)]
 pub struct WriteBudget {
     rate: WriteRate,
@@ -41,7 +42,7 @@ pub struct WriteBudget {
 }
 
 impl WriteBudget {
-    /// Creates the budget of a new writer.
+    /// Creates a rate limiter with the initial burst allowance.
     #[must_use]
     pub fn new(rate: WriteRate, now: Instant) -> Self {
         let [changes, mut bytes] = [RateLimiter::new(BURST); 2];
@@ -53,7 +54,8 @@ impl WriteBudget {
         }
     }
 
-    /// Charges a change of `bytes` bytes. Returns the delay that earlier changes impose on it.
+    /// Counts a write of `bytes` bytes against the rate limit. Returns how long the write must be
+    /// delayed.
     pub fn take(&mut self, now: Instant, bytes: usize) -> Duration {
         let wait = self.wait(now);
         self.changes.take(now, cost(1, self.rate.changes));
@@ -61,7 +63,7 @@ impl WriteBudget {
         wait
     }
 
-    /// Charges a change only if it needs no delay. Returns whether it was charged.
+    /// Counts a write against the rate limit if the limit allows it now. Otherwise returns false.
     pub fn try_take(&mut self, now: Instant, bytes: usize) -> bool {
         self.wait(now).is_zero() && self.take(now, bytes).is_zero()
     }
@@ -74,7 +76,8 @@ impl WriteBudget {
     }
 }
 
-/// Returns a command's encoded size, or 0 for joins, leaves and moves, which are never delayed.
+/// Returns a command's encoded size for rate limiting. Returns 0 for participant joins, leaves and
+/// moves, which are exempt.
 #[must_use]
 pub fn size(command: &Command) -> usize {
     match command {
@@ -115,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn large_change_delays_the_following_changes() {
+    fn rate_limiter_delays_writes_that_follow_a_large_write() {
         let now = Instant::now();
         let mut budget = WriteBudget::new(RATE, now);
         assert_eq!(budget.take(now, 15_000), Duration::ZERO);

@@ -1,5 +1,5 @@
-//! The node's control loops: registration, the feed task, relay reconciliation, failure detection
-//! and orphan removal.
+//! The node's control loops: registration, dispatch of committed changes, relay reconciliation,
+//! failure detection and orphan removal.
 //!
 //! ```text
 //! group.feed ─ change ─┬─ reconcile ─ commands ─ shards   (first: engines know of relayed tracks
@@ -41,18 +41,20 @@ use crate::takeover::Takeover;
 use health::JoinOutcomes;
 use reconcile::{ReconcileAction, Reconciler};
 
-/// Interval for counting rooms and participants, and for detecting an idle region.
+/// Interval for updating the room and participant gauges, and for detecting that the region has no
+/// participants.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a relay stays up after its last subscriber is gone. A subscriber that is moving to
 /// another node needs the track until its connection snapshot is taken.
 const RELAY_LINGER: Duration = Duration::from_secs(1);
 
-/// The task that applies the Raft group's change feed to the shards, the mesh and the hub.
+/// The task that propagates committed state changes to the shards, the inter-node links and the
+/// local sessions.
 pub struct Follower {
     /// This node's id.
     pub node: NodeId,
-    /// This node's boot id.
+    /// Identifies this process incarnation. It changes on every restart.
     pub boot: BootId,
     /// The region's Raft group.
     pub group: Group,
@@ -62,9 +64,9 @@ pub struct Follower {
     pub mesh: Mesh,
     /// The media shards.
     pub shards: Arc<Shards>,
-    /// Engine events that belong to no session.
+    /// Node-wide events from the media engines, such as audio levels.
     pub shard_events: mpsc::Receiver<ShardEvent>,
-    /// The takeover store and history.
+    /// This node's takeover checkpoints and its record of recent takeovers.
     pub takeover: Arc<Takeover>,
     /// Recent join outcomes, for the health check.
     pub outcomes: JoinOutcomes,
@@ -147,8 +149,8 @@ impl Follower {
         }
     }
 
-    /// Resynchronizes the node's components with `state`, at startup and after the change feed
-    /// skipped changes.
+    /// Resynchronizes the node's components with `state`. Runs at startup, and after this task
+    /// lagged and missed committed changes.
     async fn restart(&self, reconciler: &mut Reconciler, state: &Arc<State>) {
         self.set_idle(false);
         self.link(state);
@@ -158,8 +160,7 @@ impl Follower {
         self.hub.restart(state.clone());
     }
 
-    /// Records whether the region has no participants. Callers clear the flag on any event, and set
-    /// it only after scanning all rooms.
+    /// Records whether the region has no participants, which allows less frequent liveness pings.
     fn set_idle(&self, is_idle: bool) {
         self.mesh.liveness().set_idle(is_idle);
         self.metrics.region_idle.set(is_idle.into());

@@ -1,7 +1,9 @@
-//! The files next to the log: the data folder's owner and the cluster's DTLS certificate.
+//! The files in the data directory besides the Raft log: the node's identity and the cluster's DTLS
+//! certificate.
 //!
 //! All nodes share one certificate, so clients see the same fingerprint after a takeover. The
-//! bootstrap node generates it, and others receive it when they enroll ([`crate::mesh::enroll`]).
+//! bootstrap node generates it, and other nodes receive it when they enroll
+//! ([`crate::mesh::enroll`]).
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,55 +20,55 @@ const OWNER: &str = "node.json";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 const RAFT: &str = "raft";
-/// The last data folder format version whose `node.json` had no `format` field.
+/// Data directory format version that is assumed if `node.json` has no `format` field.
 const UNMARKED_FORMAT: u64 = 2;
 
-/// Why a data folder cannot be used.
+/// Why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DataDirError {
     /// An I/O operation failed.
-    #[error("data folder {path}: {source}; check cluster.data_dir and its access rights")]
+    #[error("data directory {path}: {source}; check cluster.data_dir and its access rights")]
     Io {
-        /// File or folder.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
         /// The OS error.
         source: io::Error,
     },
-    /// The folder has a format that this build does not read.
+    /// This build does not support the data directory's format version.
     #[error(transparent)]
     Format(#[from] OpenError),
-    /// The folder belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
-        "data folder {path} belongs to cluster `{found}`, the configuration says `{wanted}`: \
+        "data directory {path} belongs to cluster `{found}`, the configuration says `{wanted}`: \
          use another cluster.data_dir, or correct cluster.name"
     )]
     OtherCluster {
-        /// Path of the data folder.
+        /// Path of the data directory.
         path: PathBuf,
         /// The stored cluster name.
         found: String,
         /// The configured cluster name.
         wanted: String,
     },
-    /// The folder belongs to another node.
+    /// The data directory belongs to another node.
     #[error(
-        "data folder {path} belongs to node {found}, the configuration says node {wanted}: \
+        "data directory {path} belongs to node {found}, the configuration says node {wanted}: \
          use another cluster.data_dir, or correct cluster.node_id"
     )]
     OtherNode {
-        /// Path of the data folder.
+        /// Path of the data directory.
         path: PathBuf,
         /// The stored node id.
         found: u64,
         /// The configured node id.
         wanted: u64,
     },
-    /// The folder belongs to another region.
+    /// The data directory belongs to another region.
     #[error(
-        "data folder {path} belongs to region `{found}`, the configuration says `{wanted}`: correct cluster.region"
+        "data directory {path} belongs to region `{found}`, the configuration says `{wanted}`: correct cluster.region"
     )]
     OtherRegion {
-        /// Path of the data folder.
+        /// Path of the data directory.
         path: PathBuf,
         /// The stored region.
         found: String,
@@ -83,10 +85,10 @@ pub enum DataDirError {
     },
 }
 
-/// The node that owns the folder, as stored in `node.json`.
+/// The node that owns the data directory, as stored in `node.json`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 struct Owner {
-    /// The data folder's format version. Once the Raft store exists, the version recorded there
+    /// The data directory's format version. Once the Raft store exists, the version recorded there
     /// takes precedence.
     format: Option<u64>,
     cluster: String,
@@ -99,7 +101,7 @@ struct Owner {
     region: Option<String>,
 }
 
-/// A node's data folder.
+/// The directory that stores a node's identity, DTLS certificate and Raft data.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -107,10 +109,11 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens or creates the folder of this node.
+    /// Opens or creates this node's data directory.
     ///
     /// # Errors
-    /// Fails on I/O errors. Fails without writing if the folder has another format, cluster or node.
+    /// Fails on I/O errors. Fails without writing if the directory has an unsupported format, or
+    /// belongs to another cluster or node.
     pub fn open(path: &Path, cluster: &str, node: u64) -> Result<Self, DataDirError> {
         create_folder(path).map_err(|source| io_error(path, source))?;
         let file = path.join(OWNER);
@@ -172,10 +175,10 @@ impl DataDir {
         self.write_owner()
     }
 
-    /// Checks that `region` matches the region stored in the data folder.
+    /// Checks that `region` matches the region stored in the data directory.
     ///
     /// # Errors
-    /// [`DataDirError::OtherRegion`].
+    /// Returns [`DataDirError::OtherRegion`] on a mismatch.
     pub fn check_region(&self, region: &str) -> Result<(), DataDirError> {
         match &self.owner.region {
             Some(found) if found != region => Err(DataDirError::OtherRegion {
@@ -187,7 +190,7 @@ impl DataDir {
         }
     }
 
-    /// Remembers the node's region.
+    /// Stores the node's region in the data directory.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -198,8 +201,8 @@ impl DataDir {
         }
     }
 
-    /// Returns the log entry that lists the existing regions, if this node bootstrapped a new
-    /// region.
+    /// Returns the stored Raft command that lists the cluster's existing regions. Only a node that
+    /// bootstrapped an additional region has this command.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -216,7 +219,7 @@ impl DataDir {
         }
     }
 
-    /// Stores the entry for [`Self::introduction`].
+    /// Stores the encoded Raft command that [`Self::introduction`] returns.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -224,7 +227,7 @@ impl DataDir {
         self.write(INTRODUCTION, entry)
     }
 
-    /// Where Raft keeps its data.
+    /// Returns the path of the Raft store.
     #[must_use]
     pub fn raft(&self) -> PathBuf {
         self.path.join(RAFT)
@@ -291,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folder_reopens_only_for_the_same_node_and_cluster() {
+    fn data_dir_reopens_only_for_the_same_node_and_cluster() {
         let folder = tempfile::tempdir().expect("folder");
         let path = folder.path().join("data");
         let mut data = DataDir::open(&path, "one", 1).expect("new");
@@ -306,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_of_an_older_format_is_rejected_before_any_write() {
+    fn data_directory_of_an_older_format_is_rejected_before_any_write() {
         let owner = (OWNER, r#"{"cluster":"one","node":1}"#);
         let store = ("raft/identity", "flotilla-storage 2\nnode 1\n");
         for files in [&[owner, store][..], &[owner], &[store]] {
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_owner_file_is_named_in_the_error() {
+    fn error_for_corrupt_node_json_includes_the_file_name() {
         let folder = tempfile::tempdir().expect("folder");
         fs::write(folder.path().join(OWNER), "{").expect("written");
         let error = DataDir::open(folder.path(), "one", 1).expect_err("damaged");

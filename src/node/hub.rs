@@ -1,9 +1,9 @@
 //! Routes room events, data messages and speaker levels to local sessions and to other nodes.
 //!
-//! Inputs come from the change feed ([`crate::control`]), sessions, the API, shards and the mesh.
-//! The hub routes by the state of the last dispatched change, which orders each message relative to
-//! each join. A participant whose join is dispatched late gets the missed messages from a cache.
-//! The routing logic is in [`rooms::Rooms`], which uses no lock or clock.
+//! Inputs come from committed changes ([`crate::control`]), sessions, the server API, shards and
+//! other nodes. Routing uses the state as of the last change dispatched to sessions, so each
+//! message is either before or after a given join. If this node applies a join late, it replays the
+//! missed messages from a cache. The sans-IO routing logic is in [`rooms::Rooms`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,8 +27,8 @@ pub mod rooms;
 
 use rooms::{Outgoing, Rooms};
 
-/// Interval for checking whether paused senders can resume. A higher value leaves receivers idle; a
-/// lower one costs CPU.
+/// Interval for checking whether backpressure on data message senders can be lifted. A higher value
+/// leaves receivers idle; a lower one costs CPU.
 const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The node's router for room events, data messages and speaker levels. Cheap to clone.
@@ -41,8 +41,8 @@ struct Shared {
     mesh: Mesh,
     metrics: Arc<Metrics>,
     calls: calls::Calls,
-    /// Routing state of all rooms, shared by the feed task, sessions and the mesh. Code must not
-    /// block while holding the lock.
+    /// Routing state of all rooms, shared by many tasks. Code must not block while holding the
+    /// lock.
     rooms: Mutex<Rooms>,
     sessions_ended: AtomicU64,
     /// Wakes the backpressure task when a sender is paused.
@@ -50,7 +50,7 @@ struct Shared {
 }
 
 impl Hub {
-    /// Creates a hub with no rooms.
+    /// Creates a message router with no rooms.
     #[must_use]
     pub fn new(node: NodeId, mesh: Mesh, metrics: Arc<Metrics>) -> Self {
         Self {
@@ -72,8 +72,8 @@ impl Hub {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Mutates the rooms and queues the resulting mesh messages. Queuing under the lock preserves
-    /// their order.
+    /// Runs `act` on the routing state, and queues the resulting messages for other nodes. Queuing
+    /// under the lock preserves their order.
     fn change<T>(&self, act: impl FnOnce(&mut Rooms, Instant) -> T) -> T {
         let mut rooms = self.lock();
         let result = act(&mut rooms, Instant::now());
@@ -190,8 +190,8 @@ impl Hub {
         self.change(|rooms, now| rooms.dispatch_change(now, UnixMillis(wall_clock_ms()), change));
     }
 
-    /// Resets to `state` at startup or after the change feed skipped changes. Each session receives
-    /// `state` to resynchronize.
+    /// Resets routing to `state`, at startup or after this node missed committed changes. Each
+    /// session receives `state` to resynchronize.
     pub fn restart(&self, state: Arc<State>) {
         self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
     }
@@ -229,7 +229,7 @@ impl Hub {
         self.change(|rooms, _| rooms.distribute_levels(levels));
     }
 
-    /// Handles a mesh message from another node.
+    /// Handles a message from another node.
     pub fn receive(&self, inbound: Inbound) {
         if let Body::Data(data) = &inbound.body
             && let Some((_, caller)) =
@@ -250,8 +250,8 @@ impl Hub {
         }
     }
 
-    /// Starts the reply to a takeover claim, with the highest sequence numbers of the participant's
-    /// reliable messages on this node.
+    /// Builds a partial reply to a takeover claim. It has the highest sequence numbers of the
+    /// reliable data messages received here from the participant.
     #[must_use]
     pub fn claim_reply(&self, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
         self.lock().claim_reply(Instant::now(), name, sid)

@@ -22,10 +22,10 @@ use connection::Connection;
 
 /// Inbox capacity in messages. On overflow the session ends and its client must resume.
 const INBOX_MAX: usize = 64 * 1024;
-/// Inbox capacity that reliable data must leave free, so that data alone never overflows an inbox.
-/// Backpressure ([`Share`]) slows senders long before this limit.
+/// Number of inbox slots that reliable data messages may not use, so that data alone never
+/// overflows an inbox. Backpressure ([`Share`]) slows senders long before this limit.
 const RESERVED: usize = INBOX_MAX / 4;
-/// Inbox capacity that lossy messages must leave free.
+/// Number of inbox slots that lossy messages may not use.
 const RESERVED_LOSSY: usize = INBOX_MAX / 2;
 
 /// A message for a session.
@@ -48,18 +48,21 @@ pub enum Message {
         channel: media::Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// The engine's id for the message, used to confirm its delivery.
+        /// The media engine's id for the message. The session passes it back once all destination
+        /// nodes have the message.
         number: u64,
-        /// Backpressure guard that counts the message against its sender's backlog until the
-        /// recipients have it.
+        /// Backpressure guard. It keeps the message in the client's count of undelivered bytes
+        /// until the recipients have it.
         share: Share,
     },
     /// A data message for this client. Holding the [`Share`] guard applies backpressure to the
     /// sender.
     Data(Arc<DataOut>, Option<Share>),
-    /// A data message routed before the sender's node applied this session's move.
+    /// A data message that may be out of order, because the sending node had not yet applied this
+    /// session's takeover.
     EarlyData(Arc<DataOut>),
-    /// Whether replay requests to other nodes are outstanding for this session.
+    /// Whether other nodes have yet to replay data messages that this session may have missed in a
+    /// takeover.
     ReplaysPending(bool),
     /// Audio levels by track.
     Speakers(Arc<[(TrackSid, f32)]>),
@@ -79,17 +82,19 @@ pub enum Message {
         /// Id of the connection, or 0 if the first connection was never established.
         connection: u64,
     },
-    /// A snapshot of one of the session's connections, for its standbys.
+    /// A snapshot of one of the session's peer connections, to send to the standbys as a takeover
+    /// checkpoint.
     Checkpoint(Target, Box<ConnectionSnapshot>, SendCredit),
     /// Another node serves the participant as of the given epoch. The session ends at once and
     /// confirms through the oneshot sender.
     Release(Epoch, oneshot::Sender<()>),
-    /// The media engine lost its state.
+    /// The shard's media engine restarted and lost all peer connections.
     EngineLost {
         /// Whether a packet from this session's client caused the failure.
         is_cause: bool,
     },
-    /// The current replicated state, sent after the change feed skipped changes.
+    /// The full replicated state, sent for resynchronization after this node missed committed
+    /// changes.
     Snapshot(Arc<State>),
     /// The node is draining.
     Drain,

@@ -1,4 +1,4 @@
-//! The running server: sockets, tasks, clocks and files around the sans-IO cores.
+//! The running server: sockets, tasks, clocks and files around the sans-IO state machines.
 //!
 //! ```text
 //! client ═ api ─ session ─┬─ signal (core)
@@ -7,8 +7,8 @@
 //! node ═ mesh ─ hub                        node ═ raft, admin
 //! ```
 //!
-//! This crate feeds inputs to the cores and executes their outputs. [`run`] assembles a node.
-//! Each module imports only lower modules; `docs/architecture.md` gives the order.
+//! This crate passes inputs to the state machines and executes their outputs. [`run`] assembles a
+//! node. Each module imports only lower modules; `docs/architecture.md` gives the order.
 
 pub mod api;
 pub mod budget;

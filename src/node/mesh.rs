@@ -49,11 +49,11 @@ pub mod proto {
 
 pub use proto::frame::Body;
 
-/// The version of the protocols between nodes: mesh messages, encrypted payloads and relay packets.
+/// The version of the inter-node protocols: gRPC messages, encrypted payloads and relay packets.
 /// Nodes of different versions reject each other. A new optional field needs no new version.
 pub const VERSION: u8 = 7;
 
-/// The newest log and mesh format versions that this build supports.
+/// The newest Raft log format and inter-node protocol versions that this build supports.
 pub const FORMATS: Formats = Formats {
     log: flotilla_model::encoding::VERSION,
     mesh: VERSION,
@@ -74,7 +74,8 @@ pub const REMOTE_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without a response after which a node is no longer chosen for RPCs. It exceeds two
 /// cross-region ping intervals.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
-/// Capacity of the queue from the mesh to the hub. A full queue applies backpressure to the links.
+/// Capacity of the queue of messages received from other nodes. A full queue applies backpressure
+/// to the inter-node links.
 pub const INBOUND_MAX: usize = 8192;
 
 /// A message received from another node.
@@ -82,7 +83,8 @@ pub const INBOUND_MAX: usize = 8192;
 pub struct Inbound {
     /// The sending node.
     pub from: NodeId,
-    /// The sender's boot id, which may not be in the log yet.
+    /// The sending node's process incarnation, which may not be registered in the replicated state
+    /// yet.
     pub boot: BootId,
     /// Message content.
     pub body: Body,
@@ -99,16 +101,16 @@ pub struct Health {
     pub since: Option<Instant>,
     /// RTT of the last heartbeat.
     pub round_trip: Option<Duration>,
-    /// Boot id of the process that responded last.
+    /// The node's process incarnation, as of its last response.
     pub boot: Option<BootId>,
 }
 
-/// The identity that this node presents on the mesh.
+/// The identity that this node presents to other nodes.
 #[derive(Clone)]
 pub struct LocalNode {
     /// This node's id.
     pub node: NodeId,
-    /// This process's boot id.
+    /// Identifies this process incarnation. It changes on every restart.
     pub boot: BootId,
     /// The cluster's id.
     pub cluster_id: String,
@@ -116,7 +118,7 @@ pub struct LocalNode {
     pub config_hash: [u8; 32],
 }
 
-/// The sending side of the mesh. Cheap to clone.
+/// This node's outgoing links to all other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Mesh {
     shared: Arc<Shared>,
@@ -126,8 +128,8 @@ struct Shared {
     own: LocalNode,
     channels: Channels,
     metrics: Arc<Metrics>,
-    /// The outgoing link to each node. The hub sends on the links, and the feed task adds and
-    /// removes them.
+    /// The outgoing link to each node. Links are added and removed as the cluster membership
+    /// changes.
     links: Mutex<BTreeMap<NodeId, Link>>,
     /// The status of each link. Written by link tasks, read by failure detection and the admin API.
     health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
@@ -184,14 +186,14 @@ impl Mesh {
 
     /// Queues a message for a node. Returns false if there is no link or its queue is full.
     ///
-    /// Reliable messages arrive once and in order. If the node restarts, its next boot receives the
-    /// unacknowledged ones.
+    /// Reliable messages arrive once and in order. If the node restarts, unacknowledged messages
+    /// are retransmitted to its new process.
     pub fn send(&self, to: NodeId, body: Body, reliable: bool) -> bool {
         self.enqueue(to, None, body, reliable, None)
     }
 
-    /// Like [`Mesh::send`], but discards the message if the destination process with this boot id
-    /// has ended. Holds `receipt` until the node acknowledges the message.
+    /// Like [`Mesh::send`], but discards the message if the given process incarnation of the
+    /// destination has exited. Keeps `receipt` alive until the node acknowledges the message.
     pub fn send_to_boot(
         &self,
         to: NodeId,
@@ -203,8 +205,8 @@ impl Mesh {
         self.enqueue(to, Some(boot), body, reliable, receipt)
     }
 
-    /// Keeps a message counted against its sender's backlog while the link to `to` is congested.
-    /// This applies backpressure to the sender.
+    /// Applies backpressure to a message's sending client by keeping the `share` guard alive while
+    /// the link to `to` is congested.
     pub fn hold_while_congested(&self, to: NodeId, share: Share) {
         if let Some(link) = lock(&self.shared.links).get(&to) {
             link.queue.hold_while_congested(share);
@@ -235,7 +237,7 @@ impl Mesh {
     }
 
     /// Opens and closes links to match `nodes`, which maps ids to cluster addresses. Disconnected
-    /// links retry at once, since a change to the node table may mean a recovery.
+    /// links reconnect at once, because the update may mean that their node has recovered.
     pub fn set_nodes(&self, nodes: &BTreeMap<NodeId, String>) {
         self.set_all_nodes(nodes, &BTreeMap::new());
     }
@@ -289,7 +291,7 @@ impl Mesh {
                 ..Health::default()
             },
         );
-        // Links between nodes must not share threads with the tasks of clients.
+        // Spawn the link tasks on the inter-node runtime, so that client load cannot delay them.
         let _context = self.shared.channels.enter();
         let task = tokio::spawn(
             link::LinkTask::new(
@@ -362,7 +364,7 @@ impl Mesh {
         })
     }
 
-    /// Returns the boot id in the node's last response.
+    /// Returns the node's process incarnation, as of its last response.
     #[must_use]
     pub fn boot_of(&self, node: NodeId) -> Option<BootId> {
         let own = &self.shared.own;
@@ -383,8 +385,8 @@ impl Mesh {
         &self.shared.channels
     }
 
-    /// Asks node `via` whether `node` is alive with the given boot id (SWIM's indirect ping).
-    /// Returns `None` if `via` is unknown or does not respond.
+    /// Sends a SWIM indirect ping: node `via` checks whether the given process incarnation of
+    /// `node` is alive. Returns `None` if `via` is unknown or does not respond.
     pub async fn indirect_ping(
         &self,
         via: NodeId,
@@ -456,7 +458,7 @@ impl Mesh {
             .collect()
     }
 
-    /// Notifies `node` that this node now serves a participant. Returns `None` on failure or
+    /// Sends a takeover claim to `node` and returns its reply. Returns `None` on failure or
     /// timeout.
     pub async fn claim(
         &self,
@@ -493,7 +495,8 @@ impl Mesh {
             Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => {
                 Err(status.message().to_owned())
             }
-            // The connection broke: the process ended before it could answer.
+            // Treat a broken connection as success, because the process was killed before it could
+            // respond.
             Ok(Err(_)) => Ok(()),
             Err(_) => Err(format!("node {node} does not answer")),
         }

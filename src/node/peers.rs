@@ -1,7 +1,8 @@
 //! Converts media commands and events between the independent `signal` and `media` crates.
 //!
-//! A session's two connections become two engine peers, whose ids derive from the session key. SDP
-//! is parsed here, in the session task, to keep that work off the shard's media thread.
+//! Each of a session's two peer connections has a `PeerId` in the media engine, derived from the
+//! `SessionKey`. SDP is parsed here, in the session task, to keep that work off the shard's media
+//! thread.
 
 use flotilla_media::command::{self as engine, PeerId, PeerRole};
 use flotilla_media::event as engine_event;
@@ -13,7 +14,7 @@ use flotilla_signal::media::{Command, Event, Restore, Target};
 pub struct SessionKey(pub u64);
 
 impl SessionKey {
-    /// The session that a peer belongs to.
+    /// Returns the key of the session that owns a peer connection.
     #[must_use]
     pub fn of(peer: PeerId) -> Self {
         Self(peer.0 >> 1)
@@ -32,7 +33,7 @@ impl SessionKey {
     }
 }
 
-/// Returns whether a peer is the publisher or the subscriber connection.
+/// Returns whether `peer` is a publisher or a subscriber peer connection.
 #[must_use]
 pub fn target(peer: PeerId) -> Target {
     if peer.0 & 1 == 0 {
@@ -47,11 +48,11 @@ pub fn target(peer: PeerId) -> Target {
 pub struct Transports {
     /// The connection that the client publishes on.
     pub publisher: Option<Box<TransportSnapshot>>,
-    /// The connection that the client subscribes on (v0 signalling).
+    /// The connection that the client subscribes on, in dual peer connection mode.
     pub subscriber: Option<Box<TransportSnapshot>>,
 }
 
-/// Builds the state from which the engine restores a peer after a takeover.
+/// Builds the state from which the media engine restores a peer connection after a takeover.
 fn restore(
     restore: Option<&Restore>,
     only: Option<Target>,
@@ -76,8 +77,8 @@ fn restore(
     }))
 }
 
-/// Converts a session's command to engine commands. If `single` is set, one peer both publishes and
-/// subscribes. Creating the peers consumes `transports`.
+/// Converts a session's command to media engine commands. If `single` is set, one peer connection
+/// both publishes and subscribes. Creating the peer connections consumes `transports`.
 #[must_use]
 pub fn command(
     session: SessionKey,
@@ -150,10 +151,10 @@ pub fn command(
                 .collect(),
             sequence,
         },
-        Command::SetQuiet { quiet } => {
+        Command::SetSuspended { suspended } => {
             let peers = [Target::Publisher, Target::Subscriber].map(of);
             return peers
-                .map(|peer| engine::Command::SetQuiet { peer, quiet })
+                .map(|peer| engine::Command::SetSuspended { peer, suspended })
                 .into();
         }
         Command::Candidate { target, candidate } => engine::Command::Candidate {
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn subscriptions_go_to_the_receiving_peer() {
+    fn subscribe_commands_target_the_peer_connection_that_receives_media() {
         let session = SessionKey(1);
         let unsubscribe = |single| {
             let track = "TR_1".into();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use flotilla_model::id::RequestId;
 use flotilla_raft::{Role, Status};
 
-/// Time without a quorum response after which a leader stops accepting joins. It exceeds an
-/// election and the scheduling delays of a busy host.
+/// Time without a response from a quorum after which the Raft leader stops accepting joins. It is
+/// longer than an election or the scheduling delays of a busy host.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a random request id.
@@ -22,7 +22,8 @@ pub(crate) fn can_change(status: &Status) -> bool {
     status.leader.is_some() && !(leads && has_lost_quorum(voters, status.quorum_silent))
 }
 
-/// Whether a leader has lost contact with its quorum. Such a leader does not step down.
+/// Returns whether the Raft leader has lost contact with its quorum. This needs a separate check,
+/// because an isolated leader does not step down.
 fn has_lost_quorum(voters: usize, quorum_silent: Option<Duration>) -> bool {
     voters > 1 && quorum_silent.is_some_and(|silent| silent > QUORUM_TIMEOUT)
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each link holds a [`Delivery`]. If a link closes without completing it, the message is never
-//! confirmed.
+//! reported as replicated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_media::backlog::Share;
 
-/// Guards that accompany a data message in flight. Empty if no client sent the message.
+/// The acknowledgement and backpressure guards of a data message in flight. Both are `None` if no
+/// client sent the message.
 #[derive(Clone, Default, Debug)]
 pub struct Pending {
     /// Guard that delays the acknowledgement to the sending client until every destination node has
     /// the message.
     pub receipt: Option<Receipt>,
-    /// Backpressure guard that counts the message against its sender's backlog until each recipient
-    /// has received or skipped it.
+    /// Backpressure guard. It keeps the message in the sending client's count of undelivered bytes
+    /// until each recipient has received or dropped it.
     pub share: Option<Share>,
 }
 
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receipt_confirms_only_if_every_delivery_completes() {
+    fn message_is_acknowledged_only_after_delivery_to_every_destination() {
         for is_lost in [false, true] {
             let done = Arc::new(AtomicBool::new(false));
             let flag = done.clone();

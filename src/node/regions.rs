@@ -46,11 +46,11 @@ const ATTEMPTS_MAX: u128 = 4;
 pub struct Remote {
     /// This region's Raft group.
     pub group: Group,
-    /// The mesh, for checking which nodes are reachable.
+    /// Links to other nodes, for checking which nodes are reachable.
     pub mesh: Mesh,
 }
 
-/// A client for the node at a cluster address.
+/// Returns a cross-region RPC client for the node at a cluster address.
 ///
 /// # Errors
 /// The address is malformed.
@@ -85,8 +85,8 @@ impl Remote {
         self.group.read().await
     }
 
-    /// Waits until this node has the changes that the other regions made before the call. A region that
-    /// does not answer within a second is left out.
+    /// Waits until this node has imported all changes that other regions committed before the call.
+    /// Skips regions that do not respond within a second.
     pub async fn catch_up(&self) {
         self.exchange(Revision(0)).await;
     }
@@ -119,8 +119,8 @@ impl Remote {
         others.peek().is_some() && others.all(|(region, _)| !self.is_reachable(state, region))
     }
 
-    /// Waits up to 2.5 s for the links and feeds of other regions to reconnect, then calls
-    /// [`Self::catch_up`].
+    /// Waits up to 2.5 s for the links and replication streams to other regions to reconnect, then
+    /// calls [`Self::catch_up`].
     pub async fn regain_contact(&self) {
         let is_in_contact = || {
             let (state, links) = (self.group.state(), self.mesh.health());
@@ -134,13 +134,14 @@ impl Remote {
         self.catch_up().await;
     }
 
-    /// Waits until the other regions have the changes that this node has applied. Returns whether any
-    /// has confirmed that within a second.
+    /// Waits up to a second for the other regions to import the changes that this node has applied.
+    /// Returns whether at least one region did.
     pub async fn replicate(&self) -> bool {
         self.exchange(self.group.state().regions.changed).await
     }
 
-    /// Returns the responses of the regions that import `revision` within a second.
+    /// Waits up to a second for each other region to import this region's `revision`. Returns the
+    /// responses of the regions that did.
     pub async fn synchronize_all(
         &self,
         revision: Revision,
@@ -188,8 +189,8 @@ impl Remote {
         let begun = Instant::now();
         for attempt in 0..ATTEMPTS_MAX {
             self.catch_up().await;
-            // The log deduplicates by request id, so each attempt needs a new one. Bit 0 is
-            // reserved to distinguish the commands of one API call.
+            // Derive a new request id for each attempt, because the Raft state machine deduplicates
+            // by id. Bit 0 is reserved to distinguish the commands of one API call.
             let request = RequestId(request.0 ^ (attempt << 1));
             match self.propose_once(request, command.clone()).await {
                 Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
@@ -278,12 +279,12 @@ impl Remote {
         Err(failure)
     }
 
-    /// Reserves capacity for a join in the room's home region, if the room has `max_participants`.
-    /// Without a response, the local participant count applies, so an isolated region still accepts
-    /// joins.
+    /// Reserves a participant slot in the region that manages the room, if the room has
+    /// `max_participants`. If that region does not respond, the local participant count applies, so
+    /// an isolated region still accepts joins.
     ///
     /// # Errors
-    /// [`Rejection::RoomFull`].
+    /// Returns [`Rejection::RoomFull`] if no slot is free.
     pub async fn reserve_seat(&self, join: &Join) -> Result<(), Rejection> {
         let state = self.group.state();
         let options = state.rooms.get(&join.room).map(|room| &room.options);
@@ -324,7 +325,8 @@ impl Remote {
         !state.regions.is_silent(region) && !self.reachable_addresses(state, region).is_empty()
     }
 
-    /// Returns RPC clients for a region's reachable nodes, or none if the region is marked silent.
+    /// Returns RPC clients for a region's reachable nodes. The list is empty if the region is
+    /// marked as unresponsive.
     fn clients(&self, state: &State, region: &Region) -> Vec<RegionsClient<PeerChannel>> {
         let addresses = self.reachable_addresses(state, region).into_iter();
         let addresses = addresses.filter(|_| !state.regions.is_silent(region));

@@ -1,7 +1,7 @@
 //! Assembles, runs and stops a node.
 //!
 //! ```text
-//! config ─► ports ─► data folder ─► group ─► certificate ─► cluster port ─► join ─► shards ─► http
+//! config ─► ports ─► data dir ─► group ─► certificate ─► cluster port ─► join ─► shards ─► http
 //! ```
 //! Ports open first, so that a port conflict fails before anything is written.
 
@@ -56,7 +56,7 @@ const SEED_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Whether the node may bootstrap a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BootstrapMode {
-    /// Bootstrap if the data folder is new (`dev`, `cluster init`).
+    /// Bootstrap if the data directory is new (`dev`, `cluster init`).
     IfNew,
     /// Restart as a member, or join through the seeds (`start`).
     Never,
@@ -97,7 +97,7 @@ impl Node {
     /// Starts a node. Returns once it accepts participants.
     ///
     /// # Errors
-    /// Fails if a port, the data folder or the configuration is unusable, or if the node cannot
+    /// Fails if a port, the data directory or the configuration is unusable, or if the node cannot
     /// join.
     pub async fn start(config: Arc<Config>, bootstrap: BootstrapMode) -> anyhow::Result<Self> {
         let id = NodeId(config.node_id);
@@ -176,7 +176,8 @@ impl Node {
     }
 }
 
-/// Builds the fatal error for a stopped Raft group, for example after an entry of a newer version.
+/// Builds the fatal error for a stopped Raft group. One possible cause is a log entry in a newer
+/// format.
 fn halted(reason: &str) -> anyhow::Error {
     anyhow!("the Raft group has stopped on this node: {reason}")
 }
@@ -244,7 +245,7 @@ async fn start_group(
         .with_context(|| format!("cannot create {}", data.raft().display()))?;
     Group::start(settings, channels.clone())
         .await
-        .with_context(|| format!("the data folder {}", config.data_dir.display()))
+        .with_context(|| format!("the data directory {}", config.data_dir.display()))
 }
 
 async fn receive(
@@ -267,10 +268,11 @@ async fn receive(
     Ok(())
 }
 
-/// `cluster init`: bootstraps a cluster in the data folder, and returns the cluster's id.
+/// Implements `cluster init`: bootstraps a cluster in the data directory, and returns the cluster's
+/// id.
 ///
 /// # Errors
-/// The folder is in use, or in a cluster already.
+/// Fails if the directory is in use, or already belongs to a cluster.
 pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
@@ -304,7 +306,7 @@ pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result
     let bootstrapped = async {
         let own = group.cluster_id().filter(|own| *own != enrolled.cluster_id);
         if let Some(own) = own {
-            bail!("this data folder belongs to another cluster ({own}): use an empty cluster.data_dir");
+            bail!("this data directory belongs to another cluster ({own}): use an empty cluster.data_dir");
         }
         let seeds = seeds_in_region(config, &enrolled, seeds);
         data.set_certificate(&pem(&enrolled)?)?;
@@ -313,7 +315,7 @@ pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result
             return Ok(false);
         }
         if group.is_initialized() {
-            bail!("this data folder has a log of region `{}` already: start the node, or use an empty cluster.data_dir", config.region);
+            bail!("this data directory has a log of region `{}` already: start the node, or use an empty cluster.data_dir", config.region);
         }
         let request = BootstrapRequest { cluster_id: enrolled.cluster_id.clone(), region: config.region.clone(), node: config.node_id, address };
         let reply = regions::client(&channels, &enrolled.seed, Lane::Mesh)?.bootstrap(request).await;
@@ -329,7 +331,7 @@ pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result
     Ok((enrolled.cluster_id, bootstrapped))
 }
 
-/// The cluster address that a node will have once it runs.
+/// Derives the node's inter-node address from the configuration, without starting the node.
 fn offline_address(config: &Config) -> anyhow::Result<String> {
     if let Some(address) = &config.cluster_advertise {
         return Ok(address.clone());
@@ -375,8 +377,8 @@ pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()>
         let _ = ManuallyDrop::new(node);
         return failure.map_or(Ok(()), Err);
     }
-    // If a signal interrupts the shutdown, the node must not be dropped while client threads still
-    // run.
+    // Use `ManuallyDrop`, so that a signal during shutdown does not drop the node while the client
+    // runtime's threads still run.
     let mut stop = ManuallyDrop::new(Box::pin(node.stop()));
     tokio::select! {
         () = stop.as_mut() => {}

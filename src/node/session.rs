@@ -81,7 +81,7 @@ pub struct Sessions {
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     writes: WriteRates,
-    /// The write budget shared by all server API calls.
+    /// Rate limiter for Raft log writes, shared by all server API calls.
     api_budget: Mutex<WriteBudget>,
 }
 
@@ -160,8 +160,8 @@ impl Sessions {
         result.map(|()| Accepted { inbox })
     }
 
-    /// Charges a command to the server API's write budget. Returns false if the budget is
-    /// exhausted.
+    /// Counts a command against the server API's write rate limit. Returns false if the limit is
+    /// exceeded.
     #[must_use]
     pub fn may_write(&self, command: &Command) -> bool {
         let (now, bytes) = (Instant::now(), budget::size(command));
@@ -241,7 +241,7 @@ struct Task {
     proposal: Option<Proposal>,
     /// The linearizable read in flight.
     read: Option<Read>,
-    /// Rate limit for this session's log writes.
+    /// Rate limiter for this session's Raft log writes.
     budget: WriteBudget,
     /// A proposal delayed by the rate limit.
     delayed: Option<Delayed>,
@@ -251,20 +251,21 @@ struct Task {
     claim: Option<PendingClaim>,
     /// The epoch at which this node took the session over. Cleared at the first media packet.
     adopted: Option<Epoch>,
-    /// The previous home and epoch of an adopted session.
+    /// The participant's home and epoch before this node took the session over.
     former: (NodeId, Epoch),
     /// Transport keys from the previous home, until the connections are created here.
     transports: Transports,
     checkpoints: CheckpointSender,
     /// Notifies the handler of another node's takeover claim when this session has ended.
     on_release: Option<oneshot::Sender<()>>,
-    /// Delivery receipt of the client's message being handled.
+    /// Guard that delays acknowledging the client's current data message until all destination
+    /// nodes have it.
     receipt: Option<Receipt>,
     /// Backpressure guard of the data message being handled.
     share: Option<Share>,
-    /// Whether the session is attached to its shard.
+    /// Whether the session has registered its inbox with its shard.
     attached: bool,
-    /// Discard counts already added to the metrics.
+    /// Counts of discarded requests and data messages that are already included in the metrics.
     discards: Discards,
     ended: Option<LeaveReason>,
 }
@@ -273,7 +274,7 @@ impl Task {
     fn spawn(mut self, receiver: InboxReceiver) {
         let (sid, room) = (self.session.sid(), self.session.room());
         let span = tracing::info_span!("session", participant = %sid, room = %room);
-        // `run` borrows the task: passing it by value would store two copies in the future.
+        // `run` borrows `self`, because taking it by value would store two copies in the future.
         tokio::spawn(async move { self.run(receiver).await }.instrument(span));
     }
 
@@ -613,8 +614,8 @@ impl Task {
     fn reply(&mut self, response: Box<SignalResponse>) {
         trace!(message = variant(&response.message), "to the client");
         if let Some(admission) = self.admission.take() {
-            // The first response means that the join has committed. A dropped receiver means that
-            // the client is gone.
+            // Notify the HTTP handler, because the first signalling response means that the join
+            // has committed. The send fails if the client has disconnected.
             if admission.send(Ok(())).is_err() {
                 self.inbox.deliver(Message::SignalClosed { connection: 0 });
             } else {
@@ -665,8 +666,8 @@ impl Task {
 
     fn propose_now(&mut self, request: RequestId, command: Command) {
         let origin = self.session.origin();
-        // Reject a superseded session's command before proposing it. The state machine repeats this
-        // check.
+        // Reject the command early if a newer session has replaced this session. The Raft state
+        // machine repeats this check.
         if let Err(late) = self.node.group.state().check_origin(&origin, &command) {
             let refused = Err(CommitError::Rejected(late));
             self.proposal = Some(Box::pin(std::future::ready((request, refused))));
@@ -701,7 +702,7 @@ impl Task {
         }));
     }
 
-    /// Attaches the session to its shard, once.
+    /// Registers the session's inbox with its shard, unless already registered.
     async fn attach(&mut self) {
         if !std::mem::replace(&mut self.attached, true) {
             let attach =
@@ -751,16 +752,16 @@ async fn finish<T>(pending: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>
     }
 }
 
-/// Creates a receipt that notifies the engine once data message `number` is replicated. Returns
-/// `None` for number 0, which needs no confirmation.
+/// Creates a guard that notifies the media engine once all destination nodes have data message
+/// `number`. Returns `None` for number 0, which needs no notification.
 fn receipt_of(shard: &ShardHandle, peer: PeerId, number: u64) -> Option<Receipt> {
     if number == 0 {
         return None;
     }
     let shard = shard.clone();
     Some(Receipt::new(move || {
-        // If the shard's queue is full, the engine acknowledges the client's message after a
-        // timeout instead.
+        // Drop the notification if the shard's queue is full. The engine then acknowledges the
+        // client's message after a timeout.
         let safe = EngineCommand::DataReplicated { peer, number };
         let _ = shard.offer(ShardCommand::Engine(safe));
     }))

@@ -1,12 +1,12 @@
 //! A shard: one thread with one UDP port, its clients' connections and one media engine.
 //!
-//! Sessions and the reconciler send commands through a [`ShardHandle`]. Peer events go to the
-//! session's inbox, and other events to the node. The thread owns the engine, so no packet waits
-//! for a lock.
+//! Sessions and the relay reconciler send commands through a [`ShardHandle`]. Peer connection
+//! events go to the session's inbox, and other events to the node. The thread owns the engine, so
+//! packet handling needs no lock.
 //!
 //! After a panic, a new engine reuses the socket and the reconciler restores the relays. Clients
-//! resume from their checkpoints, as after a node failure. Only the client whose packet caused the
-//! panic must rejoin.
+//! resume from their takeover checkpoints, as after a node failure. Only the client whose packet
+//! caused the panic must rejoin.
 
 use std::collections::HashMap;
 use std::io;
@@ -65,8 +65,8 @@ const COMMANDS_TIME: Duration = Duration::from_millis(2);
 /// Time budget for TCP and TURN connections between UDP polls. One read can yield thousands of
 /// frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
-/// Number of queued datagrams at which the shard waits for the rest of a video frame, to batch
-/// packets per receiver. A shorter queue is sent at once.
+/// Minimum send queue length at which the shard delays sending until the rest of a video frame
+/// arrives. The delay batches packets per receiver. A shorter queue is sent at once.
 const FRAME_WAIT_DATAGRAMS_MIN: usize = 48;
 /// Time to wait for the rest of a video frame. Chromium sends a frame's packets within 0.3 ms.
 const FRAME_WAIT: Duration = Duration::from_micros(500);
@@ -77,15 +77,16 @@ const SEND_DELAY_MAX: Duration = Duration::from_millis(2);
 pub enum ShardCommand {
     /// Passes a command to the media engine.
     Engine(Command),
-    /// Registers the inbox that receives a session's peer events.
+    /// Registers the inbox that receives the events of a session's peer connections.
     Attach(SessionKey, ParticipantSid, Inbox),
     /// Transfers a client's TCP or TURN connection to this shard.
     Connection(Box<Connection>),
-    /// Queries whether a peer of this shard has this ICE ufrag.
+    /// Queries whether a peer connection on this shard has this ICE ufrag.
     HasUfrag(String, oneshot::Sender<bool>),
-    /// Unregisters a session and closes its peers.
+    /// Unregisters a session and closes its peer connections.
     Detach(SessionKey),
-    /// Closes a session's connections and proxies their paths for the new home. Replies with their snapshots.
+    /// Closes a session's peer connections and starts forwarding the client's packets to the new
+    /// home. Replies with the connection snapshots.
     StartProxy(
         SessionKey,
         NodeId,
@@ -95,7 +96,8 @@ pub enum ShardCommand {
     Open(Box<Socket>),
     /// Closes the socket of a floating IP that moves to another node.
     Close(Local),
-    /// Updates the media metrics and responds with the shard's statistics and client paths.
+    /// Updates the media metrics, and responds with the shard's statistics and its clients' ICE
+    /// candidate pairs.
     Inspect(oneshot::Sender<ShardView>),
     /// Stops the thread.
     Stop,
@@ -104,7 +106,7 @@ pub enum ShardCommand {
     Panic,
 }
 
-/// Events that concern no single session.
+/// A shard event for the node as a whole, rather than for one session.
 #[derive(Debug)]
 pub enum ShardEvent {
     /// Audio levels of locally published tracks.
@@ -116,19 +118,19 @@ pub enum ShardEvent {
         /// The sending node.
         from: NodeId,
     },
-    /// The engine was replaced, so the reconciler must configure it again.
+    /// The media engine restarted, so its inter-node links and relays must be configured again.
     Restarted {
         /// Index of the shard.
         shard: usize,
     },
 }
 
-/// A snapshot of a shard's statistics and client paths.
+/// A shard's current statistics and its clients' ICE candidate pairs.
 #[derive(Clone, Debug, Default)]
 pub struct ShardView {
-    /// The engine's states and counters.
+    /// The media engine's gauges and counters.
     pub stats: EngineStats,
-    /// The path of each peer connection that is up.
+    /// The selected ICE candidate pair of each established peer connection.
     pub paths: Vec<(ParticipantSid, Path)>,
 }
 
@@ -174,7 +176,7 @@ impl ShardHandle {
         taken
     }
 
-    /// Returns whether a peer of this shard has this ICE ufrag.
+    /// Returns whether a peer connection on this shard has this ICE ufrag.
     pub async fn has_ufrag(&self, ufrag: &str) -> bool {
         let (answer, has) = oneshot::channel();
         self.send(ShardCommand::HasUfrag(ufrag.to_owned(), answer))
@@ -182,7 +184,8 @@ impl ShardHandle {
         has.await == Ok(true)
     }
 
-    /// Returns the shard's statistics and paths, or `None` if it does not respond within a second.
+    /// Returns the shard's statistics and ICE candidate pairs, or `None` if the shard does not
+    /// respond within a second.
     pub async fn inspect(&self) -> Option<ShardView> {
         let (answer, view) = oneshot::channel();
         self.send(ShardCommand::Inspect(answer)).await;
@@ -326,7 +329,8 @@ struct Shard {
     fenced: Option<Fenced>,
     /// Start of the current event loop iteration.
     iteration_start: Instant,
-    /// Source of the datagram being processed, for attributing a panic.
+    /// Network path of the datagram being processed. After a panic, it identifies the responsible
+    /// client.
     handling: Option<Path>,
 }
 
@@ -387,8 +391,8 @@ impl Shard {
         loop {
             let wait = self.wait_time(engine);
             self.socket.watch_connections(self.connections.descriptor());
-            // Without a lease, read RTCP receiver reports at once: each proves that its client
-            // still uses this node.
+            // Do not batch RTCP receiver reports while the lease is expired. The shard then sends
+            // only to clients from which it recently received packets.
             let reports = self.reports.as_ref();
             let watched = reports.filter(|reports| {
                 self.fenced.is_some() || reports.schedule.is_urgent(self.iteration_start)
@@ -520,8 +524,9 @@ impl Shard {
         true
     }
 
-    /// Updates the fencing state. Runs before any I/O, so that a stall is detected first. `late` is
-    /// the scheduling delay of this iteration.
+    /// Checks the node's lease, and restricts sending if it has expired. Runs before any I/O, so
+    /// that a process stall is detected first. `late` is the scheduling delay of this event loop
+    /// iteration.
     fn check_lease(&mut self, now: Instant, late: Duration) {
         self.iteration_start = now;
         if self.lease.holds(now) {
@@ -534,7 +539,8 @@ impl Shard {
     }
 
     fn receive_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<()> {
-        // When fenced, read every socket: a stall after the poll makes its readiness results stale.
+        // Read every socket while the lease is expired, because a process stall may have made the
+        // poll's readiness results stale.
         let reads_all = self.fenced.is_some();
         if reads_all || self.socket.saw_connections() {
             self.connections.poll();

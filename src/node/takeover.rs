@@ -6,8 +6,8 @@
 //! floating IP arrives ─► floating ─► this node's store ─► engine
 //! ```
 //!
-//! [`flotilla_control::takeover`] chooses the mode, and [`history`] records it. [`Store`] owns all
-//! state of a participant.
+//! [`flotilla_control::takeover`] chooses the takeover mode, and [`history`] records it. [`Store`]
+//! owns each participant's takeover state.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ const TARGETS: [Target; 2] = [Target::Publisher, Target::Subscriber];
 /// The first LiveKit protocol version in which `/rtc/v1` clients use data channels with fixed ids.
 const FIXED_CHANNELS_SINCE: u32 = 18;
 
-/// A node's part in takeovers: as previous home, standby and new home.
+/// The node's takeover logic and state for all three roles: previous home, standby and new home.
 pub struct Takeover {
     node: NodeId,
     group: Group,
@@ -60,7 +60,8 @@ pub struct Takeover {
 }
 
 impl Takeover {
-    /// Starts with an empty store. `secret` is the cluster's secret.
+    /// Creates the takeover state with no checkpoints. `secret` is the cluster secret, from which
+    /// the checkpoint encryption keys derive.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -94,7 +95,7 @@ pub(crate) struct SessionRef {
 }
 
 impl SessionRef {
-    /// The participant's record, unless it has left.
+    /// Looks up the participant in the replicated state. Returns `None` if it has left.
     fn participant<'a>(&self, state: &'a State) -> Option<&'a Arc<Participant>> {
         let participant = state
             .rooms
@@ -104,7 +105,8 @@ impl SessionRef {
         (participant.sid == self.sid).then_some(participant)
     }
 
-    /// Restores connections on their existing paths, and publishes the participant's tracks again.
+    /// Restores peer connections on their existing ICE candidate pairs, and publishes the
+    /// participant's tracks again.
     async fn restore(
         &self,
         participant: &Participant,

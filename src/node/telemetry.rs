@@ -28,10 +28,10 @@ use rate_limit::LogLimiter;
 
 /// Default log levels for libraries that log per message or per client.
 const NOISY_LIBRARIES: [(&str, &str); 3] = [
-    // openraft logs every failed RPC to an unreachable peer. `flotilla_raft` logs the relevant
-    // events.
+    // Silence openraft, because it logs every failed RPC to an unreachable node. `flotilla_raft`
+    // logs the relevant events.
     ("openraft", "off"),
-    // These two crates log invalid client input as warnings or errors.
+    // Silence these two crates, because they log invalid client input as warnings or errors.
     ("rtc_dtls", "off"),
     ("rtc_sctp", "off"),
 ];
@@ -79,8 +79,8 @@ pub fn start_logging(level: &str, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds a log filter from a level or a filter string. Silences the noisy libraries that it does
-/// not name.
+/// Builds a log filter from a level or a filter string. Silences `NOISY_LIBRARIES`, unless the
+/// string sets their level explicitly.
 fn log_filter(level: &str) -> String {
     let level = level.trim();
     let mut filter = match level {
@@ -127,7 +127,7 @@ pub fn known_label(value: &str, list: &[&'static str]) -> &'static str {
     known.unwrap_or("other")
 }
 
-/// Label of a client's protocol version.
+/// Returns the metric label for a client's LiveKit protocol version.
 #[must_use]
 pub fn protocol_label(protocol: impl std::fmt::Display) -> &'static str {
     const PROTOCOLS: [&str; 32] = [
@@ -162,7 +162,7 @@ pub struct Metrics {
     pub join_latency: Histograms,
     /// Session duration in milliseconds.
     pub session_duration: Histogram,
-    /// API requests.
+    /// Number of server API (Twirp) requests.
     pub twirp_requests: Counters,
     /// API request latency in milliseconds.
     pub twirp_latency: Histograms,
@@ -174,9 +174,9 @@ pub struct Metrics {
     pub connections_refused: Counters,
     /// Connections that this node closed, by reason.
     pub connections_closed: Counters,
-    /// Established peer connections, by path kind.
+    /// Established peer connections, by the transport of their ICE candidate pair.
     pub paths: Gauges,
-    /// TURN allocations.
+    /// Number of active TURN allocations.
     pub turn_allocations: IntGauge,
     /// TURN messages that were refused, by reason.
     pub turn_refused: Counters,
@@ -188,7 +188,7 @@ pub struct Metrics {
     pub accept_errors: IntCounter,
     /// HTTP requests rejected while reading the body, by reason.
     pub requests_refused: Counters,
-    /// Upgrade requests refused, by status.
+    /// Refused WebSocket upgrade requests, by HTTP status.
     pub upgrades_refused: Counters,
     /// Signal connections closed because the client did not read.
     pub slow_sockets: IntCounter,
@@ -200,7 +200,7 @@ pub struct Metrics {
     pub lossy_dropped: IntCounter,
     /// Sessions ended by a panic.
     pub session_panics: IntCounter,
-    /// Engines ended by a panic.
+    /// Media engine restarts caused by a panic.
     pub shard_panics: IntCounter,
     /// Shard events dropped at a full queue.
     pub shard_events_dropped: IntCounter,
@@ -216,19 +216,19 @@ pub struct Metrics {
     pub send_calls: IntCounter,
     /// Frames received from other nodes.
     pub mesh_received: IntCounter,
-    /// Mesh frames dropped at a full send or receive queue.
+    /// Inter-node frames dropped because a send or receive queue was full.
     pub mesh_dropped: IntCounter,
     /// Malformed frames from other nodes.
     pub mesh_malformed: IntCounter,
-    /// Number of times that this node fell behind the change feed and skipped changes.
+    /// Number of times that this node lagged, missed committed changes and had to resynchronize.
     pub feed_lags: IntCounter,
     /// This node's view of its Raft group: term, applied index, commit index and leader.
     pub group: Gauges,
-    /// States and counters of the media engines.
+    /// Gauges and counters of the media engines.
     pub media: media::MediaMetrics,
     /// Requests and data messages that sessions discarded, by reason.
     pub session_discards: Counters,
-    /// Log writes delayed or refused by a rate limit, by source.
+    /// Raft log writes delayed or refused by a rate limit, by source (session, API or node).
     pub writes_limited: Counters,
     /// Whether the region has no participants, so that this node requests less frequent pings.
     pub region_idle: IntGauge,
@@ -240,15 +240,15 @@ pub struct Metrics {
     pub links_detoured: IntGauge,
     /// Nodes in other regions that are reached over a detour.
     pub region_links_detoured: IntGauge,
-    /// Records of other regions that this node wrote into the log, as the leader.
+    /// State records that this node imported from other regions while it was the Raft leader.
     pub region_records_imported: IntCounter,
-    /// Replication feeds from other regions that this node refused to import.
+    /// Cross-region replication streams that this node refused to import.
     pub region_feeds_refused: IntCounter,
     regions: Gauges,
     isolated: IntGauge,
     /// Participants whose home is this node but that have no session yet.
     pub orphans: IntGauge,
-    /// Takeovers in the log, by cause.
+    /// Takeovers committed through Raft, by cause.
     pub takeovers: Counters,
     /// Milliseconds from the last contact with a node until its failure was detected, by cause.
     pub takeover_detection: Histograms,
@@ -429,7 +429,7 @@ impl Metrics {
             group: make.gauges(
                 "flotilla_group_state",
                 "This node's view of its Raft group",
-                &["what"],
+                &["stat"],
             )?,
             media: media::MediaMetrics::new(&make)?,
             session_discards: make.counters(
@@ -461,7 +461,7 @@ impl Metrics {
             region_links_detoured: make.gauge("flotilla_region_links_detoured", "Nodes in other regions reached over a detour")?,
             region_records_imported: make.counter("flotilla_region_records_imported_total", "Records of other regions that this node wrote into the log")?,
             region_feeds_refused: make.counter("flotilla_region_feeds_refused_total", "Feeds of other regions with a gap, an old revision or a wrong group")?,
-            regions: make.gauges("flotilla_region_state", "This node's view of each region", &["region", "what"])?,
+            regions: make.gauges("flotilla_region_state", "This node's view of each region", &["region", "stat"])?,
             isolated: make.gauge("flotilla_region_isolated", "1 while this region reaches no other region")?,
             orphans: make.gauge(
                 "flotilla_orphans",
@@ -485,7 +485,7 @@ impl Metrics {
             takeover_adoption: make.histograms(
                 "flotilla_takeover_adoption_ms",
                 "Time from the decision until the session resumed here, per participant",
-                &["how"],
+                &["mode"],
             )?,
             takeover_first_packet: make.histograms(
                 "flotilla_takeover_first_packet_ms",
@@ -592,7 +592,7 @@ mod tests {
         metrics.rooms.set(2);
         metrics.joins.with_label_values(&["success"]).inc();
         let text = metrics.render();
-        // Label order is unspecified.
+        // Check each label separately, because their order is unspecified.
         for (metric, parts) in [
             (
                 "livekit_room_total{",
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn log_filter_silences_noisy_libraries_unless_named() {
+    fn log_filter_silences_noisy_libraries_unless_explicitly_configured() {
         assert!(log_filter("debug").contains("flotilla_media=debug"));
         assert_eq!(
             log_filter("warn,openraft=trace"),

@@ -1,9 +1,9 @@
 //! The session of one agent worker. It translates between LiveKit's worker protocol and the jobs in
-//! the Raft log.
+//! the replicated state.
 //!
 //! ```text
-//! state ─► follow ─► offers and terminations ─► worker
-//! worker ─► handle ─► Step::Propose ─► the log ─► reply for the result ─► worker
+//! state ─► follow ─► job offers and terminations ─► worker
+//! worker ─► handle ─► Step::Propose ─► Raft ─► reply for the result ─► worker
 //! ```
 //! The `/agent` task in `flotilla-node` owns the session. The replicated state machine assigns jobs
 //! to workers.
@@ -45,12 +45,13 @@ pub fn may_register(claims: &Claims) -> bool {
         && !claims.attributes.contains_key(JOB_ATTRIBUTE)
 }
 
-/// An action that the node performs in response to a worker's message.
+/// An action that the node performs in response to an agent worker's message.
 #[derive(Debug)]
 pub enum Step {
-    /// Sends a message to the worker.
+    /// Sends a message to the agent worker.
     Send(Box<Message>),
-    /// Proposes a command to the Raft log, then sends the worker the `applied` or `refused` reply.
+    /// Proposes a command through Raft, then sends the agent worker the `applied` or `refused`
+    /// reply.
     Propose {
         /// The command to propose.
         command: AgentCommand,
@@ -66,23 +67,25 @@ pub enum Step {
 /// The protocol state of one agent worker's connection.
 #[derive(Debug)]
 pub struct WorkerSession {
-    /// The worker's id in the replicated state.
+    /// The agent worker's id in the replicated state.
     pub id: WorkerId,
-    /// The worker's pool, which determines the jobs that it can receive.
+    /// The pool of interchangeable agent workers that this worker belongs to. Jobs are dispatched
+    /// per pool.
     pub pool: Pool,
     config: Arc<SessionConfig>,
-    /// The API key of the worker's token. It also signs the tokens of the worker's agents.
+    /// The API key that signed the agent worker's token. The same key signs the room tokens for
+    /// this worker's jobs.
     api_key: String,
     permission: Permission,
     load: Load,
-    /// The worker's jobs as of the last [`Self::follow`].
+    /// The jobs assigned to the agent worker as of the last call to [`Self::follow`].
     assigned: Map<JobId, JobKey>,
-    /// The time at which each assigned job was offered.
+    /// The time at which each assigned job was offered to the agent worker.
     offered: BTreeMap<JobId, UnixMillis>,
 }
 
 impl WorkerSession {
-    /// Creates a session from a worker's first message.
+    /// Creates a session from an agent worker's first message.
     ///
     /// # Errors
     ///
@@ -126,7 +129,8 @@ impl WorkerSession {
         })
     }
 
-    /// Returns the registration response. Send it after the worker is committed to the log.
+    /// Returns the agent worker's registration response. Send it after the registration is
+    /// committed through Raft.
     #[must_use]
     pub fn registered(&self) -> Message {
         Message::Register(proto::RegisterWorkerResponse {
@@ -136,15 +140,16 @@ impl WorkerSession {
         })
     }
 
-    /// Returns whether the worker's assignments may have changed since the last [`Self::follow`].
+    /// Returns whether the agent worker's jobs may have changed since the last call to
+    /// [`Self::follow`].
     #[must_use]
     pub fn has_job_changes(&self, state: &State) -> bool {
         let assigned = state.agents.assignments.get(&self.id);
         assigned.map_or(!self.assigned.is_empty(), |all| !all.ptr_eq(&self.assigned))
     }
 
-    /// Compares the worker's jobs with `state`. Returns a job offer for each new job, and a
-    /// termination message for each removed job.
+    /// Updates the agent worker's jobs from the replicated `state`. Returns a job offer for each
+    /// new job, and a termination message for each removed job.
     pub fn follow(&mut self, state: &State) -> Vec<Message> {
         let assigned = state
             .agents
@@ -179,7 +184,7 @@ impl WorkerSession {
         messages
     }
 
-    /// Handles a message from a registered worker.
+    /// Handles a message from a registered agent worker.
     pub fn handle(
         &mut self,
         now: UnixMillis,
@@ -222,7 +227,8 @@ impl WorkerSession {
         step.into_iter().collect()
     }
 
-    /// Returns a command that replicates the worker's load, if the load has changed enough.
+    /// Returns a Raft command that updates the agent worker's load, if it differs enough from the
+    /// replicated value.
     #[must_use]
     pub fn load_update(&self, state: &State) -> Option<AgentCommand> {
         let (known, load) = (state.agents.workers.get(&self.id)?.load, self.load);
@@ -231,7 +237,7 @@ impl WorkerSession {
         differs.then(|| AgentCommand::SetLoad(self.id.clone(), load))
     }
 
-    /// Records the worker's status. A load outside 0 to 1 counts as 100 %.
+    /// Stores the agent worker's reported status. A load outside 0 to 1 is treated as 100 %.
     fn handle_status(&mut self, status: &proto::UpdateWorkerStatus) -> Option<Step> {
         let is_valid = (0.0..=1.0).contains(&status.load);
         let is_full = status.status.map_or(self.load.is_full, |status| {
@@ -324,8 +330,8 @@ impl WorkerSession {
         })))
     }
 
-    /// Handles a worker's job status update. If the worker reports a job as running and the state
-    /// machine rejects the update, the worker gets a termination message.
+    /// Handles an agent worker's job status update. Terminates a running job if the replicated
+    /// state machine rejects the update.
     fn report(&self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
         let runs = update == JobUpdate::Running;
         let refused = runs.then(|| Box::new(termination(&id)));

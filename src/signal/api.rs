@@ -82,7 +82,7 @@ impl Format {
 /// An authenticated Twirp request and its context.
 #[derive(Clone, Copy, Debug)]
 pub struct ApiRequest<'a> {
-    /// The method name, which is the last segment of the path.
+    /// The Twirp method name, which is the last segment of the URL path.
     pub method: &'a str,
     /// The encoding of the request and the response.
     pub format: Format,
@@ -99,14 +99,15 @@ pub struct ApiRequest<'a> {
     pub now: UnixMillis,
 }
 
-/// The action that the node must execute for a request.
+/// The action that the node must execute for a server API request.
 #[derive(Clone, PartialEq, Debug)]
 #[expect(
     clippy::large_enum_variant,
     reason = "one short-lived value per request"
 )]
 pub enum Call {
-    /// Proposes a command. [`Responder::finish`] encodes the response from its result.
+    /// Proposes a command through Raft. [`Responder::finish`] encodes the API response from the
+    /// result.
     Propose {
         /// The command to propose.
         command: Command,
@@ -210,7 +211,8 @@ fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
     ))
 }
 
-/// Parses an identity. An empty one yields `not_found`, because no participant can have it.
+/// Parses a participant identity. Returns `not_found` for an empty string, because no participant
+/// has an empty identity.
 fn identity(text: &str) -> Result<Identity, ApiError> {
     if text.is_empty() {
         return Err(ApiError::rejected(&Rejection::ParticipantNotFound));

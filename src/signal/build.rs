@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(std::fs::write(out.join("livekit.bin"), descriptors)?)
 }
 
-/// Finds the `.proto` folder of `livekit-protocol` in Cargo's registry cache. Cargo unpacks the
+/// Finds the `.proto` directory of `livekit-protocol` in Cargo's registry cache. Cargo unpacks the
 /// sources there before it runs any build script.
 fn in_registry_cache() -> Option<PathBuf> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
@@ -36,8 +36,8 @@ fn in_registry_cache() -> Option<PathBuf> {
     registries.find_map(|registry| proto_folder(&registry.path().join(&package)))
 }
 
-/// Finds the `.proto` folder with `cargo metadata`, which also works for vendored sources. This is
-/// only a fallback, because that command needs all dependencies of the workspace.
+/// Finds the `.proto` directory with `cargo metadata`, which also works for vendored sources. This
+/// is only a fallback, because that command needs all dependencies of the workspace.
 fn in_cargo_metadata() -> Option<PathBuf> {
     let output = Command::new(env::var_os("CARGO")?)
         .args(["metadata", "--format-version=1", "--frozen"])

@@ -36,7 +36,7 @@ pub struct SessionLimits {
     pub name_bytes_max: usize,
     /// Maximum number of published tracks per participant.
     pub tracks_max: usize,
-    /// Maximum number of pending proposals per session. Further requests are rejected.
+    /// Maximum number of pending Raft proposals per session. Further client requests are rejected.
     pub proposals_max: usize,
     /// Maximum bytes queued for a data channel that is not open yet. A full queue drops its oldest
     /// messages.
@@ -54,8 +54,8 @@ pub struct SessionLimits {
     /// Maximum SDP offers answered per second and connection, or 0 for no limit. Above this rate,
     /// only the newest offer is answered.
     pub offers_per_second: u32,
-    /// Maximum rate of updates about one participant to one client, in bytes per second, or 0 for
-    /// no limit. Faster updates are merged.
+    /// Rate limit for the updates that a client receives about each participant, in bytes per
+    /// second, or 0 for no limit. Updates above the limit are coalesced.
     pub update_bytes_per_second: u32,
 }
 
@@ -129,7 +129,8 @@ pub struct SessionConfig {
     pub enabled_codecs: Vec<EnabledCodec>,
     /// How often a client gets a new token.
     pub refresh_interval: Duration,
-    /// Minimum lifetime of a refreshed token. A later expiry of the original token is preserved.
+    /// Minimum lifetime of a refreshed token. If the original token expires later, its expiry time
+    /// is used instead.
     pub refresh_lifetime: Duration,
     /// Timeout for a client to resume after its signal connection closes.
     pub resume_timeout: Duration,
@@ -142,7 +143,7 @@ pub struct SessionConfig {
     pub update_batch_interval: Duration,
     /// Minimum interval between `room_update` messages that only change participant counts.
     pub room_update_interval: Duration,
-    /// Delay before retrying a proposal that found no quorum.
+    /// Delay before retrying a Raft proposal that failed for lack of a quorum.
     pub proposal_retry_interval: Duration,
 }
 

@@ -1,8 +1,8 @@
-//! Parses the WebSocket upgrade request into [`JoinParameters`], from query parameters (v0) or a
-//! `join_request` (v1).
+//! Parses the WebSocket upgrade request into [`JoinParameters`], from individual query parameters
+//! or an encoded `join_request`.
 //!
-//! `flotilla-node` calls it for `/rtc`, `/rtc/v1` and their `/validate` paths. The result starts or
-//! resumes a session. Errors are HTTP statuses with a plain text body.
+//! `flotilla-node` calls this module for `/rtc`, `/rtc/v1` and their `/validate` endpoints. The
+//! result starts or resumes a session. Errors are HTTP statuses with a plain text body.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -24,7 +24,7 @@ use crate::config::SessionConfig;
 use crate::room_config::RoomTemplate;
 use crate::token::{self, Claims, TokenError};
 
-/// An HTTP error response to an upgrade request.
+/// An HTTP error response to a WebSocket upgrade request.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{status}: {text}")]
 pub struct HttpError {
@@ -67,7 +67,7 @@ impl From<TokenError> for HttpError {
 impl From<&Rejection> for HttpError {
     fn from(rejection: &Rejection) -> Self {
         let status = match rejection {
-            // JavaScript clients recognize this error by its text.
+            // Keep the text of this error stable, because the JavaScript SDK matches on it.
             Rejection::RoomNotFound => 404,
             Rejection::TokenRevoked | Rejection::NotPermitted(_) => 401,
             Rejection::LimitExceeded(_) => 400,
@@ -92,7 +92,8 @@ pub enum Endpoint {
 /// A client's request to resume its session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reconnect {
-    /// The session's sid. Older v0 clients omit it, which selects the identity's current session.
+    /// The sid of the participant to resume. If an older client omits it, the session is selected
+    /// by identity alone.
     pub sid: Option<ParticipantSid>,
     /// `livekit.ReconnectReason` number.
     pub reason: i32,
@@ -123,19 +124,20 @@ pub struct JoinParameters {
     pub publisher_offer: Option<SessionDescription>,
     /// Set if the client resumes a session.
     pub reconnect: Option<Reconnect>,
-    /// The client's view of the session that it resumes.
+    /// The `SyncState` in which a resuming client reports its tracks, subscriptions and data
+    /// channels.
     pub sync_state: Option<SyncState>,
-    /// For a publish-only connection (query parameter `publish`), the token's identity without the
-    /// added `#NAME` suffix.
+    /// The token's original identity, if this is a publish-only connection. The query parameter
+    /// `publish=NAME` creates that connection as the participant `IDENTITY#NAME`.
     pub publishes_for: Option<Identity>,
 }
 
-/// A verified upgrade request.
+/// A parsed and authenticated WebSocket upgrade request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Connect {
     /// The claims of the verified token.
     pub claims: Claims,
-    /// The client's options.
+    /// The client's join options from the query string.
     pub parameters: JoinParameters,
 }
 
@@ -179,7 +181,8 @@ pub fn connect(
     Ok(Connect { claims, parameters })
 }
 
-/// Returns the `publish` parameter. It is ignored if the query has a `join_request`.
+/// Returns the `publish` query parameter, which requests a publish-only connection. It is ignored
+/// if the query has a `join_request`.
 fn publish_name(query: &Query) -> Option<&str> {
     let is_set = |name| query.get(name).filter(|value| !value.is_empty());
     is_set("publish").filter(|_| is_set("join_request").is_none())
@@ -320,7 +323,7 @@ fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     let url_safe: Vec<u8> = text
         .iter()
         .map(|byte| match byte {
-            // A `+` without percent-encoding arrives as a space.
+            // Treat a space as `+`, because query decoding turns an unescaped `+` into a space.
             b'+' | b' ' => b'-',
             b'/' => b'_',
             other => *other,

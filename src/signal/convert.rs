@@ -67,7 +67,7 @@ pub fn codec(codec: &EnabledCodec) -> proto::Codec {
     }
 }
 
-/// Converts a participant to protobuf. Includes only the tracks already announced to the room.
+/// Converts a participant to protobuf. Omits tracks that are not yet visible to other participants.
 #[must_use]
 pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
     let data_tracks = &participant.data_tracks;

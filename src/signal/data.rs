@@ -22,7 +22,7 @@ pub use packet::{PacketError, Rewrite, RoutingFields, content, inspect, nonce, r
 pub struct DataOut {
     /// The sender's sid. Empty for the server API and for hidden senders.
     pub from: ParticipantSid,
-    /// The sender's identity, which prevents echoing the message back.
+    /// The sender's identity, used to exclude the sender from the recipients.
     pub from_identity: Identity,
     /// The data channel on which the message is received and forwarded.
     pub channel: Channel,
@@ -42,8 +42,8 @@ pub(crate) const TRACK_HANDLE: std::ops::Range<usize> = 2..4;
 const TRACK_HEADER_LEN: usize = 12;
 
 impl DataOut {
-    /// Returns whether the message is reliable and has a sequence number. Only such messages are
-    /// replayed.
+    /// Returns whether the message can be replayed after a join or takeover. It must be reliable
+    /// and have a sequence number.
     #[must_use]
     pub fn is_replayable(&self) -> bool {
         self.sequence != 0 && self.channel == Channel::Reliable
@@ -61,8 +61,8 @@ impl DataOut {
         Some((publisher, &publisher.data_tracks.get(&handle)?.sid))
     }
 
-    /// Returns a predicate for the recipients. It extends [`Self::is_for`] by limiting data track
-    /// packets to subscribers.
+    /// Returns a predicate that tests whether a participant receives this message. Unlike
+    /// [`Self::is_for`], it limits data track packets to the track's subscribers.
     pub fn audience<'a>(&'a self, room: Option<&'a Room>) -> impl Fn(&Identity) -> bool + 'a {
         let is_of_track = self.channel == Channel::DataTrack;
         let source = room

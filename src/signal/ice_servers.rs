@@ -32,7 +32,7 @@ impl std::fmt::Debug for IceServer {
 /// The credential scheme of a TURN server.
 #[derive(Clone)]
 pub enum Login {
-    /// Credentials for the embedded server, with their lifetime.
+    /// Credentials for Flotilla's embedded TURN server, valid for the given duration.
     Embedded(Duration),
     /// A shared secret and the lifetime of the derived credentials (draft-uberti-behave-turn-rest
     /// §2.2).

@@ -37,7 +37,7 @@ impl IdSource {
                 .fold(0, |word, byte| (word << 8) | u64::from(*byte));
         }
         if state == [0; 4] {
-            // The all-zero state would produce only zeros.
+            // Replace an all-zero seed, because xoshiro256++ would then produce only zeros.
             state = [0x9e37_79b9_7f4a_7c15, 1, 2, 3];
         }
         let mut source = Self { state };
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_do_not_repeat() {
+    fn generated_ids_are_unique() {
         let mut source = IdSource::new([0; 32]);
         let sids: BTreeSet<_> = (0..10_000).map(|_| source.participant()).collect();
         assert_eq!(sids.len(), 10_000);

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! upgrade request ─ connect ─ token ─┐                       ┌─ Reply ─ wire ─ client
-//! frame ─ wire ─ SignalRequest ──────┼─ session::Session ────┼─ Propose ─ the group's log
-//! room events, media events, data ───┘                       └─ Media ─ the engine, Data ─ others
+//! frame ─ wire ─ SignalRequest ──────┼─ session::Session ────┼─ Propose ─ Raft log
+//! room events, media events, data ───┘                       └─ Media ─ engine, Data ─ sessions
 //! Twirp request ─ api ─ command or query
 //! ```
 //!

@@ -13,9 +13,10 @@ use flotilla_model::track::{Quality, Track, TrackCodec};
 /// Identifies one of a client's peer connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Target {
-    /// The publisher connection, which is the only one in signal protocol v1.
+    /// The publisher peer connection. In single peer connection mode, it also carries the
+    /// subscriptions.
     Publisher,
-    /// The subscriber connection of signal protocol v0.
+    /// The subscriber peer connection, which exists only in dual peer connection mode.
     Subscriber,
 }
 
@@ -26,50 +27,51 @@ pub struct Restore {
     pub descriptions: Option<(String, String)>,
     /// The client's open data channels, as connection, channel and SCTP stream id.
     pub channels: Vec<(Target, Channel, u16)>,
-    /// The highest sequence number up to which every node that serves the room has received the
-    /// client's reliable data messages.
+    /// The sequence number of the client's last reliable data message that all of the room's nodes
+    /// have received.
     pub sequence: u32,
 }
 
 /// A command for the media engine. `flotilla_media::command` has the details.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// Creates the session's peer connections. In v0, the subscriber connection sends its offer
-    /// immediately.
+    /// Creates the session's peer connections. In dual peer connection mode, the server immediately
+    /// sends the subscriber connection's SDP offer.
     CreatePeers {
-        /// Whether the client uses one connection (v1) instead of two.
+        /// Whether the client uses one peer connection instead of two.
         single: bool,
         /// Whether data channels are pre-negotiated with fixed stream ids.
         negotiated_channels: bool,
         /// Codec workarounds for this client.
         quirks: Quirks,
         /// The connection state to restore, if the client keeps its peer connections after a
-        /// takeover. In signal protocol v0, the subscriber's SDP offer is then delayed until
+        /// takeover. In dual peer connection mode, the subscriber's SDP offer is then delayed until
         /// [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
     /// Applies the client's SDP offer.
     Offer {
-        /// The peer connection.
+        /// The peer connection that the offer applies to.
         target: Target,
-        /// The offer's id.
+        /// The client's id for the offer, which the answer echoes.
         id: u32,
-        /// The session description.
+        /// The SDP text of the offer.
         sdp: String,
     },
     /// Applies the client's SDP answer.
     Answer {
-        /// The peer connection.
+        /// The peer connection that the answer applies to.
         target: Target,
         /// The id of the corresponding offer.
         id: u32,
-        /// The session description.
+        /// The SDP text of the answer.
         sdp: String,
     },
-    /// Sends a subscriber offer with new ICE credentials (v0 only).
+    /// Sends an SDP offer with new ICE credentials for the subscriber connection (dual peer
+    /// connection mode only).
     RestartIce,
-    /// Restores the data channels of a single-connection client, which reports them only after
-    /// [`Command::CreatePeers`].
+    /// Restores the data channels after a takeover in single peer connection mode. Used if the
+    /// client's `SyncState` arrives after [`Command::CreatePeers`].
     RestoreChannels {
         /// The client's open data channels, see [`Restore::channels`].
         channels: Vec<(Target, Channel, u16)>,
@@ -77,22 +79,22 @@ pub enum Command {
         /// received. See [`Restore::sequence`].
         sequence: u32,
     },
-    /// Fences the connection while another node may be serving the client. The engine sends nothing
-    /// and accepts no data messages.
-    SetQuiet {
-        /// True to fence the connection, false to resume it.
-        quiet: bool,
+    /// Suspends the peer connections while another node may be serving the client. The media engine
+    /// then sends nothing and accepts no data messages.
+    SetSuspended {
+        /// True to suspend the peer connections, false to resume them.
+        suspended: bool,
     },
     /// Adds a remote ICE candidate.
     Candidate {
-        /// The peer connection.
+        /// The peer connection that the candidate belongs to.
         target: Target,
         /// The SDP candidate line.
         candidate: String,
     },
     /// Prepares to receive a published track.
     Publish {
-        /// The track.
+        /// The track that the client will send, with its codecs and layers.
         track: Box<Track>,
         /// The publisher's epoch, a fencing token that increases when its home node changes or
         /// restarts.
@@ -100,19 +102,19 @@ pub enum Command {
     },
     /// Removes a published track.
     Unpublish {
-        /// The track's sid.
+        /// The track to remove.
         track: TrackSid,
     },
     /// Mutes or unmutes a published track.
     SetMuted {
-        /// The track's sid.
+        /// The track to mute or unmute.
         track: TrackSid,
         /// Whether the track is muted.
         muted: bool,
     },
     /// Starts forwarding a track to this client.
     Subscribe {
-        /// The track's sid.
+        /// The track to forward.
         track: TrackSid,
         /// The stream id for the `msid` attribute.
         stream: String,
@@ -121,19 +123,20 @@ pub enum Command {
     },
     /// Stops forwarding a track to this client.
     Unsubscribe {
-        /// The track's sid.
+        /// The track to stop forwarding.
         track: TrackSid,
     },
     /// Updates the settings of a subscription.
     SetSettings {
-        /// The track's sid.
+        /// The subscribed track that the settings apply to.
         track: TrackSid,
-        /// The new settings.
+        /// The subscriber's new settings for the track.
         settings: Settings,
     },
-    /// Sends a `DataPacket` to this client. In v0 it uses the subscriber connection.
+    /// Sends a `DataPacket` to this client. In dual peer connection mode, it uses the subscriber
+    /// connection.
     SendData {
-        /// The data channel.
+        /// The data channel to send on.
         channel: Channel,
         /// The encoded packet.
         payload: Bytes,
@@ -146,108 +149,110 @@ pub enum Command {
 pub enum Event {
     /// An SDP answer is ready for the client.
     Answer {
-        /// The peer connection.
+        /// The peer connection that the answer applies to.
         target: Target,
         /// The id of the corresponding offer.
         id: u32,
-        /// The session description.
+        /// The SDP text of the answer.
         sdp: String,
-        /// The track of each media section, by MID.
+        /// The track of each SDP media section (m-line), by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
     /// An SDP offer is ready for the client.
     Offer {
-        /// The peer connection.
+        /// The peer connection that the offer applies to.
         target: Target,
-        /// The offer's id.
+        /// The server's id for the offer, which the client's answer echoes.
         id: u32,
-        /// The session description.
+        /// The SDP text of the offer.
         sdp: String,
-        /// The track of each media section, by MID.
+        /// The track of each SDP media section (m-line), by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
-    /// The client must send a new offer with more media sections.
+    /// The client must send a new SDP offer with more media sections (m-lines) for its
+    /// subscriptions.
     SectionsNeeded {
-        /// Number of additional audio sections.
+        /// Number of additional audio m-lines.
         audio: u32,
-        /// Number of additional video sections.
+        /// Number of additional video m-lines.
         video: u32,
     },
-    /// The engine rejected the client's session description.
+    /// The media engine rejected the client's SDP offer or answer.
     DescriptionRefused {
-        /// The peer connection.
+        /// The peer connection that the rejected SDP was for.
         target: Target,
         /// The reason for the rejection.
         reason: String,
     },
-    /// The transport has connected.
+    /// A peer connection is established.
     Connected {
-        /// The peer connection.
+        /// The peer connection that is established.
         target: Target,
     },
     /// The client has closed the connection, usually because it is leaving.
     Closed {
-        /// The peer connection.
+        /// The peer connection that the client closed.
         target: Target,
     },
-    /// Transport failed.
+    /// The transport of a peer connection has failed.
     Failed {
-        /// The peer connection.
+        /// The peer connection that failed.
         target: Target,
         /// The cause of the failure.
         reason: &'static str,
     },
-    /// The engine restarted and lost the session's connections. They must not be restored from
-    /// snapshots.
+    /// The media engine restarted and lost the session's peer connections. They must not be
+    /// restored from connection snapshots.
     Lost,
-    /// The engine restarted, and the session's connections can be restored from snapshots.
+    /// The media engine restarted, and the session's peer connections can be restored from
+    /// connection snapshots.
     Restarted,
     /// The media engine reports new codec or layer details of a published track, such as its SSRCs.
     TrackDescribed {
-        /// The track's sid.
+        /// The track whose codecs or layers changed.
         track: TrackSid,
         /// The updated encodings.
         codecs: Vec<TrackCodec>,
     },
     /// The first packet of a published track has arrived.
     TrackStarted {
-        /// The track's sid.
+        /// The track that received its first packet.
         track: TrackSid,
     },
     /// The client stopped sending a published track: its new SDP offer marks the track's media
     /// section as inactive.
     TrackEnded {
-        /// The track's sid.
+        /// The track that the client stopped sending.
         track: TrackSid,
     },
-    /// First packet of a subscription was sent.
+    /// The first packet of a subscribed track was sent to the client.
     SubscriptionStarted {
-        /// The track's sid.
+        /// The track that is now being forwarded.
         track: TrackSid,
     },
     /// A subscription cannot start, because the client does not support the track's codec.
     CodecUnsupported {
-        /// The track's sid.
+        /// The track with the unsupported codec.
         track: TrackSid,
     },
-    /// Data channel is open.
+    /// A data channel to the client has opened.
     ChannelOpen {
         /// The peer connection that carries the channel. The session sends queued messages only
         /// once the channel is open on the client's receiving connection.
         target: Target,
-        /// The data channel.
+        /// The data channel that opened.
         channel: Channel,
     },
     /// A `DataPacket` from the client.
     Data {
-        /// The data channel.
+        /// The data channel on which the packet arrived.
         channel: Channel,
         /// The encoded packet.
         payload: Bytes,
     },
     /// The highest quality that subscribers request for a published video track has changed.
     QualityWanted {
-        /// The track's sid.
+        /// The video track whose requested quality changed.
         track: TrackSid,
         /// The highest requested quality.
         quality: Quality,

@@ -28,7 +28,8 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
     Quirks {
         no_red: is_firefox || browser.contains("safari"),
         no_h264: is_android && has_weak_h264 || is_firefox && (is_android || os == "linux"),
-        // The Go SDK's WebRTC library keeps one codec list per connection.
+        // Enable this workaround for the Go SDK, whose WebRTC library keeps one codec list per peer
+        // connection instead of per m-line.
         forgets_codecs: client.sdk == Sdk::Go as i32,
         no_packet_trailer: !client
             .capabilities
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quirks_depend_on_sdk_os_browser_and_device() {
+    fn codec_workarounds_depend_on_sdk_os_browser_and_device() {
         let quirks = |sdk: Sdk, os: &str, browser: &str, device: &str| {
             let client = Client {
                 sdk: sdk as i32,

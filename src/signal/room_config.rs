@@ -29,7 +29,7 @@ pub struct RoomTemplate {
     pub options: RoomOptions,
     /// The room metadata. Empty means unset.
     pub metadata: String,
-    /// Agents and webhooks.
+    /// The room's agent dispatches and webhooks.
     pub setup: RoomSetup,
 }
 

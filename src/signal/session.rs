@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! client's SignalRequest ─┐                    ┌─ Reply (to the client)
-//! room events of the log ─┤                    ├─ Propose (to the log; comes back as Committed)
-//! media events, data ─────┼─ Session::handle ──┼─ Media (to the engine)
+//! room events from Raft ──┤                    ├─ Propose (to Raft; the result is Committed)
+//! media events, data ─────┼─ Session::handle ──┼─ Media (to the media engine)
 //! speakers ───────────────┤    then poll()     ├─ Data (to the room's other sessions)
 //! deadline reached ───────┘                    └─ Refuse / Close
 //! ```
@@ -72,9 +72,9 @@ pub use takeover::rejoin::may_rejoin;
 pub struct Joining {
     /// The node's configuration.
     pub config: Arc<SessionConfig>,
-    /// The verified upgrade request.
+    /// The client's authenticated WebSocket upgrade request.
     pub connect: Connect,
-    /// Randomness for the session's ids.
+    /// Random seed for the sids and request ids that the session generates.
     pub seed: [u8; 32],
     /// The wall clock time at which the session is created. The session adds elapsed monotonic time
     /// to get later timestamps.
@@ -95,8 +95,8 @@ pub struct Resuming {
 pub enum Input<'a> {
     /// A signal request from the client.
     Request(Box<SignalRequest>),
-    /// A room event. Events must arrive in log order without gaps, even during the join. The
-    /// session ignores events that it has already seen.
+    /// A change to the room's replicated state. Events must arrive in Raft log order without gaps,
+    /// even during the join. The session ignores duplicates.
     Event {
         /// The change to the room.
         change: &'a RoomEvent,
@@ -104,7 +104,8 @@ pub enum Input<'a> {
         /// closed the room.
         room: Option<&'a Arc<Room>>,
     },
-    /// The current room state, sent after events were lost. Later events follow as usual.
+    /// The full room state, which resynchronizes a session that missed room events. Later events
+    /// follow as usual.
     Snapshot {
         /// The room, or `None` if it is closed.
         room: Option<&'a Arc<Room>>,
@@ -118,13 +119,13 @@ pub enum Input<'a> {
     },
     /// Result of an [`Output::Read`].
     Read(Result<&'a State, CommitError>),
-    /// A media engine event for this session's peers.
+    /// A media engine event for this session's peer connections.
     Media(media::Event),
-    /// Another participant of the room, or the API, sent data.
+    /// A data message from another participant or from the server API.
     Data(Arc<DataOut>),
-    /// A data message sent before the sender's node knew this participant's new home. The session
-    /// accepts it only if it has the sender's next sequence number. Otherwise a later replay
-    /// delivers it in order.
+    /// A data message sent before the sender's node learned of this participant's takeover. The
+    /// session accepts it only if it has the sender's next sequence number. Otherwise the message
+    /// is dropped, and is replayed in order later.
     EarlyData(Arc<DataOut>),
     /// Whether other nodes still have to replay data messages after a takeover. While true,
     /// out-of-order messages stay buffered, for at most 5 s after the takeover.
@@ -142,11 +143,11 @@ pub enum Input<'a> {
     /// The node is draining. The client is asked to resume, which moves it to another node. The
     /// session runs until that node takes it over.
     Drain,
-    /// The node's lease expired, so another node may serve the client. The session stops sending
-    /// media to a client without a signal connection, until the client resumes or the lease is
+    /// The node's liveness lease expired, so another node may take over the client. Media to a
+    /// client without a signal connection is suspended until the client resumes or the lease is
     /// renewed.
     LeaseExpired,
-    /// The node's lease is valid again, and the node is still the participant's home.
+    /// The node's liveness lease is valid again, and the node is still the participant's home.
     LeaseRenewed,
     /// The node is shutting down.
     Shutdown,
@@ -159,15 +160,15 @@ pub enum Input<'a> {
 pub struct Claimed {
     /// The previous home's unreplicated session state, or `None` if no node has a copy.
     pub snapshot: Option<SessionSnapshot>,
-    /// Highest sequence number of the client's reliable messages that every node of the room has.
-    /// The client retransmits later messages.
+    /// The sequence number of the client's last reliable data message that all of the room's nodes
+    /// have received. The client retransmits later messages.
     pub last_sequence: u32,
     /// Highest sequence number of the client's reliable messages that the previous home may have
     /// acknowledged. The restored data channels continue after this number.
     pub acknowledged: u32,
 }
 
-/// The reason why a proposal failed.
+/// The reason why a Raft proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum CommitError {
     /// The state machine rejected the command.
@@ -178,13 +179,13 @@ pub enum CommitError {
     Unavailable(String),
 }
 
-/// An action for the session's driver to perform.
+/// An action that the caller of the sans-IO session must perform.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send this response to the client on the current signal connection.
     Reply(Box<SignalResponse>),
-    /// Propose a command and respond with [`Input::Committed`]. One proposal is in flight at a
-    /// time.
+    /// Propose a command through Raft and respond with [`Input::Committed`]. One proposal is in
+    /// flight at a time.
     Propose {
         /// The id of the proposal. Retries use the same id.
         request: RequestId,
@@ -192,11 +193,12 @@ pub enum Output {
         command: Command,
     },
     /// This node is now the participant's home. Collect the session's state from other nodes, stop
-    /// it on the previous home, and respond with [`Input::Claimed`].
+    /// the previous home's session, and respond with [`Input::Claimed`].
     Claim {
         /// The participant's new epoch.
         epoch: Epoch,
-        /// The participant's previous epoch, or `None` if the session missed the move event.
+        /// The participant's previous epoch, or `None` if the session missed the `ParticipantMoved`
+        /// event.
         replaced: Option<Epoch>,
     },
     /// Perform a linearizable read and respond with [`Input::Read`]. One read is in flight at a time.
@@ -205,8 +207,8 @@ pub enum Output {
     Media(media::Command),
     /// Deliver a data message to the room's local and remote sessions.
     Data(Arc<DataOut>),
-    /// Refuse the join with this HTTP response. The session then closes. If the join may still be
-    /// applied, the session rolls it back first.
+    /// Refuse the join with this HTTP response. The session then closes. If the join proposal may
+    /// still commit, the session first proposes a leave.
     Refuse(HttpError),
     /// Close the signal connection or the session.
     Close(Close),
@@ -221,7 +223,8 @@ pub enum Close {
     /// `LeaveRequest` that asks the client to resume. Native SDKs do a full reconnect if the
     /// connection closes before they have handled that request.
     Graceful,
-    /// End the session and release its peers and all other resources. This is the last output.
+    /// End the session and release its peer connections and all other resources. This is the last
+    /// output.
     Session {
         /// The reason why the session ended.
         reason: LeaveReason,
@@ -266,7 +269,7 @@ impl Discards {
             ("malformed_data", self.malformed_data),
             ("refused_data", self.refused_data),
             ("duplicate_data", self.duplicate_data),
-            ("overflown_data", self.overflowed_data),
+            ("overflowed_data", self.overflowed_data),
             ("limit_exceeded", self.limited_requests),
             ("replaced_offer", self.replaced_offers),
             ("merged_update", self.merged_updates),
@@ -274,7 +277,7 @@ impl Discards {
     }
 }
 
-/// A participant's session.
+/// The sans-IO signalling state machine of one participant.
 #[derive(Debug)]
 pub struct Session {
     core: Core,
@@ -285,7 +288,7 @@ pub struct Session {
 enum Phase {
     /// The participant's join is proposed to the Raft log but not yet applied.
     Joining(Box<Pending>),
-    /// Taking over the session of another node's participant.
+    /// This node is taking over the participant's session from its previous home.
     Adopting(Box<Adoption>),
     /// The participant is in the room.
     Live(Box<Live>),
@@ -304,7 +307,8 @@ impl Session {
         Self::join_as(now, joining, None)
     }
 
-    /// Like [`Self::join`], but reuses the sid `former` if given. See [`may_rejoin`].
+    /// Like [`Self::join`], but reuses `former`, the participant sid of an earlier session, if
+    /// given. See [`may_rejoin`].
     #[must_use]
     pub fn join_as(now: Instant, joining: Joining, former: Option<ParticipantSid>) -> Self {
         let command = if former.is_some() {
@@ -392,8 +396,8 @@ impl Session {
         self.suspend_if_fenced();
     }
 
-    /// Forwards a reliable message that this node acknowledged before the connection moved to
-    /// another node. Emits [`Output::Data`] unless the participant has left.
+    /// Forwards a reliable data message that this node acknowledged to the client before a takeover
+    /// by another node. Emits [`Output::Data`] unless the participant has left.
     pub fn forward_acknowledged_data(&mut self, payload: &[u8]) {
         if let Phase::Live(live) | Phase::Ended(Some(live)) = &mut self.phase {
             live.handle_data(&mut self.core, media::Channel::Reliable, payload);
@@ -524,7 +528,8 @@ impl Session {
                 live.handle_decided(&mut self.core, purpose, result);
                 Flow::Stay
             }
-            // The leave was applied, or the participant was not in the room.
+            // End the session on any result, because a rejected leave means that there is no
+            // participant left to remove.
             (Phase::Leaving(leaving), Purpose::Leave) => Flow::End(leaving.reason),
             _ => Flow::Stay,
         }

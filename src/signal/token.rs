@@ -122,7 +122,7 @@ pub struct Claims {
     /// The participant's identity.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sub: String,
-    /// The identity in legacy tokens.
+    /// The JWT ID, which legacy LiveKit tokens use for the participant identity.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub jti: String,
     /// The start of the validity period, in Unix seconds.
@@ -185,8 +185,8 @@ pub struct Claims {
     /// Participant's attributes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
-    /// The number of rejoins that had reused the participant's sid when this token was issued. Only
-    /// tokens refreshed by a node have this claim.
+    /// How often a new client had joined with this participant's sid when the token was issued. It
+    /// identifies replaced clients. Only tokens refreshed by a node have this claim.
     #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
     pub rejoins: Option<u8>,
 }

@@ -86,20 +86,22 @@ impl Codec {
         }
     }
 
-    /// Reads a binary frame.
+    /// Decodes a binary WebSocket frame as protobuf.
     ///
     /// # Errors
-    /// [`WireError`] if it is too long or not a `SignalRequest`.
+    ///
+    /// Returns [`WireError`] if the frame is too long or is not a `SignalRequest`.
     pub fn decode_binary(&mut self, bytes: &[u8]) -> Result<SignalRequest, WireError> {
         self.text = false;
         self.check_length(bytes)?;
         SignalRequest::decode(bytes).map_err(|error| WireError::Malformed(error.to_string()))
     }
 
-    /// Reads a text frame.
+    /// Decodes a text WebSocket frame as ProtoJSON.
     ///
     /// # Errors
-    /// [`WireError`] if it is too long or not a `SignalRequest`.
+    ///
+    /// Returns [`WireError`] if the frame is too long or is not a `SignalRequest`.
     pub fn decode_text(&mut self, text: &[u8]) -> Result<SignalRequest, WireError> {
         self.text = true;
         self.check_length(text)?;
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_use_the_clients_last_frame_type() {
+    fn signal_responses_use_the_websocket_frame_type_of_the_last_request() {
         let mut codec = Codec::new(1024);
         let request = codec.decode_binary(&ping(5).encode_to_vec()).expect("ping");
         assert_eq!(request, ping(5));

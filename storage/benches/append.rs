@@ -1,5 +1,5 @@
-//! Benchmarks durable appends of 200-byte entries. It runs one group with batches of 1, 16 and 256
-//! entries. It also runs 8 and 64 groups that share each fdatasync.
+//! Benchmarks durable appends of 200-byte entries. It runs one Raft group with batches of 1, 16 and
+//! 256 entries. It also runs 8 and 64 groups that share each fdatasync.
 //!
 //! Run `cargo bench --package flotilla-storage --features planted-bugs [-- FOLDER]`, where FOLDER
 //! selects the disk. It prints entries per second and the p50 and p99 append latency.

@@ -1,7 +1,7 @@
 //! Journal tests: torn writes, corruption, crashes during checkpoints, backpressure and older
 //! formats.
 //!
-//! The tests simulate a crash by copying the folder of an open store.
+//! The tests simulate a crash by copying the data directory of an open store.
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +23,7 @@ fn crash(open: &Path) -> tempfile::TempDir {
     copy
 }
 
-/// Stalls checkpoints while its guard is held.
+/// Stalls journal checkpoints while its guard is held.
 struct Gate(Arc<AtomicBool>);
 
 struct GateGuard<'a>(&'a AtomicBool);
@@ -82,7 +82,7 @@ fn changed(before: &[u8], after: &[u8]) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn acknowledged_writes_survive_a_crash_before_the_checkpoint() {
+async fn acknowledged_writes_are_recovered_from_the_journal_after_a_crash() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -102,9 +102,9 @@ async fn acknowledged_writes_survive_a_crash_before_the_checkpoint() {
     }
 }
 
-/// A crash may persist any subset of the last record's blocks.
+/// A crash may persist any subset of the disk blocks of the last journal record.
 #[tokio::test]
-async fn recovery_ignores_a_torn_last_record() {
+async fn recovery_ignores_a_torn_last_journal_record() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe) = open_probe(folder.path());
     fill(&mut probe, 0..10).await;
@@ -156,7 +156,7 @@ async fn recovery_ignores_a_torn_last_record() {
 }
 
 #[tokio::test]
-async fn corruption_before_an_intact_record_is_reported() {
+async fn recovery_reports_corruption_in_the_middle_of_the_journal() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -178,7 +178,8 @@ async fn corruption_before_an_intact_record_is_reported() {
             bytes[byte + at] ^= 0x10;
             fs::write(&path, bytes).expect("a write");
             if number + 1 == offsets.len() {
-                // A corrupt last record is indistinguishable from a torn write.
+                // Recovery must drop a corrupt last journal record without an error, because it is
+                // indistinguishable from a torn write.
                 let left = contents(copy.path()).await;
                 assert_eq!(left.entries, (0..3).map(entry).collect::<Vec<_>>());
                 continue;
@@ -222,10 +223,10 @@ async fn missing_or_empty_journal_fails_to_open() {
     assert!(refused.to_string().contains("`journal`"), "{refused}");
 }
 
-/// Simulates a crash after a checkpoint, before the journal has recorded the new checkpoint
-/// position.
+/// Simulates a crash after journaled writes reached the database, but before the journal recorded
+/// that fact.
 #[tokio::test]
-async fn replaying_an_already_checkpointed_journal_changes_nothing() {
+async fn replaying_journal_writes_already_in_the_database_changes_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -250,7 +251,8 @@ async fn replaying_an_already_checkpointed_journal_changes_nothing() {
     assert_eq!(contents(folder.path()).await, expected);
 }
 
-/// Rotates the journal several times, then crashes repeatedly, each time before a checkpoint.
+/// Rotates the journal several times, then crashes repeatedly while writes exist only in the
+/// journal.
 #[tokio::test]
 async fn log_survives_repeated_crashes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -278,7 +280,7 @@ async fn log_survives_repeated_crashes() {
         drop(probe);
         storage.close();
         if round % 2 == 0 {
-            // Every second round adds a clean open and close between two crashes.
+            // In every second iteration, open and close the store cleanly between the crashes.
             assert_eq!(contents(left.path()).await.last, Some((1, next - 1)));
         }
         from = left;
@@ -288,7 +290,7 @@ async fn log_survives_repeated_crashes() {
 }
 
 #[tokio::test]
-async fn full_journal_blocks_appends_until_the_checkpoint_completes() {
+async fn full_journal_blocks_appends_until_it_is_flushed_to_the_database() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -315,7 +317,8 @@ async fn full_journal_blocks_appends_until_the_checkpoint_completes() {
     for index in stuck + 1..200 {
         queued.push(probe.append(vec![entry(index)]).await.expect("an append"));
     }
-    // Reads still succeed, and include entries that are not durable yet.
+    // Check that reads succeed while appends are blocked, and include the entries that are not
+    // durable yet.
     assert_eq!(probe.read(0, 200).await.expect("a read").len(), 200);
     let copy = crash(folder.path());
     drop(held);
@@ -352,7 +355,7 @@ async fn batch_larger_than_a_journal_file_is_durable() {
 }
 
 #[tokio::test]
-async fn checkpoint_error_fails_the_store_without_losing_entries() {
+async fn database_flush_error_stops_the_store_without_losing_log_entries() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     drop(open_probe(folder.path()));
     let plant = Plant::FailCheckpoint(2);
@@ -378,7 +381,7 @@ async fn checkpoint_error_fails_the_store_without_losing_entries() {
 }
 
 #[test]
-fn folder_of_an_older_format_is_rejected_before_any_write() {
+fn data_directory_of_an_older_format_is_rejected_before_any_write() {
     for format in 1..crate::FORMAT {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = folder.path().join("identity");
@@ -392,7 +395,7 @@ fn folder_of_an_older_format_is_rejected_before_any_write() {
 }
 
 #[tokio::test]
-async fn data_folder_with_a_journal_but_no_identity_file_is_refused() {
+async fn data_directory_with_a_journal_but_no_identity_file_is_refused() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe, gate) = gated(folder.path());
     let _held = gate.hold();

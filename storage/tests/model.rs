@@ -38,7 +38,7 @@ enum Step {
     },
     /// Closes and reopens the store.
     Reopen,
-    /// Reopens the group while the store stays open.
+    /// Reopens the Raft group while the store stays open.
     Release,
 }
 
@@ -246,7 +246,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, ..Default::default() })]
 
     #[test]
-    fn store_matches_the_model_for_any_operation_sequence(steps in prop::collection::vec(step(), 1..40)) {
+    fn store_matches_an_in_memory_model_for_any_operation_sequence(steps in prop::collection::vec(step(), 1..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.expect("a runtime").block_on(run(steps));
     }

@@ -8,7 +8,7 @@ use crate::simulation::SimulatedDisk;
 
 const FOLDER: &str = "data";
 
-/// Creates a simulated disk with one durable folder.
+/// Creates a simulated disk with one durable directory.
 fn disk(seed: u64) -> (SimulatedDisk, Disk) {
     let simulated = SimulatedDisk::new(seed);
     let disk = Disk::Simulated(simulated.clone());

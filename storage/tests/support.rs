@@ -56,7 +56,7 @@ pub(crate) async fn fill(probe: &mut Probe, range: std::ops::Range<u64>) {
     queued.await.expect("a working disk");
 }
 
-/// Copies a folder recursively.
+/// Copies a directory recursively.
 pub(crate) fn copy_folder(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder");
     for entry in std::fs::read_dir(from).expect("a folder") {

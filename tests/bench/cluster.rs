@@ -20,9 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Kind {
     /// This build of Flotilla.
     Flotilla,
-    /// The baseline build of Flotilla.
+    /// Another build of Flotilla, passed with `--against` as a baseline.
     Before,
-    /// etcd.
+    /// etcd, the reference system that Flotilla is compared with.
     Etcd,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // The process may already have exited.
+            // Ignore errors, because the process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }

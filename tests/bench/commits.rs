@@ -31,19 +31,19 @@ static ALLOCATOR: Allocator = Allocator;
 struct Arguments {
     #[command(subcommand)]
     role: Option<Role>,
-    /// Numbers of concurrent writers.
+    /// Numbers of concurrent writers. Each number is benchmarked separately.
     #[arg(long, value_delimiter = ',', default_value = "1,64,512")]
     writers: Vec<usize>,
-    /// Seconds per round.
+    /// Duration of each measurement round, in seconds.
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    /// Rounds per system and number of writers. The median round is reported.
+    /// Number of measurement rounds for each system and writer count. The median round is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Bytes of each value.
+    /// Size of each written value, in bytes.
     #[arg(long, default_value_t = 200)]
     bytes: usize,
-    /// Folder for the data of all benchmarked nodes. It is removed afterwards.
+    /// Data directory for all benchmarked nodes. It is removed afterwards.
     #[arg(long)]
     data: Option<PathBuf>,
     /// The `bench-commits` binary of another build, to measure as a baseline.
@@ -52,14 +52,14 @@ struct Arguments {
     /// Measures only this system.
     #[arg(long, value_enum)]
     only: Option<Kind>,
-    /// Write the table as JSON too.
+    /// Also writes the results to this JSON file.
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum Role {
-    /// A node process; started by the benchmark itself.
+    /// Internal: runs one Flotilla node as a child process of the benchmark.
     Node(node::Arguments),
 }
 

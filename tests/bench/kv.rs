@@ -17,7 +17,7 @@ use tonic_prost::ProstCodec;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-/// Sets a key.
+/// The request of etcd's `KV.Put`, which writes one key-value pair.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct PutRequest {
     #[prost(bytes = "bytes", tag = "1")]

@@ -12,7 +12,7 @@ use crate::kv::{Client, PutRequest};
 /// Number of gRPC connections that the writers share.
 const CONNECTIONS: usize = 8;
 
-/// Throughput and latency of one round.
+/// Write throughput and latency of one measurement round.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figures {
     pub(crate) per_second: f64,
@@ -83,7 +83,7 @@ pub(crate) async fn run(
     })
 }
 
-/// Returns the round with the median throughput.
+/// Returns the measurement round with the median throughput.
 pub(crate) fn median(rounds: &[Figures]) -> Figures {
     let mut rounds = rounds.to_vec();
     rounds.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
@@ -98,7 +98,7 @@ pub(crate) struct Ratios {
     pub(crate) p99: Spread,
 }
 
-/// Minimum, median and maximum over the rounds.
+/// Minimum, median and maximum of a ratio over all measurement rounds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Spread {
     pub(crate) min: f64,

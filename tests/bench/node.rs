@@ -18,7 +18,7 @@ use crate::kv::{Handler, Header, PutRequest, PutResponse, Server, StatusResponse
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Node id.
+    /// Id of this node in the Raft group.
     #[arg(long)]
     id: u64,
     /// Listen address for traffic between nodes.
@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
     /// Listen address for the benchmark's gRPC client.
     #[arg(long)]
     client: String,
-    /// Data folder.
+    /// Data directory for the Raft log and snapshots.
     #[arg(long)]
     data: PathBuf,
     /// Address of a member to join. Without it, the node bootstraps the cluster.

@@ -43,7 +43,8 @@ pub(super) struct Peers {
     subscriber: Arc<dyn PeerConnection>,
     pub(super) channels: Channels,
     offers: u32,
-    /// Receive statistics for generating feedback, if the client has a packet tap.
+    /// Receive statistics for building RTCP feedback. Set only for load test clients, which count
+    /// packets at the socket.
     streams: Option<Arc<Streams>>,
     /// Remote candidates that arrived before the remote description, indexed by `SignalTarget`.
     pending_candidates: [Option<Vec<RTCIceCandidateInit>>; 2],
@@ -197,8 +198,8 @@ impl PeerConnectionEventHandler for Handler {
     }
 }
 
-/// Sends RTCP feedback for a track until the connection closes. Clients without a packet tap use
-/// interceptors instead.
+/// Sends a load test client's RTCP feedback for a track until the connection closes. Other clients
+/// use the webrtc-rs interceptors instead.
 async fn report(track: Arc<dyn TrackRemote>, streams: Arc<Streams>) {
     let mut tick = tokio::time::interval(FEEDBACK_INTERVAL);
     for count in 0_usize.. {

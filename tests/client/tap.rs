@@ -1,10 +1,10 @@
 //! A packet tap for load tests: counts RTP packets at the socket and decrypts only a sample.
 //!
-//! The tap wraps the runtime that gives the peer connection its sockets. SRTP headers are not
-//! encrypted, so the tap tracks every sequence number but passes on only one packet in [`SAMPLE_INTERVAL`].
-//! A subscriber then costs little more than its system calls. GRO further reduces the load on the
-//! clients' core only. Receiver reports and transport-wide feedback are sent as a browser would
-//! send them.
+//! The tap wraps the peer connection's UDP sockets and reads every sequence number from the
+//! unencrypted SRTP header. It passes only one packet in [`SAMPLE_INTERVAL`] to the peer
+//! connection, so a subscriber costs little more than its system calls. UDP GRO further lowers the
+//! clients' CPU load, but not the server's. Receiver reports and transport-wide feedback are sent
+//! as a browser would send them.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -45,7 +45,7 @@ pub(super) const TWCC: &str =
 /// Sender SSRC of the client's RTCP packets.
 const OWN_SSRC: u32 = 1;
 
-/// Receive counters shared by several clients.
+/// RTP packet counters that several load test clients update from their sockets.
 #[derive(Debug, Default)]
 pub struct Tap {
     packets: AtomicU64,
@@ -61,13 +61,13 @@ pub struct Reading {
     pub packets: u64,
     /// Total size of the RTP datagrams, in bytes.
     pub bytes: u64,
-    /// Number of skipped sequence numbers that have not arrived since.
+    /// Number of missing packets: gaps in the RTP sequence numbers that no late packet has filled.
     pub missing: i64,
 }
 
 impl Tap {
-    /// Creates a tap. With `reports_often`, clients send five receiver reports per second instead
-    /// of one, like the Python SDK.
+    /// Creates zeroed packet counters. With `reports_often`, clients imitate the Python SDK and
+    /// send five receiver reports per second instead of one.
     #[must_use]
     pub fn new(reports_often: bool) -> Self {
         Self {
@@ -173,8 +173,8 @@ impl Streams {
         if step > 0 {
             stream.highest += u32::from(step.unsigned_abs());
         }
-        // Count skipped sequence numbers as missing. A late packet was counted that way earlier, so
-        // it lowers the count.
+        // Count skipped sequence numbers as missing. Subtract one for a late packet, because it was
+        // counted as missing earlier.
         let missing = if step > 0 { i64::from(step) - 1 } else { -1 };
         self.tap.missing.fetch_add(missing, Ordering::Relaxed);
         stream.packets <= INITIAL_PACKETS || stream.packets.is_multiple_of(SAMPLE_INTERVAL)
@@ -206,7 +206,7 @@ impl Streams {
         packets
     }
 
-    /// Returns the number of feedback intervals between receiver reports.
+    /// Returns how many transport-wide feedback intervals pass between two RTCP receiver reports.
     pub(super) fn feedbacks_per_report(&self) -> usize {
         if self.tap.reports_often { 2 } else { 10 }
     }
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn skipped_sequence_numbers_count_as_missing_until_they_arrive() {
+    fn missing_packet_count_rises_on_a_gap_and_falls_on_late_arrival() {
         let tap = Arc::new(Tap::default());
         let streams = Streams::new(tap.clone());
         for sequence in [65_533_u16, 65_534, 1, 2, 0] {
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn tap_samples_only_rtp_packets() {
+    fn socket_filter_samples_rtp_and_passes_all_other_packets() {
         let streams = Streams::new(Arc::default());
         assert!(streams.passes(&[0, 1, 0, 0]), "STUN");
         assert!(streams.passes(&[22; 60]), "DTLS");

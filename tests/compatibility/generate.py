@@ -13,27 +13,28 @@ import subprocess
 import sys
 
 HERE = pathlib.Path(__file__).resolve().parent
-# Maps the result lines of cargo, pytest and tests/livekit/run.sh to the default client of such tests.
+# Patterns for the test result lines of cargo, pytest and tests/livekit/run.sh. Each maps to the client that this
+# runner's tests use by default.
 RESULTS = {
     r"^test (?:\S+::)?(?P<name>\w+) \.\.\. (?P<result>\w+)": "",
     r"\.py::(?P<name>\w+)(?:\[.*\])? (?P<result>[A-Z]+)\b": "Python",
     r"^(?P<result>[A-Z]+) (?P<name>Test\w+)$": "Go suite",
 }
 OTHER_CLIENTS = {
-    "test_a_call_connects": "Chromium, Firefox, Go, Node, Python",
-    "test_an_agent_answers_*": "Agents, Python",
-    "test_a_job_runs_again_*": "Agents, Python",
-    "test_calls_and_data": "Go",
-    "test_codecs_and_muted_tracks": "Go",
-    "test_resumes_when_its_node_dies": "Go",
-    "test_codecs": "Chromium",
-    "test_demo_page": "Chromium, Python",
-    "test_demo_regions": "Chromium, Node, Python",
-    "test_rtc_node": "Node",
+    "test_sdks_connect_through_restrictive_firewalls": "Chromium, Firefox, Go, Node, Python",
+    "test_agent_keeps_its_job_*": "Agents, Python",
+    "test_agent_job_restarts_*": "Agents, Python",
+    "test_go_sdk_exchanges_media_and_data": "Go",
+    "test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks": "Go",
+    "test_go_sdk_resumes_when_its_node_dies": "Go",
+    "test_chromium_negotiates_codecs_and_features": "Chromium",
+    "test_demo_page_plays_media_across_nodes": "Chromium, Python",
+    "test_demo_call_survives_region_failures": "Chromium, Node, Python",
+    "test_node_sdk_exchanges_media_and_data": "Node",
     "test_config_sets_room_*": "Python",
     "test_config_*": "",
     "test_livekit_*": "",
-    "test_workers_that_*": "",
+    "test_agent_dispatch_tolerates_*": "",
 }
 INTRODUCTION = """# Compatibility with LiveKit
 
@@ -81,7 +82,7 @@ def main(program, *logs):
             page += results.row(*cells)
     table = subprocess.check_output([program, "config-reference", "--livekit"], text=True)
     for key, effect in re.findall(r"^\| `(.+?)` \| (.+) \|$", table, re.MULTILINE):
-        is_read = ["every_documented_key_is_parsed", "this test shows only that it is read"]
+        is_read = ["every_documented_config_key_is_parsed", "this test shows only that it is read"]
         page += results.row(f"`{key}`", *(of_keys.get(key, is_read) if effect == "honoured" else ["", "named in a warning"]))
     (HERE / "../../docs/compatibility.md").write_text(page)
 

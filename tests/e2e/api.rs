@@ -42,7 +42,7 @@ fn call(url: &str, id: &str, method: &str, body: &Value) -> Result<(u16, Value)>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn api_call_retried_on_other_nodes_applies_once() -> Result<()> {
+async fn api_call_takes_effect_once_when_retried_on_other_nodes() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url.clone()).collect();
     let room = json!({ "room": ROOM });
@@ -193,7 +193,7 @@ async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_
     let address = cluster.node(1).client_address().to_owned();
     let url = cluster.node(1).url.clone();
 
-    // Metadata of the largest size that the configuration allows.
+    // Build a token with the largest participant metadata that the configuration allows.
     let large = large_token(512 * 1024)?;
     for (request, status) in [
         (
@@ -231,7 +231,8 @@ async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_
         "{answer}"
     );
 
-    // A publish-only connection coexists with the main connection of the same identity.
+    // Check that a publish-only connection does not replace the main connection of the same
+    // identity.
     let owner = token::join(ROOM, "alice", &json!({}));
     let alice = Client::connect(Options::new(&url, owner.clone())).await?;
     let camera = Client::connect(Options::new(&url, format!("{owner}&publish=camera"))).await?;
@@ -264,7 +265,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn two_development_nodes_run_side_by_side() -> Result<()> {
+fn two_dev_mode_servers_run_concurrently_on_one_machine() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (data, file) = (folder.path().join("data"), folder.path().join("dev.yaml"));
     let ports: Vec<u16> = (0..5).map(|_| free_tcp()).collect::<Result<_>>()?;
@@ -301,7 +302,7 @@ fn two_development_nodes_run_side_by_side() -> Result<()> {
         TcpStream::connect((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("nothing listens on port {port}"))?;
     }
-    ensure!(data.is_dir(), "the configured data folder is missing");
+    ensure!(data.is_dir(), "the configured data directory is missing");
     drop((by_file, by_environment));
     Ok(())
 }

@@ -11,7 +11,8 @@ use testkit::client::{Client, Options};
 use testkit::cluster::{Cluster, NodeSpec};
 use testkit::token;
 
-/// Sends a blob request and waits for its response. Returns the blob of a get request.
+/// Sends a signal request that stores or fetches a data blob, and waits for the response. Returns
+/// the fetched blob, if any.
 async fn request(client: &Client, request: Request) -> Result<Option<proto::DataBlob>> {
     let mut responses = client.responses();
     client.request(request).await?;
@@ -29,7 +30,7 @@ async fn request(client: &Client, request: Request) -> Result<Option<proto::Data
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_blob_is_readable_from_every_node_and_region() -> Result<()> {
+async fn stored_data_blob_is_readable_from_every_node_and_region() -> Result<()> {
     let placements = ["eu", "eu", "us"].map(|region| NodeSpec {
         region,
         ..NodeSpec::here()

@@ -1,4 +1,4 @@
-//! The server enforces mutes and permissions against clients that ignore them.
+//! Tests that the server enforces mutes and permissions against clients that ignore them.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 const ROOM: &str = "enforcement";
 const SPEECH: &[u8] = b"\xf8speech";
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// A track counts as stopped after this time without a packet.
+/// Time without a packet after which the test considers a track stopped.
 const IDLE: Duration = Duration::from_secs(1);
 
 async fn join(cluster: &Cluster, node: usize, identity: &str) -> Result<Client> {
@@ -131,13 +131,14 @@ async fn revoking_subscribe_or_publish_source_permission_stops_audio() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restored_connections_obey_mutes_and_permissions_before_the_client_resumes() -> Result<()> {
+async fn new_home_enforces_mutes_and_permissions_before_the_client_resumes() -> Result<()> {
     let mut cluster = crate::floating::cluster()?;
     let speaker = join(&cluster, 2, "speaker").await?;
     let mut revoked = join(&cluster, 2, "revoked").await?;
     let mut listener = join(&cluster, 2, "listener").await?;
     let sid = publish(&speaker).await?;
-    // Two seconds of audio give the standbys time to store a checkpoint.
+    // Let audio flow for two seconds, so that the standby nodes have time to store a takeover
+    // checkpoint.
     for _ in 0..100 {
         until_speech(&mut revoked).await?;
         until_speech(&mut listener).await?;

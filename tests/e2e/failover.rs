@@ -58,7 +58,7 @@ async fn kill_and_check_takeover(cluster: &mut Cluster, victim: u64, what: &str)
     let killed = Instant::now();
     let killed_ms = now_ms();
     cluster.node(victim).kill()?;
-    // A successful join proves that the cluster still commits writes.
+    // Join a new client, to check that the cluster still commits writes.
     let joined = connect(cluster, others[1], &format!("new-{what}")).await?;
     let joined_after = killed.elapsed();
     wait(
@@ -130,7 +130,7 @@ fn await_all_serving(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Queries each of `nodes` for its takeover history, and returns the most complete history.
+/// Queries each of `nodes` for its list of past takeovers, and returns the most complete list.
 fn takeovers(cluster: &Cluster, nodes: &[u64]) -> Result<Vec<Value>> {
     let mut best: Vec<Value> = Vec::new();
     for node in nodes {
@@ -160,7 +160,7 @@ async fn participants_stay_in_the_room_when_their_node_is_killed() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frozen_node_is_taken_over_and_serves_again_after_sigcont() -> Result<()> {
+async fn paused_node_loses_its_participants_and_serves_again_after_sigcont() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let victim = (1..=3).find(|id| *id != leader).context("three nodes")?;
@@ -229,7 +229,7 @@ async fn connect_resuming(cluster: &mut Cluster, home: u64, next: u64) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn takeover_from_a_draining_node_uses_proxied_mode() -> Result<()> {
+async fn draining_node_proxies_client_packets_to_the_new_home() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let client = connect_resuming(&mut cluster, 1, 2).await?;
     cluster.admin(&["drain-node", "1"])?;
@@ -242,7 +242,7 @@ async fn takeover_from_a_draining_node_uses_proxied_mode() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn takeover_ignores_the_stale_proxy_of_an_earlier_home() -> Result<()> {
+async fn second_takeover_does_not_proxy_packets_through_the_first_home() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -265,7 +265,8 @@ async fn takeover_ignores_the_stale_proxy_of_an_earlier_home() -> Result<()> {
     cluster.node(second).kill()?;
     cluster.node(second).start()?;
     cluster.wait_until_answers(second)?;
-    // The restarted process has an empty takeover history, so any entry is new.
+    // Wait for the restarted node to report a takeover. Its takeover list starts empty, so any
+    // entry is new.
     wait(TIMEOUT, "the second home claims the session again", || {
         Ok(!takeover_modes(&cluster, second)?.is_empty())
     })?;

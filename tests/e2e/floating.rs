@@ -117,11 +117,12 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
     }
 
     for round in 0..2 {
-        // Kill Alice's original home in the first round, and her new home in the second.
+        // Kill Alice's original home node in the first iteration, and her new home in the second.
         let dying = home(&cluster, "alice")?;
         ensure!(round == 1 || dying == victim);
         if dying == other {
-            // Alice has moved to Bob's node. Skip this round, because it would interrupt Bob too.
+            // Stop if Alice has moved to Bob's node, because killing that node would interrupt Bob
+            // too.
             break;
         }
         let killed = Instant::now();
@@ -152,11 +153,13 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
         cluster.node(dying).start()?;
         cluster.wait_until_answers(dying)?;
         let began = Instant::now();
-        // Wait for the next standby to get a checkpoint. Checkpoints are sent twice a second.
+        // Wait until Alice's new standby node has received a takeover checkpoint. Checkpoints are
+        // sent twice a second.
         receive_for(&mut alice, began, Duration::from_millis(1500)).await?;
     }
 
-    // Alice never resumes, so her session times out and the floating IPs return to their owners.
+    // Drop Alice without resuming. Once her session times out, the floating IPs must return to
+    // their original nodes.
     drop(alice);
     let limit = Duration::from_secs(60);
     wait(limit, "every node has its own address", || {
@@ -179,14 +182,13 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn media_continues_past_the_initial_srtp_index_limit_while_checkpoints_are_acknowledged()
--> Result<()> {
+async fn media_keeps_flowing_while_the_standby_acknowledges_takeover_checkpoints() -> Result<()> {
     let cluster = cluster()?;
     let alice = join(&cluster, 1, "alice").await?;
     let mut bob = join(&cluster, 1, "bob").await?;
     let _sending = publish_audio(&alice, Duration::from_millis(1)).await?;
-    // If the standby did not acknowledge checkpoints, the node would stop sending after
-    // `SRTP_INDEX_SKIP` packets.
+    // Receive more than `SRTP_INDEX_SKIP` packets. A node may exceed that number only if its
+    // standby acknowledges newer takeover checkpoints.
     for _ in 0..SRTP_INDEX_SKIP + SRTP_INDEX_SKIP / 4 {
         next(&mut bob).await?;
     }

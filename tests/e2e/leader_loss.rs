@@ -11,8 +11,8 @@ use testkit::client::{Client, Options};
 use testkit::cluster::Cluster;
 use testkit::token;
 
-/// Measures the worst scheduling delay of a thread that wakes every 5 ms. The test does not
-/// attribute that delay to the server.
+/// Measures the worst OS scheduling delay, using a thread that wakes every 5 ms. The test tolerates
+/// media gaps that this delay explains.
 struct Stalls {
     worst: Arc<Mutex<Duration>>,
     over: Arc<AtomicBool>,
@@ -111,13 +111,14 @@ async fn media_between_followers_continues_when_the_leader_dies() -> Result<()> 
          {lost} breaks in the sequence"
     );
     ensure!(lost == 0, "{lost} breaks in the sequence");
-    // Allow four scheduling stalls: one each for the sender, the two nodes and the receiver.
+    // Tolerate four OS scheduling delays in the media gap: one each for the sender, the two nodes
+    // and the receiver.
     ensure!(
         gap < Duration::from_millis(50) + stall * 4,
         "media stopped for {gap:?}, the machine for at most {stall:?}"
     );
 
-    // A successful join proves that there is a new leader.
+    // Join a new client, to check that a new Raft leader was elected.
     let late = connect(url(&mut cluster, others[0]), "late").await?;
     ensure!(
         late.join.other_participants.len() == 2,

@@ -131,7 +131,7 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
         expect_message(listener, b"hello").await?;
     }
 
-    // Kill the gateway node of the region nyc. Another node must become the gateway.
+    // Kill the gateway node of region `nyc`, to check that another node becomes the gateway.
     let routes = cluster.admin(&["routes"])?;
     let mut routes = routes["routes"].as_array().into_iter().flatten();
     let crossing = routes.find(|route| route["from"] == 1 && route["to_region"] == "nyc");
@@ -144,8 +144,8 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
         expect_audio(listener, &sender, 2).await?;
     }
 
-    // Update a participant of the region fra through the API of the region sin. A read in nyc must
-    // return the update.
+    // Update a participant in region `fra` through the server API of region `sin`. A read in region
+    // `nyc` must return the update.
     let nyc = listeners[0].0;
     let publish = proto::PublishDataTrackRequest {
         pub_handle: 1,
@@ -459,7 +459,8 @@ fn cli_manages_a_region_from_creation_to_removal() -> Result<()> {
         "belongs to region `nyc`",
     )?;
 
-    // Replace the region, then restart its old node.
+    // Recreate region `nyc` with a new node. Then restart the old node, which must detect its
+    // replacement and fail its health check.
     region(&["fail", "nyc"])?;
     region(&["remove", "nyc"])?;
     let new = cluster.add(spec("nyc"), &nyc)?;

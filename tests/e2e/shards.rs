@@ -84,7 +84,7 @@ async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
         }
         calls.push((room, one, two, sending));
     }
-    // With all rooms active, each must have one relay and still deliver packets.
+    // Check that each room still has one relay and delivers packets while all rooms are active.
     for (room, one, mut two, sending) in calls {
         let routes = cluster.admin(&["routes", &room])?;
         let routes = routes["routes"].as_array().context("routes are listed")?;

@@ -127,7 +127,8 @@ fn data_packet(bytes: &[u8]) {
         destinations: &[Identity::from("other")],
     };
     let written = data::rewrite(bytes, &with);
-    // The server does not forward packets that fail to parse.
+    // Skip the remaining checks if parsing failed, because the server never forwards an unparsable
+    // packet.
     let Ok(seen) = seen else {
         return;
     };
@@ -223,7 +224,8 @@ fn engine(now: Instant) -> Engine {
     Engine::new(now, config)
 }
 
-/// Round-trips a transport snapshot and restores a connection from it.
+/// Checks that a `ConnectionSnapshot` survives encoding and decoding, then restores a peer
+/// connection from its transport state.
 fn transport_snapshot(bytes: &[u8]) {
     let Ok(snapshot) = decode::<ConnectionSnapshot>(bytes) else {
         return;
@@ -295,8 +297,8 @@ fn continue_peer(
     }
 }
 
-/// Feeds datagrams to an engine on a virtual clock. Each input record has a 16-bit length, a delay
-/// in milliseconds and the datagram.
+/// Feeds datagrams to a media engine on a virtual clock. The input repeats three fields: a 16-bit
+/// length, a delay in milliseconds and the datagram.
 fn datagrams(bytes: &[u8]) {
     let start = Instant::now();
     let mut now = start;

@@ -18,11 +18,11 @@ const BATCH: u32 = 50;
 const TIMES_MAX: usize = 1 << 20;
 const PACKET_LEN: usize = 1_200;
 
-/// The process that runs the calibration loop.
+/// A child process that measures a CPU core's speed by timing an AES-GCM loop.
 pub(crate) struct Calibration(Child);
 
 impl Calibration {
-    /// Starts the calibration loop, pinned to `core`.
+    /// Starts the AES-GCM loop that measures CPU speed, pinned to `core`.
     pub(crate) fn start(core: &str) -> Result<Self> {
         let child = Command::new("taskset")
             .args(["-c", core, "chrt", "--idle", "0"])
@@ -34,7 +34,7 @@ impl Calibration {
         Ok(Self(child))
     }
 
-    /// Stops the loop and returns the median time per packet, in nanoseconds.
+    /// Stops the AES-GCM loop and returns the median time to encrypt one packet, in nanoseconds.
     pub(crate) fn finish(mut self) -> Result<f64> {
         drop(self.0.stdin.take());
         let mut text = String::new();

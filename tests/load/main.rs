@@ -6,7 +6,7 @@
 //! which varies on shared machines.
 //!
 //! Another build (`--against PATH`) and LiveKit's server (`--livekit PATH`) can run the same
-//! workload in alternating one-second turns.
+//! workload. The servers are then measured alternately, for one second at a time.
 
 mod calibration;
 mod idle;
@@ -74,10 +74,10 @@ struct Arguments {
     /// Skips the audio scenarios for the LiveKit server, which shortens the run.
     #[arg(long)]
     livekit_video_only: bool,
-    /// Used by the program itself: run the clients in this process.
+    /// Internal: runs the benchmark's clients in this process.
     #[arg(long, hide = true)]
     client: Option<String>,
-    /// Used by the program itself: the folder of the server's certificate.
+    /// Internal: the directory that contains the server's TLS certificate.
     #[arg(long, hide = true)]
     certificate: Option<PathBuf>,
     /// Internal: runs the AES-GCM calibration loop until standard input closes.

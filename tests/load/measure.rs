@@ -24,8 +24,8 @@ use crate::scenario::{Access, Scenario};
 const JOINS: usize = 8;
 /// How long every subscriber may take to receive its first packets.
 const START_MAX: Duration = Duration::from_secs(120);
-/// Divisor that gives the number of subscribers that join before the baseline memory sample.
-/// Measuring from that baseline excludes the server's fixed costs.
+/// One in this many subscribers joins before the server's baseline memory is sampled. Measuring
+/// growth from that baseline excludes fixed costs.
 const FIRST_SHARE: usize = 10;
 /// Factor by which the publisher lowers its frame rate while its server is not being measured.
 const THROTTLE_FACTOR: u32 = 10;
@@ -58,11 +58,11 @@ pub(crate) struct Report {
     pub(crate) latency_us_p99: u64,
 }
 
-/// Runs the clients, controlled through standard input and output.
+/// Runs the benchmark's clients, controlled through standard input and output.
 ///
 /// Prints `few N` after the first N subscribers, and `ready` when all receive media. The input line
-/// `more` adds [`MORE_TRACKS`] tracks and prints `ready`. Any other line runs one turn and prints
-/// `begin`, `end` and a report. The publisher is throttled between turns.
+/// `more` adds [`MORE_TRACKS`] tracks and prints `ready`. Any other line runs one measurement and
+/// prints `begin`, `end` and a report. The publisher is throttled between measurements.
 pub(crate) fn clients(url: &str, arguments: &Arguments) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -297,8 +297,8 @@ async fn receive(
         if tracks.insert(packet.track) {
             running.fetch_add(1, Ordering::Relaxed);
         }
-        // The send time is at the end of the payload, because servers rewrite the start. Skip
-        // padding-only packets.
+        // Read the send time from the end of the payload, because servers rewrite the VP8
+        // descriptor at the start. Skip padding-only packets.
         if packet.payload.len() >= scenario.payload_len() - 8
             && let Some(sent) = packet.payload.last_chunk()
         {

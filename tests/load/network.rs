@@ -66,8 +66,8 @@ impl Network {
             "tc -n {} qdisc replace dev {here} {QUEUE}",
             network.server
         ))?;
-        // veth uses NAPI only for packets eligible for GRO, which requires TSO to be off at the
-        // sender.
+        // Disable TCP segmentation offload at the sender. Otherwise veth bypasses GRO and NAPI, and
+        // receives packets on the sender's core.
         network.set_offload(End::Server, &here, "tso off")?;
         network.set_offload(End::Client, &there, "gro on")?;
         network.poll_in_a_thread(&there)?;
@@ -114,7 +114,7 @@ impl Network {
         };
         let namespace = self.namespace(end);
         let mut command = Command::new("ip");
-        // Each wrapper execs the next, so the child's pid is the program's pid.
+        // Each wrapper command execs the next, so the spawned child's pid is the pid of `program`.
         command
             .args(["netns", "exec", namespace])
             .args(["prlimit", &format!("--nofile={FILES_MAX}:")])

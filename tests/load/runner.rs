@@ -142,7 +142,7 @@ fn kinds(arguments: &Arguments, access: Access, folder: &Path) -> Result<Vec<Kin
         arguments: own.map(str::to_owned).into(),
     };
     let mut kinds = vec![flotilla(OURS, testkit::cluster::binary()?)];
-    // The baseline build may not support TCP.
+    // Run the baseline build only in UDP scenarios, because it may not support TCP.
     if let Some(binary) = &arguments.against
         && access == Access::Udp
     {
@@ -181,7 +181,7 @@ fn merge(config: &mut Value, more: Value) {
     }
 }
 
-/// Starts all servers with their clients, then measures the servers in alternating turns.
+/// Starts all servers with their clients, then measures one server at a time, round-robin.
 fn measure(
     arguments: &Arguments,
     kinds: &[Kind],
@@ -224,7 +224,7 @@ fn measure(
     Ok(())
 }
 
-/// A server and its clients.
+/// One of the compared servers, with its client process and network namespaces.
 struct Side {
     name: &'static str,
     server: Server,
@@ -355,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configurations_merge_deeply() {
+    fn config_merge_combines_nested_objects_recursively() {
         let mut config = json!({ "rtc": { "udp_port": 1, "node_ip": "a" }, "port": 2 });
         merge(
             &mut config,

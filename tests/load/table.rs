@@ -10,12 +10,12 @@ use crate::scenario::{Access, Scenario};
 
 /// Minimum share of the target packet rate that the publisher must reach for a valid measurement.
 const SENT_SHARE_MIN: f64 = 0.95;
-/// Share of forwarded packets below which the output warns that the server skipped packets. The
-/// measurement still counts.
+/// Fraction of packets that the server is expected to forward. A lower fraction prints a warning,
+/// but the measurement stays valid.
 const FORWARDED_SHARE_MIN: f64 = 0.98;
 /// Maximum packet loss ratio of a valid measurement.
 const LOST_SHARE_MAX: f64 = 0.001;
-/// Quantile of the calibration loop's timings that is taken as the CPU core's full speed.
+/// Quantile of the AES-GCM calibration timings that defines the CPU core's full speed.
 const FAST_SHARE: f64 = 0.2;
 /// Maximum relative slowdown of the CPU core. Measurements on a slower core are excluded from the
 /// summary.
@@ -31,7 +31,7 @@ pub(crate) struct Cost {
     pub(crate) calibration_ns: f64,
 }
 
-/// One measurement of one server.
+/// The results of one server in one measurement interval.
 #[derive(Clone, Debug)]
 pub(crate) struct Measurement {
     server: &'static str,
@@ -151,7 +151,7 @@ impl Unit {
     }
 }
 
-/// A line of the summary.
+/// Identifies one row of the benchmark's summary table.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Row {
     name: String,
@@ -167,8 +167,8 @@ impl Row {
     }
 }
 
-/// The result of one measurement interval, with the calibration loop's time per packet if that was
-/// measured.
+/// The result of one measurement interval, with the CPU core's speed during that interval, if
+/// known.
 #[derive(Clone, Copy, Debug)]
 struct Value {
     value: Option<f64>,
@@ -263,8 +263,8 @@ fn quantile(mut values: Vec<f64>, share: f64) -> Option<f64> {
     Some(below + (above - below) * at.fract())
 }
 
-/// Formats the median and quartiles of the per-round ratios `ours / others`. Skips rounds in which
-/// the core's speed changed.
+/// Formats the median and quartiles of the ratios `ours / others` of paired measurements. Skips
+/// pairs that were measured at different CPU speeds.
 fn ratio(ours: &[Value], others: &[Value]) -> Option<String> {
     let pairs = ours.iter().zip(others).filter_map(|(ours, other)| {
         let speeds = ours.calibration_ns.zip(other.calibration_ns);

@@ -58,7 +58,8 @@ pub(crate) fn work(folder: &Path, seed: u64, no_fdatasync: bool) -> anyhow::Resu
     }
     print_line("ready");
     for task in tasks {
-        // The power cut appears here as an I/O error.
+        // Wait for the Raft group's writer task, which ends with an I/O error when the power is
+        // cut.
         let ended = runtime.block_on(task).context("a worker panicked")?;
         if let Err(error) = ended {
             eprintln!("{error}");
@@ -74,7 +75,7 @@ pub(crate) fn identity() -> Identity {
     }
 }
 
-/// Returns an entry's payload, derived from its group, index and term.
+/// Returns a log entry's payload, derived from its Raft group, index and term.
 pub(crate) fn text(group: &str, index: u64, term: u64) -> String {
     let mut rng = StdRng::seed_from_u64(index.wrapping_mul(0x9e37_79b9).wrapping_add(term << 40));
     let length = match rng.random_range(0..200) {
@@ -88,7 +89,7 @@ pub(crate) fn text(group: &str, index: u64, term: u64) -> String {
     text
 }
 
-/// Returns a snapshot's data, derived from its number.
+/// Returns the contents of a Raft snapshot, derived from its sequence number.
 pub(crate) fn snapshot_data(number: u64) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(number);
     let length = rng.random_range(0..1_500_000);
@@ -100,7 +101,7 @@ pub(crate) fn snapshot_data(number: u64) -> Vec<u8> {
 /// Writes one whole line to the parent process.
 fn print_line(line: &str) {
     let mut output = std::io::stdout().lock();
-    // The write fails only if the parent has exited.
+    // Ignore write errors, which occur only if the parent process has exited.
     writeln!(output, "{line}")
         .and_then(|()| output.flush())
         .ok();
@@ -123,7 +124,8 @@ fn save_snapshots(group: &str, probe: &Probe, mut rng: StdRng) {
     }
 }
 
-/// Generates one group's operations, numbered from 0. The store writes them in that order.
+/// Generates the log operations of one Raft group, numbered from 0. The store writes them in that
+/// order.
 struct Worker {
     group: &'static str,
     probe: Probe,
@@ -239,7 +241,8 @@ impl Worker {
         self.first += gone;
         let upto = self.first - 1;
         self.purged = Some((term, upto));
-        // A purge is not durable when it returns, so it is never reported as done.
+        // Report the purge as started but never as acknowledged, because a purge is not yet durable
+        // when the call returns.
         self.begin(&format!("purge {upto} {term}"));
         self.probe.purge(term, upto).await
     }

@@ -45,7 +45,8 @@ struct Arguments {
     /// Number of power cuts.
     #[arg(long, default_value_t = 20)]
     cuts: u32,
-    /// Seed for the operations and the times of the cuts. Every run prints its seed.
+    /// Random seed for the storage operations and the timing of the power cuts. Every run prints
+    /// its seed.
     #[arg(long)]
     seed: Option<u64>,
     /// Enables a deliberate bug in the store. The run then succeeds only if verification detects
@@ -62,7 +63,7 @@ struct Arguments {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Broken {
-    /// Acknowledge without an fdatasync of the journal.
+    /// The store acknowledges writes without calling `fdatasync` on its journal.
     NoFdatasync,
 }
 
@@ -135,7 +136,8 @@ fn campaign(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let mut disk: Option<Disk> = None;
     let mut recovered = Recovered::default();
     for cut in 1..=arguments.cuts {
-        // A fresh disk tests store creation. A reused disk tests repeated recovery and space reuse.
+        // Occasionally use a fresh disk, to test store creation. Otherwise reuse the disk, to test
+        // repeated recovery and space reuse.
         let fresh = disk.is_none() || rng.random_ratio(1, 6);
         if fresh {
             drop(disk.take());
@@ -233,7 +235,8 @@ fn one_cut(
     let (ready_sender, ready) = mpsc::channel();
     let reader = std::thread::spawn(move || read_history(output, &ready_sender));
 
-    // Most cuts interrupt the workload. Early cuts interrupt store creation or recovery.
+    // Cut the power early in one of five runs, to interrupt store creation or recovery instead of
+    // the workload.
     let early = rng.random_ratio(1, 5);
     if !early && ready.recv_timeout(INSPECT_MAX).is_err() {
         child.kill().ok();
@@ -246,7 +249,8 @@ fn one_cut(
     let after = Duration::from_millis(rng.random_range(if early { 0..80 } else { 20..1200 }));
     std::thread::sleep(after);
     disk.cut_power()?;
-    // Keep the child running briefly, to catch false acknowledgements after the cut.
+    // Keep the child process running briefly, to detect writes that it wrongly acknowledges after
+    // the power cut.
     std::thread::sleep(Duration::from_millis(rng.random_range(0..30)));
     child.kill()?;
     child.wait()?;

@@ -1,15 +1,15 @@
 //! Verifies the state after a power cut against the history of started and acknowledged operations.
 //!
-//! A group's operations are written atomically and in order. The recovered state must therefore
-//! match a prefix of the history that includes every acknowledged operation. Snapshots form a
-//! separate sequence.
+//! A Raft group's log operations are written atomically and in order. The recovered state must
+//! therefore match a prefix of the history that includes every acknowledged operation. Raft
+//! snapshots are verified as a separate sequence.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use anyhow::{Context, bail};
 
-/// One operation on a group's log.
+/// A write operation on a Raft group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operation {
     Append { first: u64, count: u64, term: u64 },
@@ -18,14 +18,14 @@ enum Operation {
     Vote { term: u64 },
 }
 
-/// The operations that the child process reported for one group.
+/// The storage operations that the child process reported for one Raft group.
 #[derive(Debug, Default)]
 struct GroupHistory {
     operations: Vec<Operation>,
     /// Length of the prefix of `operations` that must be durable.
     durable: usize,
     snapshots: Vec<u64>,
-    /// Number of acknowledged snapshots.
+    /// Number of Raft snapshots that the store acknowledged as durable.
     saved: usize,
     acknowledgements: u64,
 }
@@ -309,7 +309,7 @@ mod tests {
     ];
 
     #[test]
-    fn verifier_accepts_any_history_prefix_with_all_acknowledged_operations() {
+    fn verifier_accepts_the_loss_of_trailing_unacknowledged_operations() {
         let before = Recovered::default();
         for text in [
             "east vote 2\neast entry 0 1\neast entry 1 1\neast entry 2 1\neast snapshot 7",

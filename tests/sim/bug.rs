@@ -1,21 +1,21 @@
-//! Bugs that are planted to test that the simulator detects them. Each bug changes one decision. A
-//! run without a planted bug uses the production logic unchanged.
+//! Deliberately injected bugs, which test that the simulator detects invariant violations. Each bug
+//! changes one decision. A run without an injected bug uses the production logic unchanged.
 
 use std::fmt;
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal,)*) => {
-        /// A planted bug.
+        /// A deliberately injected bug that the simulator must detect.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Bug {
             $($(#[doc = $doc])* $name,)*
         }
 
         impl Bug {
-            /// All planted bugs.
+            /// All bugs that can be injected into a simulation.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// Returns the name used in plans and reports.
+            /// Returns the bug's name in simulation plan files and reports.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -35,27 +35,27 @@ bugs! {
     CommitAlone = "commit-alone",
     /// The election timeout is not randomized.
     ElectionTimeoutFixed = "election-timeout-fixed",
-    /// A snapshot leaves the revoked tokens out.
+    /// Raft snapshots omit the token revocations.
     SnapshotForgetsRevocations = "snapshot-forgets-revocations",
     /// A linearizable read skips ReadIndex and uses the local state.
     ReadWithoutIndex = "read-without-index",
     /// A retried proposal gets a new request id.
     RetryUnderNewId = "retry-under-new-id",
-    /// The media engine sends without checking the lease.
+    /// The media engine sends packets without checking that the node's lease is valid.
     LeaseNotChecked = "lease-not-checked",
-    /// The leader declares a node lost without indirect pings.
+    /// The leader declares a node lost without first asking other nodes to ping that node.
     LossWithoutQuorum = "loss-without-quorum",
-    /// A node allows an idle peer to pause its pings, but its failure detector still counts those
-    /// pings as missed.
+    /// A node allows another, idle node to pause its liveness pings, but still treats the resulting
+    /// silence as a failure.
     PingPauseIgnored = "ping-pause-ignored",
     /// After a takeover, the previous home keeps serving the participant. It receives no claim and
-    /// ignores the move in the log.
+    /// ignores the home change committed through Raft.
     PreviousHomeKeepsServing = "previous-home-keeps-serving",
     /// The media engine accepts relayed packets of any epoch.
     RelayEpochNotChecked = "relay-epoch-not-checked",
     /// The media engine keeps relaying a track that has no remote subscriber.
     RelayLeaked = "relay-leaked",
-    /// Data messages are not replayed to a participant that has moved.
+    /// Data messages that a participant missed during a takeover are not resent.
     MovesNotReplayed = "moves-not-replayed",
     /// A node delivers a data message before it has applied the state revision at which the message
     /// was sent.
@@ -63,11 +63,11 @@ bugs! {
     /// After a takeover, the session acknowledges the client's data messages up to the highest
     /// sequence number that any single node has received.
     SequenceFromOneNode = "sequence-from-one-node",
-    /// The mesh delivers retransmitted frames twice.
+    /// Inter-node links deliver retransmitted frames twice.
     MeshRepeats = "mesh-repeats",
     /// Participants without a session are removed without waiting for the resume timeout.
     OrphansLeaveAtOnce = "orphans-leave-at-once",
-    /// A node skips an item of the change feed.
+    /// A node skips one committed state change instead of dispatching it.
     FeedSkips = "feed-skips",
     /// A resume is answered with a new session.
     ResumeMakesNewSession = "resume-makes-new-session",

@@ -23,10 +23,10 @@ use crate::rng::Rng;
 use crate::time::{Time, ms, secs};
 use crate::world::{SimEvent, World};
 
-/// First simulated stream id for signal connections. Each connection uses this value plus its
+/// Base of the simulated network's stream ids for signal connections. Each connection adds its
 /// connection id.
 const SIGNAL: u64 = 1 << 30;
-/// Interval between a client's ticks.
+/// Interval at which a simulated client checks its connectivity and performs a random action.
 const TICK_INTERVAL: u64 = ms(400);
 /// Timeout for one attempt to connect or resume.
 const CONNECT_TIMEOUT: u64 = secs(5);
@@ -41,7 +41,7 @@ const SIGNAL_TIMEOUT: u64 = secs(15);
 const REQUESTS_END: u64 = secs(32);
 const DATA_END: u64 = secs(39);
 
-/// A client's timer.
+/// The action that a simulated client performs when a timer fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Timer {
     /// The client joins its room.
@@ -618,7 +618,7 @@ impl World {
         let sender = ParticipantSid(packet.participant_sid);
         let client = &mut self.clients[number];
         let last = client.received.get(&sender).copied();
-        // SDKs drop duplicate messages.
+        // Drop duplicate data messages, as LiveKit's SDKs do.
         if last.is_some_and(|last| packet.sequence <= last) {
             self.observer.coverage.repeats_dropped += 1;
             return;
@@ -699,7 +699,7 @@ impl World {
         }
     }
 
-    /// Returns true if the node's media engine still has a peer for this media connection.
+    /// Returns true if this media connection still exists in the node's media engine.
     fn has_peer(&self, association: Association) -> bool {
         let node = self.nodes.get(&association.node);
         let process = node.and_then(|node| node.process.as_ref());
@@ -789,14 +789,15 @@ impl World {
         }
         let since_heal = self.now.0.saturating_sub(ms(self.plan.heal_ms()));
         let roll = match since_heal {
-            // Clients stop before the run ends, so that in-flight requests and messages complete.
+            // Stop sending shortly before the simulation ends, so that in-flight requests and data
+            // messages can complete.
             REQUESTS_END.. if roll >= 400 => return,
             DATA_END.. => return,
             _ => roll,
         };
         let client = &mut self.clients[number];
         match roll {
-            // A burst of messages.
+            // Occasionally send a burst of data messages.
             0..30 if association.is_some() => {
                 for _ in 0..5 {
                     self.send_data(number);

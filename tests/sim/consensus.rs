@@ -1,5 +1,5 @@
-//! A node's use of the Raft log: proposals, linearizable reads, the change feed and the leader's
-//! periodic tasks. Models the corresponding parts of `flotilla_raft`.
+//! A simulated node's use of Raft: proposals, linearizable reads, dispatch of committed changes,
+//! and the leader's periodic tasks. Models the corresponding parts of `flotilla_raft`.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const RESEND_TIMEOUT: u64 = ms(1500);
 const REPLACE_AFTER: u64 = secs(20);
 
 impl World {
-    /// Calls `act` on a node's replica and handles the outputs.
+    /// Calls `act` on a node's Raft replica, then handles the replica's outputs.
     pub fn replica(
         &mut self,
         id: u64,
@@ -128,8 +128,8 @@ impl World {
         self.resolve_reads(id);
     }
 
-    /// Reports the nodes that a log entry declares lost, and the participants that it removes, to
-    /// the invariants. Runs once, when the first replica applies the entry.
+    /// Reports a log entry's node losses and participant removals to the invariant checkers. Runs
+    /// once per entry, when the first replica applies it.
     fn note_first(&mut self, advance: &AppliedEntry) {
         for (LoggedCommand { command, .. }, (_, result)) in
             advance.entry.commands.iter().zip(&advance.outcomes)
@@ -202,8 +202,8 @@ impl World {
         RequestId(u128::from(self.rng.next()) << 64 | u128::from(self.rng.next()))
     }
 
-    /// Proposes a command under the given request id. If a session issued the command, the origin
-    /// identifies that session.
+    /// Proposes a command under the given request id. If a session issued the command, the proposal
+    /// also identifies that session.
     pub fn propose_as(
         &mut self,
         id: u64,
@@ -224,8 +224,8 @@ impl World {
         self.send_proposals(id);
     }
 
-    /// Fails pending proposals to declare a node lost, if the proposer is no longer the leader of
-    /// the term in which it made them.
+    /// Fails this node's pending proposals to declare other nodes lost, if its leadership term has
+    /// ended since it proposed them.
     fn drop_stale_node_losses(&mut self, id: u64) {
         let node = self.node(id);
         let (leads, term) = (node.replica.leads(), node.replica.term());
@@ -274,7 +274,7 @@ impl World {
             }
             pending.sent = Some(now);
             commands.push(LoggedCommand {
-                // The leader sets the timestamp.
+                // Placeholder: the leader sets the timestamp when it appends the entry.
                 at: UnixMillis(0),
                 request: *request,
                 command: pending.command.clone(),
@@ -530,7 +530,8 @@ impl World {
         });
     }
 
-    /// Schedules the next step of a node's change feed, unless one is scheduled.
+    /// Schedules the dispatch of the node's next committed state change, unless a dispatch is
+    /// already scheduled.
     pub fn feed_soon(&mut self, id: u64) {
         let (least, most) = self.node(id).feed;
         let wait = self.rng.range(least, most);
@@ -543,7 +544,7 @@ impl World {
         }
     }
 
-    /// Dispatches the next item of the change feed to the engine and the rooms.
+    /// Dispatches the next committed state change to the node's media engine and local rooms.
     pub fn follow_feed(&mut self, id: u64) {
         let (now, wall) = (self.instant(), self.wall(id));
         let state = Arc::clone(self.node(id).replica.state());

@@ -1,7 +1,8 @@
-//! Detours around cut links: drives the production `Detours` and delivers detoured messages.
+//! Simulates detours around cut links, using the production `Detours` state machine.
 //!
-//! Connections and relayed packets between two nodes pass through a transit node. A response takes
-//! the route of its request. A connection breaks if its detour is cut.
+//! Connections and relayed packets between two nodes pass through a third node, the transit node. A
+//! response returns through the same transit node as its request. A connection breaks if either hop
+//! is cut.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,27 +18,30 @@ use crate::raft::RaftMessage;
 use crate::time::{Time, ms};
 use crate::world::{SimEvent, World};
 
-/// A search for a transit node, with indirect pings in flight.
+/// A pending search for a third node that can forward traffic to an unreachable node. Each
+/// candidate is asked to ping that node.
 #[derive(Debug)]
 pub struct DetourSearch {
     /// The unreachable destination.
     pub node: NodeId,
-    /// Candidate transit nodes, best first, with their responses.
+    /// Nodes that could forward the traffic, best first, each with its report on whether it reaches
+    /// the destination.
     pub candidates: Vec<(NodeId, Option<Finding>)>,
     /// Time at which the search times out.
     pub deadline: Time,
 }
 
-/// The routing class of a message between two nodes.
+/// The kind of an inter-node message, which determines the detour that applies to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RouteClass {
-    /// Never detoured: pings, connect probes and indirect pings.
+    /// Failure detection traffic, which is never detoured: pings, TCP connect probes and indirect
+    /// pings.
     Direct,
-    /// A request, routed like the sender's connection to the receiver.
+    /// A request, which is detoured if the sender's connection to the receiver is detoured.
     Request,
     /// A response, routed back over the connection that carried its request.
     Response,
-    /// Uses the route of relayed media packets.
+    /// A relayed media packet. Media detours are chosen separately from connection detours.
     Packet,
 }
 
@@ -64,7 +68,7 @@ fn route_class(message: &Message) -> RouteClass {
 }
 
 impl World {
-    /// Returns the transit node for a message, or `None` if it is sent directly.
+    /// Returns the node through which a message is detoured, or `None` if it is sent directly.
     #[must_use]
     pub fn transit_node(&self, from: Endpoint, to: Endpoint, message: &Message) -> Option<u64> {
         let (Endpoint::Node(from), Endpoint::Node(to)) = (from, to) else {
@@ -100,7 +104,7 @@ impl World {
         }
     }
 
-    /// Breaks a detoured mesh stream at both ends after it lost a frame.
+    /// Breaks a detoured inter-node connection at both ends, because one of its frames was dropped.
     fn tunnel_broke(&mut self, from: u64, to: u64, stream: u64) {
         if let Some(process) = &mut self.node(to).process {
             let sender = process.senders.entry(from).or_default();
@@ -115,7 +119,7 @@ impl World {
         }
     }
 
-    /// Updates a node's detours from the liveness of its peers.
+    /// Updates a node's detours according to which other nodes it can reach directly.
     pub fn update_detours(&mut self, id: u64) {
         let now = self.instant();
         let state = std::sync::Arc::clone(self.node(id).replica.state());
@@ -157,7 +161,7 @@ impl World {
                         None => routes.remove(&node.0),
                     };
                     self.observer.coverage.detours += u64::from(via.is_some());
-                    // Reconnect over the new route.
+                    // Break the inter-node link, so that it reconnects over the new network path.
                     self.link_broke(id, node.0);
                 }
             }
@@ -196,7 +200,8 @@ impl World {
         self.process(id).detour_search.insert(number, detour_search);
     }
 
-    /// Records an indirect ping response. Returns false if it belongs to no detour search.
+    /// Records a detour candidate's reply on whether it can reach the destination. Returns false if
+    /// the reply matches no pending detour search.
     pub fn handle_detour_reply(
         &mut self,
         id: u64,

@@ -1,7 +1,8 @@
 //! A model of the media engine's routing state: track sources, epochs and subscribers.
 //!
-//! The production reconciler and sessions send it commands. It follows the relay and lease rules of
-//! `flotilla_media::engine`, but a packet is only a sequence number.
+//! The production `Reconciler` and `Session` send commands to this model. It relays packets and
+//! checks the node's lease as `flotilla_media::engine` does, but represents a packet only by its
+//! sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,33 +21,33 @@ use crate::world::{SimEvent, World};
 /// The media connection of one session.
 #[derive(Debug)]
 pub struct Peer {
-    /// Index of the client.
+    /// Index of the client in `World::clients`.
     pub client: usize,
     /// Whether the connectivity check has succeeded.
     pub connected: bool,
     /// Whether sending is suspended because another node may serve the client.
-    pub quiet: bool,
+    pub suspended: bool,
     /// Published tracks with their epochs.
     pub tracks: BTreeMap<TrackSid, Epoch>,
     /// Subscribed tracks.
     pub subscribed: BTreeSet<TrackSid>,
 }
 
-/// The engine's state.
+/// The state of a simulated media engine: its client connections and relays.
 #[derive(Debug, Default)]
 pub struct Engine {
-    /// Peers by session.
+    /// The clients' media connections, by session key.
     pub peers: BTreeMap<u64, Peer>,
     /// Destination nodes of each relayed track.
     pub outgoing: BTreeMap<TrackSid, BTreeSet<NodeId>>,
     /// Source node and epoch of each remote track.
     pub incoming: BTreeMap<TrackSid, (NodeId, Epoch)>,
-    /// Boot ids of the other nodes.
+    /// The process incarnation of each other node.
     pub links: BTreeMap<NodeId, BootId>,
 }
 
 impl Engine {
-    /// Handles a command from the reconciler.
+    /// Handles a command that the `Reconciler` derived from the replicated state.
     pub fn handle_command(&mut self, command: Command) {
         match command {
             Command::SetLink { node, boot, .. } => {
@@ -122,7 +123,7 @@ impl World {
             let peer = Peer {
                 client,
                 connected: false,
-                quiet: false,
+                suspended: false,
                 tracks: BTreeMap::new(),
                 subscribed: BTreeSet::new(),
             };
@@ -155,13 +156,13 @@ impl World {
             media::Command::Unsubscribe { track } => {
                 peer.subscribed.remove(&track);
             }
-            media::Command::SetQuiet { quiet } => peer.quiet = quiet,
+            media::Command::SetSuspended { suspended } => peer.suspended = suspended,
             media::Command::SendData {
                 channel: Channel::Reliable,
                 payload,
             } => {
-                let is_quiet = peer.quiet;
-                if self.may_send(id) && !is_quiet && !self.process(id).has_queued_data(key) {
+                let is_suspended = peer.suspended;
+                if self.may_send(id) && !is_suspended && !self.process(id).has_queued_data(key) {
                     let association = Association {
                         node: id,
                         boot,
@@ -186,7 +187,8 @@ impl World {
         }
     }
 
-    /// Sends a connectivity check to a session's client, and repeats it until the peer connects.
+    /// Sends an ICE connectivity check to a session's client, and repeats it until the media
+    /// connection is established.
     pub fn engine_checks(&mut self, id: u64, key: u64) {
         let boot = self.process(id).boot;
         let Some(peer) = self.process(id).engine.peers.get(&key) else {
@@ -211,7 +213,7 @@ impl World {
         self.after(ms(200), SimEvent::Check(id, boot, key));
     }
 
-    /// Marks a session's peer as connected and opens its data channels.
+    /// Marks a session's media connection as established and opens its data channels.
     pub fn engine_reached(&mut self, id: u64, key: u64) {
         let boot = self.process(id).boot;
         let Some(peer) = self.process(id).engine.peers.get_mut(&key) else {
@@ -231,7 +233,7 @@ impl World {
         }
     }
 
-    /// Relays and forwards a media packet from a publisher.
+    /// Forwards a publisher's media packet to local subscribers and relays it to other nodes.
     pub fn engine_receives(&mut self, id: u64, key: u64, track: TrackSid, number: u64) {
         let peer = self.process(id).engine.peers.get(&key);
         let epoch = peer
@@ -262,7 +264,8 @@ impl World {
         self.forward(id, &track, epoch, number);
     }
 
-    /// Forwards a relayed packet if its source node, boot id and epoch are the expected ones.
+    /// Forwards a relayed packet to subscribers if it has the expected source node, process
+    /// incarnation and publisher epoch.
     pub fn engine_relayed(
         &mut self,
         id: u64,
@@ -292,7 +295,9 @@ impl World {
             .engine
             .peers
             .iter()
-            .filter(|(_, peer)| peer.connected && !peer.quiet && peer.subscribed.contains(track))
+            .filter(|(_, peer)| {
+                peer.connected && !peer.suspended && peer.subscribed.contains(track)
+            })
             .map(|(key, peer)| (*key, peer.client))
             .collect();
         for (key, client) in subscribers {

@@ -25,7 +25,8 @@ pub enum Undo {
     Unpause(u64),
     /// Restores these directed links.
     RestoreLinks(Vec<(Endpoint, Endpoint)>),
-    /// Stops flapping. Holds the links and whether they are currently cut.
+    /// Stops the repeated cutting and restoring of these links. The flag is true while they are
+    /// cut.
     Flap(Vec<(Endpoint, Endpoint)>, bool),
     /// Ends a node's crash loop.
     Crashes(u64),
@@ -33,7 +34,7 @@ pub enum Undo {
     Clear,
     /// Restores a node's normal disk latency.
     Disk(u64),
-    /// Restores the normal delay of a node's change feed.
+    /// Restores the normal delay with which a node dispatches committed state changes.
     Feed(u64),
     /// Returns a drained node to service.
     Serve(u64),
@@ -152,7 +153,7 @@ impl World {
         }
     }
 
-    /// Injects the plan's fault with index `number` and schedules its end.
+    /// Injects the fault `plan.faults[number]` and schedules its end.
     pub fn begin_fault(&mut self, number: usize) {
         if self.healed {
             return;
@@ -210,8 +211,8 @@ impl World {
                 Undo::Clear
             }
             Kind::Clock => {
-                // Pick an offset within the skew that joining nodes may have. Pick a drift of up to
-                // 1%, a hundred times that of an ordinary clock.
+                // Pick a clock offset within the skew that the cluster accepts from joining nodes.
+                // Pick a drift of up to 1%, a hundred times that of an ordinary clock.
                 let offset_ms = self.rng.below(2 * CLOCK_SKEW_MS) as i64 - CLOCK_SKEW_MS as i64;
                 let drift_ppm = self.rng.below(20_000) as i64 - 10_000;
                 self.node(id).wall = WallClock {
@@ -291,7 +292,7 @@ impl World {
         self.after(wait, SimEvent::Flap(number, !on));
     }
 
-    /// Reverts the plan's fault with index `number`.
+    /// Reverts the fault `plan.faults[number]`.
     pub fn end_fault(&mut self, number: usize) {
         let Some(undo) = self.undo.remove(&number) else {
             return;
@@ -557,8 +558,8 @@ impl World {
                 metadata: format!("r{stamp}"),
             },
             50..56 if !self.healed => {
-                // A token's issue time is in whole seconds and has no clock skew. Round up, so that
-                // all tokens issued so far are revoked.
+                // Round the revocation time up to the next second, so that it covers all tokens
+                // issued so far. Token issue times are whole seconds on an unskewed clock.
                 let before = UnixMillis((1_700_000_000 + stamp / 1_000_000 + 1) * 1000);
                 self.fact(&Fact::Removes { client: number });
                 Command::Leave {
@@ -582,7 +583,7 @@ impl World {
         }
     }
 
-    /// Converts a plan's milliseconds to virtual time.
+    /// Converts milliseconds since the start of the simulation to virtual time.
     #[must_use]
     pub const fn at_ms(&self, at: u64) -> Time {
         Time(ms(at))

@@ -29,7 +29,7 @@ pub mod time;
 
 /// A property that must hold during a run or at its end.
 pub trait Invariant {
-    /// Returns the name shown in violations.
+    /// Returns the invariant's name for violation reports.
     fn name(&self) -> &'static str;
 
     /// Checks one observed simulation event against the invariant.

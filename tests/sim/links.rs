@@ -1,5 +1,5 @@
-//! A model of `flotilla_node::mesh`, with session claims and the dispatch of a node's incoming
-//! messages.
+//! Simulates the inter-node links of `flotilla_node::mesh`. Also handles takeover claims and
+//! dispatches a node's incoming messages.
 //!
 //! A link numbers its frames and buffers them until they are acknowledged. It retransmits them
 //! after a reconnect, unless either process has restarted.
@@ -25,7 +25,7 @@ use crate::observer::Fact;
 use crate::time::{ms, secs};
 use crate::world::World;
 
-/// Idle timeout after which a link reconnects.
+/// Idle timeout after which an inter-node link reconnects.
 const SILENCE_MAX: u64 = secs(3);
 /// Interval between connection attempts.
 const RETRY: u64 = ms(300);
@@ -35,7 +35,7 @@ const CLAIM_TIMEOUT: u64 = ms(600);
 const LOST_NODE_CLAIM_TIMEOUT: u64 = ms(20);
 /// Timeout for a session to stop after another node claims it.
 const RELEASE_TIMEOUT: u64 = ms(200);
-/// First simulated stream id for mesh links.
+/// Base of the simulated network's stream ids for inter-node links.
 const MESH: u64 = 1 << 40;
 
 impl World {
@@ -123,7 +123,7 @@ impl World {
         }
     }
 
-    /// Updates a node's mesh links and ping targets to match the nodes in `state`.
+    /// Updates a node's inter-node links and liveness ping targets to match the nodes in `state`.
     pub fn link_nodes(&mut self, id: u64, state: &State) {
         let others: BTreeSet<u64> = state
             .nodes
@@ -142,7 +142,8 @@ impl World {
         }
     }
 
-    /// Sends the hub's outgoing mesh messages and schedules the node's sessions.
+    /// Sends the messages that the node's local rooms have queued for other nodes, and schedules
+    /// its sessions to run.
     pub fn rooms_changed(&mut self, id: u64) {
         let skips = self.bug == Some(Bug::MovesNotReplayed);
         for outgoing in self.process(id).rooms.take_outgoing() {
@@ -170,8 +171,8 @@ impl World {
         MESH + boot * 4096 + stream
     }
 
-    /// Sends a reliable frame to node `to`. With `target_boot`, the frame is dropped if that
-    /// process restarts. Returns false if there is no link.
+    /// Sends a frame reliably to node `to`. If `target_boot` names a process incarnation, the frame
+    /// is dropped when that process restarts. Returns false if there is no link.
     pub fn send_frame(
         &mut self,
         id: u64,
@@ -214,7 +215,7 @@ impl World {
         }
     }
 
-    /// Reconnects broken or timed-out links and sends heartbeats on the others.
+    /// Reconnects broken or timed-out inter-node links, and sends heartbeats on the healthy links.
     pub fn links_tick(&mut self, id: u64) {
         let now = self.now;
         let process = self.process(id);
@@ -286,7 +287,8 @@ impl World {
                     return;
                 }
                 if let Some(known) = link.boot.filter(|known| *known != boot) {
-                    // The peer restarted, so drop the frames addressed to its previous process.
+                    // The remote node restarted, so drop the frames addressed to its previous
+                    // process.
                     link.unacked
                         .retain(|(_, target_boot, _)| *target_boot != Some(known));
                 }

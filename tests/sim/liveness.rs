@@ -1,5 +1,6 @@
-//! A node's periodic work: pings, failure detection, lease renewal, orphan removal, draining and
-//! rebalancing. Drives the state machines of `flotilla_control` as the server's tasks do.
+//! A simulated node's periodic work: pings, failure detection, lease renewal, removing participants
+//! without a session, draining and rebalancing. Drives the state machines of `flotilla_control` as
+//! the server's tasks do.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,13 +29,14 @@ use crate::world::{SimEvent, World};
 
 /// Ping interval: a fifth of the failure detection timeout, as in production.
 const PING: u64 = FAILURE_TIMEOUT.as_micros() as u64 / 5;
-/// Minimum and maximum backoff between connect probes.
+/// Minimum and maximum backoff between TCP connection attempts that test whether a node's process
+/// is running.
 const PROBE_BACKOFF: (u64, u64) = (ms(10), ms(100));
-/// Timeout for a connect probe.
+/// Timeout for a TCP connection attempt that tests whether a node's process is running.
 const PROBE_TIMEOUT: u64 = ms(250);
 /// Duration of a pending disk sync after which the node reports itself unhealthy.
 const UNHEALTHY_AFTER: u64 = secs(1);
-/// Stream id of pings.
+/// Id of the simulated network stream that carries liveness pings.
 const PING_STREAM: u64 = 1;
 
 impl World {
@@ -233,7 +235,8 @@ impl World {
         }
     }
 
-    /// Handles pings, connect probes, indirect pings and their responses.
+    /// Handles failure detection messages: pings, TCP connect probes, indirect pings (SWIM) and
+    /// their responses.
     pub fn liveness_receives(&mut self, id: u64, from: u64, message: Message) {
         let now = self.instant();
         let here = self.now;
@@ -428,7 +431,7 @@ impl World {
         since.is_some_and(|since| self.now - since > UNHEALTHY_AFTER)
     }
 
-    /// Sets the peers whose liveness the node tracks.
+    /// Sets the other nodes whose liveness this node tracks.
     pub fn listen_to(&mut self, id: u64, others: &BTreeSet<u64>) {
         let (now, here) = (self.instant(), self.now);
         let process = self.process(id);
@@ -502,7 +505,8 @@ impl World {
         self.read(id, Reader::Recovery, None);
     }
 
-    /// Continues lease recovery after its linearizable read. `done` is false on timeout.
+    /// Handles the result of the linearizable read with which a node starts to regain its expired
+    /// lease. `done` is false on timeout.
     pub fn recovery_read(&mut self, id: u64, done: bool) {
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
@@ -523,8 +527,8 @@ impl World {
         }
     }
 
-    /// Continues lease recovery after its barrier write. Once that write is applied, so are all log
-    /// entries that were in flight before it.
+    /// Handles the result of the `NodeReturns` command that a node proposes to regain its lease.
+    /// The command is a barrier: once it is applied, so are all earlier log entries.
     pub fn recovery_written(&mut self, id: u64, done: bool) {
         let now = self.now;
         let state = Arc::clone(self.node(id).replica.state());
@@ -537,7 +541,8 @@ impl World {
         }
     }
 
-    /// Continues lease recovery after the node has proposed its node record again.
+    /// Handles the result of the `PutNode` command with which a node registers again to regain its
+    /// lease.
     pub fn recovery_registered(&mut self, id: u64, done: bool) {
         if done {
             self.process(id).recovery = RecoveryState::StoppingSessions(self.now);
@@ -562,7 +567,7 @@ impl World {
         }
     }
 
-    /// Returns true if the node's lease allows it to send now.
+    /// Returns true if the node's lease is valid, so that it may send media and data.
     #[must_use]
     pub fn may_send(&self, id: u64) -> bool {
         let lease = self.nodes[&id]

@@ -1,4 +1,5 @@
-//! The `sim` binary: runs seeds or replays a plan, reports coverage, and shrinks failing plans.
+//! The `sim` binary: simulates clusters from random seeds or a saved fault schedule. Reports
+//! coverage and minimizes failing schedules.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -16,10 +17,11 @@ struct Options {
     /// Number of seeds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
-    /// First seed.
+    /// First seed of the range to run.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Runs the multi-region simulation, then checks that it detects each planted bug.
+    /// Runs the multi-region simulation, then checks that it detects each deliberately injected
+    /// bug.
     #[arg(long)]
     regions: bool,
     /// Number of worker threads.
@@ -28,24 +30,25 @@ struct Options {
     /// Runs batches of a thousand seeds until this many cluster-hours are simulated.
     #[arg(long)]
     hours: Option<f64>,
-    /// Runs one plan instead of seeds.
+    /// Replays this plan file (seed, cluster size and faults) instead of generating random runs.
     #[arg(long)]
     plan: Option<PathBuf>,
-    /// Number of seeds to try with the plan, stopping at the first invariant violation. If the plan
-    /// has a planted bug, only violations caused by that bug count.
+    /// Number of seeds to try with `--plan`, stopping at the first invariant violation. If the plan
+    /// injects a bug, violations with other causes are ignored.
     #[arg(long, default_value_t = 0)]
     vary: u64,
     /// Prints a trace of the run to standard error.
     #[arg(long)]
     trace: bool,
-    /// Folder with one plan per planted bug. Runs each plan and prints a table of the results.
+    /// Directory with one simulation plan for each deliberately injected bug. Runs each plan and
+    /// prints a table of the results.
     #[arg(long)]
     bugs: Option<PathBuf>,
-    /// Folder of plans for the planted bugs. For each bug without a working plan, searches for a
-    /// plan that exposes the bug and saves it there.
+    /// Directory of simulation plans for the deliberately injected bugs. If no saved plan exposes a
+    /// bug, searches for a new plan and saves it there.
     #[arg(long)]
     hunt: Option<PathBuf>,
-    /// Maximum number of runs for shrinking a failing plan. 0 disables shrinking.
+    /// Maximum number of runs spent minimizing a failing fault schedule. 0 disables minimization.
     #[arg(long, default_value_t = 150)]
     shrink: u32,
 }

@@ -18,18 +18,18 @@ pub enum Message {
     Raft(RaftMessage),
     /// A liveness ping.
     Ping {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// Boot id of the process that the ping stream was opened to.
+        /// The receiver's process incarnation at the time when the sender connected to it.
         to: BootId,
-        /// Send time.
+        /// Time at which the ping was sent, echoed in the `Pong`.
         sent: Time,
         /// Whether the sender is idle and asks to pause its pings.
         is_idle: bool,
     },
     /// The response to a ping.
     Pong {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
         /// When the ping was sent.
         sent: Time,
@@ -38,22 +38,22 @@ pub enum Message {
         /// Time for which the pinging node may pause its pings without being suspected of failure.
         ping_pause: Option<Duration>,
     },
-    /// A connect probe, which tests whether a process listens on the node's port.
+    /// A TCP connection attempt that tests whether a process listens on the node's port.
     ConnectProbe,
-    /// The process with this boot id accepted a connect probe.
+    /// The response to a successful `ConnectProbe`, with the incarnation of the listening process.
     ProbeAccepted(BootId),
     /// A TCP reset from the kernel of a node whose process has exited.
     Refused {
-        /// True if an open stream was reset, false if a connect probe was refused.
+        /// True if an open connection was reset, false if a connection attempt was refused.
         broke: bool,
     },
     /// An indirect ping (SWIM): asks the receiver whether it can reach a node.
     IndirectPing {
-        /// Request id.
+        /// Request id, echoed in the reply.
         id: u64,
-        /// The suspected node.
+        /// The node to ping, which is suspected of having failed.
         node: u64,
-        /// Boot id of the suspected process.
+        /// Process incarnation of the node to ping.
         boot: BootId,
         /// Time without a response after which the suspected node counts as unreachable.
         failure_timeout: Duration,
@@ -62,78 +62,78 @@ pub enum Message {
     },
     /// The response to an indirect ping.
     IndirectPingReply {
-        /// Request id.
+        /// Id of the `IndirectPing` that this message answers.
         id: u64,
-        /// The suspect's status as seen by the sender.
+        /// The pinged node's status, as seen by the replying node.
         finding: flotilla_control::liveness::table::Finding,
     },
-    /// Opens a mesh link.
+    /// The handshake request that opens an inter-node link.
     Hello {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// Stream id, which increases with each reconnect of the link.
+        /// Identifies the inter-node link's connection. Increases with each reconnect.
         stream: u64,
     },
-    /// Accepts a mesh link.
+    /// The handshake response that accepts an inter-node link.
     Welcome {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// Stream id, which increases with each reconnect of the link.
+        /// Identifies the inter-node link's connection. Increases with each reconnect.
         stream: u64,
-        /// Highest sequence number received.
+        /// Highest frame sequence number received on this link.
         sequence: u64,
     },
-    /// A reliable frame on a mesh link.
+    /// A frame on an inter-node link, retransmitted until it is acknowledged.
     Frame {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// Stream id, which increases with each reconnect of the link.
+        /// Identifies the inter-node link's connection. Increases with each reconnect.
         stream: u64,
         /// Sequence number of the frame.
         sequence: u64,
-        /// Payload.
+        /// The inter-node message that the frame carries.
         body: Box<Body>,
     },
-    /// A link's heartbeat.
+    /// A keepalive on an inter-node link.
     Heartbeat {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// Stream id, which increases with each reconnect of the link.
+        /// Identifies the inter-node link's connection. Increases with each reconnect.
         stream: u64,
-        /// Send time.
+        /// Time at which the heartbeat was sent, echoed in the `HeartbeatAck`.
         sent: Time,
     },
     /// The response to a heartbeat.
     HeartbeatAck {
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// Stream id, which increases with each reconnect of the link.
+        /// Identifies the inter-node link's connection. Increases with each reconnect.
         stream: u64,
         /// When the heartbeat was sent.
         sent: Time,
     },
-    /// A cumulative acknowledgement of mesh frames.
+    /// A cumulative acknowledgement of the frames on an inter-node link.
     Acknowledge {
-        /// Stream id, which increases with each reconnect of the link.
+        /// Identifies the inter-node link's connection. Increases with each reconnect.
         stream: u64,
-        /// Highest sequence number received.
+        /// Highest frame sequence number received on this link.
         sequence: u64,
     },
     /// The new home claims a participant's session.
     Claim {
-        /// Request id.
+        /// Request id, echoed in the reply.
         id: u64,
         /// The claimed session and its new epoch.
         request: proto::ClaimRequest,
     },
     /// The response to a claim.
     ClaimReply {
-        /// Request id.
+        /// Id of the `Claim` that this message answers.
         id: u64,
         /// The session state that the replying node stores.
         reply: Box<crate::links::PeerClaimReply>,
     },
-    /// A relayed packet.
+    /// A media packet relayed from one node to another.
     Relay {
         /// The track that the packet belongs to.
         track: TrackSid,
@@ -141,7 +141,7 @@ pub enum Message {
         epoch: Epoch,
         /// Sequence number of the packet.
         number: u64,
-        /// Boot id of the sender.
+        /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
     },
     /// A client opens a signal connection.
@@ -192,11 +192,11 @@ pub enum Message {
         /// The media connection named in the check.
         association: Association,
     },
-    /// Reliable data, from or to the client.
+    /// A message on the reliable data channel, from or to the client.
     Data {
         /// The media connection that carries the message.
         association: Association,
-        /// A `DataPacket`.
+        /// An encoded LiveKit `DataPacket`.
         payload: Bytes,
     },
     /// A media packet that a client publishes.
@@ -213,9 +213,9 @@ pub enum Message {
 /// Identifies a client's media connection to one session in one process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Association {
-    /// Node id.
+    /// Id of the node that the client is connected to.
     pub node: u64,
-    /// Boot id of the node's process.
+    /// Process incarnation of the node that the client is connected to.
     pub boot: BootId,
     /// Key of the session within the process.
     pub key: u64,

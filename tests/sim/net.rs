@@ -13,9 +13,9 @@ use crate::time::{Time, ms};
 /// A network endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Endpoint {
-    /// A node.
+    /// A server node, identified by its node id.
     Node(u64),
-    /// A client.
+    /// A client, identified by its index in `World::clients`.
     Client(usize),
 }
 
@@ -65,7 +65,7 @@ struct Cut {
     since: Time,
 }
 
-/// The network.
+/// The state of the simulated network: delay and loss settings, cut links and ordered streams.
 #[derive(Debug)]
 pub struct Net {
     /// Current network conditions.
@@ -230,8 +230,8 @@ impl Net {
         lost_at.is_some_and(|lost_at| sent <= *lost_at && *lost_at + self.conditions.delay.1 < now)
     }
 
-    /// Returns the streams that have a backlog and are no longer stalled. The caller must flush
-    /// each once.
+    /// Returns the streams that have queued messages and are no longer blocked by a cut link. The
+    /// caller must call `flush` once for each.
     pub fn freed(&mut self, now: Time) -> Vec<StreamKey> {
         let waits = |(key, stream): (&StreamKey, &Stream)| {
             let is_due = !stream.held.is_empty() && !stream.flush_due;
@@ -246,7 +246,8 @@ impl Net {
         freed
     }
 
-    /// Takes a stream's backlog, in order. Returns nothing if the stream has stalled again.
+    /// Removes and returns a stream's queued messages, in order. Returns nothing if a cut link
+    /// blocks the stream again.
     pub fn flush(&mut self, now: Time, key: StreamKey) -> Vec<Message> {
         let is_stalled = self.is_stalled(now, key.0, key.1);
         let Some(stream) = self.streams.get_mut(&key) else {
@@ -259,8 +260,8 @@ impl Net {
         stream.held.drain(..).collect()
     }
 
-    /// Closes a stream and drops its backlog. Messages in flight still arrive only if the backlog
-    /// was empty, so the receiver sees no message skipped.
+    /// Closes a stream and drops its queued messages. If any were queued, messages in flight are
+    /// dropped too, so that the receiver sees no gap.
     pub fn close(&mut self, key: StreamKey) {
         let closed = self.streams.remove(&key);
         if closed.is_some_and(|stream| !stream.held.is_empty()) {

@@ -38,19 +38,20 @@ use crate::world::{SimEvent, World};
 
 /// Failure detection timeout, equal to the production default.
 pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time after which the leader declares a node lost that is unhealthy, or that other nodes can
-/// reach but the leader cannot. Equal to the production default.
+/// Time after which the leader declares a partially failed node lost. This covers unhealthy nodes
+/// and nodes that only the leader cannot reach. Equal to the production default.
 pub const LOST_AFTER: Duration = Duration::from_secs(10);
-/// Interval between a node's ticks.
+/// Interval at which a simulated node runs its periodic work.
 pub const TICK: u64 = ms(25);
 /// Minimum and maximum sync latency of a healthy disk, in microseconds.
 pub const DISK: (u64, u64) = (200, 2_500);
-/// Minimum and maximum delay of the change feed without faults, in microseconds.
+/// Minimum and maximum delay between applying a state change and dispatching it on a healthy node,
+/// in microseconds.
 pub const FEED: (u64, u64) = (20, 800);
 
-/// A node, running or not.
+/// A simulated machine, with the state that outlives its server process.
 pub struct Node {
-    /// Node id.
+    /// The node's id, which stays the same across restarts.
     pub id: u64,
     /// Raft log and state machine.
     pub replica: Replica,
@@ -64,11 +65,12 @@ pub struct Node {
     pub wall: WallClock,
     /// Minimum and maximum disk sync latency, in microseconds.
     pub disk: (u64, u64),
-    /// Minimum and maximum delay of the change feed, in microseconds.
+    /// Minimum and maximum delay between applying a state change and dispatching it, in
+    /// microseconds.
     pub feed: (u64, u64),
     /// Whether the node was removed from the cluster.
     pub removed: bool,
-    /// Whether the plan will restart the process.
+    /// Whether a restart of the process is already scheduled.
     pub restart_scheduled: bool,
 }
 
@@ -79,9 +81,10 @@ pub enum Waiter {
     Session(u64),
     /// The node's registration at startup.
     Register,
-    /// The node's repeated registration during lease recovery.
+    /// The registration that a node repeats to regain its expired lease.
     Recovery,
-    /// The write with which a node that is recovering its lease waits for all earlier log entries.
+    /// The barrier write of a node that is regaining its lease. Its completion proves that all
+    /// earlier log entries are applied.
     Barrier,
     /// The leader's proposal to declare the given node lost.
     NodeLoss(NodeId),
@@ -89,7 +92,7 @@ pub enum Waiter {
     Orphan,
     /// The move of participants off a draining node.
     Moves,
-    /// The leader's `Expire` command.
+    /// The leader's `Expire` command, which processes the due deadlines in the replicated state.
     Expire,
     /// An administrator's command, with its operation id.
     Admin(u64),
@@ -102,7 +105,7 @@ pub struct Pending {
     pub command: Command,
     /// The session that proposed the command, if any.
     pub origin: Option<Origin>,
-    /// Receiver of the result.
+    /// The operation that waits for the proposal's result.
     pub waiter: Waiter,
     /// Time at which the request times out.
     pub deadline: Time,
@@ -116,13 +119,13 @@ pub struct Pending {
 /// The operation that waits for a linearizable read.
 #[derive(Debug)]
 pub enum Reader {
-    /// Lease recovery.
+    /// The node's attempt to regain its expired lease.
     Recovery,
     /// The removal of participants that have had no session for the whole resume timeout.
     Orphans(Vec<flotilla_control::orphans::Orphan>),
     /// A resume for a participant that is not in the local state.
     Resume {
-        /// Index of the client.
+        /// Index of the client in `World::clients`.
         client: usize,
         /// Signal connection id.
         connection: u64,
@@ -134,7 +137,7 @@ pub enum Reader {
 /// A linearizable read in flight.
 #[derive(Debug)]
 pub struct Read {
-    /// Receiver of the result.
+    /// The operation that waits for the read to complete.
     pub reader: Reader,
     /// Time at which the request times out.
     pub deadline: Time,
@@ -146,21 +149,21 @@ pub struct Read {
     pub floor: u64,
 }
 
-/// The progress of lease recovery.
+/// The progress of a node's attempt to regain its expired lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecoveryState {
-    /// No recovery is running.
+    /// The node is not trying to regain its lease.
     No,
-    /// A read or write of the log is in flight.
+    /// A linearizable read or a Raft proposal is in flight.
     InFlight,
-    /// Waiting for the local sessions of participants with a new home to stop. Holds the start time
-    /// of the wait.
+    /// Waiting, since the given time, for local sessions to stop because their participants have
+    /// moved to other nodes.
     StoppingSessions(Time),
     /// The last attempt failed. The next one starts at this time.
     Pause(Time),
 }
 
-/// An indirect probe of a suspected node that waits for responses.
+/// A pending failure check, in which this node has asked other nodes to ping a suspected node.
 #[derive(Debug)]
 pub struct PendingProbe {
     /// The suspected node, and the other nodes' reports on it so far.
@@ -171,12 +174,12 @@ pub struct PendingProbe {
     pub deadline: Time,
 }
 
-/// An indirect ping from another node that waits for this node's response.
+/// Another node's request to ping a suspected node, which this node has not answered yet.
 #[derive(Debug)]
 pub struct IncomingProbe {
     /// The requesting node.
     pub from: u64,
-    /// Request id.
+    /// Request id, echoed in the reply.
     pub id: u64,
     /// The request, which names the suspected node and the timeouts.
     pub ping: IndirectPing,
@@ -216,12 +219,12 @@ pub struct IncomingClaim {
     pub deadline: Time,
 }
 
-/// The sending end of a mesh link.
+/// The sending end of an inter-node link.
 #[derive(Debug, Default)]
 pub struct Link {
-    /// Boot id of the receiver.
+    /// Process incarnation of the receiving node, learned in the handshake.
     pub boot: Option<BootId>,
-    /// Stream id, which increases with each reconnect of the link.
+    /// Identifies the inter-node link's connection. Increases with each reconnect.
     pub stream: u64,
     /// Whether the handshake has completed.
     pub connected: bool,
@@ -229,96 +232,98 @@ pub struct Link {
     pub last_response_at: Time,
     /// Time of the next connection attempt.
     pub retry: Time,
-    /// Unacknowledged frames in order: sequence number, target boot id and payload.
+    /// Unacknowledged frames in order: sequence number, target process incarnation and payload.
     pub unacked: VecDeque<(u64, Option<BootId>, Body)>,
     /// Sequence number of the last frame queued.
     pub sequence: u64,
 }
 
-/// The receiving end of a mesh link.
+/// The receiving end of an inter-node link: the state kept about one sending node.
 #[derive(Debug, Default)]
 pub struct Sender {
-    /// Boot id of the sender.
+    /// Process incarnation of the sending node, which changes on each restart.
     pub boot: BootId,
-    /// Highest sequence number received.
+    /// Highest frame sequence number received on this link.
     pub sequence: u64,
-    /// Id of the newest stream.
+    /// Id of the sending node's most recent connection.
     pub stream: u64,
     /// Whether the stream has lost a frame. All its later frames are then dropped.
     pub broken: bool,
 }
 
-/// The state of the ping stream to one node.
+/// The state of the connection that carries liveness pings to another node.
 #[derive(Debug)]
 pub enum PingStream {
-    /// Connected. Holds the peer's boot id and the time of the next ping.
+    /// Connected. Contains the remote node's process incarnation and the time of the next ping.
     Open(BootId, Time),
-    /// Disconnected. Holds the backoff, the time of the next connect probe and the send time of the
-    /// probe in flight.
+    /// Disconnected. Contains the backoff, the time of the next connection attempt, and the start
+    /// time of the pending attempt, if any.
     Probing(u64, Time, Option<Time>),
 }
 
-/// A running process.
+/// The in-memory state of a simulated server process, which is lost when the process exits.
 pub struct Process {
-    /// Boot id.
+    /// Identifies this process incarnation. Each restart gets a new value.
     pub boot: BootId,
-    /// Start time.
+    /// Virtual time at which the process started.
     pub started: Time,
-    /// The node record that the process registers.
+    /// The description of this node that the process registers in the replicated state.
     pub record: Record,
-    /// Whether the node record is committed.
+    /// Whether the node's registration is committed through Raft.
     pub registered: bool,
     /// Whether the node accepts joins.
     pub open: bool,
-    /// Session configuration.
+    /// The configuration shared by all sessions on this node.
     pub config: Arc<SessionConfig>,
     /// The node's local rooms, which route events and data messages to sessions.
     pub rooms: Rooms,
-    /// Stored session checkpoints.
+    /// The takeover checkpoints that this node stores.
     pub checkpoints: Store,
     /// Session tasks by key.
     pub sessions: BTreeMap<u64, Task>,
-    /// Next session's key.
+    /// Counter that allocates the keys of `sessions`.
     pub next_key: u64,
     /// Whether an event is scheduled that lets the sessions process their queued inputs.
     pub sessions_due: bool,
-    /// Applied changes that are not dispatched yet.
+    /// State changes that Raft has applied, queued for dispatch to the media engine and local
+    /// rooms.
     pub feed: VecDeque<Arc<Change>>,
-    /// Whether the change feed must restart from the full state.
+    /// Whether the media engine and local rooms must resynchronize from the full state instead of
+    /// incremental changes.
     pub feed_restart: bool,
-    /// Whether a step of the change feed is scheduled.
+    /// Whether the dispatch of the next committed state change is scheduled.
     pub feed_due: bool,
-    /// Last revision that the change feed dispatched.
+    /// Last state revision dispatched to the media engine and local rooms.
     pub fed: u64,
-    /// The state at the last dispatched revision.
+    /// The replicated state as last dispatched to the media engine and local rooms.
     pub fed_state: Arc<State>,
     /// Derives engine commands from the replicated state.
     pub reconciler: Reconciler,
     /// The modelled media engine.
     pub engine: Engine,
-    /// The lease that allows the node to send.
+    /// The node's lease, which must be valid for the node to send media and data.
     pub lease: Lease,
-    /// Renews the lease.
+    /// The state machine that renews the node's lease.
     pub guard: Guard,
     /// Whether the lease is valid, as last reported to the sessions.
     pub holds: bool,
-    /// Progress of lease recovery.
+    /// Progress of the attempt to regain an expired lease.
     pub recovery: RecoveryState,
-    /// The failure detector.
+    /// Decides when to declare other nodes lost.
     pub detector: FailureDetector,
     /// Liveness of the other nodes.
     pub liveness: LivenessTable,
-    /// Ping streams by node id.
+    /// The connections that carry liveness pings, by remote node id.
     pub ping_streams: BTreeMap<u64, PingStream>,
-    /// The failure detector's indirect probes in flight, by request id.
+    /// Pending requests for other nodes to ping a suspected node, by request id.
     pub probes: BTreeMap<u64, PendingProbe>,
-    /// Suspected nodes, each with the earliest time at which it may be probed again.
+    /// Nodes suspected of failure, each with the earliest time of its next indirect ping.
     pub pauses: Vec<(Time, NodeId)>,
     /// Incoming indirect pings that wait for a response.
     pub incoming_probes: Vec<IncomingProbe>,
     /// Chooses detours around cut links.
     pub detours: Detours,
-    /// Detour searches in flight, by request id.
+    /// Pending searches for a node to detour through, by request id.
     pub detour_search: BTreeMap<u64, DetourSearch>,
     /// Transit node of detoured connections, by destination node.
     pub connection_detours: BTreeMap<u64, u64>,
@@ -328,9 +333,9 @@ pub struct Process {
     pub claiming: BTreeMap<u64, OutgoingClaim>,
     /// Other nodes' session claims that wait for the local session to stop.
     pub incoming_claims: Vec<IncomingClaim>,
-    /// Outbound mesh links by node id.
+    /// Outbound inter-node links, by remote node id.
     pub links: BTreeMap<u64, Link>,
-    /// Inbound mesh links by node id.
+    /// Inbound inter-node links, by remote node id.
     pub senders: BTreeMap<u64, Sender>,
     /// Proposals in flight.
     pub pending: BTreeMap<RequestId, Pending>,
@@ -344,7 +349,7 @@ pub struct Process {
     pub drain: drain::Plan,
     /// Picks the participants to move for load balancing.
     pub rebalance: rebalance::Plan,
-    /// Ticks so far.
+    /// Number of periodic ticks since the process started.
     pub ticks: u64,
     /// Last request id allocated.
     pub numbers: u64,
@@ -355,7 +360,7 @@ pub struct Process {
 }
 
 impl Node {
-    /// A node with an empty disk.
+    /// Creates a stopped node with an empty disk.
     #[must_use]
     pub fn new(id: u64, members: Members, bug: Option<Bug>) -> Self {
         Self {
@@ -380,7 +385,7 @@ impl Node {
 }
 
 impl Process {
-    /// A process that has just started.
+    /// Creates the initial state of a newly started process.
     #[must_use]
     pub fn new(
         id: u64,
@@ -470,7 +475,7 @@ fn session_config(node: NodeId) -> SessionConfig {
     SessionConfig::new(node, Keys::new(Vec::new()))
 }
 
-/// Builds the node record that a process registers.
+/// Builds the node description that a process registers in the replicated state.
 fn record(id: u64, boot: BootId) -> Record {
     let relay = std::net::SocketAddr::from(([10, 0, 0, id as u8], 7882));
     Record {
@@ -546,7 +551,7 @@ impl World {
             self.net.power_off(self.now, Endpoint::Node(id));
             return;
         }
-        // The kernel resets the process's open connections.
+        // Simulate the TCP resets that the kernel sends on the killed process's open connections.
         let others: Vec<u64> = self
             .nodes
             .keys()
@@ -570,7 +575,7 @@ impl World {
         self.datagram(Endpoint::Node(from), Endpoint::Node(to), message);
     }
 
-    /// Delivers a proposal's result to its waiter.
+    /// Delivers a Raft proposal's result to the operation that waits for it.
     pub fn decided(
         &mut self,
         id: u64,

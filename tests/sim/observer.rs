@@ -25,7 +25,7 @@ pub struct Packet<'a> {
     pub node: u64,
     /// The receiving participant.
     pub subscriber: &'a ParticipantSid,
-    /// Subscriber's epoch, as the sender knows it.
+    /// The subscriber's epoch according to the sending node.
     pub own_epoch: Option<Epoch>,
     /// The track that the packet belongs to.
     pub track: &'a TrackSid,
@@ -65,7 +65,7 @@ pub enum Fact<'a> {
         request: RequestId,
         index: u64,
     },
-    /// Two request ids denote the same logical request.
+    /// A proposal was retried under a new request id, so both ids denote the same request.
     SameAs {
         request: RequestId,
         other: RequestId,
@@ -73,13 +73,13 @@ pub enum Fact<'a> {
     /// A linearizable read completed at log index `applied`. `floor` is the highest index that was
     /// acknowledged before the read began.
     Read { node: u64, applied: u64, floor: u64 },
-    /// A node's change feed dispatched a change.
+    /// A node dispatched a committed state change to its media engine and local rooms.
     FeedAdvanced {
         node: u64,
         boot: BootId,
         change: &'a Arc<Change>,
     },
-    /// A node's change feed restarted from a full state.
+    /// A node resynchronized its media engine and local rooms from the full replicated state.
     FeedRestarted {
         node: u64,
         boot: BootId,
@@ -87,14 +87,15 @@ pub enum Fact<'a> {
     },
     /// A node acquired its lease.
     LeaseHeld { node: u64, boot: BootId },
-    /// The log declared a node lost. Records whether its process was alive and held its lease.
+    /// A committed Raft entry declared a node lost. Includes whether the node's process was alive
+    /// and had a valid lease.
     DeclaredLost {
         node: u64,
         cause: LossCause,
         alive: bool,
         holds: bool,
     },
-    /// A node serves a participant.
+    /// A node acts as a participant's home in the given epoch.
     Serves {
         node: u64,
         sid: &'a ParticipantSid,
@@ -131,8 +132,8 @@ pub enum Fact<'a> {
         client: usize,
         sid: &'a ParticipantSid,
     },
-    /// The log removed a participant whose client still uses the session. Includes the length of
-    /// the client's outage, if any.
+    /// A committed Raft entry removed a participant whose client still uses the session. Includes
+    /// the length of the client's outage, if any.
     LeftInLog {
         client: usize,
         sid: &'a ParticipantSid,
@@ -214,7 +215,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Counts of the events that runs exercised.
+/// Counts how often each kind of event occurred in one or more simulation runs.
 #[derive(Clone, Debug, Default)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Coverage {
@@ -361,7 +362,7 @@ impl Observer {
         }
     }
 
-    /// The first violation.
+    /// Returns the run's first invariant violation, if any.
     #[must_use]
     pub fn violation(&self) -> Option<Violation> {
         self.violation.clone()

@@ -23,7 +23,7 @@ pub enum Target {
 /// The kind of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// The process is killed and starts again afterwards.
+    /// The process is killed, and restarts when the fault ends.
     Kill,
     /// The process is killed and starts again, over and over.
     Crashes,
@@ -61,18 +61,19 @@ pub enum Kind {
     Clock,
     /// The node's disk syncs are slow.
     Disk,
-    /// The node is drained and serves again afterwards.
+    /// The node is drained, and returns to service when the fault ends.
     Drain,
     /// The node is removed from the cluster; a new one joins afterwards.
     Replace,
-    /// The node's change feed drops its backlog and restarts from the full state.
+    /// The node drops the committed state changes that it has not dispatched yet, and
+    /// resynchronizes from the full state.
     Lag,
-    /// The node's change feed delays every change.
+    /// The node dispatches committed state changes to its media engine and local rooms late.
     Behind,
 }
 
 impl Kind {
-    /// All fault kinds with their names in plans.
+    /// All fault kinds with their names in simulation plan files.
     pub const ALL: &'static [(Self, &'static str)] = &[
         (Self::Kill, "kill"),
         (Self::Crashes, "crashes"),
@@ -99,7 +100,7 @@ impl Kind {
         (Self::Behind, "behind"),
     ];
 
-    /// Returns the name used in plans.
+    /// Returns the fault's name in simulation plan files.
     #[must_use]
     pub fn name(self) -> &'static str {
         let found = Self::ALL.iter().find(|(kind, _)| *kind == self);
@@ -147,8 +148,8 @@ const HEAL_DELAY_MS: u64 = 1_000;
 pub const SETTLE_MS: u64 = 42_000;
 
 impl Plan {
-    /// Generates the plan of a seed. Each plan uses only a few fault kinds, so that they repeat and
-    /// overlap (swarm testing, Groce 2012).
+    /// Generates a random cluster size and fault schedule from `seed`. Each schedule uses only a
+    /// few fault kinds, so that they repeat and overlap (swarm testing, Groce 2012).
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(1);
@@ -334,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plan_round_trips_through_text() {
+    fn simulation_plan_is_unchanged_after_formatting_and_parsing() {
         for seed in 0..200 {
             let mut plan = Plan::of_seed(seed);
             plan.bug = Bug::ALL.get(seed as usize).copied();

@@ -1,5 +1,5 @@
-//! Checks that the simulator detects the planted bugs. Each bug has a plan file that violates an
-//! invariant with the bug and passes without it.
+//! Checks that the simulator detects deliberately injected bugs. Each bug has a saved fault
+//! schedule that violates an invariant with the bug and passes without it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,14 +9,14 @@ use crate::observer::Violation;
 use crate::plan::Plan;
 use crate::run::{run, shrink};
 
-/// Maximum number of seeds to try with a planted bug's plan. Several are needed, because timing
-/// changes in the code alter which seed triggers the bug.
+/// Maximum number of seeds to try with an injected bug's fault schedule. Several are needed,
+/// because timing changes in the code alter which seed triggers the bug.
 const SEEDS_MAX: u64 = 400;
 
-/// A planted bug that the simulator has detected.
+/// A deliberately injected bug that the simulator has detected.
 #[derive(Clone, Debug)]
 pub struct Caught {
-    /// The planted bug.
+    /// The bug that was injected.
     pub bug: Bug,
     /// The violation that exposed the bug.
     pub violation: Violation,
@@ -26,10 +26,10 @@ pub struct Caught {
     pub took: Duration,
 }
 
-/// Loads the plan of a planted bug.
+/// Loads the simulation plan that exposes the injected bug `bug`.
 ///
 /// # Errors
-/// Fails if the file is missing, invalid or names another bug.
+/// Fails if the file is missing, invalid or written for another bug.
 pub fn plan_of(folder: &Path, bug: Bug) -> Result<Plan, String> {
     let path = folder.join(format!("{bug}.plan"));
     let text =
@@ -42,8 +42,8 @@ pub fn plan_of(folder: &Path, bug: Bug) -> Result<Plan, String> {
     }
 }
 
-/// Runs a planted bug's plan to find a seed that violates an invariant with the bug and passes
-/// without it.
+/// Replays an injected bug's fault schedule to find a seed that violates an invariant with the bug
+/// and passes without it.
 ///
 /// # Errors
 /// Fails if no such seed is found.
@@ -74,8 +74,8 @@ pub fn catch(folder: &Path, bug: Bug) -> Result<Caught, String> {
     ))
 }
 
-/// Searches for a seed that fails only with the bug. Returns the shrunk plan, its violation and the
-/// number of seeds tried.
+/// Searches for a seed that fails only when `bug` is injected. Returns the minimized simulation
+/// plan, its invariant violation and the number of seeds tried.
 #[must_use]
 pub fn hunt(bug: Bug, from: u64, seeds: u64) -> Option<(Plan, Violation, u64)> {
     for seed in from..from + seeds {

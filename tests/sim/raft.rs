@@ -36,7 +36,8 @@ const HEARTBEAT: u64 = ms(50);
 const ELECTION: (u64, u64) = (ms(150), ms(300));
 /// Log length above which the log is compacted into a snapshot.
 const SNAPSHOT_AFTER: usize = 40;
-/// Number of entries between state hashes.
+/// A replica hashes its state once per this many log entries, for comparison with the other
+/// replicas.
 const HASH_INTERVAL: u64 = 16;
 /// Maximum number of entries in one AppendEntries request.
 const APPEND_MAX: usize = 64;
@@ -165,8 +166,8 @@ impl Replica {
         self.resample(rng);
     }
 
-    /// Returns the applied state without the request deduplication table, as the change feed
-    /// publishes it.
+    /// Returns the applied state without the request deduplication table, as the node's other
+    /// components see it.
     #[must_use]
     pub const fn state(&self) -> &Arc<State> {
         &self.published
@@ -208,7 +209,7 @@ impl Replica {
         &self.members
     }
 
-    /// Time of the last command applied.
+    /// Returns the timestamp of the last applied command.
     #[must_use]
     pub const fn at(&self) -> UnixMillis {
         self.at
@@ -746,7 +747,8 @@ impl Replica {
         let message = RaftMessage::Appended {
             term: self.term,
             fits: true,
-            // Applied entries match the leader's, whether they came from the log or a snapshot.
+            // Acknowledge at most the snapshot's index. Entries up to it are committed, so they
+            // match the leader's log.
             matched: self.synced.max(self.base.index).min(index),
             round: 0,
         };

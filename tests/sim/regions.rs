@@ -35,16 +35,17 @@ type Ms = u64;
 const STEP: Ms = 20;
 /// Time at which faults and client actions stop.
 const FAULTS_END: Ms = 120_000;
-/// End time of a run. The fault-free phase lets a participant without a client expire, and a
-/// conflicting record from another region then be imported.
+/// End time of a run. The time after the last fault lets abandoned participants expire. Regions can
+/// then import the remote records that conflicted with those participants.
 const END: Ms = FAULTS_END + 50_000;
 const DETECTION: Duration = Duration::from_secs(5);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A planted bug for the multi-region simulation.
+/// A deliberately injected bug that the multi-region simulation must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionBug {
-    /// A region's leader keeps importing from another region's feed after it has missed a batch.
+    /// A region's leader keeps applying a cross-region replication stream after it has missed a
+    /// batch.
     GapIgnored,
     /// A region does not export the tombstones that record deletions.
     NoTombstones,
@@ -57,9 +58,11 @@ pub enum RegionBug {
     LossWithoutQuorum,
     /// The participants of an unreachable region are removed without a grace period.
     EvictsEarly,
-    /// An imported record that was rejected because of a conflict is never imported again.
+    /// A record replicated from another region is never retried after it was rejected because of a
+    /// conflict.
     ConflictsNotRetried,
-    /// A takeover by another region does not increment the participant's term.
+    /// A takeover by another region does not increment the participant's `term`, its cross-region
+    /// fencing token.
     TermNotRaised,
     /// Changes are sent to other regions only with the next heartbeat, instead of immediately.
     LateBatches,
@@ -68,7 +71,7 @@ pub enum RegionBug {
 }
 
 impl RegionBug {
-    /// All planted region bugs.
+    /// All bugs that can be injected into the multi-region simulation.
     pub const ALL: [Self; 10] = [
         Self::GapIgnored,
         Self::NoTombstones,
@@ -160,7 +163,8 @@ struct Simulation {
     rng: Rng,
     bug: Option<RegionBug>,
     regions: Vec<Region>,
-    /// The replication feeds, indexed by exporting region and then by importing region.
+    /// The cross-region replication streams, indexed by source region and then by destination
+    /// region.
     feeds: Vec<Vec<Feed>>,
     clients: Vec<Client>,
     history: History,

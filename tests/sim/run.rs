@@ -1,5 +1,5 @@
-//! Runs plans and shrinks failing ones. A run injects faults while checking invariants, then heals
-//! the cluster and checks its final state.
+//! Runs simulations and minimizes failing fault schedules. A run injects faults while checking
+//! invariants, then heals the cluster and checks its final state.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use crate::plan::Plan;
 use crate::time::{Time, ms};
 use crate::world::World;
 
-/// The result of a run.
+/// The result of one simulation run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The first invariant that did not hold.
@@ -21,13 +21,13 @@ pub struct Outcome {
     pub coverage: Coverage,
 }
 
-/// Runs a plan to its end, or to the first violation.
+/// Simulates `plan` to its end, or to the first invariant violation.
 #[must_use]
 pub fn run(plan: &Plan) -> Outcome {
     run_with_trace(plan, false)
 }
 
-/// Runs a plan like [`run`], and optionally prints a trace to standard error.
+/// Simulates `plan` like [`run`], and optionally prints a trace to standard error.
 #[must_use]
 pub fn run_with_trace(plan: &Plan, prints_trace: bool) -> Outcome {
     let end = Time(ms(plan.end_ms()));
@@ -61,8 +61,8 @@ const fn world_mark(trace: &mut u64, value: u64) {
         .rotate_left(5);
 }
 
-/// Returns a smaller plan that violates the same invariant. Stops when no reduction works or after
-/// `tries` runs.
+/// Minimizes a failing simulation plan so that it still violates the same invariant. Stops when no
+/// reduction works or after `tries` runs.
 #[must_use]
 pub fn shrink(plan: &Plan, violation: &Violation, tries: u32) -> (Plan, Violation) {
     let mut best = (plan.clone(), violation.clone());

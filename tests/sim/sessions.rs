@@ -1,5 +1,5 @@
-//! Drives the production `Session` and inbox as the server's session task does. Also models the
-//! admission of connections in `api/rtc`.
+//! Drives the production `Session` and its input queue as the server's session task does. Also
+//! models how `api/rtc` accepts signal connections.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::world::{SimEvent, World};
 
 /// How long a client that was told to resume may take to close its connection.
 const LINGER_TIMEOUT: u64 = secs(2);
-/// First simulated stream id for signal connections. Each connection uses this value plus its
+/// Base of the simulated network's stream ids for signal connections. Each connection adds its
 /// connection id.
 const SIGNAL: u64 = 1 << 30;
 
@@ -43,12 +43,12 @@ pub struct Task {
     pub room: RoomName,
     /// Participant sid.
     pub sid: ParticipantSid,
-    /// Index of the client.
+    /// Index of the client in `World::clients`.
     pub client: usize,
     /// Id of the client's most recent signal connection.
     pub connection: Option<u64>,
-    /// The result of claiming the participant from the other nodes, until it is passed to the
-    /// session.
+    /// The result of the takeover claim sent to the other nodes. Stored here until the session
+    /// processes it.
     pub claimed: Option<Claimed>,
     /// The participant's epoch at the time when the client's resume request arrived.
     pub previous_epoch: Epoch,
@@ -72,7 +72,7 @@ impl Process {
             .is_some_and(|task| !task.queued_data.is_empty())
     }
 
-    /// Queues an outbound data message until the node may send again.
+    /// Queues an outbound data message until the node's lease allows sending again.
     pub fn queue_data(&mut self, key: u64, payload: Bytes) {
         if let Some(task) = self.sessions.get_mut(&key) {
             task.queued_data.push_back(payload);
@@ -119,7 +119,7 @@ impl World {
                 let process = self.process(id);
                 let is_known = process.engine.peers.contains_key(&association.key);
                 if association.boot == process.boot && is_known {
-                    // Incoming data proves that the media connection is established.
+                    // Mark the media connection as established, because data has arrived on it.
                     self.engine_reached(id, association.key);
                     let channel = media::Channel::Reliable;
                     let event = media::Event::Data { channel, payload };
@@ -613,7 +613,8 @@ impl World {
         };
         let client = task.client;
         if let Some(connection) = task.admission.take() {
-            // The first response means that the join is committed.
+            // Accept the waiting signal connection, because the session responds only after the
+            // join is committed.
             task.connection = Some(connection);
             self.opened(id, client, connection);
         }
@@ -714,8 +715,8 @@ impl World {
         }
     }
 
-    /// Sends a checkpoint to the session's standbys. Unlike in production, the checkpoint is
-    /// unencrypted and contains placeholder keys.
+    /// Sends a takeover checkpoint to the session's standby nodes. Unlike in production, the
+    /// checkpoint is unencrypted and contains placeholder keys.
     fn checkpoint_session(&mut self, id: u64, key: u64) {
         let now = self.instant();
         let state = Arc::clone(self.node(id).replica.state());

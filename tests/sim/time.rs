@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::UnixMillis;
 
-/// A moment of a run, in microseconds since its beginning.
+/// A point in virtual time, in microseconds since the simulation started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Time(pub u64);
 
@@ -42,7 +42,8 @@ impl Sub for Time {
 pub struct Base(Instant);
 
 impl Base {
-    /// Creates a base one hour in the future, so that subtracting a duration cannot underflow.
+    /// Maps virtual time zero to one hour from now, so that subtracting a duration from an
+    /// `Instant` cannot underflow.
     #[must_use]
     pub fn new() -> Self {
         Self(Instant::now() + Duration::from_secs(3600))

@@ -1,4 +1,4 @@
-//! Formats observed simulation events as a readable trace, for debugging a failing plan.
+//! Formats observed simulation events as a readable trace, for debugging a failing run.
 
 use flotilla_model::event::Event;
 

@@ -32,7 +32,7 @@ pub enum SimEvent {
     Tick(u64, BootId),
     /// A node's disk has synced the log up to this index.
     Synced(u64, BootId, u64),
-    /// A node dispatches the next item of its change feed.
+    /// A node dispatches its next committed state change to its media engine and local rooms.
     Feed(u64, BootId),
     /// A node's sessions process their queued inputs.
     Sessions(u64, BootId),
@@ -40,19 +40,20 @@ pub enum SimEvent {
     Engine(u64, BootId, u64, Box<media::Event>),
     /// A node's media engine sends a connectivity check.
     Check(u64, BootId, u64),
-    /// A message arrives.
+    /// A message arrives. Contains the sender, receiver, stream id (`None` for a datagram), send
+    /// time and message.
     Arrive(Endpoint, Endpoint, Option<u64>, Time, Box<Message>),
     /// A message arrives through a transit node.
     Detoured(Endpoint, u64, Endpoint, Box<Message>),
-    /// A previously stalled stream delivers its backlog.
+    /// A stream that was blocked by a cut link delivers its queued messages.
     Flush(StreamKey),
-    /// A client's timer.
+    /// A timer fires for the client with this index.
     Client(usize, Timer),
-    /// The plan's fault with this index begins.
+    /// The fault with this index in `Plan::faults` begins.
     Fault(usize),
-    /// The plan's fault with this index ends.
+    /// The fault with this index in `Plan::faults` ends.
     Undo(usize),
-    /// A flapping fault switches on or off.
+    /// A repeating fault (a flapping link or a crash loop) switches on or off.
     Flap(usize, bool),
     /// A node's process starts.
     Start(u64),
@@ -139,7 +140,7 @@ pub struct World {
     pub base: Base,
     /// The seeded random number generator.
     pub rng: Rng,
-    /// The network.
+    /// The simulated network between all nodes and clients.
     pub net: Net,
     /// All nodes by id, including nodes that are down.
     pub nodes: BTreeMap<u64, Node>,
@@ -153,7 +154,7 @@ pub struct World {
     pub bug: Option<Bug>,
     /// Whether the fault phase has ended.
     pub healed: bool,
-    /// Number of process starts, used to allocate boot ids.
+    /// Number of process starts, used to give each process incarnation a unique `BootId`.
     pub boots: u64,
     /// Number of signal connections opened, used to allocate their ids.
     pub connections: u64,
@@ -162,12 +163,12 @@ pub struct World {
     trace: u64,
     /// Hash of the replicas' final states.
     pub trace_end: u64,
-    /// The action that reverts each active fault, by index in the plan.
+    /// The action that reverts each active fault, by the fault's index in `Plan::faults`.
     pub undo: BTreeMap<usize, crate::faults::Undo>,
 }
 
 impl World {
-    /// Creates the plan's cluster and schedules its initial events.
+    /// Creates the cluster that `plan` describes and schedules its initial events.
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         let mut world = Self {
@@ -240,7 +241,7 @@ impl World {
         self.trace
     }
 
-    /// Mixes a value into the trace hash.
+    /// Mixes a value into the event hash that is used to check determinism.
     pub fn mark(&mut self, value: u64) {
         self.trace = (self.trace ^ value)
             .wrapping_mul(0x0000_0100_0000_01b3)
@@ -309,7 +310,7 @@ impl World {
         }
     }
 
-    /// Calls `act` if the node's process still has this boot id.
+    /// Calls `act` only if the node still runs the process incarnation `boot`.
     fn with(&mut self, node: u64, boot: BootId, act: impl FnOnce(&mut Self)) {
         let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
         if process.is_some_and(|process| process.boot == boot) {
@@ -341,7 +342,8 @@ impl World {
         self.at(at, arrives);
     }
 
-    /// Schedules a flush of each stream that is no longer stalled, after a retransmission delay.
+    /// Schedules the delivery of messages queued on streams whose links are restored, after a
+    /// retransmission delay.
     pub fn free_streams(&mut self) {
         for lane in self.net.freed(self.now) {
             let wait = self.rng.range(ms(5), ms(300));
@@ -376,7 +378,7 @@ impl World {
         self.observer.observe(self.now, fact);
     }
 
-    /// Mixes a string into the trace hash.
+    /// Mixes a string into the event hash that is used to check determinism.
     pub fn mark_text(&mut self, text: &str) {
         self.mark(fnv1a(text.as_bytes()));
     }

@@ -50,7 +50,7 @@ fn relative_markdown_links_resolve() {
 }
 
 #[test]
-fn compatibility_rows_cite_existing_tests() {
+fn compatibility_table_cites_only_existing_tests() {
     let sources = [files(&root(), "rs"), files(&root(), "py")].concat();
     let code: String = sources.iter().map(|path| read(path)).collect();
     let functions: Vec<_> = code

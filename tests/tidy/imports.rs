@@ -5,7 +5,8 @@ use std::fs;
 
 use super::{root, sources};
 
-/// The top-level modules, highest first. Each may use only those after it.
+/// The top-level modules of `src/node`, highest layer first. A module may import only the modules
+/// listed after it.
 const RANKS: &[&str] = &[
     "run",
     "api",
@@ -28,7 +29,7 @@ const RANKS: &[&str] = &[
 ];
 
 #[test]
-fn node_modules_import_only_lower_modules() {
+fn node_crate_modules_import_only_from_lower_layers() {
     let folder = root().join("src/node");
     let mut breaches = Vec::new();
     for path in sources(&folder) {
@@ -36,7 +37,7 @@ fn node_modules_import_only_lower_modules() {
             .strip_prefix(&folder)
             .expect("is in the folder")
             .to_string_lossy();
-        // The crate root and the build script are not modules.
+        // Skip the crate root and the build script, because they belong to no layer.
         if file != "lib.rs" && file != "build.rs" {
             breaches.extend(check(
                 &file,
@@ -116,8 +117,8 @@ fn check(file: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Consumes one path or use tree, and records the names that it takes from the crate root.
-/// `depth` is the distance from the root, or `None` once the path has entered a named module.
+/// Parses one Rust path or `use` tree, and records the top-level modules that it imports. `depth`
+/// is the module depth below the crate root, or `None` once the path has entered a named module.
 fn resolve<'a>(
     tokens: &'a [&'a str],
     depth: Option<usize>,

@@ -19,7 +19,7 @@ const PRONOUNS: [&str; 7] = [
 ];
 
 #[test]
-fn repository_contains_no_retired_words() {
+fn repository_contains_no_banned_terms() {
     let paths = EXTENSIONS
         .split(' ')
         .flat_map(|extension| files(&root(), extension));
@@ -34,7 +34,7 @@ fn repository_contains_no_retired_words() {
 }
 
 #[test]
-fn word_check_detects_every_retired_word() {
+fn terminology_check_detects_every_banned_term() {
     for (term, _) in retired() {
         let word = term.trim_matches(['*', '`']).replace(' ', "_");
         assert!(
@@ -55,7 +55,7 @@ fn word_check_detects_every_retired_word() {
     );
 }
 
-/// Returns each retired term with its replacements.
+/// Returns each term that `retired.words` bans, with its replacements.
 fn retired() -> impl Iterator<Item = (&'static str, &'static str)> {
     let rows = include_str!("retired.words")
         .lines()
@@ -66,12 +66,13 @@ fn retired() -> impl Iterator<Item = (&'static str, &'static str)> {
     })
 }
 
-/// Returns an error message for each retired term and pronoun in a file.
+/// Returns an error message for each banned term and vague pronoun in a file.
 fn check(name: &str, text: &str) -> Vec<String> {
     let prose = words(&format!("{name}\n{text}"));
     let code = if name.ends_with(".rs") { text } else { "" };
     let identifiers: BTreeSet<_> = tokens(code).into_iter().collect();
-    // Searching the distinct words first avoids most scans of the whole text.
+    // Collect the file's distinct words, so that most banned terms can be ruled out without
+    // scanning the whole text.
     let vocabulary: BTreeSet<_> = prose.split(' ').collect();
     let matches = |term: &str| {
         if term.starts_with('`') {

@@ -52,7 +52,7 @@ async fn hold(number: u32, port: SocketAddr, opened: Counter, closed: Counter) {
     }
 }
 
-/// Number of requests for unknown Twirp methods that each node gets per `TICK`.
+/// Number of requests for unknown Twirp methods sent to each node per `TICK`.
 const CALLS_PER_TICK: u32 = 25;
 const TICK: Duration = Duration::from_millis(20);
 /// Interval between scrapes of a node's metrics.

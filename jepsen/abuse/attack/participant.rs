@@ -27,7 +27,7 @@ async fn join(number: u32, node: &Target, identity: &str) -> Result<Client> {
 const BUFFERED_MAX: usize = 64 * 1024;
 /// Number of messages sent between checks of the buffered amount.
 const BURST: usize = 50;
-/// Time for which the slow reader blocks its runtime in each cycle.
+/// Duration of each pause of the slow-reading participant, which blocks its async runtime.
 const READER_BLOCK_TIME: Duration = Duration::from_millis(400);
 const READER_RUN_TIME: Duration = Duration::from_millis(20);
 
@@ -160,7 +160,8 @@ pub(super) async fn mute_flood(nodes: &[Target], time: Duration) -> Result<Vec<S
             continue;
         };
         sessions += 1;
-        // Each track update is broadcast with the full participant info, including the metadata.
+        // Set large metadata first to amplify the attack: each mute broadcasts the full
+        // `ParticipantInfo`.
         let update = proto::UpdateParticipantMetadata {
             metadata: "a".repeat(METADATA_BYTES),
             ..Default::default()

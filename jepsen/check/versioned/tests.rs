@@ -138,7 +138,7 @@ fn detects_a_lost_update() {
 }
 
 #[test]
-fn detects_two_writes_with_one_version() {
+fn two_writes_with_the_same_register_version_are_a_violation() {
     let mut history = linearizable(3, 2000, 10);
     let one = late(&history, true);
     let other = history
@@ -172,7 +172,7 @@ fn detects_a_read_whose_value_does_not_match_its_version() {
 }
 
 #[test]
-fn detects_a_version_without_a_write() {
+fn register_version_that_no_write_created_is_a_violation() {
     let mut history = linearizable_with(6, 2000, 10, u64::MAX);
     assert!(history.iter().all(|access| !access.is_unknown()));
     let read = |value: &str| {
@@ -218,7 +218,7 @@ fn detects_a_write_applied_twice() {
 }
 
 #[test]
-fn detects_a_read_that_precedes_its_write() {
+fn reading_a_value_before_its_write_is_invoked_is_a_violation() {
     let mut history = linearizable(8, 2000, 10);
     let at = late(&history, true);
     let (version, value) = (history[at].version, history[at].value.clone());

@@ -72,7 +72,7 @@ fn undisturbed_call_has_no_violations() {
 }
 
 #[test]
-fn media_gap_is_attributed_to_its_route_and_media_kind() {
+fn media_gap_is_classified_by_direction_and_media_kind() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4300.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -97,7 +97,7 @@ fn media_gap_before_the_fault_is_ignored() {
 }
 
 #[test]
-fn stream_that_never_recovers_counts_as_a_lost_track() {
+fn stream_that_never_recovers_is_reported_as_a_lost_track() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Video, "a", 4000.0, 11_000.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -113,7 +113,7 @@ fn stream_that_never_recovers_counts_as_a_lost_track() {
 }
 
 #[test]
-fn unsubscribed_stream_does_not_count_as_lost() {
+fn unsubscribed_track_is_not_reported_as_lost() {
     let mut clients = pair();
     clients[1].seen.progress_times.clear();
     clients[1].publishers = Some(Vec::new());
@@ -122,7 +122,7 @@ fn unsubscribed_stream_does_not_count_as_lost() {
 }
 
 #[test]
-fn unexpected_sdk_events_count_only_after_the_fault() {
+fn unexpected_sdk_events_are_reported_only_after_the_fault() {
     let mut clients = pair();
     for (at, name) in [
         (3000.0, "participant_disconnected"),
@@ -134,7 +134,7 @@ fn unexpected_sdk_events_count_only_after_the_fault() {
         clients[1].seen.events.push(Event {
             at,
             name: name.to_owned(),
-            who: None,
+            subject: None,
             text: None,
             sid: None,
         });
@@ -200,7 +200,7 @@ fn reconnect_time_is_measured_for_clients_of_the_failed_node() {
     clients[0].seen.events.push(Event {
         at: 4350.0,
         name: "reconnected".to_owned(),
-        who: None,
+        subject: None,
         text: None,
         sid: None,
     });
@@ -210,7 +210,7 @@ fn reconnect_time_is_measured_for_clients_of_the_failed_node() {
 }
 
 #[test]
-fn cut_link_affects_only_streams_that_cross_it() {
+fn partition_of_two_nodes_affects_only_streams_between_them() {
     let of = |from, to| Path::of(FaultScope::Link(1, 2), from, to);
     assert_eq!((of(1, 2), of(2, 1)), (Path::AcrossLink, Path::AcrossLink));
     assert_eq!((of(1, 3), of(1, 1)), (Path::Untouched, Path::Untouched));
@@ -230,7 +230,7 @@ fn percentiles_use_nearest_rank() {
 }
 
 #[test]
-fn stream_stalled_until_the_link_heals_is_a_violation() {
+fn media_stall_for_a_whole_two_node_partition_is_a_violation() {
     let scope = FaultScope::Link(1, 2);
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4400.0);

@@ -32,7 +32,7 @@ fn media(node: u8, port: u16, ssrc: u32, sequences: std::ops::Range<u32>) -> Vec
 }
 
 #[test]
-fn accepts_a_takeover_that_keeps_the_srtp_keys() {
+fn checker_accepts_a_takeover_that_keeps_the_srtp_keys() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 65_000..65_600),
@@ -48,7 +48,7 @@ fn accepts_a_takeover_that_keeps_the_srtp_keys() {
 }
 
 #[test]
-fn accepts_a_takeover_with_a_new_handshake() {
+fn checker_accepts_a_takeover_with_a_new_dtls_handshake() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -139,8 +139,8 @@ fn detects_a_late_dtls_alert_from_the_previous_home() {
 }
 
 #[test]
-fn floating_ip_holders_are_distinguished_by_mac_address() {
-    // Both nodes use one IP address and one ICE session; only the interfaces differ.
+fn nodes_that_share_a_floating_ip_are_distinguished_by_mac_address() {
+    // Both nodes use one IP address and one ICE session. Only their MAC addresses differ.
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
             datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
@@ -161,7 +161,8 @@ fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
     let found = run(media(1, 5000, 7, 0..10));
     assert_eq!((found.unattributed, found.generations), (10, 0));
     assert!(found.passed());
-    // The same SSRC and index with a different payload, at another port of the same client.
+    // Reusing an SSRC and SRTP index with a different payload is a violation, even at another port
+    // of the client.
     let again = datagram(1.0, 1, 5001, true, rtp(7, 9, &[9; 20]));
     let found = run([media(1, 5000, 7, 0..10), vec![again.clone()]].concat());
     assert_eq!(
@@ -169,11 +170,13 @@ fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
         (11, 1),
         "{found:?}"
     );
-    // A different client has different keys.
+    // The same packet to another client is no violation, because that client has different SRTP
+    // keys.
     let mut other = again;
     other.to = std::net::SocketAddrV4::new([10, 79, 0, 102].into(), 5001);
     assert!(run([media(1, 5000, 7, 0..10), vec![other]].concat()).passed());
-    // A known session continues at another port with new SSRCs.
+    // Next case: the DTLS handshake is captured, but the client continues at another port with new
+    // SSRCs.
     let begun = [connect(1, 5000, "a:x", Some(1)), media(1, 5000, 7, 0..10)].concat();
     let moved = [begun, media(1, 5001, 8, 0..10)].concat();
     assert!(run(moved.clone()).passed());
@@ -182,7 +185,7 @@ fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
 }
 
 #[test]
-fn rtcp_to_a_new_client_address_is_not_attributed_to_existing_keys() {
+fn checker_does_not_infer_srtp_keys_of_a_new_client_address_from_rtcp() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.push(datagram(1.0, 1, 5000, true, rtcp(1, 7, &[1; 20])));
     wire.push(datagram(1.0, 1, 4000, true, rtcp(1, 7, &[2; 20])));
@@ -192,15 +195,16 @@ fn rtcp_to_a_new_client_address_is_not_attributed_to_existing_keys() {
 }
 
 #[test]
-fn accepts_packets_proxied_by_the_previous_home() {
+fn previous_home_may_forward_packets_for_the_new_home() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
-        // The previous home proxies the new home's packets.
+        // The previous home (node 1) forwards the new home's packets to the client.
         media(1, 5000, 7, 8300..8350),
         connect(2, 5001, "b:y", None),
         media(2, 5001, 7, 8351..8400),
-        // The last proxied packet arrives late.
+        // The last packet forwarded by the previous home arrives after the new home's direct
+        // packets.
         media(1, 5000, 7, 8350..8351),
     ];
     let found = run(wire.concat());
@@ -209,7 +213,7 @@ fn accepts_packets_proxied_by_the_previous_home() {
 }
 
 #[test]
-fn detects_a_proxy_that_also_sends_its_own_packets() {
+fn previous_home_sending_its_own_media_while_forwarding_is_a_violation() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -223,7 +227,7 @@ fn detects_a_proxy_that_also_sends_its_own_packets() {
 }
 
 #[test]
-fn detects_srtp_index_reuse_between_the_proxied_and_the_direct_path() {
+fn checker_detects_srtp_index_reuse_across_forwarded_and_direct_packets() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -249,7 +253,7 @@ fn floating_ip_takeover_by_a_previous_home_requires_an_srtp_index_jump() {
         media(2, 5001, 7, 200..300),
     ]
     .concat();
-    // Node 2 dies. Node 1 takes its floating IP and continues with an index jump.
+    // Node 2 fails. Node 1 takes over its floating IP and continues with a jump in the SRTP index.
     let taken = as_node(1, media(2, 5001, 7, 8500..8600));
     let found = run([begun.clone(), taken.clone()].concat());
     assert!(found.passed(), "{found:?}");
@@ -257,13 +261,13 @@ fn floating_ip_takeover_by_a_previous_home_requires_an_srtp_index_jump() {
     // Without a jump in the SRTP index, node 1 is reported as a previous home that still sends.
     let stale = as_node(1, media(2, 5001, 7, 300..301));
     assert_eq!(run([begun.clone(), stale].concat()).older_after_newer, 1);
-    // Node 2 counts as a stale home if it still sends after the takeover.
+    // Packets that node 2 still sends after the takeover must be reported as violations.
     let lives = media(2, 5001, 7, 300..302);
     assert_eq!(run([begun, taken, lives].concat()).older_after_newer, 2);
 }
 
 #[test]
-fn former_proxy_becomes_home_again_after_an_ice_restart() {
+fn previous_home_may_become_the_home_again_after_an_ice_restart() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -346,7 +350,7 @@ fn unanswered_ice_check_does_not_change_the_home() {
 /// After a short partition, the client also sends the new ICE session's checks to its previous
 /// home.
 #[test]
-fn proxying_ice_checks_does_not_make_a_node_the_home() {
+fn node_that_only_forwards_ice_checks_is_not_treated_as_the_home() {
     let record = |node: u8, number: u64| {
         let mut bytes = vec![23, 0xfe, 0xfd, 0, 1];
         bytes.extend(&number.to_be_bytes()[2..]);
@@ -357,7 +361,8 @@ fn proxying_ice_checks_does_not_make_a_node_the_home() {
     wire.push(record(1, 5));
     wire.extend(connect(2, 5000, "b:y", None));
     wire.push(record(2, (1 << 24) + 6));
-    // The previous home proxies a STUN response, a DTLS record and a new stream.
+    // The previous home forwards a STUN response, a DTLS record and a new RTP stream for the new
+    // home.
     wire.extend(connect(1, 5000, "b:y", None));
     wire.push(record(1, (1 << 24) + 7));
     wire.extend(media(1, 5000, 8, 0..3));
@@ -366,7 +371,8 @@ fn proxying_ice_checks_does_not_make_a_node_the_home() {
     let found = run(wire.clone());
     assert!(found.passed(), "{found:?}");
     assert_eq!((found.moves, found.proxied), (1, 6));
-    // Packets on the previous home's own stream are still violations.
+    // The previous home continues its pre-takeover RTP stream, which must be reported as a
+    // violation.
     wire.extend(media(1, 5000, 7, 100..102));
     wire.extend(media(2, 5000, 9, 50..60));
     let found = run(wire.clone());
@@ -375,7 +381,8 @@ fn proxying_ice_checks_does_not_make_a_node_the_home() {
         found.violations[0].contains("10.79.0.2:7882 (2) to port 5000 serves"),
         "{found:?}"
     );
-    // The client returns to node 1. Node 2 responds second, as the proxy.
+    // The client reconnects to node 1. Node 2 answers the ICE check second, so it is treated as
+    // only forwarding.
     wire.truncate(wire.len() - 12);
     wire.extend(connect(1, 5000, "c:z", None));
     wire.extend(connect(2, 5000, "c:z", None));

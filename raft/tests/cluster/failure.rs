@@ -75,7 +75,7 @@ async fn acknowledged_writes_survive_a_leader_crash() {
     };
     assert!(lost.is_empty(), "{} lost: {lost:?}", lost.len());
     cluster.await_equal().await;
-    // The old leader comes back and catches up.
+    // Restart the old leader and check that it catches up.
     cluster.start(leader).await;
     cluster.await_equal().await;
 }
@@ -97,8 +97,8 @@ async fn retried_request_is_applied_once_despite_a_leader_change() {
         let again = node.propose_as(request, create("once")).await;
         assert_eq!(again.expect("deduplicated").version, first.version);
     }
-    // A new request id returns the existing room. Its unchanged version shows that the retries had
-    // no effect.
+    // Create the room again under a new request id, which returns the existing room. Its unchanged
+    // version shows that the retries had no effect.
     let other = cluster
         .any()
         .propose(create("once"))
@@ -150,7 +150,7 @@ async fn proposal_bound_to_a_term_fails_unless_the_node_leads_that_term() {
     node.on(async move { group.transfer_leader(NodeId(follower)).await })
         .await
         .expect("handed over");
-    // An ordinary proposal is forwarded to the new leader.
+    // Check that a proposal without a term restriction is forwarded to the new leader.
     node.propose(create("forwarded")).await.expect("forwarded");
     for of in [term, node.group.status().term] {
         let error = refused(propose_in_term(of, "too-late").await);
@@ -189,7 +189,7 @@ async fn reads_and_writes_without_a_quorum_fail_with_a_reason() {
     let error = refused(node.read().await);
     assert!(matches!(error, ReadError::NoLeader { .. }), "{error}");
     assert_contains(&error, &["majority", "1, 2, 3"]);
-    // Stale local reads still work.
+    // Check that the local, possibly stale state is still readable without a quorum.
     assert_eq!(node.group.state().rooms.len(), 0);
     cluster.start(others[0]).await;
     let written = cluster.nodes[&others[0]].propose(create("again")).await;
@@ -254,7 +254,7 @@ async fn forced_election_replaces_a_dead_leader_before_the_election_timeout() {
 }
 
 #[tokio::test]
-async fn group_reports_its_stop_reason_after_shutdown() {
+async fn raft_group_reports_its_stop_reason_after_shutdown() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let group = cluster.nodes[&1].group.clone();
     let running = group.stopped().now_or_never();
@@ -284,7 +284,7 @@ impl<S: Subscriber> Layer<S> for AttemptCounter {
 #[tokio::test]
 async fn read_without_a_leader_retries_at_a_bounded_rate() {
     let attempts = Arc::new(AtomicU64::new(0));
-    // A thread-local subscriber suffices, because this thread runs the whole group.
+    // A thread-local subscriber suffices, because this thread runs the whole Raft group.
     let counting = tracing_subscriber::registry().with(AttemptCounter(Arc::clone(&attempts)));
     let _counted = tracing::subscriber::set_default(counting);
     let folder = tempfile::tempdir().expect("a temporary folder");

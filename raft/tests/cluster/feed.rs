@@ -6,7 +6,7 @@ use flotilla_raft::FeedError;
 use crate::harness::{Cluster, create, eventually};
 
 #[tokio::test]
-async fn every_node_sees_the_same_changes_in_order() {
+async fn change_feeds_of_all_nodes_yield_the_same_changes_in_order() {
     let cluster = Cluster::of(3, |_| {}).await;
     let feeds: Vec<_> = cluster
         .nodes

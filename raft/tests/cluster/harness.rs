@@ -92,7 +92,7 @@ impl Cluster {
         config
     }
 
-    /// Starts a node, reusing its data folder and address on a restart.
+    /// Starts a node, reusing its data directory and address on a restart.
     pub(crate) async fn start(&mut self, id: u64) {
         self.start_with(id, |_| {}).await;
     }
@@ -119,8 +119,8 @@ impl Cluster {
         let (stop, stopped) = oneshot::channel::<()>();
         let group = runtime
             .spawn(async move {
-                // Retry, because a killed instance of this node holds the data folder's lock until
-                // its last task ends.
+                // Retry, because a killed instance of this node holds the data directory's lock
+                // until its last task ends.
                 let deadline = Instant::now() + TIMEOUT;
                 let group = loop {
                     match Group::start(config.clone(), channels.clone()).await {
@@ -153,7 +153,7 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    /// Makes a node start at another address next time.
+    /// Makes the node listen on a new address at its next start.
     pub(crate) fn forget_address(&mut self, id: u64) {
         self.addresses.remove(&id);
     }
@@ -163,11 +163,11 @@ impl Cluster {
         drop(self.nodes.remove(&id).expect("runs"));
     }
 
-    /// Kills a node and deletes its data folder.
+    /// Kills a node and deletes its data directory.
     pub(crate) async fn wipe(&mut self, id: u64) {
         self.kill(id);
         let data = self.data(id);
-        // Tasks of the killed node may still be about to create files.
+        // Retry the deletion, because tasks of the killed node may still create files.
         eventually("the folder is gone", || {
             std::fs::remove_dir_all(&data).is_ok() || !data.exists()
         })
@@ -318,7 +318,7 @@ pub(crate) fn members(node: &Node) -> Vec<u64> {
     members.iter().map(|member| member.node.0).collect()
 }
 
-/// Waits for a condition.
+/// Polls until `holds` returns true. On timeout, panics with the description `what`.
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !holds() {

@@ -63,7 +63,7 @@ async fn wiped_node_cannot_rejoin_while_its_id_is_still_a_member() {
     assert_contains(&error, &["other data", "new id"]);
     assert!(!cluster.nodes[&wiped].group.is_initialized());
     assert!(!has_room(&cluster.nodes[&wiped].group.state(), "kept"));
-    // The remaining members still commit writes.
+    // Check that the other members still commit writes without the wiped node.
     cluster.kill(wiped);
     cluster
         .any()
@@ -72,9 +72,10 @@ async fn wiped_node_cannot_rejoin_while_its_id_is_still_a_member() {
         .expect("applied");
 }
 
-/// The first leader's uncommitted membership entry is lost when that leader dies.
+/// The first leader appends the new member but dies before committing. The joining node must retry
+/// with the next leader.
 #[tokio::test]
-async fn join_retries_with_the_next_leader_if_the_first_lacks_a_quorum() {
+async fn joining_node_retries_with_the_new_leader_if_the_old_leader_lacks_a_quorum() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let seeds: Vec<String> = (1..=3)
         .map(|id| cluster.nodes[&id].address.clone())
@@ -101,8 +102,8 @@ async fn join_retries_with_the_next_leader_if_the_first_lacks_a_quorum() {
     assert!(members(&cluster.nodes[&others[0]]).contains(&4));
 }
 
-/// The node replays a membership where its old incarnation was the only voter. It must not elect
-/// itself.
+/// While catching up, the wiped node replays an old membership in which it was the only voter. It
+/// must not elect itself.
 #[tokio::test]
 async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
     let mut cluster = Cluster::new(|_| {});
@@ -140,7 +141,7 @@ async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
     cluster.await_equal().await;
     let status = cluster.nodes[&leader].group.status();
     assert_eq!((status.leader, status.term), (Some(NodeId(leader)), term));
-    // The rejoined node counts toward the quorum.
+    // Kill the leader, so that the next write commits only if the rejoined node is a working voter.
     let other = 5 - leader;
     cluster.kill(leader);
     cluster.nodes[&other]
@@ -157,7 +158,7 @@ async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
 
 /// A slow local clock must not move the cutoff of a token revocation into the past.
 #[tokio::test]
-async fn group_time_never_precedes_the_last_applied_timestamp() {
+async fn reported_time_never_precedes_the_last_applied_command_timestamp() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
     let clock = flotilla_raft::Clock::default();
@@ -177,7 +178,7 @@ async fn group_time_never_precedes_the_last_applied_timestamp() {
 }
 
 #[tokio::test]
-async fn join_with_a_skewed_clock_reports_the_skew() {
+async fn cluster_join_fails_with_the_measured_skew_when_clocks_differ() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
     for (id, offset, direction) in [(2, 61_000, "ahead of"), (3, -61_000, "behind")] {
@@ -202,7 +203,8 @@ async fn member_cannot_bootstrap_or_join_another_cluster() {
     let group = node.group.clone();
     let error = refused(node.on(async move { group.bootstrap().await }).await);
     assert!(matches!(error, BootstrapError::Initialized(_)), "{error}");
-    // A member keeps its cluster, even when given a seed of another cluster.
+    // Check that a member stays in its cluster when it calls `join` with a seed node of another
+    // cluster.
     node.join(&[other.any().address.clone()])
         .await
         .expect("is a member already");
@@ -211,7 +213,7 @@ async fn member_cannot_bootstrap_or_join_another_cluster() {
 }
 
 #[tokio::test]
-async fn join_with_a_data_folder_of_another_cluster_is_refused() {
+async fn node_with_a_data_directory_of_another_cluster_cannot_join() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let identity = Identity {
         cluster: Some("C_elsewhere".to_owned()),
@@ -224,7 +226,7 @@ async fn join_with_a_data_folder_of_another_cluster_is_refused() {
     let seeds = [cluster.nodes[&1].address.clone()];
     let error = refused(cluster.nodes[&2].join(&seeds).await);
     assert!(matches!(error, JoinError::OtherCluster { .. }), "{error}");
-    assert_contains(&error, &["C_elsewhere", "empty data folder"]);
+    assert_contains(&error, &["C_elsewhere", "empty data directory"]);
     let found = cluster.any().group.cluster_id().expect("bootstrapped");
     assert_contains(&error, &[&found]);
 }
@@ -264,7 +266,7 @@ async fn node_joins_through_a_follower_despite_a_dead_seed() {
 }
 
 #[tokio::test]
-async fn restarted_node_announces_its_new_address() {
+async fn restarted_node_updates_its_address_in_the_raft_membership() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     for id in [cluster.follower().await, cluster.leader().await] {
         cluster.kill(id);

@@ -101,7 +101,8 @@ async fn invalid_node_removals_and_leadership_transfers_are_refused() {
     assert_contains(&refused(transferred.await), &["node 9", "not a voter"]);
 }
 
-/// A new leader has no acknowledgements yet, so a removal must wait before treating voters as dead.
+/// A node removal must wait briefly for an unreachable voter to return, instead of failing
+/// immediately for lack of a quorum.
 #[tokio::test]
 async fn node_removal_waits_for_the_quorum_to_recover() {
     let mut cluster = Cluster::of(3, |_| {}).await;
@@ -126,7 +127,8 @@ async fn node_removal_waits_for_the_quorum_to_recover() {
             Ok(()) => break,
             Err(error) => {
                 assert_contains(&error, &["no majority", "bring the others back first"]);
-                // A refusal is acceptable only if a slow machine delayed the restart.
+                // The removal may be refused only if the killed voter took too long to restart, as
+                // on a slow machine.
                 assert!(back > Duration::from_millis(1500), "{error}");
             }
         }
@@ -143,7 +145,7 @@ async fn node_removal_waits_for_the_quorum_to_recover() {
 async fn leadership_is_transferred_to_the_requested_node() {
     let cluster = Cluster::of(3, |_| {}).await;
     for to in [2, 3, 1, 1] {
-        // Any node accepts the transfer request.
+        // Request the leadership transfer on an arbitrary node, which need not be the leader.
         let node = cluster.any();
         let group = node.group.clone();
         node.on(async move { group.transfer_leader(NodeId(to)).await })

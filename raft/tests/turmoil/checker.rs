@@ -14,7 +14,8 @@ use flotilla_raft::{Position, Role, Status};
 
 use crate::trace::Trace;
 
-/// Name prefix of the rooms that serve as registers.
+/// Name prefix of the rooms whose metadata serves as a read/write register for the linearizability
+/// check.
 pub(crate) const REGISTER: &str = "register-";
 
 /// A shared handle to the invariant checker. The simulation uses it from one thread.
@@ -23,7 +24,7 @@ pub(crate) struct Checker {
     history: Arc<Mutex<History>>,
 }
 
-/// Counters of one run.
+/// Event counters of one simulation run.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Stats {
     pub(crate) writes: u64,
@@ -44,23 +45,24 @@ pub(crate) struct Stats {
     pub(crate) faults: BTreeMap<&'static str, u64>,
 }
 
-/// The observed history of one register.
+/// The observed values and versions of one register (a test room's metadata).
 #[derive(Default)]
 struct Register {
     /// The room's sid, which must never change.
     sid: String,
-    /// Value by version.
+    /// The room metadata observed at each room version.
     values: BTreeMap<u64, String>,
-    /// Version by value.
+    /// The room version at which each metadata value was observed.
     versions: BTreeMap<String, u64>,
-    /// The highest version returned to any client.
+    /// The highest room version returned to any client. Later operations must not return a lower
+    /// version.
     floor: u64,
-    /// The version before the first write.
+    /// The room's version before its first metadata write.
     base: Option<u64>,
 }
 
-/// The highest revision and register versions observed before an operation began. The operation
-/// must not return older ones.
+/// The highest state revision and room versions observed before an operation began. A linearizable
+/// operation must not return older values.
 #[derive(Clone, Debug)]
 pub(crate) struct Floor {
     revision: u64,
@@ -74,7 +76,7 @@ pub(crate) struct History {
     /// Revision, state hash and first reporting node, by log index.
     states: BTreeMap<u64, (u64, u64, u64)>,
     registers: BTreeMap<String, Register>,
-    /// Values whose write failed definitely. They must never be applied.
+    /// Values whose write was reported as not applied. They must never appear in the state.
     refused: BTreeMap<String, String>,
     /// Observed leaders as (term, node). openraft orders leaders by both, so a term may have
     /// several.
@@ -122,7 +124,7 @@ impl Checker {
         self.history().violations.clone()
     }
 
-    /// Returns the highest revision and register versions observed so far.
+    /// Returns the highest state revision and room versions observed so far.
     pub(crate) fn floor(&self) -> Floor {
         let history = self.history();
         let registers = history.registers.iter();
@@ -202,12 +204,13 @@ impl Checker {
         register.floor = register.floor.max(version);
     }
 
-    /// Records a register's room sid and checks that it never changes.
+    /// Records a test room's sid and checks that it never changes.
     pub(crate) fn created(&self, name: &str, sid: &str) {
         self.history().incarnation(name, sid);
     }
 
-    /// Records that a write failed definitely, and checks that it was not applied.
+    /// Records that a write was reported as not applied, and checks that its value has not been
+    /// observed.
     pub(crate) fn refused(&self, name: &str, value: &str) {
         let mut history = self.history();
         history.stats.refused += 1;
@@ -256,7 +259,8 @@ impl Checker {
         }
     }
 
-    /// Checks that a register's final version counts each of the `applied` writes exactly once.
+    /// Checks that a test room's version grew by exactly `applied`, so no write was lost or applied
+    /// twice.
     pub(crate) fn finish(&self, node: u64, name: &str, applied: u64, state: &State) {
         let mut history = self.history();
         let version = version_of(state, name);
@@ -312,7 +316,8 @@ impl History {
         }
     }
 
-    /// Records a register's value at `version`, and checks that values and versions map one-to-one.
+    /// Records a test room's metadata at `version`, and checks that values and versions map
+    /// one-to-one.
     fn value(&mut self, name: &str, version: u64, value: &str) {
         if self.refused.contains_key(value) {
             self.violation(format!(
@@ -346,7 +351,7 @@ fn version_of(state: &State, name: &str) -> u64 {
     room.map_or(0, |room| room.version.0)
 }
 
-/// Simulated time.
+/// Returns the virtual time since the start of the simulation.
 pub(crate) fn now() -> Duration {
     turmoil::sim_elapsed().unwrap_or_default()
 }

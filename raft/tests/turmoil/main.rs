@@ -29,10 +29,10 @@ use clap::Parser;
 use crate::plan::Plan;
 use crate::trace::Trace;
 
-/// Simulates clusters from seeds.
+/// Runs one deterministic cluster simulation per random seed.
 #[derive(Parser)]
 struct Options {
-    /// Seeds: `7` or `1..200`.
+    /// The random seed or range of seeds to simulate, such as `7` or `1..200`.
     #[arg(long, value_parser = seeds)]
     seeds: Option<std::ops::Range<u64>>,
     /// Simulated seconds per seed.

@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Every node's cluster port.
+/// The port on which every simulated node serves inter-node RPCs.
 const PORT: u16 = 7000;
 
 /// A node's host name.

@@ -1,6 +1,6 @@
-//! A simulated node: the real storage, group and cluster port on a simulated disk and network.
+//! A simulated node: the real storage, Raft group and gRPC server on a simulated disk and network.
 //!
-//! On each boot, [`run`] opens the storage, serves the cluster port, and bootstraps or joins. It
+//! On each process start, [`run`] opens the storage, starts the server, and bootstraps or joins. It
 //! then runs the workload ([`crate::workload`]) until the group stops or the host crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +26,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(25);
 /// Delay before a join or bootstrap is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// State shared by the nodes and the simulation loop. It has one thread, and no lock is held across
-/// an await.
+/// State shared by the nodes and the simulation loop. The simulation is single-threaded and never
+/// holds a lock across an await.
 pub(crate) struct Shared {
     pub(crate) plan: Plan,
     pub(crate) checker: Checker,
@@ -41,13 +41,13 @@ pub(crate) struct Shared {
 /// The current membership and process state of all nodes.
 #[derive(Default)]
 pub(crate) struct Nodes {
-    /// Running groups by node id.
+    /// Running Raft groups by node id.
     pub(crate) groups: BTreeMap<u64, Group>,
-    /// Nodes that are, or are to become, members.
+    /// Nodes that are Raft members or are expected to join.
     pub(crate) members: BTreeSet<u64>,
     /// Permanently removed nodes.
     pub(crate) removed: BTreeSet<u64>,
-    /// Nodes whose group has stopped and that need a restart.
+    /// Nodes whose Raft group has stopped and that need a restart.
     pub(crate) stopped: BTreeSet<u64>,
     /// Nodes with an injected disk error, which are allowed to stop.
     pub(crate) faulty_disks: BTreeSet<u64>,
@@ -186,7 +186,7 @@ async fn join_cluster(shared: Arc<Shared>, node: u64, group: Group) {
     workload::begin(&shared, node, &group);
 }
 
-/// Checks that the node's feed has no gaps, duplicates or reordering.
+/// Checks that the node's change feed has no gaps, duplicates or reordering.
 async fn watch(shared: Arc<Shared>, node: u64, group: Group) {
     let checker = &shared.checker;
     let applied = group.applied();

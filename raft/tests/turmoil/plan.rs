@@ -53,13 +53,13 @@ pub(crate) enum Fault {
     Transfer,
     /// Makes this node start an election as if the leader were dead.
     Campaign(u64),
-    /// Replaces a member with the spare node.
+    /// Adds the simulation's spare node to the cluster and removes an existing member.
     Replace,
-    /// A node builds a snapshot now.
+    /// Triggers a Raft snapshot on this node.
     Snapshot(u64),
 }
 
-/// A fault with its time, and how long it lasts.
+/// A scheduled fault with its start time and duration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Event {
     pub(crate) at: Duration,
@@ -98,7 +98,8 @@ pub(crate) const WARMUP: Duration = Duration::from_secs(4);
 const RECOVERY: Duration = Duration::from_secs(14);
 
 impl Plan {
-    /// Generates the plan for `seed`. The number of faults grows with `length`.
+    /// Generates the simulation parameters and fault schedule for `seed`. The number of faults
+    /// grows with `length`.
     pub(crate) fn new(seed: u64, length: Duration) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = [3, 3, 4, 5, 5][rng.random_range(0..5)];

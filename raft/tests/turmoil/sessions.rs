@@ -1,8 +1,8 @@
-//! Simulated clients that drive real `flotilla-signal` sessions on the real group and feed.
+//! Simulated clients that drive real `flotilla-signal` sessions on a real Raft group.
 //!
 //! A client joins, updates its metadata, publishes and mutes a track, disconnects, resumes and
-//! leaves. A stub replaces the media engine. Clients track only the responses they receive, and the
-//! final replicated state must agree with them.
+//! leaves. A stub replaces the media engine. The final replicated state must agree with the
+//! responses that the clients received.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

@@ -25,7 +25,7 @@ const DETERMINISM_LINES_MIN: u64 = 10_000;
 /// The seeds that are simulated with disks that ignore `fsync`. At least one seed must report a
 /// violation.
 const LYING_DISK_SEEDS: std::ops::Range<u64> = 1..9;
-/// The default seeds.
+/// The random seeds to simulate when `--seeds` is not given.
 const SEEDS: std::ops::Range<u64> = 1..51;
 
 /// The result of one seed, which its child process prints as JSON.
@@ -328,7 +328,8 @@ fn summary(reports: &[Report]) -> bool {
     failed.is_empty() && enough
 }
 
-/// Counters that must be nonzero for a full run to be meaningful.
+/// Counters that must be nonzero after all seeds have run. A zero means that the simulation never
+/// exercised that scenario.
 const REQUIRED_COUNTERS: [&str; 9] = [
     "writes",
     "writes of unknown outcome",

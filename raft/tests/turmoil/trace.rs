@@ -29,7 +29,7 @@ struct Lines {
 }
 
 impl Trace {
-    /// An empty trace, written to a file as well if one is named.
+    /// Creates an empty trace. If `file` is given, each line is also written there.
     pub(crate) fn new(file: Option<&Path>) -> std::io::Result<Self> {
         let file = file.map(File::create).transpose()?.map(BufWriter::new);
         let lines = Lines {
@@ -79,7 +79,7 @@ impl Trace {
     }
 }
 
-/// Turns log lines into lines of the trace.
+/// Appends `tracing` events to the simulation's trace.
 struct Logs(Trace);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Logs {

@@ -1,7 +1,8 @@
-//! The workload: every node writes and reads registers while faults are injected.
+//! The simulation's workload: every node writes and reads room metadata while faults are injected.
 //!
-//! Any node retries a write of unknown outcome, with the same request id, until it is acknowledged.
-//! Some acknowledged writes are resent too. Each acknowledged write must be applied exactly once.
+//! A write of unknown outcome is retried on any node, with the same request id, until it is
+//! acknowledged. Some acknowledged writes are resent too. Each acknowledged write must be applied
+//! exactly once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -40,7 +41,7 @@ struct State {
     open: VecDeque<Write>,
     /// In-flight writes and their proposing nodes, by write number.
     in_flight: BTreeMap<u64, (u64, Write)>,
-    /// Acknowledged writes per register.
+    /// Number of acknowledged metadata writes, by room name.
     applied: BTreeMap<String, u64>,
     /// Queued membership changes and leadership transfers.
     changes: VecDeque<Change>,
@@ -57,7 +58,7 @@ struct State {
 /// A task to spawn on a node's runtime.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An admin operation on the group.
+/// An admin operation on the Raft group.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     /// Make this node the leader.
@@ -119,7 +120,7 @@ impl Workload {
         state.open.len() + state.in_flight.len() + changes
     }
 
-    /// Acknowledged writes per register.
+    /// Returns the number of acknowledged metadata writes, by room name.
     pub(crate) fn applied(&self) -> BTreeMap<String, u64> {
         self.state().applied.clone()
     }
@@ -166,8 +167,8 @@ impl Workload {
         }
     }
 
-    /// Describes each connected participant that `state` lacks, and each departed participant that
-    /// it still holds.
+    /// Returns one message for each connected participant missing from `state`, and for each
+    /// departed participant still in `state`.
     pub(crate) fn mismatches(&self, state: &flotilla_model::State) -> Vec<String> {
         let own = self.state();
         let mut present = std::collections::BTreeSet::new();
@@ -269,7 +270,7 @@ fn next_write(shared: &Shared, node: u64) -> Option<Write> {
     Some(write)
 }
 
-/// Creates a register's room if needed. Returns true on success.
+/// Creates the test room named `register` if needed. Returns true on success.
 async fn create(shared: &Shared, group: &Group, register: &str) -> bool {
     let command = Command::CreateRoom(CreateRoom {
         name: RoomName::from(register),
@@ -356,7 +357,8 @@ async fn reader(shared: Arc<Shared>, node: u64, group: Group) {
     }
 }
 
-/// Claims the next admin operation for `node`, unless one is in progress.
+/// Dequeues the next admin operation for `node` to run. Returns `None` while another operation is
+/// in progress.
 fn next_change(shared: &Shared, node: u64) -> Option<Change> {
     let mut state = shared.workload.state();
     if state.changing.is_some() {

@@ -20,7 +20,7 @@ const TICK: Duration = Duration::from_millis(1);
 /// Range of the delay before a process restarts, in milliseconds.
 const RESTART_DELAY_MS: std::ops::Range<u64> = 20..1500;
 
-/// The result of one run.
+/// The result of one simulation run.
 pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
     pub(crate) stats: Stats,
@@ -50,7 +50,7 @@ enum Undo {
     Disk(u64),
 }
 
-/// Runs a plan to its end, or to the first violation.
+/// Simulates a fault schedule until it completes or an invariant is violated.
 pub(crate) fn run(plan: Plan, trace: &Trace, lying_disks: bool) -> Outcome {
     let checker = Checker::new(trace.clone());
     let mut builder = turmoil::Builder::new();
@@ -284,7 +284,7 @@ impl World<'_> {
                 let group = self.shared.nodes().groups.get(node).cloned();
                 if let Some(group) = group {
                     self.on(*node, async move {
-                        // Ignore the error from a stopped group.
+                        // Ignore the error from a stopped Raft group.
                         let _ = group.trigger_snapshot().await;
                     });
                 }
@@ -305,7 +305,7 @@ impl World<'_> {
             && let Some(leader) = group.status().leader
         {
             self.on(node, async move {
-                // Ignore the error from a stopped group.
+                // Ignore the error from a stopped Raft group.
                 let _ = group.campaign(leader).await;
             });
         }
@@ -447,7 +447,8 @@ impl World<'_> {
         revisions.len() == 1 && !revisions.contains(&None) && self.shared.workload.left() == 0
     }
 
-    /// Checks after healing that all members have converged and no write is missing.
+    /// Checks, after all faults are repaired, that the members have the same state and no write is
+    /// missing.
     fn check_convergence(&mut self) {
         let checker = &self.shared.checker;
         let left = self.shared.workload.left();

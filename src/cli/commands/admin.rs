@@ -40,7 +40,7 @@ pub(crate) struct AdminArgs {
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// Read consistency.
+    /// Consistency level for reads of the replicated state.
     #[arg(long, global = true, value_enum, default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
     /// PEM file of the CA that signed the node's certificate.
@@ -80,7 +80,7 @@ enum AdminCommand {
     Rooms,
     /// Show a room with its participants, tracks and routes.
     Room {
-        /// Room name.
+        /// Name of the room to show.
         name: String,
     },
     /// List the participants of a room.
@@ -102,7 +102,7 @@ enum AdminCommand {
     Takeovers,
     /// Print a hash of the replicated state, for comparison between nodes.
     Hash {
-        /// Hash the state at this log index instead of the latest state.
+        /// Hash the state at this Raft log index instead of the latest state.
         #[arg(
             long,
             value_name = "LOG INDEX",
@@ -111,11 +111,11 @@ enum AdminCommand {
         )]
         at: u64,
     },
-    /// Print the state, then stream every change. Reconnects automatically.
+    /// Print the replicated state, then stream every change. Reconnects automatically.
     Watch {
         /// Show only the changes of this room.
         room: Option<String>,
-        /// Resume after this revision and skip the initial state.
+        /// Stream only the changes after this state revision, and skip the initial state.
         #[arg(long, value_name = "REVISION")]
         after: Option<u64>,
     },
@@ -127,57 +127,57 @@ enum AdminCommand {
     },
     /// Transfer leadership to another voter.
     TransferLeader {
-        /// Node ID.
+        /// ID of the voter that becomes the leader.
         node: u64,
     },
-    /// Add a node with a manually prepared data folder. Prefer `flotilla cluster join`.
+    /// Add a node with a manually prepared data directory. Prefer `flotilla cluster join`.
     AddNode {
-        /// Node ID.
+        /// ID of the node to add.
         node: u64,
         /// Address of the node's cluster port.
         #[arg(value_name = "HOST:PORT")]
         cluster_address: String,
-        /// Content of the file `incarnation` in the node's data folder.
+        /// Content of the file `incarnation` in the node's data directory.
         incarnation: u64,
     },
     /// Drain a node: refuse joins and move its participants.
     DrainNode {
-        /// Node ID.
+        /// ID of the node to drain.
         node: u64,
     },
     /// Return a draining node to service.
     ResumeNode {
-        /// Node ID.
+        /// ID of the draining node.
         node: u64,
     },
     /// Remove a node permanently and move its participants.
     RemoveNode {
-        /// Node ID.
+        /// ID of the node to remove.
         node: u64,
     },
     /// Take a region out of service.
     FailRegion {
-        /// Region name.
+        /// Name of the region to take out of service.
         region: String,
     },
     /// Return a failed region to service.
     ReturnRegion {
-        /// Region name.
+        /// Name of the region to return to service.
         region: String,
     },
     /// Remove a failed or lost region permanently.
     RemoveRegion {
-        /// Region name.
+        /// Name of the region to remove.
         region: String,
     },
     /// Close a room and disconnect its participants.
     CloseRoom {
-        /// Room name.
+        /// Name of the room to close.
         room: String,
     },
     /// Remove a participant from a room.
     RemoveParticipant {
-        /// Room name.
+        /// Name of the participant's room.
         room: String,
         /// Participant identity.
         identity: String,

@@ -10,7 +10,7 @@ use super::{ConfigArgs, print, runtime};
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Bootstrap a cluster in this node's data folder. Then run `flotilla start`.
+    /// Bootstrap a cluster in this node's data directory. Then run `flotilla start`.
     Init(ConfigArgs),
     /// Enroll this node in an existing cluster. Then run `flotilla start`. The first node of a new
     /// region bootstraps that region.

@@ -88,7 +88,7 @@ fn free_udp() -> std::io::Result<u16> {
     Ok(socket.local_addr()?.port())
 }
 
-/// A temporary folder that is deleted on drop.
+/// A temporary directory that is deleted on drop.
 pub(crate) struct TemporaryFolder {
     pub(crate) path: PathBuf,
 }
@@ -104,7 +104,7 @@ impl TemporaryFolder {
 
 impl Drop for TemporaryFolder {
     fn drop(&mut self) {
-        // A failure is harmless, because the folder is in the system's temporary directory.
+        // Ignore errors, because leftover files in the system's temporary directory are harmless.
         let _ = std::fs::remove_dir_all(&self.path);
     }
 }

@@ -1,7 +1,7 @@
 //! Compatibility with the `livekit-server` command line, which has no subcommand and one flag per
-//! key.
+//! configuration key.
 //!
-//! [`translate`] rewrites such arguments before clap parses them.
+//! [`translate`] rewrites these arguments before clap parses them.
 
 use std::ffi::OsString;
 
@@ -83,8 +83,8 @@ pub(super) fn single(args: &ConfigArgs) -> anyhow::Result<()> {
         config.seeds.is_empty(),
         "cluster.seeds is set: a node of a cluster is started with `flotilla start`"
     );
-    // A LiveKit configuration with Redis implies several nodes. If each ran as a single-node
-    // cluster, participants of one room on different nodes would not see each other.
+    // Refuse a LiveKit configuration with Redis, because it implies several nodes. Each node would
+    // form its own cluster, which would split rooms.
     ensure!(
         !names_redis(&config),
         "Redis is configured, so there may be several nodes. Form a cluster with `flotilla cluster init` and `join`, \
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn livekits_command_lines_are_translated() {
+    fn livekit_server_arguments_translate_to_flotilla_arguments() {
         for (line, expected) in [
             ("x", "x"),
             (

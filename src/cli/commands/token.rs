@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_set_grants_attributes_and_expiry() {
+    fn token_create_flags_set_grants_attributes_and_expiry() {
         let made =
             parse("--join --room r --identity i --can-publish=false --hidden --attribute a=b")
                 .expect("valid");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_flags_are_refused_with_a_reason() {
+    fn token_create_rejects_invalid_flags_with_a_reason() {
         for (line, part) in [
             ("--join --identity i", "--room"),
             ("--admin", "--room"),

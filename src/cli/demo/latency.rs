@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-/// Delay in each direction.
+/// Simulated one-way latency between demo regions.
 pub(super) const ONE_WAY: Duration = Duration::from_millis(40);
 /// Maximum number of datagrams or TCP reads that a proxy buffers while it delays them.
 const IN_FLIGHT_MAX: usize = 4096;

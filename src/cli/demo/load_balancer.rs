@@ -50,7 +50,7 @@ async fn splice(mut client: TcpStream, order: Vec<u16>) {
             continue;
         }
         if let Ok(mut node) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
-            // Nagle's algorithm would delay small signalling messages.
+            // Disable Nagle's algorithm, because it would delay small signalling messages.
             let _ = client.set_nodelay(true);
             let _ = node.set_nodelay(true);
             let _ = copy_bidirectional(&mut client, &mut node).await;
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frontend_prefers_its_node_and_skips_unhealthy_nodes() {
+    async fn load_balancer_uses_the_preferred_node_unless_it_is_unhealthy() {
         let (one, first) = node("one", "HTTP/1.0 200 OK").await;
         let (two, _second) = node("two", "HTTP/1.0 406 No").await;
         let (three, _third) = node("three", "HTTP/1.0 200 OK").await;

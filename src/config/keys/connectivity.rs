@@ -1,4 +1,4 @@
-//! Reference entries for the keys `tls.*` and `turn.*`.
+//! Descriptions of the `tls.*` and `turn.*` configuration keys.
 
 use super::{Key, list, node};
 

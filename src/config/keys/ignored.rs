@@ -1,5 +1,5 @@
-//! LiveKit keys that Flotilla ignores, grouped by the reason in the warning. A section name covers
-//! all its keys.
+//! LiveKit configuration keys that Flotilla ignores, grouped by the reason shown in the warning.
+//! Listing a YAML section ignores all keys inside it.
 
 const GROUPS: &[(&str, &[&str])] = &[
     (

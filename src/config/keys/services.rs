@@ -1,4 +1,4 @@
-//! Reference entries for the keys `webhook.*`.
+//! Descriptions of the `webhook.*` configuration keys.
 
 use super::{Key, list, node};
 

@@ -2,7 +2,7 @@
 
 export interface ClusterNode {
   id: number;
-  /** `null` while the cluster has one region. */
+  /** The node's region, or `null` in a single-region cluster. */
   region: string | null;
   client_url: string;
   role: string;
@@ -42,8 +42,8 @@ export interface ClusterView {
 }
 
 /**
- * Merges the room's takeover records from all nodes. The detecting node has the detection times, and the new home
- * has the resume and first-packet times.
+ * Fetches and merges the room's takeover timings from all nodes. The node that detected the failure reports the
+ * detection times. The new home reports the resume and first-packet times.
  */
 export async function fetchTakeovers(bases: string[], room: string): Promise<Takeover[]> {
   const views = await Promise.allSettled(bases.map((base) => fetchCluster([base], room)));
@@ -66,7 +66,7 @@ export async function fetchTakeovers(bases: string[], room: string): Promise<Tak
   return [...known.values()].sort((one, other) => one.decided_at - other.decided_at);
 }
 
-/** Tries each base URL in turn and returns the first response. Throws if all fail. */
+/** Fetches the cluster state from the first base URL that responds. Throws if all fail. */
 export async function fetchCluster(bases: string[], room: string): Promise<ClusterView> {
   let last: unknown = new Error('no node URL');
   for (const base of bases) {

@@ -38,7 +38,7 @@ export function generatedVideo(label: string, seed: number): MediaStreamTrack {
   return track;
 }
 
-/** A quiet tone whose pitch depends on `seed`, swelling twice a second. */
+/** Generates a quiet tone whose pitch depends on `seed` and whose volume oscillates at 2 Hz. */
 export function generatedAudio(seed: number): MediaStreamTrack {
   const audio = new AudioContext();
   const tone = new OscillatorNode(audio, { frequency: 220 * 2 ** ((seed % 12) / 12) });

@@ -4,7 +4,7 @@ import type { RoomView, Takeover } from './cluster';
 
 /** Time span of the timeline. */
 const SPAN_MS = 30_000;
-/** A longer interval between frames counts as a visible freeze. The normal interval is 33 ms. */
+/** Interval between video frames above which the timeline shows a freeze. The normal interval is 33 ms. */
 const GAP_MS = 150;
 const ROW_PX = 22;
 const LABEL_PX = 110;
@@ -12,7 +12,7 @@ const AXIS_PX = 22;
 /** Maximum numbers of timeline rows and listed takeovers. */
 const ROWS_MAX = 24;
 const TAKEOVERS_MAX = 12;
-/** A freeze belongs to a takeover if it overlaps this window around the takeover decision. */
+/** Time window around a takeover decision. Video freezes that overlap it are attributed to that takeover. */
 const BEFORE_MS = 3_000;
 const AFTER_MS = 10_000;
 
@@ -25,7 +25,7 @@ const since = (from: number | null, to: number | null) =>
 export class Timeline {
   /** Render time of each frame and the publisher's home at that time, by identity. */
   private readonly frames = new Map<string, { at: number; node: number }[]>();
-  /** The last 100 completed freezes, by identity. */
+  /** Start and end times of the last 100 video freezes, by participant identity. */
   private readonly pauses = new Map<string, { from: number; to: number }[]>();
   private readonly nodes = new Map<string, number>();
   private marks: { at: number; text: string }[] = [];
@@ -74,8 +74,8 @@ export class Timeline {
   /** Updates the participants' homes and the takeover table. */
   show(takeovers: Takeover[], participants: Participants): void {
     for (const { identity, node } of participants) this.nodes.set(identity, node);
-    // After a crash, the log moves all of the node's participants at once. Each client may then resume on another
-    // node.
+    // List the latest takeovers, newest first. A participant can appear twice after a crash: the cluster assigns a
+    // new home, and the client may then resume on a different node.
     const rows = takeovers
       .slice(-TAKEOVERS_MAX)
       .reverse()

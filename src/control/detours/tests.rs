@@ -33,7 +33,7 @@ fn detoured(now: Instant) -> Detours {
 }
 
 #[test]
-fn packets_are_detoured_before_connections() {
+fn failed_link_detours_media_packets_before_inter_node_connections() {
     let now = Instant::now();
     let mut detours = Detours::new(FAILURE_TIMEOUT);
     assert!(detours.tick(now, &peers(&[(2, 290), (3, 290)])).is_empty());
@@ -42,7 +42,7 @@ fn packets_are_detoured_before_connections() {
 }
 
 #[test]
-fn direct_link_is_restored_after_a_stable_period() {
+fn detour_is_removed_once_the_direct_link_is_stable() {
     let mut now = Instant::now();
     let mut detours = detoured(now);
     for _ in 0..2 {
@@ -81,7 +81,7 @@ fn failed_indirect_ping_sets_no_detour_and_is_retried() {
 }
 
 #[test]
-fn next_hop_is_replaced_or_removed_when_it_cannot_reach_the_target() {
+fn detour_is_changed_or_removed_when_its_next_hop_loses_the_target() {
     let now = Instant::now();
     let mut detours = detoured(now);
     let all = peers(&[(2, 900), (3, 50), (4, 50)]);
@@ -107,7 +107,7 @@ fn next_hop_is_replaced_or_removed_when_it_cannot_reach_the_target() {
 }
 
 #[test]
-fn silent_next_hop_triggers_an_immediate_indirect_ping() {
+fn detour_is_rechecked_immediately_when_its_next_hop_stops_responding() {
     let now = Instant::now();
     let mut detours = detoured(now);
     let steps = detours.tick(now, &peers(&[(2, 900), (3, 350), (4, 50)]));

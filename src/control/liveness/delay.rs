@@ -1,13 +1,14 @@
-//! Tracks this process's scheduling delays, so that they do not count as other nodes' silence.
+//! Tracks this process's scheduling delays, so that they are not mistaken for failures of other
+//! nodes.
 //!
 //! A CPU-starved or paused process runs its timers late and also reads pings late. The failure
-//! detector reports its ticks to [`super::table::LivenessTable`], which subtracts the delays from each
-//! node's silence.
+//! detector reports its ticks to [`super::table::LivenessTable`], which subtracts the delays from
+//! the time since each node's last message.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Normal timer jitter. A tick that is later than this counts as a delay.
+/// Maximum normal timer jitter. A later tick is recorded as a scheduling delay of this process.
 const JITTER_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of recorded delays, enough for several seconds of late ticks. The oldest is
 /// dropped first.
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn local_pause_does_not_count_as_peer_silence() {
+    fn local_process_pause_is_excluded_from_the_failure_timeout() {
         let start = Instant::now();
         let mut delays = Delays::default();
         delays.tick(start, TICK);
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_of_late_ticks_add_up() {
+    fn scheduling_delay_accumulates_over_late_timer_ticks() {
         let start = Instant::now();
         let mut delays = Delays::default();
         // Every tick is 75 ms late, so three quarters of the time count as local delay.
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn timer_jitter_does_not_count_as_delay() {
+    fn timer_jitter_is_not_recorded_as_scheduling_delay() {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..=100 {
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn recent_local_delay_extends_the_failure_timeout() {
+    fn recent_scheduling_delay_extends_the_failure_timeout() {
         let start = Instant::now();
         let mut delays = Delays::default();
         delays.tick(start, TICK);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn delay_history_is_bounded() {
+    fn number_of_recorded_scheduling_delays_is_bounded() {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..10_000 {

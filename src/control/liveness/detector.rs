@@ -1,7 +1,7 @@
 //! The failure detector: suspects silent nodes, declares them lost and starts early elections.
 //!
 //! ```text
-//! View ─ tick ─ IndirectPing ─ (witnesses) ─ decide ─┬─ DeclareLost  (on the leader)
+//! View ─ tick ─ IndirectPing ─ ping result ─ decide ─┬─ DeclareLost  (on the leader)
 //!                                                    ├─ Campaign     (the leader crashed)
 //!                                                    └─ Pause
 //! ```
@@ -20,12 +20,12 @@ use super::quorum::{PeerStatus, Suspicion, campaign_rank};
 use super::table::{Liveness, LivenessTable};
 use crate::drain::has_successor;
 
-/// Delay before the next indirect ping for the same suspect.
+/// Delay before the other voters are asked again to ping the same suspected node.
 pub const RECHECK_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for other voters to confirm that the suspected node's process has exited.
 const CRASH_CONFIRM_TIMEOUT: Duration = Duration::from_millis(150);
-/// Delay between the election campaigns of successive voters. It leaves time for one election: two
-/// disk writes and one RTT.
+/// After a leader crash, voters start their elections this far apart to avoid split votes. The
+/// delay covers one election: two disk writes and one RTT.
 const STAGGER: Duration = Duration::from_millis(80);
 
 /// Timeouts of the failure detector.
@@ -59,9 +59,9 @@ pub enum Step {
     /// Ask the other voters (the witnesses) to ping the suspected node, and pass their results to
     /// [`FailureDetector::decide`].
     IndirectPing {
-        /// The suspicion to confirm.
+        /// The suspected node, and the evidence of its failure so far.
         suspicion: Suspicion,
-        /// Timeout for the witnesses' responses.
+        /// Timeout for the other voters' ping results.
         within: Duration,
     },
     /// Propose that a node is lost. Call [`FailureDetector::allow_recheck`] when the proposal
@@ -69,9 +69,10 @@ pub enum Step {
     DeclareLost {
         /// The node to declare lost.
         suspect: NodeId,
-        /// The liveness epoch in which the node was suspected.
+        /// The node's period of service in which it was suspected. The proposal is refused if the
+        /// node has restarted or recovered since.
         epoch: LivenessEpoch,
-        /// The cause of the loss.
+        /// Why the node is declared lost.
         cause: LossCause,
         /// When the node's last message arrived.
         last_seen: Instant,
@@ -92,10 +93,11 @@ pub struct FailureDetector {
     busy: BTreeSet<NodeId>,
     /// The crashed leader, and the time at which this node will campaign to replace it.
     campaign: Option<(NodeId, Instant)>,
-    /// Liveness epochs of the nodes that were not lost at the last tick.
+    /// The `LivenessEpoch` of each node that was not lost at the last tick, used to detect restarts
+    /// and recoveries.
     serving: BTreeMap<NodeId, LivenessEpoch>,
-    /// When this detector first saw each node's current liveness epoch. The node's failure timeout
-    /// starts no earlier than this.
+    /// When this detector observed each node's latest start or recovery. The node's failure timeout
+    /// starts no earlier than this time.
     returned_at: BTreeMap<NodeId, Instant>,
 }
 
@@ -123,8 +125,8 @@ impl FailureDetector {
         steps
     }
 
-    /// Records when each node begins a new liveness epoch. That log entry proves that the node is
-    /// alive, even if none of its pings has arrived yet.
+    /// Records when the replicated state shows that a node has started or recovered. That change
+    /// proves that the node is alive, even before its first ping arrives.
     fn track_epochs(&mut self, view: &View<'_>) {
         let nodes = view.state.nodes.iter();
         let serving: BTreeMap<NodeId, LivenessEpoch> = nodes
@@ -161,8 +163,8 @@ impl FailureDetector {
         if let Some(returned_at) = self.returned_at.get(&node) {
             silence = silence.min(view.now.saturating_duration_since(*returned_at));
         }
-        // A node must not be declared lost for one failed link while a detour works. Detoured
-        // traffic proves that the node is alive, and overrides earlier indirect ping results.
+        // Accept messages that arrived through a third node as proof of liveness, even after a
+        // failed indirect ping. One broken link must not get a node declared lost.
         let lost_after = self.config.lost_after;
         if let Some(at) = peer.reached {
             let since = view.now.saturating_duration_since(at);
@@ -179,7 +181,7 @@ impl FailureDetector {
         }
     }
 
-    /// Starts an indirect ping for each new suspect.
+    /// For each newly suspected node, requests that the other voters ping it.
     fn suspect(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         let leads = view.leader == Some(self.node);
         for (suspect, peer) in view.liveness.all() {
@@ -189,7 +191,8 @@ impl FailureDetector {
             let status = self.status(view, *suspect, peer);
             let concerns = match status {
                 PeerStatus::Alive => false,
-                // A node with a new boot id has restarted and will update its own record.
+                // Skip a node that replied with a new boot id, because it has restarted and will
+                // register again.
                 _ if leads => {
                     peer.boot.is_none_or(|boot| boot == record.boot)
                         && is_loss(view.state, *suspect)
@@ -219,7 +222,7 @@ impl FailureDetector {
     }
 
     /// Declares a node lost if it keeps reporting a health fault. Does nothing if at least half of
-    /// the nodes are unhealthy: the cause is then shared, and a takeover would not help.
+    /// the nodes are unhealthy, because a takeover cannot fix a shared cause.
     fn evict_unhealthy(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         if view.leader != Some(self.node) {
             return;

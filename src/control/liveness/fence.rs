@@ -1,4 +1,5 @@
-//! Decides when this node renews its lease, fences itself and recovers.
+//! Decides when this node renews its lease, stops serving because the lease has expired, and
+//! recovers.
 //!
 //! `node/control/fence.rs` calls [`Guard::tick`] every few tens of milliseconds and performs the
 //! returned action.
@@ -24,12 +25,12 @@ pub const REDIRECT_AFTER: Duration = Duration::from_secs(3);
 /// Delay before the remaining clients are asked a second time to resume elsewhere.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The node's identity and fencing timeouts.
+/// This node's identity, and the timeouts that determine when its lease expires.
 #[derive(Clone, Copy, Debug)]
 pub struct GuardConfig {
-    /// This node.
+    /// Id of the local node.
     pub node: NodeId,
-    /// This process's boot id.
+    /// Random id of the current run of this node's process.
     pub boot: BootId,
     /// Time without contact after which other nodes may declare this node lost.
     pub failure_timeout: Duration,
@@ -48,9 +49,10 @@ pub enum Action {
     /// Perform a linearizable read, take the step that [`recovery`] returns, then call
     /// [`Guard::finish_recovery`].
     Read,
-    /// The lease has just expired for this reason, and recovery can start as for [`Self::Read`].
+    /// The lease has just expired for this reason, but a majority is reachable. Start the recovery
+    /// described at [`Self::Read`].
     ExpiredAndRead(&'static str),
-    /// Ask clients to resume elsewhere, because this node is still fenced.
+    /// Ask clients to resume on another node, because this node's lease is still expired.
     RedirectClients,
 }
 
@@ -72,7 +74,8 @@ pub fn recovery(state: &State, node: NodeId, boot: BootId, is_open: bool) -> Rec
     match state.nodes.get(&node) {
         Some(own) if own.boot == boot && !own.state.is_lost() => Recovery::Serve,
         Some(own) if own.boot == boot && is_open => Recovery::Register,
-        // A node must not serve before its current boot id is registered.
+        // Wait, because this process may serve only once the replicated node table contains its
+        // boot id.
         _ => Recovery::Wait,
     }
 }
@@ -114,8 +117,8 @@ impl Guard {
                 self.redirect_at = Some(view.now + REDIRECT_AFTER);
                 self.redirects_again = true;
             }
-            // No redirect is needed while this node can read the log: either it recovers, or its
-            // sessions find their new homes in the log.
+            // Do not redirect clients while linearizable reads are possible. Either this node
+            // recovers, or its sessions find their new homes in the replicated state.
             Action::Read | Action::RedirectClients => {}
             Action::None => {
                 if self.redirect_at.take_if(|at| *at <= view.now).is_some() {
@@ -136,7 +139,8 @@ impl Guard {
         let cause = LossCause::Stalled;
         let was_unhealthy = own.is_some_and(|own| own.state == NodeState::Lost { cause });
         let mut expired = None;
-        // Track health even while declared lost, so that the node returns once it is healthy.
+        // Keep evaluating health while this node is declared lost, so that it can serve again once
+        // healthy.
         let is_unhealthy = self.is_unhealthy(now, health_fault);
         if is_lost || is_unhealthy {
             if self.renewer.revoke() {
@@ -173,8 +177,8 @@ impl Guard {
         holds
     }
 
-    /// Returns the last contact with a majority of voters, or none if the leader has been
-    /// unreachable too long.
+    /// Returns this node's last contact with a majority of voters, or `Contact::None` if the Raft
+    /// leader has been unreachable too long.
     fn contact(&mut self, view: &View<'_>) -> Contact {
         let (node, now) = (self.config.node, view.now);
         let liveness = view.liveness.all();
@@ -187,7 +191,8 @@ impl Guard {
             .collect();
         let found = contact(node, view.voters, &gone, &contacts, now);
         let led = match view.leader {
-            // A partitioned leader may have been replaced, so only contact with a majority counts.
+            // This node is the leader, but may have been replaced during a partition. Use its last
+            // contact with a majority as the time of leader contact.
             Some(leader) if leader == node => match found {
                 Contact::Alone => Some(now),
                 Contact::Since(since) => Some(since),
@@ -199,7 +204,8 @@ impl Guard {
                 let echoed = liveness.get(&leader).and_then(|peer| peer.echoed);
                 contacts.get(&leader).copied().max(echoed)
             }
-            // Without a leader, no node can be declared lost.
+            // Reset the leader contact timeout while there is no live leader, because only a leader
+            // can declare this node lost.
             _ => Some(now),
         };
         self.leader_contact_at = self
@@ -210,14 +216,15 @@ impl Guard {
         if is_led { found } else { Contact::None }
     }
 
-    /// Returns `lost_after` minus a 10% margin, so that this node fences itself before it is
-    /// declared lost.
+    /// Returns `lost_after` minus a 10% margin, so that this node stops serving before the leader
+    /// declares it lost.
     fn self_fence_timeout(&self) -> Duration {
         self.config.lost_after - self.config.lost_after / 10
     }
 
-    /// Returns whether a disk or log fault has lasted long enough for the leader to declare this
-    /// node lost. The fault may keep this node from applying that log entry.
+    /// Returns whether disk writes or Raft log application have stalled long enough for the leader
+    /// to declare this node lost. The check is local, because the stall may keep this node from
+    /// applying `NodeLost`.
     fn is_unhealthy(&mut self, now: Instant, health_fault: HealthFault) -> bool {
         if health_fault == HealthFault::None {
             if self.unhealthy_since.take().is_some() {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 const WRITE_MAX: Duration = Duration::from_secs(2);
 /// Maximum time that a committed log entry may stay unapplied before the node counts as unhealthy.
 const APPLY_MAX: Duration = Duration::from_secs(2);
-/// Minimum number of joins for evaluating their failure rate. A few clients may fail because of
-/// their own firewalls.
+/// Minimum number of recent joins before their connection failure rate can mark this node
+/// unhealthy. A few clients may fail because of their own firewalls.
 pub const JOINS_MIN: usize = 10;
 
 use super::table::HealthFault;
@@ -75,7 +75,7 @@ mod tests {
     };
 
     #[test]
-    fn stalled_write_is_a_disk_fault() {
+    fn health_check_reports_a_disk_fault_when_a_write_stalls() {
         let mut check = HealthCheck::default();
         let now = Instant::now();
         assert_eq!(check.evaluate(now, HEALTHY), HealthFault::None);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn unapplied_committed_entries_are_reported_as_a_log_fault() {
+    fn health_check_reports_a_fault_when_committed_entries_stay_unapplied() {
         let mut check = HealthCheck::default();
         let start = Instant::now();
         let mut evaluate = |after: u64, committed, applied| {
@@ -102,7 +102,7 @@ mod tests {
             };
             check.evaluate(start + Duration::from_millis(after), sample)
         };
-        // The applied index lags but advances.
+        // Check that a lagging applied index is not a fault while it still advances.
         for step in 0..20 {
             assert_eq!(
                 evaluate(step * 1000, 100 + step, 10 + step),

@@ -7,7 +7,7 @@
 //!
 //! The lease runs from the *send* time of the pings that a majority of live voters acknowledged. It
 //! is shorter than the failure timeout. Declaring a node lost also needs a majority, and majorities
-//! intersect, so the lease expires first. In an idle region, grace periods replace most pings
+//! intersect, so the lease expires first. A region without participants skips most pings
 //! ([`super::table`]).
 //!
 //! Expiry uses the local monotonic clock, so a paused process sees it before sending anything.
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_media::reach::Reachability;
+use flotilla_media::reachability::Reachability;
 use flotilla_model::id::NodeId;
 
 /// Expiry value of a lease that never expires.
@@ -37,7 +37,8 @@ pub struct Lease {
     until: Arc<AtomicU64>,
     /// Time of the last contact with a majority. Only the [`LeaseRenewer`] writes it.
     reachability: Reachability,
-    /// Injected bug for testing the checkers: the lease stays valid after expiry.
+    /// Deliberately injected bug: the lease stays valid after expiry. Tests use it to prove that
+    /// their invariant checks detect the violation.
     #[cfg(feature = "planted-bugs")]
     pub is_unfenced: bool,
 }
@@ -137,7 +138,7 @@ pub fn contact(
         })
         .collect();
     if times.is_empty() {
-        // All voters have crashed, so none can declare this node lost.
+        // Keep the lease valid: all voters have crashed, so no voter can declare this node lost.
         return Contact::Since(now);
     }
     times.sort_unstable_by(|one, other| other.cmp(one));
@@ -183,7 +184,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// The lease.
+    /// Returns the lease that this renewer extends.
     #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease
@@ -199,8 +200,8 @@ impl LeaseRenewer {
                 Step::NoContact
             };
         }
-        // Check for expiry before renewing. A process that was paused beyond the expiry needs a
-        // linearizable read first.
+        // Check for expiry before renewing. A process that was paused beyond the expiry must first
+        // detect any takeover with a linearizable read.
         if !self.lease.holds(now) {
             self.held = false;
             self.lease.set(Until::Never);
@@ -281,8 +282,8 @@ mod tests {
         };
         let since = |id: u64| Contact::Since(start + ms(id));
         assert_eq!(of(1, &[1], &[], &[]), Contact::Alone);
-        // In a group of three, a voter needs only one other voter for a majority, so its most
-        // recent contact counts.
+        // With three voters, one other voter completes the majority, so the most recent contact is
+        // used.
         assert_eq!(of(1, &[1, 2, 3], &[], &[2, 3]), since(3));
         assert_eq!(of(1, &[1, 2, 3], &[], &[]), Contact::None);
         // A learner needs contact with two of the three voters, so the older of those two contacts
@@ -316,11 +317,12 @@ mod tests {
     }
 
     #[test]
-    fn paused_node_must_read_the_log_to_reacquire_its_lease() {
+    fn paused_node_needs_a_linearizable_read_to_reacquire_its_lease() {
         let start = Instant::now();
         let mut renewer = held(start);
         let awake = start + Duration::from_secs(10);
-        // After the pause the lease is invalid, and fresh contact alone does not renew it.
+        // Check that the lease has expired during the pause, and that reaching a majority again is
+        // not enough to renew it.
         assert!(!renewer.lease().holds(awake));
         let contact = Contact::Since(awake);
         assert_eq!(renewer.tick(awake, contact), Step::Expired);
@@ -341,8 +343,8 @@ mod tests {
     fn lease_expires_before_the_node_can_be_declared_lost() {
         let start = Instant::now();
         let renewer = held(start);
-        // Another voter's failure timeout starts when it receives this node's ping, so never before
-        // the ping was sent.
+        // Compute the earliest time at which this node can be declared lost: one failure timeout
+        // after it sent its last ping.
         let decision = start + FAILURE_TIMEOUT;
         assert!(!renewer.lease().holds(decision));
         assert!(!renewer.lease().holds(decision - FAILURE_TIMEOUT / 10));

@@ -29,16 +29,16 @@ pub struct Suspicion {
     pub observer: NodeId,
     /// The suspected node.
     pub suspect: NodeId,
-    /// The suspect's liveness epoch when it was first suspected. The evidence applies only to this
-    /// epoch.
+    /// The suspected node's period of service when the suspicion began. A restart or recovery
+    /// invalidates the evidence.
     pub epoch: LivenessEpoch,
-    /// The suspect's status as seen by the observer.
+    /// The suspected node's status as seen by the `observer` node.
     pub status: PeerStatus,
     /// The voters of the region's Raft group.
     pub voters: BTreeSet<NodeId>,
-    /// Voters that the observer knows to have crashed.
+    /// Voters whose crash the `observer` node has detected.
     pub gone: BTreeSet<NodeId>,
-    /// The indirect ping results of the witnesses that responded.
+    /// The result of each responding voter's attempt to ping the suspected node.
     pub findings: BTreeMap<NodeId, Finding>,
     /// Failure timeout: a node that is silent this long is unreachable.
     pub failure_timeout: Duration,
@@ -48,7 +48,8 @@ pub struct Suspicion {
 }
 
 impl Suspicion {
-    /// Returns the witnesses: all live voters except the observer and the suspect.
+    /// Returns the voters that should ping the suspected node: all live voters except `observer`
+    /// and `suspect`.
     #[must_use]
     pub fn witnesses(&self) -> BTreeSet<NodeId> {
         let known = [self.observer, self.suspect];
@@ -59,12 +60,13 @@ impl Suspicion {
             .collect()
     }
 
-    /// Returns the cause if the suspect is confirmed lost.
+    /// Returns the cause of the failure, if there is enough evidence to declare the suspected node
+    /// lost.
     ///
-    /// For a crash, one witness must confirm it (if any is alive), and no witness may reach the
-    /// suspect. For a timeout, a majority of live voters must confirm it, which proves that the
-    /// suspect's lease has expired. After `lost_after`, it is enough that a majority responds to
-    /// the observer.
+    /// A crash must be confirmed by one other voter, if any is alive, and no voter may still reach
+    /// the node. A timeout must be confirmed by a majority of live voters, which proves that the
+    /// node's lease has expired. After `lost_after`, it is enough that a majority responds to
+    /// `observer`.
     #[must_use]
     pub fn decision(&self) -> Option<LossCause> {
         match self.status {
@@ -93,7 +95,8 @@ impl Suspicion {
         own + self.findings.len() > electorate / 2
     }
 
-    /// Returns whether a crash is confirmed, so that the remaining witnesses need not be awaited.
+    /// Returns whether the suspected node's crash is already confirmed, so that the remaining
+    /// voters' ping results are not needed.
     #[must_use]
     pub fn is_conclusive(&self) -> bool {
         self.status == PeerStatus::Gone && self.decision().is_some()
@@ -138,7 +141,7 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    /// Builds node 1's suspicion of node 2.
+    /// Builds the evidence that node 1 has collected about a possible failure of node 2.
     fn suspicion(status: PeerStatus, voters: &[u64], findings: &[(u64, Finding)]) -> Suspicion {
         Suspicion {
             observer: NodeId(1),
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_node_is_lost_only_if_another_voter_confirms() {
+    fn unresponsive_node_is_declared_lost_only_if_another_voter_confirms() {
         let silent = PeerStatus::Silent(FAILURE_TIMEOUT);
         let heard = [(3, Finding::Heard)];
         assert_eq!(suspicion(silent, &[1, 2, 3], &heard).decision(), None);
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_node_is_lost_only_if_a_majority_of_live_voters_confirms() {
+    fn declaring_an_unresponsive_node_lost_needs_a_majority_of_live_voters() {
         let silent = PeerStatus::Silent(FAILURE_TIMEOUT * 2);
         let one = [(3, Finding::Silent), (4, Finding::Heard)];
         assert_eq!(suspicion(silent, &[1, 2, 3, 4, 5], &one).decision(), None);
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn live_voters_campaign_in_id_order() {
+    fn voters_start_elections_in_id_order_after_a_leader_crash() {
         let voters = nodes(&[1, 2, 3]);
         let place =
             |node, gone: &[u64]| campaign_rank(NodeId(node), NodeId(1), &voters, &nodes(gone));

@@ -38,13 +38,14 @@ pub enum HealthFault {
 /// The result of an indirect ping, as reported by the node that was asked to ping.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finding {
-    /// The node that was asked does not know the target, or the request timed out.
+    /// The pinging node does not monitor the target, or the request timed out.
     Unknown,
     /// The node responded.
     Heard,
     /// The node has been silent for longer than the failure timeout.
     Silent,
-    /// The node's connections were reset and new ones are refused, or it has a new boot id.
+    /// The node's process has exited or restarted: connections were reset and are now refused, or
+    /// its boot id has changed.
     Gone,
 }
 
@@ -53,11 +54,11 @@ pub enum Finding {
 const REFUSALS_MIN: u32 = 2;
 /// Age at which a refused connection no longer indicates a crash.
 const REFUSAL_AGE: Duration = Duration::from_secs(1);
-/// Length of the grace period in which an idle node may skip pings. It delays the detection of a
-/// frozen node by at most this long.
+/// Length of the grace period in which a node may skip pings while its region has no participants.
+/// It delays the detection of a frozen node by at most this long.
 ///
-/// Later versions must not raise this value: a restarted node assumes that no period granted before
-/// its restart is longer.
+/// Later versions must not raise this value. A restarted node uses it as the upper bound for
+/// periods that it granted before the restart.
 pub const IDLE_GRACE: Duration = Duration::from_millis(1100);
 
 /// The liveness record of one other node.
@@ -65,25 +66,25 @@ pub const IDLE_GRACE: Duration = Duration::from_millis(1100);
 pub struct Liveness {
     /// When monitoring of the node started.
     pub since: Instant,
-    /// The boot id in the node's last reply.
+    /// The process incarnation (boot id) that the node reported in its last ping reply.
     pub boot: Option<BootId>,
-    /// When the node's last ping, reply or confirmation arrived.
+    /// When the node's last ping, ping reply or acknowledgement of a reply arrived.
     pub last_seen: Option<Instant>,
     /// Send time of this node's newest ping that the peer answered.
     answered: Option<Instant>,
-    /// Send time of this node's newest ping reply that the peer confirmed.
+    /// Send time of this node's newest ping reply that the other node acknowledged.
     confirmed: Option<Instant>,
     /// End of the grace period in which the peer may skip its pings to this node.
     granted_until: Option<Instant>,
     /// End of the grace period in which this node may skip its pings to the peer.
     grace_until: Option<Instant>,
-    /// When a ping was last skipped during a grace period.
+    /// When this node last skipped a ping because the region had no participants.
     skipped_at: Option<Instant>,
-    /// When the node's last message arrived on a mesh link, possibly through a detour.
+    /// When the node's last message arrived on an inter-node link, possibly through a detour.
     pub reached: Option<Instant>,
     /// Send time of the newest link heartbeat that the node answered, possibly through a detour.
     pub echoed: Option<Instant>,
-    /// When the ping stream broke, or `None` while it is open.
+    /// When the stream that carries pings to the node failed, or `None` while it is open.
     pub broke: Option<Instant>,
     /// Number of consecutive refused connections.
     pub refusals: u32,
@@ -126,19 +127,19 @@ impl Liveness {
                 .is_some_and(|at| now.saturating_duration_since(at) < REFUSAL_AGE)
     }
 
-    /// Returns the earliest time from which the peer's failure timeout for this node can run. This
-    /// is the send time of the newest acknowledged message, or the time of a ping skipped during a
-    /// grace period.
+    /// Returns the latest time at which the other node is known to have considered this node alive.
+    /// This is the send time of the newest acknowledged message, or the time of a ping skipped with
+    /// that node's permission.
     #[must_use]
     pub fn contact(&self) -> Option<Instant> {
         self.answered.max(self.confirmed).max(self.skipped_at)
     }
 
-    /// Returns whether this node may skip its ping in a round in which it is the peer's turn to
-    /// ping. `interval` is the ping interval.
+    /// Returns whether this node may skip its ping and rely on the other node's ping. The two nodes
+    /// alternate, once per `interval`.
     ///
-    /// The peer must have answered the previous ping, and must be pinging on schedule. Clock skew
-    /// can shift the peer's schedule.
+    /// The other node must have answered the previous ping, and must be pinging on schedule. Clock
+    /// skew can shift its schedule.
     #[must_use]
     pub fn may_skip_ping(&self, interval: Duration, now: Instant) -> bool {
         let age = |sent: Option<Instant>| sent.map(|sent| now.saturating_duration_since(sent));
@@ -171,7 +172,8 @@ pub fn is_idle(state: &State) -> bool {
     !homes.any(|home| state.nodes.contains_key(home))
 }
 
-/// Returns whether it is `own`'s turn to ping `other` in the round nearest to the Unix time `wall`.
+/// Returns whether `own` should ping `other` at the multiple of `interval` nearest to the Unix time
+/// `wall`. The two nodes alternate as the sender.
 #[must_use]
 pub fn has_turn(own: NodeId, other: NodeId, interval: Duration, wall: Duration) -> bool {
     let round = (wall + interval / 2).as_nanos() / interval.as_nanos().max(1);
@@ -183,7 +185,7 @@ pub fn has_turn(own: NodeId, other: NodeId, interval: Duration, wall: Duration) 
 pub struct IndirectPing {
     /// The node to check.
     pub node: NodeId,
-    /// The node's expected boot id.
+    /// The process incarnation to check. A different boot id means that the node has restarted.
     pub boot: BootId,
     /// Time without a message after which the node is reported as silent.
     pub failure_timeout: Duration,
@@ -255,21 +257,21 @@ impl LivenessTable {
         self.peers.values().all(answers) && self.delays.recent(now).next().is_none()
     }
 
-    /// Returns whether to ask peers for a grace period, in which pings may be skipped. With a long
-    /// ping `interval`, no ping would be saved.
+    /// Returns whether to request permission from other nodes to skip pings while the region has no
+    /// participants. False if `interval` is too long for any ping to be saved.
     #[must_use]
     pub fn wants_grace(&self, interval: Duration) -> bool {
         self.is_idle && interval < IDLE_GRACE / 2
     }
 
-    /// Records whether the region has no participants ([`is_idle`]). Reporting the end of idleness
-    /// late delays failure detection, but leases stay safe.
+    /// Records whether the region has no participants ([`is_idle`]), in which case pings may be
+    /// skipped. A late call with `false` delays failure detection, but leases stay safe.
     pub const fn set_idle(&mut self, is_idle: bool) {
         self.is_idle = is_idle;
     }
 
-    /// Allows `node` to skip pings for a grace period, if this node is idle too. Returns the length
-    /// of the period.
+    /// Allows `node` to skip its pings for a limited time, if this node also sees no participants
+    /// in the region. Returns that duration.
     pub fn grant_grace(&mut self, node: NodeId, boot: BootId, now: Instant) -> Option<Duration> {
         let peer = self.peers.get_mut(&node)?;
         (self.is_idle && peer.boot == Some(boot)).then(|| {
@@ -278,8 +280,8 @@ impl LivenessTable {
         })
     }
 
-    /// Lets each node skip pings for [`IDLE_GRACE`] from the start of its monitoring. Call it at
-    /// startup in an idle region, where grace periods granted before the restart may still run.
+    /// Delays each node's failure timeout by [`IDLE_GRACE`]. Call it at startup in a region without
+    /// participants, because the previous process may have allowed nodes to skip pings.
     pub fn honor_previous_grace(&mut self) {
         for peer in self.peers.values_mut() {
             peer.granted_until = peer.granted_until.max(Some(peer.since + IDLE_GRACE));
@@ -299,8 +301,8 @@ impl LivenessTable {
         }
     }
 
-    /// Returns whether the next ping to `node` may be skipped because of a grace period. A skipped
-    /// ping is recorded as contact.
+    /// Returns whether `node` currently allows this node to skip pings. If so, records the skipped
+    /// ping as successful, so that the lease is still renewed.
     pub fn use_grace(&mut self, node: NodeId, now: Instant) -> bool {
         let holds = |peer: &&mut Liveness| peer.grace_until.is_some_and(|until| now < until);
         match self.peers.get_mut(&node).filter(holds) {
@@ -312,8 +314,8 @@ impl LivenessTable {
         }
     }
 
-    /// Stops skipping pings to `node`. [`LivenessTable::find`] needs a fresh ping reply from that
-    /// node.
+    /// Resumes the pings to `node` that were paused while the region had no participants.
+    /// [`LivenessTable::find`] needs a fresh ping reply from that node.
     pub fn end_grace(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.grace_until = None;
@@ -329,8 +331,8 @@ impl LivenessTable {
         }
     }
 
-    /// Records a message on a mesh link, possibly detoured. If the message answers a heartbeat,
-    /// `echo` is that heartbeat's send time.
+    /// Records a message received on an inter-node link, possibly through a detour. If the message
+    /// answers a heartbeat, `echo` is that heartbeat's send time.
     pub fn record_link_message(
         &mut self,
         node: NodeId,
@@ -396,12 +398,12 @@ impl LivenessTable {
         };
     }
 
-    /// Records that `node` confirmed the ping reply that this node sent at `sent`. `interval` is
+    /// Records that `node` acknowledged the ping reply that this node sent at `sent`. `interval` is
     /// the ping interval.
     ///
-    /// The confirmation counts as contact only within two intervals of this node's last answered
-    /// ping. So a node whose outbound connections fail loses contact, even if other nodes still
-    /// reach it.
+    /// The acknowledgement is used for lease renewal only within two intervals of this node's last
+    /// answered ping. Inbound pings alone thus cannot preserve the lease of a node whose outbound
+    /// connections fail.
     pub fn record_confirmation(
         &mut self,
         node: NodeId,
@@ -450,7 +452,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_connections_prove_a_crash_only_after_a_reset() {
+    fn refused_connections_prove_a_crash_only_after_the_ping_stream_broke() {
         let now = Instant::now();
         let mut peer = Liveness::new(now);
         peer.refusals = 5;
@@ -464,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn table_is_not_steady_after_a_missed_reply_broken_stream_or_scheduling_delay() {
+    fn is_steady_is_false_after_a_missed_ping_broken_stream_or_local_pause() {
         let (start, ms, node) = (Instant::now(), Duration::from_millis, NodeId(2));
         let is_steady = |table: &LivenessTable, at| table.is_steady(start + ms(at), ms(150));
         let answer = |table: &mut LivenessTable, at| {
@@ -490,8 +492,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Builds a table in which node 2 answered pings at 0 and 200 ms, and confirmed a ping reply at
-    /// `confirmed` ms.
+    /// Builds a liveness table in which node 2 answered pings at 0 and 200 ms, and acknowledged a
+    /// ping reply at `confirmed` ms.
     fn taking_turns(start: Instant, confirmed: u64) -> LivenessTable {
         let (node, at) = (NodeId(2), |ms| start + Duration::from_millis(ms));
         let mut table = LivenessTable::default();
@@ -539,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmed_ping_reply_counts_as_contact_for_one_round_if_the_boot_id_matches() {
+    fn ack_of_a_ping_reply_updates_last_contact_only_if_valid_and_timely() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = taking_turns(start, 100);
@@ -563,7 +565,8 @@ mod tests {
         );
     }
 
-    /// Builds an idle node's table in which node 2 granted a grace period at `start`.
+    /// Builds a liveness table for a region without participants, in which node 2 has allowed this
+    /// node to skip pings from `start`.
     fn in_grace_period(start: Instant) -> LivenessTable {
         let mut table = LivenessTable::default();
         table.set_idle(true);
@@ -574,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_are_skipped_until_shortly_before_the_grace_period_ends() {
+    fn idle_node_skips_pings_until_shortly_before_its_permission_expires() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = in_grace_period(start);
@@ -586,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_are_no_longer_skipped_after_a_join_an_indirect_ping_or_a_broken_stream() {
+    fn idle_node_resumes_pings_after_a_join_indirect_ping_or_broken_stream() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut tables = [
             in_grace_period(start),
@@ -603,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_are_not_skipped_with_an_unhealthy_node_or_a_long_ping_interval() {
+    fn idle_node_keeps_pinging_if_the_peer_is_unhealthy_or_the_interval_long() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut table = in_grace_period(start);
         assert!(table.wants_grace(INTERVAL) && !table.wants_grace(INTERVAL * 10));
@@ -614,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_timeout_starts_at_the_end_of_the_idle_grace_period() {
+    fn failure_timeout_does_not_run_while_a_node_is_allowed_to_skip_pings() {
         let (start, node) = (Instant::now(), NodeId(2));
         let silence = |table: &LivenessTable| {
             table.silence(&table.peers[&node], start + IDLE_GRACE + INTERVAL)
@@ -650,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_with_another_boot_id_are_ignored() {
+    fn pings_from_another_process_incarnation_are_ignored() {
         let now = Instant::now();
         let mut table = LivenessTable::default();
         table.insert(NodeId(2), now);
@@ -666,7 +669,7 @@ mod tests {
     }
 
     #[test]
-    fn indirect_ping_has_no_result_until_the_target_status_is_known_or_it_times_out() {
+    fn indirect_ping_is_pending_until_the_target_status_is_known_or_timeout() {
         let start = Instant::now();
         let ms = Duration::from_millis;
         let request = |boot| IndirectPing {

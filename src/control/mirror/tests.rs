@@ -30,7 +30,7 @@ fn replicate(sites: &mut [Site], from: usize, to: usize) -> usize {
         .expect("is taken")
 }
 
-/// Imports between all regions until they converge. Panics after eight rounds.
+/// Replicates between all regions until their states converge. Panics after eight iterations.
 fn converge(sites: &mut [Site]) {
     let count = sites.len();
     let pairs = (0..count * count).map(|pair| (pair / count, pair % count));
@@ -109,7 +109,7 @@ fn refusal(site: &mut Site, command: impl Into<Command>) -> String {
 }
 
 #[test]
-fn cross_region_move_emits_no_leave_in_any_import_order() {
+fn cross_region_move_emits_no_leave_event_in_any_replication_order() {
     for order in [[0, 1], [1, 0]] {
         let mut sites = regions_with_participant();
         assert!(sites[1].resume("r", "a", NodeId(12)));
@@ -125,7 +125,7 @@ fn cross_region_move_emits_no_leave_in_any_import_order() {
 }
 
 #[test]
-fn only_the_serving_region_changes_a_participant() {
+fn participant_update_is_refused_outside_its_serving_region() {
     let mut sites = regions_with_participant();
     assert_eq!(
         sites[1].state.serving_region(&rename("a", "x")),
@@ -181,7 +181,7 @@ fn concurrent_metadata_writes_keep_the_later_value_and_record_a_conflict() {
 }
 
 #[test]
-fn import_does_not_restore_a_deleted_room_whose_name_is_reused() {
+fn region_import_does_not_restore_a_deleted_room_whose_name_is_reused() {
     let mut sites = regions_with_participant();
     sites[0].done(join("r", "unseen", 1));
     sites[1].done(Command::DeleteRoom { room: "r".into() });
@@ -204,7 +204,7 @@ fn import_does_not_restore_a_deleted_room_whose_name_is_reused() {
 }
 
 #[test]
-fn client_leave_in_an_isolated_region_does_not_end_the_rejoined_session() {
+fn client_leave_in_the_old_region_does_not_undo_a_rejoin_in_another() {
     for (reason, stays) in [
         (LeaveReason::ClientInitiated, true),
         (LeaveReason::ParticipantRemoved, false),
@@ -268,7 +268,7 @@ fn recovered_region_restores_a_closed_room_only_if_the_room_has_participants() {
 }
 
 #[test]
-fn import_refuses_a_missing_batch_an_old_revision_or_another_raft_group() {
+fn region_import_fails_on_a_gap_an_old_revision_or_a_wrong_raft_group() {
     let mut sites = regions_with_participant();
     let (now, name, old) = (Instant::now(), sites[0].name.clone(), export(&sites[0]));
     sites[0].done(join("r", "b", 1));
@@ -295,7 +295,7 @@ fn import_refuses_a_missing_batch_an_old_revision_or_another_raft_group() {
 }
 
 #[test]
-fn large_export_is_imported_once_in_several_log_entries() {
+fn import_of_a_large_region_export_is_split_into_several_log_entries() {
     let mut sites = three_regions();
     for number in 0..10 {
         let metadata = "x".repeat(IMPORT_BYTES / 2);
@@ -473,7 +473,7 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u8, usize)>> {
 
 proptest! {
     #[test]
-    fn regions_agree_after_any_commands_and_imports(steps in steps()) {
+    fn regions_converge_after_random_commands_in_any_replication_order(steps in steps()) {
         let mut sites = three_regions();
         for (number, step) in steps.into_iter().enumerate() {
             apply_step(&mut sites, number, step);
@@ -493,7 +493,7 @@ proptest! {
     }
 
     #[test]
-    fn incremental_batches_add_up_to_the_full_export(steps in steps()) {
+    fn incremental_region_exports_yield_the_same_records_as_a_full_export(steps in steps()) {
         let mut sites = three_regions();
         let mut sent = State::default();
         let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).bootstrap);
@@ -508,7 +508,7 @@ proptest! {
     }
 
     #[test]
-    fn home_region_of_a_room_changes_only_if_that_region_is_lost(room in "[a-z]{1,8}", lost in 1..5_u8) {
+    fn region_that_enforces_a_room_limit_changes_only_when_it_is_lost(room in "[a-z]{1,8}", lost in 1..5_u8) {
         let mut site = Site::cluster(5).swap_remove(0);
         let (room, lost) = (room.into(), format!("r{lost}"));
         let before = site.state.home_region(&room).cloned().expect("one serves");

@@ -1,8 +1,10 @@
-//! Grants send credit: the range of SRTP indices that a home may use on a floating IP connection.
+//! Limits the SRTP indices that a home may use on a floating IP connection. The permitted range is
+//! called send credit.
 //!
-//! After a takeover, the new home continues each SSRC at a fixed distance beyond the checkpoint's
-//! SRTP index. To avoid nonce reuse, the current home must stay below that index for every
-//! checkpoint that can still be restored. See `docs/adr/2026-12-28-srtp-send-credit.md`.
+//! After a takeover, the new home continues each SSRC at a fixed distance beyond the SRTP index in
+//! the takeover checkpoint. To avoid nonce reuse, the current home must stay below that starting
+//! point for every checkpoint that can still be restored. See
+//! `docs/adr/2026-12-28-srtp-send-credit.md`.
 
 use std::collections::VecDeque;
 
@@ -10,37 +12,36 @@ use flotilla_model::State;
 use flotilla_model::cluster::LivenessEpoch;
 use flotilla_model::id::{Epoch, NodeId};
 
-/// Maximum number of SRTP send credits that wait for a checkpoint acknowledgement. Dropping one is
-/// safe, because a newer credit includes its range.
+/// Maximum number of SRTP index ranges that are withheld until a standby acknowledges a takeover
+/// checkpoint. Dropping a range is safe, because newer ranges include it.
 const PENDING_MAX: usize = 16;
 
-/// Identifies and orders a session's checkpoints: the home's epoch, and the checkpoint's sequence
-/// number within that epoch.
+/// Identifies and orders a session's takeover checkpoints: the home's epoch, and a sequence number
+/// within that epoch.
 pub type CheckpointId = (Epoch, u64);
 
-/// Withholds each checkpoint's send credit `C`, the permission to use further SRTP indices, until
-/// no node can restore an older checkpoint.
+/// Prevents SRTP nonce reuse after a takeover. Each takeover checkpoint comes with a permission `C`
+/// to use further SRTP indices, which is withheld until no node can restore an older checkpoint.
 #[derive(Default, Debug)]
 pub struct CreditTracker<C> {
     successors: Vec<Successor>,
     pending: VecDeque<(CheckpointId, C)>,
 }
 
-/// A node that some checkpoint designates to take over the connection, and that may still store
-/// that checkpoint.
+/// A current or former standby that may still restore the connection from a takeover checkpoint.
 #[derive(Debug)]
 struct Successor {
     node: NodeId,
     liveness: LivenessEpoch,
-    /// The oldest checkpoint that the node may restore.
+    /// The oldest takeover checkpoint from which the node may restore the connection.
     oldest: CheckpointId,
     /// The newest checkpoint that designates the node to take over the connection.
     newest: CheckpointId,
 }
 
 impl<C> CreditTracker<C> {
-    /// Records a checkpoint with its send credit, and the only node that may restore the connection
-    /// from it.
+    /// Records a new takeover checkpoint, the SRTP index range that it permits, and the only node
+    /// that may restore it.
     pub fn push(
         &mut self,
         id: CheckpointId,
@@ -66,8 +67,8 @@ impl<C> CreditTracker<C> {
         }
     }
 
-    /// Returns the nodes that must acknowledge the next checkpoint: every node that may still
-    /// restore the connection from an earlier one.
+    /// Returns the nodes that must acknowledge the next takeover checkpoint, because they may still
+    /// restore the connection from an earlier checkpoint.
     pub fn successors(&self) -> impl Iterator<Item = NodeId> {
         self.successors.iter().map(|successor| successor.node)
     }
@@ -95,7 +96,8 @@ impl<C> CreditTracker<C> {
         });
     }
 
-    /// Removes and returns the newest SRTP send credit that is safe to grant.
+    /// Removes and returns the newest range of SRTP indices that this home can use without risking
+    /// nonce reuse after a takeover.
     pub fn poll(&mut self) -> Option<C> {
         let is_safe = |id| {
             self.successors
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_checkpoints_grant_no_srtp_send_credit() {
+    fn srtp_index_limit_is_not_raised_by_unacknowledged_checkpoints() {
         let tracker = &mut CreditTracker::default();
         assert_eq!(
             push(tracker, 1, Some(2)),
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn send_credit_is_withheld_until_a_former_standby_acks_a_newer_checkpoint() {
+    fn srtp_index_limit_rises_only_after_a_former_standby_acks_a_checkpoint() {
         for next in [Some(3), None] {
             let tracker = &mut CreditTracker::default();
             push(tracker, 1, Some(2));
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn send_credit_does_not_wait_for_a_removed_standby() {
+    fn srtp_index_limit_rises_without_an_ack_from_a_removed_standby() {
         let tracker = &mut CreditTracker::default();
         push(tracker, 1, Some(2));
         assert_eq!(push(tracker, 2, None), None);

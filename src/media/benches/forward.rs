@@ -246,7 +246,8 @@ fn main() {
         print!("{subscribers:>12}");
         for (_, profile) in profiles {
             let mut bench = Bench::new(Instant::now(), subscribers, profile);
-            // The first frame activates the layer. The second key frame starts all subscriptions.
+            // Warm up with two key frames: the first marks the video layer as active, and the
+            // second starts all subscriptions.
             bench.frame(true);
             bench.frame(true);
             let best = (0..RUNS)

@@ -1,5 +1,5 @@
-//! Key frames in H.264 payloads (RFC 6184 §5): IDR slices and the parameter sets before them, in
-//! single NAL units, STAP-A aggregates and FU-A fragments.
+//! Detects key frames in H.264 payloads (RFC 6184 §5): IDR slices and their parameter sets.
+//! Supports single NAL units, STAP-A aggregates and FU-A fragments.
 
 use crate::codec::Inspection;
 
@@ -8,7 +8,8 @@ const SEQUENCE_PARAMETERS: u8 = 7;
 const STAP_A: u8 = 24;
 const FU_A: u8 = 28;
 
-/// Inspects an H.264 payload. An SPS counts as a frame start, because a decoder can start there.
+/// Detects key frames and frame starts in an H.264 payload. An SPS is treated as a frame start,
+/// because decoding can begin there.
 #[must_use]
 pub fn inspect(payload: &[u8]) -> Inspection {
     let Some(&first) = payload.first() else {
@@ -62,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_key_frames_in_single_nal_units() {
+    fn h264_key_frame_is_detected_in_a_single_nal_unit() {
         assert_eq!(key_and_start(&[0x67, 1]), (true, true));
         assert_eq!(key_and_start(&[0x65, 1]), (true, false));
         assert_eq!(key_and_start(&[0x41, 1]), (false, false));
@@ -71,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_key_frames_in_stap_a() {
+    fn h264_key_frame_is_detected_in_a_stap_a_packet() {
         assert_eq!(
             key_and_start(&[0x78, 0, 2, 0x67, 1, 0, 2, 0x68, 1]),
             (true, true)
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_key_frames_in_fu_a() {
+    fn h264_key_frame_is_detected_in_a_fu_a_fragment() {
         assert_eq!(key_and_start(&[0x7c, 0x85, 1]), (true, false));
         assert_eq!(key_and_start(&[0x7c, 0x05, 1]), (true, false));
         assert_eq!(key_and_start(&[0x7c, 0x87, 1]), (true, true));

@@ -20,7 +20,7 @@ pub type RedundantBlock<'a> = (u32, &'a [u8]);
 /// A parsed RED payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Blocks<'a> {
-    /// The newest packet's payload.
+    /// The primary block, which contains the newest Opus packet.
     pub primary: &'a [u8],
     /// Copies of the preceding packets, newest first.
     pub redundant: [Option<RedundantBlock<'a>>; REDUNDANT_MAX],
@@ -58,8 +58,8 @@ pub fn parse(payload: &[u8]) -> Result<Blocks<'_>, Discard> {
     Ok(blocks)
 }
 
-/// Returns whether the previous packet fits as a redundant block. The timestamp offset has 14 bits
-/// and the length has 10. Neither payload may be empty.
+/// Returns whether the previous Opus packet can be encoded as a redundant RED block. Its timestamp
+/// offset must fit 14 bits, and its length 10 bits. Neither payload may be empty.
 #[must_use]
 pub fn redundant_block_fits(ticks: u32, redundant_len: usize, primary_len: usize) -> bool {
     (1..1 << 14).contains(&ticks)
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_with_redundant_block_round_trips() {
+    fn red_payload_with_a_redundant_block_round_trips() {
         let payload = written(Some((960, b"before")), b"now");
         // F bit and payload type, 14-bit timestamp offset, 10-bit length, primary payload type.
         assert_eq!(payload[..5], [0x80 | 111, 0x0f, 0x00, 6, 111]);
@@ -171,7 +171,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_payloads_never_panic(payload in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn red_parser_never_panics_on_arbitrary_payloads(
+            payload in proptest::collection::vec(any::<u8>(), 0..80)
+        ) {
             if let Ok(blocks) = parse(&payload) {
                 prop_assert!(blocks.primary.len() <= payload.len());
             }

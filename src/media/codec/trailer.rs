@@ -12,7 +12,7 @@ const MAGIC: &[u8] = b"LKTS";
 /// NAL unit type of an H.264 aggregation packet (RFC 6184 §5.7.1).
 const STAP_A: u8 = 24;
 
-/// The location of a trailer in the payload of a frame's last packet.
+/// The location of LiveKit's frame metadata trailer in the payload of a video frame's last packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Trailer {
     /// Length in bytes, counted from the end of the payload.
@@ -22,8 +22,8 @@ pub struct Trailer {
 }
 
 impl Trailer {
-    /// Locates the trailer. Returns `None` if there is none, or if stripping it would leave no
-    /// data.
+    /// Locates LiveKit's frame metadata trailer. Returns `None` if the payload has no trailer, or
+    /// nothing besides the trailer.
     #[must_use]
     pub fn find(codec: Codec, payload: &[u8]) -> Option<Self> {
         let len = usize::from(!*payload.strip_suffix(MAGIC)?.last()?);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn trailer_is_stripped_from_vp8_and_stap_a_payloads() {
+    fn frame_metadata_trailer_is_stripped_from_vp8_and_h264_payloads() {
         assert_eq!(
             stripped(Codec::Vp8, b"\x18frameXY\xf8LKTS"),
             Some(b"\x18frame".into())

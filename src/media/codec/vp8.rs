@@ -5,7 +5,8 @@ use flotilla_model::unit::Size;
 
 use crate::codec::Inspection;
 
-/// A parsed descriptor. Offsets point into the payload; 0 means that the field is absent.
+/// A parsed VP8 payload descriptor. The `_at` fields are byte offsets into the payload, or 0 if the
+/// field is absent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Descriptor {
     /// Descriptor length in bytes.
@@ -14,7 +15,7 @@ pub struct Descriptor {
     pub picture_id_at: u8,
     /// The picture id has 15 bits instead of 7.
     pub is_wide: bool,
-    /// The picture id.
+    /// The VP8 picture id, a frame counter of 7 or 15 bits.
     pub picture_id: u16,
     /// Offset of TL0PICIDX.
     pub tl0_at: u8,
@@ -69,7 +70,8 @@ impl Descriptor {
         Some(descriptor)
     }
 
-    /// Overwrites picture id and TL0PICIDX in a copy of the payload this was parsed from.
+    /// Overwrites the picture id and TL0PICIDX. `payload` must be a copy of the payload that this
+    /// descriptor was parsed from.
     pub fn rewrite(&self, payload: &mut [u8], picture_id: u16, tl0: u8) {
         if self.picture_id_at != 0 {
             let at = usize::from(self.picture_id_at);
@@ -120,7 +122,7 @@ mod tests {
     ];
 
     #[test]
-    fn key_frame_yields_picture_size_and_descriptor() {
+    fn picture_size_and_descriptor_are_parsed_from_a_vp8_key_frame() {
         let found = inspect(&KEY);
         assert!(found.is_key_frame && found.is_frame_start);
         assert_eq!(
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn rewrite_ignores_descriptor_without_optional_fields() {
+    fn vp8_descriptor_without_optional_fields_is_not_rewritten() {
         let mut payload = [0x10, 0, 0];
         let descriptor = Descriptor::parse(&payload).expect("well formed");
         assert_eq!(descriptor.len, 1);

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, Hasher};
 use crate::command::PeerId;
 use crate::path::Path;
 
-/// Peers by source address.
+/// Maps client source addresses to peer connections.
 pub(crate) struct Addresses {
     map: HashMap<Path, PeerId, Secret>,
 }
@@ -43,7 +43,7 @@ impl Addresses {
     }
 }
 
-/// Builds hashers that start from a secret.
+/// Builds hashers seeded with a secret key, to resist hash flooding.
 #[derive(Clone, Copy)]
 struct Secret(u64);
 
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_current_owner_can_remove_an_address() {
+    fn address_table_entry_is_removed_only_by_the_connection_that_owns_it() {
         let mut table = Addresses::new(7);
         let address = Path::from(std::net::SocketAddr::from(([192, 0, 2, 7], 5)));
         table.insert(address, PeerId(1));

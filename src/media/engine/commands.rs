@@ -57,9 +57,12 @@ impl Engine {
                     self.advance(now, id);
                 }
             }
-            Command::SetQuiet { peer: id, quiet } => {
+            Command::SetSuspended {
+                peer: id,
+                suspended,
+            } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
-                    peer.quiet = quiet;
+                    peer.suspended = suspended;
                     self.advance(now, id);
                 }
             }
@@ -141,8 +144,8 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// Closes a peer without notifying its client. A leaving client closes its own side, and a
-    /// client that moves to another node must keep its data channels.
+    /// Closes a peer connection without notifying the client. A leaving client closes its own side,
+    /// and a client that moves to another node must keep its data channels.
     pub(crate) fn close_peer(&mut self, now: Instant, id: PeerId) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
@@ -221,8 +224,8 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Subscriber {
-            // Generate new ICE credentials, unless this is a restored peer whose credentials the
-            // client has not seen yet.
+            // Generate new ICE credentials. Skip this for the first offer after a takeover, because
+            // the current credentials are still new to the client.
             if !peer.is_restored || peer.negotiation.has_offered() {
                 peer.transport.restart_ice(now, &mut self.rng);
                 self.ufrags
@@ -259,7 +262,8 @@ impl Engine {
             .get(&id)
             .is_some_and(|peer| peer.is_awaiting_resume)
         {
-            // The restored peer is already connected, so request key frames now.
+            // Request key frames now, because the connection restored by the takeover is already
+            // established.
             self.router.peer_resumed(now, id);
         }
         self.advance(now, id);
@@ -363,8 +367,8 @@ impl Engine {
             return;
         };
         match peer.transport.send_data(now, channel, payload, share) {
-            // `Full` needs no counting here, because the transport already counts those dropped
-            // messages.
+            // Do not count `SendError::Full` here, because the transport already counts those
+            // dropped messages.
             Ok(()) | Err(SendError::Full) => {}
             Err(SendError::NotOpen | SendError::TooLong) => self.data_refused += 1,
         }

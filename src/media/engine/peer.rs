@@ -25,9 +25,9 @@ use crate::takeover::snapshot::{
 const ADDRESSES_MAX: usize = 16;
 /// SCTP's port inside DTLS, by convention.
 const SCTP_PORT: u16 = 5000;
-/// How many DTLS record numbers and SRTCP indices a restored session skips, because clients reject
-/// reused numbers as replays. The previous home cannot send that many before it detects the
-/// takeover.
+/// Number of DTLS record sequence numbers and SRTCP indices skipped after a takeover, because
+/// clients reject reused numbers as replays. The previous home cannot send that many packets before
+/// it detects the takeover.
 const SKIP: Skip = Skip {
     records: 1 << 24,
     rtcp: SRTCP_INDEX_SKIP,
@@ -44,7 +44,7 @@ pub(crate) struct PeerParams {
 /// The last SDP offer and answer, stored for connection snapshots.
 #[derive(Default)]
 pub(crate) struct SdpState {
-    /// The engine's offer that waits for its answer.
+    /// The server's SDP offer that the client has not answered yet.
     offered: Option<String>,
     agreed: Option<Descriptions>,
     is_new: bool,
@@ -55,7 +55,7 @@ impl SdpState {
         self.offered = Some(offer.to_owned());
     }
 
-    /// Completes the pending exchange with the client's answer.
+    /// Stores the client's SDP answer together with the pending offer.
     pub(crate) fn answered(&mut self, answer: String) {
         if let Some(offer) = self.offered.take() {
             self.agree(offer, answer);
@@ -71,20 +71,21 @@ impl SdpState {
         self.agreed.as_ref()
     }
 
-    /// Returns the descriptions if they changed since the last call.
+    /// Returns the SDP offer and answer if they changed since the last call.
     pub(crate) fn take_new(&mut self) -> Option<Descriptions> {
         let is_new = std::mem::take(&mut self.is_new);
         self.agreed.clone().filter(|_| is_new)
     }
 }
 
-/// A peer's checkpoint schedule.
+/// Timing state for a peer connection's takeover checkpoints.
 #[derive(Default)]
 pub(crate) struct Checkpoint {
-    /// Time and traffic counters of the last checkpoint.
+    /// The time of the last takeover checkpoint, and the connection's traffic counters at that
+    /// time.
     pub(crate) made: Option<(Instant, Progress)>,
     pub(crate) due: Option<Instant>,
-    /// Forces the next checkpoint even if the traffic counters are unchanged.
+    /// Whether to emit the next takeover checkpoint even if the connection has had no traffic.
     pub(crate) is_urgent: bool,
 }
 
@@ -98,10 +99,11 @@ pub(crate) struct Peer {
     addresses: Vec<Path>,
     /// Whether the connection was taken over from another node.
     pub(crate) is_restored: bool,
-    /// Whether the connection was restored and its client has not resumed yet.
+    /// Whether the connection was taken over and the client has not resumed its signalling session
+    /// yet.
     pub(crate) is_awaiting_resume: bool,
     /// Whether sending is suspended because another node may have taken over the client.
-    pub(crate) quiet: bool,
+    pub(crate) suspended: bool,
     /// Bitmask of the payload types that carry video to this peer.
     pub(crate) video_types: u128,
     opens_channels: bool,
@@ -119,7 +121,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer. Fails if a v0 subscriber's previous descriptions cannot be restored.
+    /// Creates a peer connection. Fails if a takeover of a subscriber-only connection cannot
+    /// restore the previous SDP offer and answer.
     pub(crate) fn new(
         now: Instant,
         config: &EngineConfig,
@@ -149,7 +152,7 @@ impl Peer {
             addresses: Vec::new(),
             is_restored,
             is_awaiting_resume: false,
-            quiet: false,
+            suspended: false,
             video_types: 0,
             opens_channels,
             described: SdpState::default(),
@@ -161,10 +164,11 @@ impl Peer {
         })
     }
 
-    /// Restores a peer on its existing path and SSRCs, without signalling.
+    /// Restores a peer connection with its existing ICE candidate pair and SSRCs, without
+    /// signalling.
     ///
     /// # Errors
-    /// The reason why the descriptions or the transport cannot be restored.
+    /// The reason why the SDP or the transport cannot be restored.
     pub(crate) fn restore(
         now: Instant,
         config: &EngineConfig,
@@ -196,7 +200,7 @@ impl Peer {
             addresses: Vec::new(),
             is_restored: true,
             is_awaiting_resume: true,
-            quiet: false,
+            suspended: false,
             video_types: 0,
             opens_channels,
             described,
@@ -265,12 +269,13 @@ impl Peer {
         self.opens_channels
     }
 
-    /// Returns true if the peer is connected and `address` is its selected path.
+    /// Returns true if the connection is established and ICE selected `address`.
     pub(crate) fn is_connected_at(&self, address: Path) -> bool {
         self.transport.is_connected() && self.transport.destination() == Some(address)
     }
 
-    /// Returns a snapshot of the selected path and the outbound streams, or `None` without a path.
+    /// Returns a snapshot of the ICE credentials, selected candidate pair and outbound RTP streams.
+    /// Returns `None` if no pair is selected.
     pub(crate) fn path_snapshot(
         &self,
         now: Instant,
@@ -322,14 +327,14 @@ impl Peer {
         self.addresses.push(address);
     }
 
-    /// Takes the peer out of the address table.
+    /// Removes this connection's source addresses from the engine's address table.
     pub(crate) fn clear_addresses(&mut self, id: PeerId, addresses: &mut Addresses) {
         for address in self.addresses.drain(..) {
             addresses.remove(address, id);
         }
     }
 
-    /// Requests a wakeup at `at`. Returns true if the schedule needs a new entry.
+    /// Requests a wakeup at `at`. Returns true if the caller must add an entry to the timer heap.
     pub(crate) fn set_scheduled(&mut self, at: Instant) -> bool {
         let is_earlier = self.scheduled.is_none_or(|scheduled| at < scheduled);
         if is_earlier {
@@ -338,12 +343,13 @@ impl Peer {
         is_earlier
     }
 
-    /// Returns true if the peer's current schedule entry is for `at`.
+    /// Returns true if this connection's current entry in the timer heap has the deadline `at`.
     pub(crate) fn is_scheduled(&self, at: Instant) -> bool {
         self.scheduled == Some(at)
     }
 
-    /// Clears the peer's wakeup if it is due. Returns false if the popped schedule entry was stale.
+    /// Clears this connection's wakeup time if it is due. Returns false otherwise, which means that
+    /// the caller popped a stale timer entry.
     pub(crate) fn take_scheduled(&mut self, now: Instant) -> bool {
         self.scheduled.take_if(|at| *at <= now).is_some()
     }
@@ -381,9 +387,11 @@ fn restore_negotiation(
     continued(restore.descriptions).or_else(|refusal| {
         tracing::warn!(%refusal, "cannot use the client's previous SDP");
         match role {
-            // The client's next offer restores everything except the mapping of tracks to sections.
+            // Continue without the previous SDP, because the client's next offer lists all media
+            // sections. Only their mapping to tracks is lost.
             PeerRole::Single | PeerRole::Publisher => continued(None).ok(),
-            // The client would reject an offer that does not start with its existing sections.
+            // Fail, because the server cannot build a valid offer without the client's existing SDP
+            // media sections.
             PeerRole::Subscriber => None,
         }
         .ok_or("cannot restore the client's previous SDP")
@@ -409,14 +417,15 @@ fn restore_transport(
             .descriptions
             .as_ref()
             .and_then(|(offer, answer)| negotiation::server_fingerprint(role, offer, answer));
-        // The client starts a new handshake only if the server's certificate changes.
+        // Present a different certificate than the client last saw, because only a changed
+        // certificate triggers a new DTLS handshake.
         if seen != Some(config.fresh_certificate.fingerprint()) {
             transport.certificate = config.fresh_certificate.clone();
         }
         Transport::new(&transport, rng)
     });
-    // Restore SCTP, unless the client opens the data channels itself and reported none. Such a
-    // client has no SCTP association.
+    // Restore the SCTP association if the client has one. It has none if it is responsible for
+    // opening data channels and reported no open channel.
     if !restore.channels.is_empty() || transport.channels != ChannelPlan::Client {
         continued.restore_channels(&restore.channels, restore.sequence);
     }

@@ -177,7 +177,7 @@ fn assert_media(
 }
 
 #[test]
-fn media_flows_between_v1_clients() {
+fn media_is_forwarded_in_single_peer_connection_mode() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
@@ -224,7 +224,7 @@ fn media_flows_between_v1_clients() {
             1
         );
     }
-    // The engine learned each layer's SSRC from its packets.
+    // Check that the engine learned each simulcast layer's SSRC from the RTP packets.
     let described = world
         .events
         .iter()
@@ -253,7 +253,7 @@ fn media_flows_between_v1_clients() {
 }
 
 #[test]
-fn media_flows_to_v0_clients() {
+fn media_is_forwarded_in_dual_peer_connection_mode() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Subscriber);
@@ -267,7 +267,8 @@ fn media_flows_to_v0_clients() {
     assert_eq!((offer.sections.len(), mids.len()), (3, 2));
     play(&mut world, alice, 0..100);
     assert_media(&world, bob, &offer, &mids);
-    // After unsubscribing, the video stops and its section is offered as inactive.
+    // Check that unsubscribing stops the video, and that the next offer marks its SDP media section
+    // as inactive.
     let unsubscribe = Command::Unsubscribe {
         peer: peer(bob),
         track: "TR_VC".into(),
@@ -313,7 +314,8 @@ fn subscriber_receives_a_track_published_after_it_subscribed() {
     assert_contiguous(&received(&world, bob, &description, mid), 15);
 }
 
-/// Returns a track with its negotiated codecs, as the Raft log would replicate it.
+/// Returns a track with its negotiated codecs, as other nodes would read it from the replicated
+/// state.
 fn replicated(world: &World, sid: &str) -> Box<Track> {
     let kind = if sid == "TR_AM" {
         Kind::Audio
@@ -389,7 +391,7 @@ fn track_is_relayed_to_a_subscriber_on_another_engine() {
     assert_eq!(started, 2);
     let relays = world.engines[0].stats(world.now).router.relays;
     assert_eq!(relays.len(), 2, "each track crosses once");
-    // Unpublishing the track ends its relay.
+    // Check that unpublishing the track removes its relay.
     for engine in 0..2 {
         world.command(
             engine,
@@ -464,7 +466,7 @@ fn data_channels_carry_messages_both_ways() {
 }
 
 #[test]
-fn media_moves_to_the_new_path_after_client_ice_restart() {
+fn media_is_sent_to_the_new_client_address_after_an_ice_restart() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
@@ -487,7 +489,7 @@ fn media_moves_to_the_new_path_after_client_ice_restart() {
 }
 
 #[test]
-fn resumed_v0_subscriber_is_offered_new_ice_credentials() {
+fn subscriber_connection_is_offered_new_ice_credentials_on_resume() {
     let mut world = World::new(1);
     let bob = world.client(0, PeerRole::Subscriber);
     let (first, _) = world.answer(bob);
@@ -504,7 +506,7 @@ fn resumed_v0_subscriber_is_offered_new_ice_credentials() {
 }
 
 #[test]
-fn suspended_peer_receives_nothing_until_resumed() {
+fn engine_sends_nothing_while_a_peer_connection_is_suspended() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
@@ -514,21 +516,21 @@ fn suspended_peer_receives_nothing_until_resumed() {
     play(&mut world, alice, 0..10);
     let before = world.clients[bob].rtp.len();
     assert!(before > 0);
-    let quiet = |quiet| Command::SetQuiet {
+    let suspended = |suspended| Command::SetSuspended {
         peer: peer(bob),
-        quiet,
+        suspended,
     };
-    world.command(0, quiet(true));
+    world.command(0, suspended(true));
     play(&mut world, alice, 10..40);
     world.run(Duration::from_secs(3));
     assert_eq!(world.clients[bob].rtp.len(), before, "not even reports");
-    world.command(0, quiet(false));
+    world.command(0, suspended(false));
     play(&mut world, alice, 40..60);
     assert!(world.clients[bob].rtp.len() >= before + 15);
 }
 
 #[test]
-fn closing_peers_clears_all_engine_tables() {
+fn closed_peer_connections_leave_no_state_in_the_engine() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
@@ -543,7 +545,7 @@ fn closing_peers_clears_all_engine_tables() {
     let engine = &world.engines[0];
     assert!(engine.peers.is_empty() && engine.ufrags.is_empty());
     assert_eq!((engine.addresses.len(), engine.tracks.len()), (0, 0));
-    // Packets from closed peers are discarded and counted.
+    // Check that packets for closed peer connections are discarded and counted.
     world.run(Duration::from_secs(1));
     let discards = world.engines[0].stats(world.now).discards;
     assert!(discards.get(Discard::UnknownPeer) > 0);
@@ -567,7 +569,7 @@ fn spoofed_source_address_does_not_displace_a_connected_peer() {
 }
 
 #[test]
-fn peer_fails_above_the_peer_limit_or_on_answer_timeout() {
+fn peer_connection_fails_at_the_connection_limit_or_on_sdp_answer_timeout() {
     let mut world = World::new(1);
     for _ in 0..8 {
         world.client(0, PeerRole::Publisher);
@@ -576,7 +578,7 @@ fn peer_fails_above_the_peer_limit_or_on_answer_timeout() {
     assert_eq!(world.count_events(failed), 0);
     world.client(0, PeerRole::Publisher);
     assert_eq!(world.count_events(failed), 1);
-    // A v0 subscriber that never answers times out.
+    // Check that a subscriber connection times out if the client never answers the SDP offer.
     let mut world = World::new(1);
     world.client(0, PeerRole::Subscriber);
     world.run(Duration::from_secs(16));
@@ -609,7 +611,7 @@ fn invalid_sdp_offer_is_refused_with_a_reason() {
         };
         assert_eq!(world.count_events(refused), 1, "{text}");
     }
-    // The peer still accepts a valid offer.
+    // Check that the peer connection still accepts a valid offer afterwards.
     world.offer(alice, captures::JS_V1_JOIN);
 }
 

@@ -15,11 +15,11 @@ use crate::peer::sdp::codec::Format;
 pub(super) struct Entry {
     /// Audio or video. `None` until the track is published or relayed here.
     pub(super) kind: Option<Kind>,
-    /// The codec. `None` until the publisher's section is negotiated.
+    /// The track's codec. `None` until the publisher's SDP media section is negotiated.
     pub(super) format: Option<Format>,
     /// Whether the track is stereo audio.
     pub(super) is_stereo: bool,
-    /// The local publisher.
+    /// The publisher's peer connection, if it is on this shard.
     pub(super) publisher: Option<PeerId>,
     /// The subscribers, each with the stream id for its `a=msid`.
     pub(super) subscribers: Vec<(PeerId, String)>,

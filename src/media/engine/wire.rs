@@ -29,7 +29,7 @@ impl<'a> PeerWire<'a> {
     #[inline]
     fn srtp_writer(&mut self, peer: PeerId) -> Option<SrtpWriter<'_>> {
         let peer = self.peers.get_mut(&peer)?;
-        let to = peer.transport.destination().filter(|_| !peer.quiet)?;
+        let to = peer.transport.destination().filter(|_| !peer.suspended)?;
         Some(SrtpWriter {
             to,
             video_types: if to.kind.is_connection() {
@@ -91,20 +91,19 @@ impl RtpSink for Option<SrtpWriter<'_>> {
     }
 }
 
-/// Number of datagrams that fan-out queues before they are sent, large enough to amortize system
-/// calls. Smaller batches that fit the per-core CPU cache were about 17% slower at 120,000 packets
-/// per second.
+/// Number of datagrams that fan-out queues before they are sent, to amortize system calls. Smaller
+/// batches fit the per-core CPU cache, but were about 17% slower at 120,000 packets per second.
 const FAN_OUT_BATCH: usize = 512;
 
 impl Wire for PeerWire<'_> {
     fn prefetch_lookups(&self, ids: impl Iterator<Item = PeerId>) {
         let peers = ids.filter_map(|id| self.peers.get(&id));
-        peers.for_each(|peer| prefetch(&peer.quiet));
+        peers.for_each(|peer| prefetch(&peer.suspended));
     }
 
     fn prefetch(&self, id: PeerId) {
         if let Some(peer) = self.peers.get(&id) {
-            prefetch(&peer.quiet);
+            prefetch(&peer.suspended);
             peer.transport.prefetch();
         }
     }

@@ -4,8 +4,8 @@
 use flotilla_model::id::TrackSid;
 use flotilla_model::track::Kind;
 
-/// Negotiated RTP header extension ids, or `None` if not negotiated. With BUNDLE, all sections of a
-/// peer share the ids.
+/// RTP header extension ids, each `None` if not negotiated. With BUNDLE, all SDP media sections of
+/// a peer connection share the ids.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ExtensionIds {
     /// `urn:ietf:params:rtp-hdrext:sdes:mid`.
@@ -28,7 +28,7 @@ pub struct ExtensionIds {
 }
 
 impl ExtensionIds {
-    /// Returns these ids, with the missing ones taken from `other`.
+    /// Returns these header extension ids, using the id from `other` wherever `self` has none.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self {
@@ -44,7 +44,7 @@ impl ExtensionIds {
     }
 }
 
-/// One codec that a section may carry.
+/// A codec negotiated for an inbound SDP media section.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReceiveCodec {
     /// Payload type.
@@ -61,7 +61,7 @@ pub struct ReceiveCodec {
     pub fmtp: String,
 }
 
-/// RTCP feedback negotiated for a section.
+/// The RTCP feedback types negotiated for an SDP media section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Feedback {
     /// Whether generic NACK (`nack`) is negotiated.
@@ -77,7 +77,7 @@ pub struct Feedback {
 /// A negotiated SDP media section on which the server receives a track from the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReceiveSection {
-    /// Media section id.
+    /// The SDP media section's `a=mid` value.
     pub mid: String,
     /// The track received on this section.
     pub track: TrackSid,
@@ -85,23 +85,24 @@ pub struct ReceiveSection {
     pub kind: Kind,
     /// Codecs in order of preference.
     pub codecs: Vec<ReceiveCodec>,
-    /// Header extensions.
+    /// The negotiated RTP header extension ids.
     pub extensions: ExtensionIds,
     /// Simulcast stream ids as negotiated (`a=rid … send`), in SDP order; empty without simulcast.
     pub rids: Vec<String>,
     /// Declared SSRCs (`a=ssrc`) with their repair SSRC (`a=ssrc-group:FID`), lowest layer first
     /// (`a=ssrc-group:SIM`); empty when streams are identified by rid.
     pub ssrcs: Vec<(u32, Option<u32>)>,
-    /// Rid, SSRC and RTX SSRC of streams that this node or a previous home already identified.
+    /// RID, SSRC and RTX SSRC of each stream that this node or a previous home already identified
+    /// from its packets.
     pub learned: Vec<(String, u32, Option<u32>)>,
-    /// RTCP feedback.
+    /// The negotiated RTCP feedback types.
     pub feedback: Feedback,
 }
 
 /// A negotiated SDP media section on which the server sends a track to the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SendSection {
-    /// Media section id.
+    /// The SDP media section's `a=mid` value.
     pub mid: String,
     /// The track sent on this section.
     pub track: TrackSid,
@@ -115,7 +116,7 @@ pub struct SendSection {
     pub ssrc: u32,
     /// SSRC for retransmissions; ignored without `rtx_pt`.
     pub rtx_ssrc: u32,
-    /// Header extensions.
+    /// The negotiated RTP header extension ids.
     pub extensions: ExtensionIds,
     /// MIME type of the codec, lower case.
     pub mime: String,

@@ -1,4 +1,5 @@
-//! The router's per-peer state: inbound streams, outbound sections and congestion control.
+//! The router's state for one peer connection: inbound streams, outbound SDP media sections and
+//! congestion control.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use crate::rtp::twcc::Arrivals;
 use crate::send::congestion::Congestion;
 use crate::takeover::snapshot::SentStream;
 
-/// Assumed RTT to a publisher until a retransmission yields a sample.
+/// Assumed RTT to a publisher, until the delay between a NACK and its retransmission has been
+/// measured.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
 /// Routing state of one peer connection.
@@ -27,7 +29,7 @@ pub struct Peer {
     pub arrivals: Option<Arrivals>,
     /// One of the peer's SSRCs, used as the media source in TWCC feedback.
     pub any_ssrc: u32,
-    /// Sections on which the router sends to the peer.
+    /// The SDP media sections on which the router sends tracks to the client.
     pub sections: Vec<SendSection>,
     /// Maps each outbound media or RTX SSRC to the hash of its track's sid.
     pub sent: IdMap<u32, u64>,
@@ -36,7 +38,7 @@ pub struct Peer {
     pub restored_streams: Vec<SentStream>,
     /// When the connection was restored on this node.
     pub restored_at: Option<Instant>,
-    /// Congestion state of the path to the peer.
+    /// Congestion control state for media sent to the client.
     pub congestion: Congestion,
     /// When the next receiver report is due.
     pub report_at: Instant,
@@ -46,7 +48,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a disconnected peer without sections.
+    /// Creates the state of a peer connection that is not yet established or negotiated.
     #[must_use]
     pub fn new(now: Instant, rng: &mut impl Rng) -> Self {
         Self {

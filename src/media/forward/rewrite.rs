@@ -1,8 +1,9 @@
 //! Writes outbound RTP packets: a per-subscriber header followed by the shared payload.
 //!
-//! A [`Template`] holds the constant header fields, and each packet patches a copy of it. The
-//! output depends only on the template, the segment and the stored packet. A retransmission without
-//! RTX is therefore identical to the original, which makes reusing its SRTP index safe.
+//! A [`Template`] contains the constant header fields, and is copied and patched for each packet.
+//! The output depends only on the template, the rewrite offsets (`Segment`) and the stored packet.
+//! A retransmission without RTX is therefore identical to the original, which makes reusing its
+//! SRTP index safe.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,7 @@ const SILENCE: [u8; 3] = [0xf8, 0xff, 0xfe];
 const PADDING_LEN: u8 = 8;
 
 impl Template {
-    /// Builds the header for a section, with or without the mid extension.
+    /// Builds the RTP header template for an SDP media section, with or without the MID extension.
     #[must_use]
     pub fn new(section: &SendSection, has_mid: bool) -> Self {
         let template = Self::build(
@@ -61,7 +62,7 @@ impl Template {
         }
     }
 
-    /// Builds the header for a section's RTX stream.
+    /// Builds the RTP header template for the RTX stream of an SDP media section.
     #[must_use]
     pub fn for_repair(section: &SendSection, payload_type: u8) -> Self {
         Self {
@@ -75,7 +76,8 @@ impl Template {
         }
     }
 
-    /// Returns a placeholder for a subscription without a negotiated section.
+    /// Returns a placeholder template for a subscription whose SDP media section is not negotiated
+    /// yet.
     #[must_use]
     pub fn placeholder() -> Self {
         Self::build(&ExtensionIds::default(), 0, 0, "")
@@ -173,7 +175,8 @@ impl Template {
         is_whole.then(|| red::len(packet.redundant, packet.payload))
     }
 
-    /// Returns the metadata trailer to strip from a packet. It never overlaps the VP8 descriptor.
+    /// Returns the LiveKit frame metadata trailer to strip from a packet, if any. The trailer never
+    /// overlaps the VP8 descriptor.
     fn trailer(&self, packet: &SharedPacket<'_>) -> Option<Trailer> {
         let SharedPacket {
             stored, payload, ..
@@ -231,7 +234,8 @@ pub struct SharedPacket<'a> {
 }
 
 impl<'a> SharedPacket<'a> {
-    /// Returns a packet if the ring still holds it. `started_at` is the router's start time.
+    /// Returns the packet with this sequence number, if it is still in the ring buffer.
+    /// `started_at` is the router's start time.
     #[must_use]
     pub fn find(ring: &'a Ring, sequence: u64, started_at: Instant) -> Option<Self> {
         let (stored, payload) = ring.get(sequence)?;
@@ -290,7 +294,8 @@ pub fn write_media(
     end
 }
 
-/// Writes a blank packet: Opus silence for audio, or padding for video. Returns its length.
+/// Writes a filler packet for a muted track: Opus silence for audio, or padding for video. Returns
+/// its length.
 pub fn write_blank(
     buffer: &mut [u8],
     template: &Template,
@@ -473,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_block_is_omitted_when_none_is_negotiated() {
+    fn rtp_header_has_no_extension_block_when_no_extension_is_negotiated() {
         let mut bare = section();
         bare.extensions = ExtensionIds::default();
         let template = Template::new(&bare, true);

@@ -51,14 +51,14 @@ const LINKS_MAX: usize = 1_024;
 pub struct RouterConfig {
     /// The local node's id.
     pub node: NodeId,
-    /// The local node's boot id.
+    /// The local node's boot id, which changes at each process restart.
     pub boot: BootId,
     /// The shard index. Relay keys are derived from it, so that two shards never share a key.
     pub shard: u16,
     /// Secret shared by the cluster's nodes, from which relay keys are derived.
     pub relay_secret: [u8; 32],
-    /// Initial relay packet counter. It must exceed all counters of earlier routers with this boot
-    /// id and shard, or receivers detect a replay.
+    /// Initial nonce counter for relay packets. It must exceed all counters of this shard's earlier
+    /// routers in this process, or receivers reject packets as replays.
     pub counters_from: u64,
     /// Seed for SSRCs and sequence numbers.
     pub seed: [u8; 32],
@@ -71,7 +71,7 @@ pub struct TrackView<'a> {
     pub kind: Kind,
     /// The track's current encodings.
     pub codecs: &'a [TrackCodec],
-    /// Whether packets have arrived.
+    /// Whether any media packet of the track has arrived.
     pub started: bool,
 }
 
@@ -85,7 +85,8 @@ pub struct Router {
     tracks: Slab<Track>,
     by_sid: HashMap<TrackSid, usize>,
     by_hash: IdMap<u64, usize>,
-    /// Peers with inbound sections. Only these get RTCP feedback on each tick.
+    /// The peer connections with inbound SDP media sections. Periodic RTCP feedback is sent only to
+    /// these connections.
     publishers: IdSet<PeerId>,
     links: IdMap<NodeId, Link>,
     /// Maps the key identifier (tag) in a relay packet's header to the sending node.
@@ -94,7 +95,8 @@ pub struct Router {
     /// destination.
     transit_keys: BTreeMap<TransitHeader, TransitKey>,
     transit_packets: u64,
-    /// Source node, header and byte range of the proxied datagram in the last relay packet.
+    /// The client datagram that the last relay packet carried between a previous and a new home:
+    /// source node, header and byte range.
     proxied: Option<(NodeId, ProxyHeader, Range<usize>)>,
     timers: Timers,
     /// Indices in `tracks` of the tracks whose packets await fan-out, oldest first.
@@ -132,8 +134,8 @@ impl Router {
         }
     }
 
-    /// Replaces the media sections received from a peer. Learned SSRCs are kept for each section
-    /// whose track is unchanged.
+    /// Replaces the SDP media sections on which a client publishes. SSRCs learned from packets are
+    /// kept for each section whose track is unchanged.
     pub fn set_receive(&mut self, now: Instant, peer: PeerId, sections: Vec<ReceiveSection>) {
         let mut known = Vec::with_capacity(sections.len());
         for negotiated in sections {
@@ -195,7 +197,7 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Binds a subscription to its negotiated section, if both exist.
+    /// Binds a subscription to its negotiated SDP media section, if both exist.
     fn bind(&mut self, peer: PeerId, sid: &TrackSid) {
         let start = self.start();
         let Some(state) = self.peers.get(&peer) else {
@@ -218,8 +220,8 @@ impl Router {
         }
     }
 
-    /// Returns the outbound RTP state of each stream sent to a peer, for a checkpoint. See
-    /// [`Subscription::sent`].
+    /// Returns the outbound RTP state of each stream sent to a client, for a takeover checkpoint.
+    /// See [`Subscription::sent`].
     #[must_use]
     pub fn sent(&self, now: Instant, peer: PeerId) -> Vec<SentStream> {
         let Some(state) = self.peers.get(&peer) else {
@@ -234,8 +236,9 @@ impl Router {
         streams.take(STREAMS_MAX).collect()
     }
 
-    /// Pauses the streams to a peer for which `is_blocked(ssrc)` reports that the SRTP index limit
-    /// is reached, and resumes the others. Returns true if any stream is paused.
+    /// Pauses or resumes each RTP stream to a client. `is_blocked(ssrc)` returns whether a stream
+    /// has reached the SRTP index limit of its takeover checkpoint. Returns true if any stream is
+    /// paused.
     pub fn block_streams(&mut self, peer: PeerId, is_blocked: impl Fn(u32) -> bool) -> bool {
         let mut is_any_blocked = false;
         for section in self
@@ -316,7 +319,7 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Ends a track, local or relayed, with its subscriptions and relays.
+    /// Removes a local or relayed track, with its subscriptions and relays.
     pub fn unpublish(&mut self, _now: Instant, track: &TrackSid) {
         if let Some(key) = self.by_sid.remove(track) {
             let track = self.tracks.remove(key);
@@ -390,11 +393,11 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Restarts video for a peer that has connected after a takeover.
+    /// Restarts video for a client that has connected after a takeover.
     ///
-    /// Immediately requests key frames for the tracks that the peer publishes or subscribes to.
-    /// Also reports the desired quality of its published tracks again, because the previous home's
-    /// last report is unknown.
+    /// Immediately requests key frames for the tracks that the client publishes or subscribes to.
+    /// Also repeats the dynacast quality updates for its published tracks, because the previous
+    /// home's last update is unknown.
     pub fn peer_resumed(&mut self, now: Instant, peer_id: PeerId) {
         let Some(peer) = self.peers.get_mut(&peer_id) else {
             return;
@@ -406,8 +409,8 @@ impl Router {
                 .filter(|t| t.kind == Kind::Video && t.source == TrackSource::Local(peer_id))
                 .and_then(|track| track.layers.get_mut(binding.layer));
             if let Some(layer) = layer.filter(|layer| layer.stream.ssrc == 0) {
-                // Assume that the publisher still sends this layer. The flag is cleared later if
-                // packets arrive only on other layers.
+                // Assume that the publisher still sends this simulcast layer. `is_live` is cleared
+                // later if packets arrive only on other layers.
                 layer.stream.ssrc = ssrc;
                 layer.is_live = true;
                 peer.any_ssrc = ssrc;
@@ -447,8 +450,8 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Creates or updates the relay link to a node. A new boot id replaces the keys and restarts
-    /// the relays.
+    /// Creates or updates the relay link to a node. If that node restarted (`boot` changed),
+    /// derives new keys and restarts the link's relays.
     pub fn set_link(&mut self, now: Instant, node: NodeId, boot: BootId, address: SocketAddr) {
         if let Some(link) = self.links.get_mut(&node)
             && link.remote.boot == boot
@@ -488,7 +491,8 @@ impl Router {
         }
     }
 
-    /// Adds a relay to another node. Packets flow once that node requests layers.
+    /// Starts relaying a track to another node. No packets are sent until that node requests
+    /// specific layers.
     pub fn relay_to(&mut self, now: Instant, track: &TrackSid, node: NodeId) {
         let key = self.track_or_new(track, Kind::Video);
         let known = &mut self.tracks[key];
@@ -569,13 +573,14 @@ impl Router {
         result
     }
 
-    /// Takes the proxied datagram of the last relay packet, if any. Returns its source node, header
-    /// and plaintext byte range.
+    /// Takes the client datagram that the last relay packet carried between a previous and a new
+    /// home, if any. Returns its source node, header and plaintext byte range.
     pub fn take_proxied(&mut self) -> Option<(NodeId, ProxyHeader, Range<usize>)> {
         self.proxied.take()
     }
 
-    /// Sends a proxied client datagram to another node. Does nothing without a link.
+    /// Forwards a client's datagram between its previous and its new home. Does nothing without a
+    /// relay link to the destination node.
     pub fn send_proxied<W: Wire>(
         &mut self,
         node: NodeId,

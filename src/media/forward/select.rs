@@ -5,8 +5,9 @@ use flotilla_model::track::Quality;
 /// Maximum number of layers in a track.
 pub const LAYERS_MAX: usize = 3;
 
-/// Returns the best live layer up to `wanted`, or else the lowest live layer. Returns `None` if no
-/// layer is live or `wanted` is `Off`. `layers` yields quality and liveness, lowest first.
+/// Returns the highest active simulcast layer up to `wanted`, or else the lowest active layer.
+/// Returns `None` if no layer is active or `wanted` is `Off`. `layers` yields each layer's quality
+/// and whether it is active, lowest first.
 #[must_use]
 pub fn choose(layers: impl Iterator<Item = (Quality, bool)>, wanted: Quality) -> Option<usize> {
     if wanted == Quality::Off {
@@ -66,7 +67,7 @@ mod tests {
     use Quality::{High, Low, Medium, Off};
 
     #[test]
-    fn layer_selection_picks_the_best_live_layer_up_to_the_desired_quality() {
+    fn highest_active_simulcast_layer_up_to_the_desired_quality_is_selected() {
         let all = [(Low, true), (Medium, true), (High, true)];
         assert_eq!(choose(all.into_iter(), High), Some(2));
         assert_eq!(choose(all.into_iter(), Medium), Some(1));

@@ -1,7 +1,7 @@
-//! The state for forwarding one track to one peer.
+//! The state for forwarding one track to one subscriber.
 //!
-//! A track stores its subscriptions contiguously, sorted by peer, so fan-out reads memory
-//! sequentially. Rarely used state (history, reports, budgets) is boxed.
+//! A track stores its subscriptions contiguously, sorted by peer id, so fan-out reads memory
+//! sequentially. Rarely used state, such as that for retransmissions and RTCP reports, is boxed.
 
 use std::time::{Duration, Instant};
 
@@ -29,11 +29,12 @@ use crate::takeover::snapshot::{SRTP_INDEX_SKIP, SentStream};
 
 /// Sentinel layer index meaning that no layer is selected.
 pub const NO_LAYER: u8 = u8::MAX;
-/// Maximum difference between two estimates of the RTP timestamp after a layer switch: from sender
-/// reports and from arrival times. Beyond it, the sender reports are ignored.
+/// Maximum disagreement between sender reports and arrival times about the RTP timestamp after a
+/// layer switch. If they differ by more, arrival times are used.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3);
-/// Number of silence or padding packets sent to a new subscriber of a muted track, with exponential
-/// backoff over six seconds. More packets would cause a burst whenever a client joins a large room.
+/// Number of silence or padding packets sent to a new subscriber of a muted track, so that its SDK
+/// reports the track. They are spread over six seconds with exponential backoff. More packets would
+/// cause a burst when a client joins a large room.
 const BLANKS_MAX: u8 = 8;
 const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of Opus silence frames sent after a mute. They end the decoder's comfort noise.
@@ -47,7 +48,7 @@ const RTT_DEFAULT: Duration = Duration::from_millis(100);
 pub struct Subscription {
     /// The subscribing peer.
     pub peer: PeerId,
-    /// Layer being forwarded.
+    /// Index of the simulcast layer being forwarded, or `NO_LAYER`.
     layer: u8,
     /// Layer to switch to at its next key frame.
     pub target: u8,
@@ -100,8 +101,8 @@ pub struct Cold {
     /// Retransmission rate limiter.
     pub retransmissions: Retransmissions,
     history: History,
-    /// The RTP header template that is not in use. It differs from the active template only in the
-    /// presence of the MID extension.
+    /// The alternative RTP header template: with the MID extension if the active template omits it,
+    /// and vice versa.
     other: Template,
     repair: Option<Template>,
     repair_sequence: u16,
@@ -109,8 +110,8 @@ pub struct Cold {
     codec: Codec,
     connected: bool,
     is_stalled: bool,
-    /// Whether the stream is paused because it reached the SRTP index limit that its checkpoints
-    /// allow.
+    /// Whether the stream is paused at its SRTP index limit. A new home could reuse higher indices
+    /// until a newer takeover checkpoint is stored.
     is_blocked: bool,
     /// When the next silence or padding packet is due, while the track is muted.
     blank_at: Instant,
@@ -131,7 +132,7 @@ pub struct InitialSequences {
 }
 
 impl Subscription {
-    /// Creates a subscription without a negotiated section.
+    /// Creates a subscription whose SDP media section is not negotiated yet.
     #[must_use]
     pub fn new(now: Instant, peer: PeerId, settings: Settings, start: InitialSequences) -> Self {
         let placeholder = Template::placeholder();
@@ -203,7 +204,7 @@ impl Subscription {
         self.cold.section.as_ref().map(|section| section.ssrc)
     }
 
-    /// Returns the requested quality, limited by the congestion cap.
+    /// Returns the quality that the subscriber requested, limited by congestion control.
     #[must_use]
     pub fn wanted(&self) -> Quality {
         if self.settings.enabled {
@@ -213,8 +214,8 @@ impl Subscription {
         }
     }
 
-    /// Binds the subscription to a negotiated section. Any change clears the retransmission
-    /// history, because earlier packets can no longer be rebuilt.
+    /// Binds the subscription to a negotiated SDP media section. After any change, earlier packets
+    /// are no longer retransmitted, because their headers cannot be rebuilt.
     pub fn set_section(&mut self, section: Option<&SendSection>, start: InitialSequences) {
         if self.cold.section.as_ref() == section {
             return;
@@ -251,9 +252,9 @@ impl Subscription {
         self.update_ready();
     }
 
-    /// Returns the outbound RTP state for a checkpoint, or `None` if no media section is
-    /// negotiated. The packet indices are only 16-bit sequence numbers; the SRTP context has the
-    /// full indices once a packet was sent.
+    /// Returns the outbound RTP state for a takeover checkpoint, or `None` if no SDP media section
+    /// is negotiated. The returned packet indices lack the rollover counter, which only the SRTP
+    /// context tracks.
     #[must_use]
     pub fn sent(&self, now: Instant, track: &TrackSid) -> Option<SentStream> {
         let section = self.cold.section.as_ref()?;
@@ -273,8 +274,8 @@ impl Subscription {
         })
     }
 
-    /// Resumes a previous home's stream, skipping [`SRTP_INDEX_SKIP`] sequence numbers. Does nothing if the
-    /// SSRC differs.
+    /// Continues an RTP stream that the previous home sent. Skips [`SRTP_INDEX_SKIP`] sequence
+    /// numbers to avoid reusing an SRTP index. Does nothing if the SSRC differs.
     pub fn restore(&mut self, now: Instant, from: &SentStream) {
         if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
             return;
@@ -305,7 +306,8 @@ impl Subscription {
         self.update_ready();
     }
 
-    /// Pauses forwarding while the connection is congested, and clears the retransmission history.
+    /// Pauses forwarding while the subscriber's TCP connection is congested. Packets from before
+    /// the pause are no longer retransmitted.
     pub fn set_stalled(&mut self, is_stalled: bool) {
         if std::mem::replace(&mut self.cold.is_stalled, is_stalled) != is_stalled {
             self.update_ready();
@@ -353,8 +355,8 @@ impl Subscription {
         self.cold.codec == codec
     }
 
-    /// Returns whether the subscription forwards `layer` at this `generation`, the restart count of
-    /// the layer's stream.
+    /// Returns whether the subscription forwards `layer`, and that layer's inbound stream has not
+    /// restarted since. `generation` is the stream's restart count.
     #[inline]
     #[must_use]
     pub fn is_on(&self, layer: u8, generation: u32) -> bool {
@@ -385,8 +387,8 @@ impl Subscription {
         }
     }
 
-    /// Forwards a late packet from an earlier [`Segment`], for example from before a layer switch,
-    /// with that segment's offsets.
+    /// Forwards a late packet, for example from before a layer switch. Applies the sequence number
+    /// and timestamp offsets of the earlier [`Segment`] that contains the packet.
     #[cold]
     pub fn forward_late(
         &mut self,
@@ -447,7 +449,7 @@ impl Subscription {
     }
 
     /// Sends a sender report with the publisher's clock mapped to outbound RTP time (RFC 3550
-    /// §6.4.1). Does nothing until `stream` has a sender clock.
+    /// §6.4.1). Does nothing until the publisher's first sender report for `stream` has arrived.
     pub fn send_report<W: Wire>(&mut self, now: Instant, stream: &Stream, wire: &mut W) {
         let is_current = stream.generation == self.generation();
         let clock = stream.clock.as_ref().filter(|_| is_current);
@@ -470,7 +472,8 @@ impl Subscription {
         });
     }
 
-    /// Schedules silence frames for [`Self::send_blank`] if Opus is being forwarded.
+    /// Schedules the silence frames that [`Self::send_blank`] sends after a mute. Does nothing
+    /// unless Opus is being forwarded.
     pub fn schedule_silence(&mut self, now: Instant) {
         if self.layer != NO_LAYER && self.accepts(Codec::Opus) {
             self.silence_frames = SILENCE_FRAMES;
@@ -665,7 +668,8 @@ impl Subscription {
         }
     }
 
-    /// Retransmits a NACKed packet if it is still buffered and the budget allows it.
+    /// Retransmits a NACKed packet if it is still buffered and the retransmission rate limit allows
+    /// it.
     pub fn retransmit<'r, W: Wire>(
         &mut self,
         now: Instant,
@@ -680,9 +684,9 @@ impl Subscription {
         if sent > self.last_sent || !self.is_active() {
             return;
         }
-        // While paused, search only the history. The current segment would also match the sequence
-        // numbers of later silence or padding packets. Sending media under those numbers would
-        // reuse an SRTP index.
+        // While paused, ignore the current sequence number mapping, because it also covers the
+        // silence or padding packets sent during the pause. Retransmitting media under their
+        // numbers would reuse an SRTP index.
         let is_current = self.layer != NO_LAYER && self.segment.received(sent).is_some();
         let current = is_current.then_some(&self.segment);
         let found = current.or_else(|| self.cold.history.find_sent(sent));

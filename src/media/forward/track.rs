@@ -1,7 +1,7 @@
-//! A track on this shard, with its layers, subscriptions and relays.
+//! A track on this shard, with its simulcast layers, subscriptions and relays.
 //!
 //! The first publication, route or subscription creates the track, so commands may arrive in any
-//! order. A layer's index is its quality on every node, so relays need no rids.
+//! order. All nodes index layers by quality, so relay messages need no RIDs.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -33,23 +33,24 @@ const LAYER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Delay before a publisher is notified that its subscribers need only a lower quality. Subscribers
 /// often switch back, and publishers need seconds to restart a layer.
 const QUALITY_DECREASE_DELAY: Duration = Duration::from_secs(5);
-/// A relay stops after this time without a request from the downstream node.
+/// Time after which a relay stops if the downstream node has not repeated its request for layers.
 pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum delay of an RTCP sender report, so that it can be sent in one batch with a media frame.
 const REPORT_GRACE: Duration = Duration::from_millis(100);
 /// Maximum number of packets queued for [`Track::fan_out`]. It exceeds the packet count of a
 /// typical frame, and is far below the ring buffer's capacity.
 pub const PENDING_MAX: usize = 32;
-/// Prefetch distance during fan-out, in subscriptions.
+/// Number of subscriptions by which CPU cache prefetching runs ahead during fan-out.
 const PREFETCH_DISTANCE: usize = 2;
 /// Number of peers looked up in one batch during fan-out.
 const LOOKUP_BATCH: usize = 16;
-/// Reordering tolerance for packets from a client.
+/// How much reordering of a client's packets is tolerated before a NACK is sent.
 pub const REORDER_CLIENT: Reordering = Reordering {
     time: Duration::from_millis(10),
     packets: 3,
 };
-/// Reordering tolerance between nodes, where a burst may take several network paths.
+/// How much reordering of relay packets is tolerated before a NACK is sent. Packets of one burst
+/// may take different network paths between nodes.
 pub const REORDER_RELAY: Reordering = Reordering {
     time: Duration::from_millis(15),
     packets: 24,
@@ -65,7 +66,8 @@ pub struct Layer {
     pub is_live: bool,
     /// Receive state and packet buffer.
     pub stream: Stream,
-    /// The generation (restart count) of this layer's stream at the upstream node, once known.
+    /// How often this layer's stream has restarted at the upstream node, once a relay packet has
+    /// reported it.
     pub remote_generation: Option<u8>,
 }
 
@@ -73,13 +75,13 @@ pub struct Layer {
 pub struct Outbound {
     /// The downstream node.
     pub node: NodeId,
-    /// Bitmask of the requested layers.
+    /// Bitmask of the simulcast layers that the downstream node requested.
     pub layers: u8,
     /// Highest quality that the downstream node needs.
     pub quality: Quality,
-    /// When the last layer request arrived.
+    /// When the downstream node last requested layers of this track.
     pub last_request: Option<Instant>,
-    /// When the next status message is due.
+    /// When the next track status message to the downstream node is due.
     pub status_at: Instant,
     /// Packets relayed, excluding retransmissions.
     pub packets: u64,
@@ -92,16 +94,18 @@ pub struct Outbound {
 /// State of a track's relay from an upstream node.
 #[derive(Debug)]
 pub struct Inbound {
-    /// Bitmask of the layers last requested.
+    /// Bitmask of the simulcast layers last requested from the upstream node.
     pub requested: u8,
-    /// When the next layer request is due.
+    /// When the request for layers is next sent to the upstream node.
     pub request_at: Instant,
-    /// Bitmask of the upstream node's live layers, once reported.
+    /// Bitmask of the simulcast layers that are active at the upstream node. `None` until that node
+    /// reports them.
     pub live: Option<u8>,
     /// Number of layer requests sent before the first media packet arrived. It determines the retry
     /// backoff.
     pub retries: u32,
-    /// Whether key frame requests are urgent, because a subscriber's video was interrupted.
+    /// Whether key frame requests use a shorter throttle interval, because a subscriber's video was
+    /// interrupted.
     pub is_urgent: bool,
 }
 
@@ -118,7 +122,7 @@ pub struct DesiredQuality {
 pub struct Track {
     /// The track's sid.
     pub sid: TrackSid,
-    /// The track's id in relay messages, with the highest epoch seen.
+    /// The track's id in relay messages, with the highest publisher epoch seen.
     pub reference: TrackRef,
     /// Audio or video.
     pub kind: Kind,
@@ -136,11 +140,11 @@ pub struct Track {
     pub layers: Vec<Layer>,
     /// Subscriptions, sorted by peer.
     pub subscriptions: Vec<Subscription>,
-    /// Packets pending fan-out.
+    /// Received packets that have not been sent to all subscribers yet.
     pending: Vec<PendingPacket>,
     /// Whether the track is in the router's fan-out queue.
     pub is_queued: bool,
-    /// The subscriber at which an interrupted fan-out resumes.
+    /// The next subscriber to serve, if a full transmit queue interrupted fan-out.
     resume: Option<PeerId>,
     /// Relays to downstream nodes.
     pub outbound: Vec<Outbound>,
@@ -150,7 +154,7 @@ pub struct Track {
     pub level: AudioLevel,
     /// Last reported audio level.
     pub level_reported: f32,
-    /// Live layer bitmask and mute flag last reported to downstream nodes.
+    /// The bitmask of active layers and the mute flag, as last reported to downstream nodes.
     pub last_status: (u8, bool),
     /// Desired quality as reported to the publisher.
     pub wanted: DesiredQuality,
@@ -183,14 +187,14 @@ pub struct FanOutContext<'a, W: Wire> {
     pub started_at: Instant,
     /// Relay links by remote node.
     pub links: &'a mut IdMap<NodeId, Link>,
-    /// Packet output.
+    /// The sink for outgoing packets.
     pub wire: &'a mut W,
     /// The router's event queue.
     pub events: &'a mut VecDeque<Event>,
 }
 
 impl Track {
-    /// Creates a track without a source.
+    /// Creates a track that has no publisher or upstream node yet.
     #[must_use]
     pub fn new(sid: TrackSid, kind: Kind) -> Self {
         let hash = hash_of(&sid);
@@ -243,7 +247,7 @@ impl Track {
             .enumerate()
             .map(|(index, quality)| {
                 let mut stream = Stream::new(*quality, reordering);
-                // Give the new stream a higher generation, so that subscriptions do not mistake it
+                // Increment the restart count, so that subscriptions do not mistake the new stream
                 // for the replaced stream.
                 stream.generation = generations.get(index).map_or(0, |before| before + 1);
                 Layer {
@@ -283,8 +287,8 @@ impl Track {
             TrackSource::Local(_) | TrackSource::Pending => None,
         };
         if self.subscriptions.iter().any(Subscription::has_begun) {
-            // Key frames are urgent, because existing subscribers see frozen video until the new
-            // source sends one.
+            // Shorten the key frame request throttle, because existing subscribers see frozen video
+            // until the new source sends a key frame.
             for layer in &mut self.layers {
                 layer.stream.key_frames.mark_urgent();
             }
@@ -304,7 +308,7 @@ impl Track {
         }
     }
 
-    /// Applies the mute and encryption flags of the track's record in the room state.
+    /// Copies the mute and encryption flags from the track's entry in the replicated state.
     pub fn set_flags(&mut self, now: Instant, info: &TrackInfo) {
         self.is_encrypted = info.encryption != Encryption::None;
         self.set_muted(now, info.muted);
@@ -366,8 +370,8 @@ impl Track {
             .binary_search_by_key(&peer, |subscription| subscription.peer)
     }
 
-    /// Relays an accepted packet and queues it for [`Self::fan_out`]. Returns whether the router
-    /// must add the track to its fan-out queue.
+    /// Relays a newly buffered packet to other nodes, and queues it for [`Self::fan_out`] to local
+    /// subscribers. Returns whether the router must add the track to its fan-out queue.
     pub fn enqueue<W: Wire>(
         &mut self,
         layer: usize,
@@ -527,8 +531,8 @@ impl Track {
         self.fan_out(started_at, &mut unbounded, events);
     }
 
-    /// Updates layer liveness, selects each subscription's target layer, and requests key frames
-    /// for pending switches.
+    /// Updates which simulcast layers are active, selects each subscription's target layer, and
+    /// requests key frames for pending switches.
     pub fn select(&mut self, now: Instant) {
         self.update_live(now);
         let layers = &mut self.layers;
@@ -595,7 +599,8 @@ impl Track {
             .fold(local, |bits, outbound| bits | outbound.layers)
     }
 
-    /// Returns a bitmask of the layers to request before the upstream node reports its live layers.
+    /// Returns a bitmask of the simulcast layers to request until the upstream node reports which
+    /// layers are active.
     #[must_use]
     pub fn initial_layers(&self) -> u8 {
         match (self.kind, self.highest_desired_quality()) {
@@ -620,7 +625,8 @@ impl Track {
             .fold(local, |best, outbound| better(best, outbound.quality))
     }
 
-    /// Reports a change of the desired quality to a local publisher. Decreases are delayed.
+    /// Notifies a local publisher when the highest quality that subscribers request changes
+    /// (dynacast). Decreases are delayed.
     pub fn report_desired_quality(&mut self, now: Instant, events: &mut VecDeque<Event>) {
         let TrackSource::Local(peer) = self.source else {
             return;
@@ -652,7 +658,7 @@ impl Track {
         });
     }
 
-    /// Returns a bitmask of the live layers.
+    /// Returns a bitmask of the simulcast layers that the publisher is sending.
     #[must_use]
     pub fn live_layers(&self) -> u8 {
         self.layers
@@ -688,8 +694,8 @@ fn prefetch_ahead<W: Wire>(
     }
 }
 
-/// Forwards packets to one subscriber, switching layers at a key frame. Returns whether this
-/// started the subscription.
+/// Forwards packets to one subscriber, switching layers at a key frame. Returns whether the
+/// subscription's first media packet was sent.
 fn forward_to_subscriber<'p>(
     subscription: &mut Subscription,
     packets: impl Iterator<Item = (&'p PendingPacket, &'p SharedPacket<'p>)>,
@@ -791,7 +797,7 @@ pub fn quality_of(layer: usize) -> Quality {
 }
 
 impl Outbound {
-    /// Creates a relay without requested layers.
+    /// Creates the state of a relay to `node`, which has not requested any layer yet.
     #[must_use]
     pub fn new(now: Instant, node: NodeId) -> Self {
         Self {
@@ -834,8 +840,8 @@ impl Outbound {
     }
 }
 
-/// Builds the relay header of a media packet. `is_repair` marks a packet recovered on any hop,
-/// whose delay must not count as jitter.
+/// Builds the relay header of a media packet. `is_repair` marks a packet that was retransmitted on
+/// any hop, so that receivers exclude it from jitter.
 #[must_use]
 pub fn media_head(
     now: Instant,

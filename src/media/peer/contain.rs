@@ -5,7 +5,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The library panicked, and its state must not be reused.
+/// Error for a panic caught in a protocol library. The library's state must not be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Panicked;
 
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_an_error() {
+    fn library_panic_is_returned_as_an_error() {
         assert_eq!(contain("test", || 7), Ok(7));
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| {}));

@@ -26,7 +26,7 @@ const DTLS_LEN_MIN: usize = 13;
 const RTP_LEN_MIN: usize = 12;
 const RTCP_LEN_MIN: usize = 8;
 
-/// Classifies a datagram.
+/// Identifies the protocol of a datagram from its first two bytes and its length.
 #[must_use]
 pub fn classify(datagram: &[u8]) -> Class {
     let (Some(&first), Some(&second)) = (datagram.first(), datagram.get(1)) else {
@@ -36,8 +36,8 @@ pub fn classify(datagram: &[u8]) -> Class {
     match first {
         0..=3 if len >= STUN_LEN_MIN => Class::Stun,
         20..=63 if len >= DTLS_LEN_MIN => Class::Dtls,
-        // RTCP packet types 192..=223 overlap RTP's marker bit with payload types 64..=95. RFC 5761
-        // §4 forbids those payload types.
+        // A second byte of 192..=223 is an RTCP packet type. In RTP it would mean payload type
+        // 64..=95 with the marker bit, which RFC 5761 §4 forbids.
         128..=191 if (192..=223).contains(&second) => {
             if len >= RTCP_LEN_MIN {
                 Class::Rtcp

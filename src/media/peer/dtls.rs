@@ -55,7 +55,7 @@ const UNVERIFIED_RECORDS_MAX: usize = 16;
 /// Exporter label for SRTP keying material (RFC 5764 §4.2).
 const EXPORTER_LABEL: &str = "EXTRACTOR-dtls_srtp";
 
-/// An event for the transport.
+/// An event that the DTLS layer reports to its `Transport`.
 pub(super) enum DtlsEvent {
     /// The handshake completed, and the client's certificate matches its SDP fingerprint.
     Connected,
@@ -89,7 +89,7 @@ pub(super) struct Dtls {
     fingerprint: Option<Fingerprint>,
     reassembly: Reassembly,
     flight: Flight,
-    /// Set if the node is the DTLS client.
+    /// Retransmission state for the DTLS client role. `None` if this node is the DTLS server.
     active: Option<Active>,
     /// Sequence counter for the plaintext records passed to rtc-dtls.
     records_in: u64,
@@ -126,8 +126,8 @@ impl Dtls {
         }
     }
 
-    /// Restores a session from another node. Skips `skip` record sequence numbers, because that
-    /// node may have sent records after the snapshot and the client rejects replays.
+    /// Restores a DTLS session from another node's snapshot. Skips `skip` record sequence numbers,
+    /// because that node may have used them and the client rejects replays.
     pub(super) fn import(
         now: Instant,
         certificate: Arc<Certificate>,
@@ -158,7 +158,7 @@ impl Dtls {
         Ok(this)
     }
 
-    /// Returns a snapshot of the session, or `None` if it is not connected.
+    /// Returns the DTLS session state for a takeover, or `None` if DTLS is not connected.
     pub(super) fn export(&self) -> Option<DtlsSnapshot> {
         if !self.is_connected() {
             return None;
@@ -166,7 +166,7 @@ impl Dtls {
         Some(self.session.as_ref()?.at(self.sequence))
     }
 
-    /// Returns the sequence number of the next outgoing record.
+    /// Returns the sequence number of the next outgoing DTLS record.
     pub(super) const fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -225,12 +225,13 @@ impl Dtls {
         outcome
     }
 
-    /// Handles one record. Returns true if it is a handshake retransmission.
+    /// Handles one DTLS record. Returns true if the record is a handshake retransmission.
     fn handle_record(&mut self, now: Instant, record: &Record<'_>) -> Result<bool, Discard> {
         let established = matches!(self.phase, Phase::Unverified(_) | Phase::Connected(_));
         match (record.epoch, record.content) {
-            // After the handshake, plaintext is stale or forged. A handshake record may mean that
-            // our last flight was lost.
+            // Do not process plaintext records after the handshake, because they are stale or
+            // forged. Report a handshake record as a retransmission, because our last flight may be
+            // lost.
             (0, ContentType::Handshake) if established => Ok(true),
             (0, _) if established => Err(Discard::DtlsRefused),
             (0, ContentType::Handshake) => self.handle_handshake(now, record.payload),
@@ -240,7 +241,7 @@ impl Dtls {
                 Ok(false)
             }
             (0, ContentType::Alert) => self.handle_plain_alert(record.payload),
-            // The DTLS server retransmitted its last flight, which the node already received.
+            // As the DTLS client, ignore retransmissions of the DTLS server's final flight.
             (1, ContentType::Handshake) if established && self.is_active() => Ok(false),
             (1, ContentType::Handshake) if established => {
                 self.late_handshakes += 1;
@@ -305,8 +306,8 @@ impl Dtls {
         }
     }
 
-    /// Builds a plaintext record for rtc-dtls. It gets a locally counted sequence number, because
-    /// the client's plaintext sequence numbers could be forged.
+    /// Builds a plaintext DTLS record as input for rtc-dtls. The sequence number comes from a local
+    /// counter, because received plaintext sequence numbers could be forged.
     fn plain_record(&mut self, content: ContentType, payload: &[u8]) -> Vec<u8> {
         self.records_in += 1;
         record::write(content, self.records_in, payload)
@@ -375,7 +376,8 @@ impl Dtls {
                 self.verify(now);
             }
             EndpointEvent::ApplicationData(data) if self.is_connected() => {
-                // Application data implies that the client received our last flight.
+                // Stop retransmitting, because application data proves that the client received our
+                // last flight.
                 self.flight.end();
                 self.events.push_back(DtlsEvent::Data(data.freeze()));
             }

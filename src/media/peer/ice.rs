@@ -27,9 +27,9 @@ use crate::takeover::snapshot::PathSnapshot;
 /// The ICE username fragment (ufrag) and password of one endpoint.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// `a=ice-ufrag`.
+    /// The username fragment, signaled as `a=ice-ufrag`.
     pub ufrag: String,
-    /// `a=ice-pwd`.
+    /// The password, signaled as `a=ice-pwd`.
     pub pwd: String,
 }
 
@@ -97,7 +97,7 @@ pub enum IceState {
     Failed,
 }
 
-/// A state change caused by a check or a timeout.
+/// An ICE state change caused by a connectivity check or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IceChange {
     /// A connectivity check arrived for the first time, or in the state [`IceState::Disconnected`].
@@ -110,7 +110,8 @@ pub(super) enum IceChange {
 
 /// Maximum number of validated client addresses. The least recently checked is evicted.
 const REMOTES_MAX: usize = 8;
-/// Maximum number of credential generations that are valid at once during unfinished ICE restarts.
+/// Maximum number of local ufrag/password pairs that are valid at once. Each unfinished ICE restart
+/// adds a pair.
 const GENERATIONS_MAX: usize = 3;
 /// Maximum number of queued STUN responses. Further responses are dropped.
 const TRANSMITS_MAX: usize = 64;
@@ -124,7 +125,7 @@ pub(super) struct IceAgent {
     remote_ufrag: Option<String>,
     /// The address the client nominated last.
     nominated: Option<Path>,
-    /// Addresses that passed a check, most recent last.
+    /// Client addresses from which a valid connectivity check arrived, most recent last.
     remotes: Vec<Path>,
     state: IceState,
     /// Whether an ICE restart is waiting for a nomination.
@@ -151,7 +152,8 @@ impl IceAgent {
         }
     }
 
-    /// Restores another node's agent, as if a check had just arrived on the nominated path.
+    /// Restores another node's ICE agent, as if a connectivity check had just arrived on the
+    /// nominated candidate pair.
     pub(super) fn restore(now: Instant, timeouts: IceTimeouts, path: &PathSnapshot) -> Self {
         let client = path.path();
         let local = path.credentials.iter().map(|(ufrag, pwd)| Credentials {
@@ -165,7 +167,7 @@ impl IceAgent {
             nominated: Some(client),
             remotes: vec![client],
             state: IceState::Connected,
-            // Several generations of credentials mean that an ICE restart was in progress.
+            // More than one ufrag/password pair means that an ICE restart was in progress.
             restarting: path.credentials.len() > 1,
             deadline: Some(now + timeouts.disconnected),
             transmits: VecDeque::new(),
@@ -173,8 +175,8 @@ impl IceAgent {
         }
     }
 
-    /// Returns the ICE state for a takeover, or `None` before a path is nominated. The snapshot's
-    /// list of RTP streams is left empty.
+    /// Returns the ICE credentials and nominated candidate pair for a takeover, or `None` before
+    /// nomination. The result's list of RTP streams is left empty.
     pub(super) fn path_snapshot(&self) -> Option<PathSnapshot> {
         let client = self.nominated?;
         let credentials = self.local.iter();
@@ -198,19 +200,21 @@ impl IceAgent {
 
     /// Returns the newest local ICE credentials, for the next SDP offer or answer.
     pub(super) fn local(&self) -> &Credentials {
-        // Never empty: `new` adds credentials, and `restart` adds before it removes.
+        // Indexing cannot panic: `new` adds credentials, and `restart` adds new credentials before
+        // removing old ones.
         &self.local[0]
     }
 
-    /// Generates new credentials. The old credentials and path stay valid until the client
-    /// nominates a path with the new ones.
+    /// Starts an ICE restart by generating new credentials. The old credentials and candidate pair
+    /// stay valid until the client nominates with the new credentials.
     pub(super) fn restart(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
         self.local.push_front(Credentials::random(rng));
         while self.local.len() > GENERATIONS_MAX {
             self.retire_oldest();
         }
         self.restarting = true;
-        // Checks may arrive before the SDP that has the client's new ufrag.
+        // Clear the client's ufrag, because connectivity checks with its new ufrag may arrive
+        // before its SDP.
         self.remote_ufrag = None;
         if matches!(self.state, IceState::Failed | IceState::Waiting) {
             self.state = IceState::Waiting;
@@ -226,12 +230,13 @@ impl IceAgent {
         }
     }
 
-    /// Returns the path to send on: the nominated one, or else the first that passed a check.
+    /// Returns the candidate pair to send on: the nominated pair, or else the first that passed a
+    /// connectivity check.
     pub(super) fn remote(&self) -> Option<Path> {
         self.nominated.or_else(|| self.remotes.first().copied())
     }
 
-    /// Prefetches the nominated path into the CPU cache.
+    /// Prefetches the nominated ICE candidate pair into the CPU cache.
     pub(super) fn prefetch(&self) {
         prefetch(&self.nominated);
     }
@@ -257,7 +262,7 @@ impl IceAgent {
         self.transmits.pop_front()
     }
 
-    /// Returns the next local ufrag that is no longer valid.
+    /// Dequeues a local ufrag that an ICE restart has invalidated.
     pub(super) fn poll_retired(&mut self) -> Option<String> {
         self.retired.pop_front()
     }
@@ -313,7 +318,7 @@ impl IceAgent {
         self.state = IceState::Connected;
         self.deadline = Some(now + self.timeouts.disconnected);
 
-        // Old credentials can nominate only while the restart is unfinished.
+        // Accept a nomination with old credentials only while an ICE restart is in progress.
         if nominates && (generation == 0 || self.restarting) {
             self.nominated = Some(from);
         }
@@ -329,8 +334,8 @@ impl IceAgent {
 
     fn record_remote(&mut self, from: Path) {
         if let Some(at) = self.remotes.iter().position(|remote| *remote == from) {
-            // Move the path to the back of the LRU list. Skip this before nomination, when the
-            // first entry is the path used for sending.
+            // Mark the address as most recently used. Skip this before nomination, because packets
+            // are then sent to the list's first entry.
             if self.nominated.is_some() {
                 self.remotes[at..].rotate_left(1);
             }
@@ -377,7 +382,7 @@ impl IceAgent {
     }
 }
 
-/// An address at which clients reach a shard.
+/// A local ICE host candidate: an address at which clients reach a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Candidate {
     /// The shard's UDP socket.
@@ -386,8 +391,8 @@ pub enum Candidate {
     Tcp(SocketAddr),
 }
 
-/// The `a=candidate` value of this end's `index`-th host candidate. Earlier ones are preferred
-/// (RFC 8445 §5.1.2.1), and UDP before TCP (RFC 6544 §4.2).
+/// Formats the `a=candidate` value of the local host candidate at `index`. Lower indices get a
+/// higher priority (RFC 8445 §5.1.2.1), and UDP ranks above TCP (RFC 6544 §4.2).
 #[must_use]
 pub fn candidate(index: usize, candidate: Candidate) -> String {
     let (address, protocol, preference, mark, role) = match candidate {

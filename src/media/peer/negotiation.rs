@@ -1,13 +1,13 @@
 //! The SDP offer/answer state of one peer connection, owned by the engine.
 //!
 //! Inputs are offers, answers, publications and subscriptions. Outputs are descriptions, pending
-//! actions ([`Due`]) and the router's media sections. A v1 client has a single peer connection; a
-//! v0 client has one for publishing and one for subscribing. The engine offers only to v0
-//! subscribers (`offer.rs`) and otherwise answers (`answer.rs`).
+//! actions ([`Due`]) and the router's media sections. The engine offers only on the subscriber
+//! connection of LiveKit's dual peer connection mode (`offer.rs`). On a publisher connection, and
+//! in single peer connection mode, it answers (`answer.rs`).
 //!
 //! ```text
 //! subscribe ─► free section of its kind ─► next description has the track ─► router sends
-//!     └─ none free: Due::SectionsNeeded (v1) / a new section (v0)
+//!     └─ none free: Due::SectionsNeeded (client offers) / a new section (engine offers)
 //! ```
 //!
 //! A sending section cycles through `Free`, `Bound` and `Draining`. It is free again once a
@@ -49,12 +49,13 @@ const OFFER_INTERVAL_MIN: Duration = Duration::from_millis(150);
 /// clients stop the old track's receiver only some time after answering. A higher value lengthens
 /// the SDP when tracks change quickly.
 const REUSE_DELAY: Duration = Duration::from_secs(3);
-/// Timeout for a v1 client to offer the requested sections, after which the request is repeated.
+/// Timeout for the client to offer the requested media sections in single peer connection mode. The
+/// request is then repeated.
 const SECTIONS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a v0 client's answer, as in LiveKit.
+/// Timeout for the client's SDP answer on a subscriber peer connection, as in LiveKit.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The engine's transport parameters for SDP.
+/// The local ICE, DTLS and SCTP parameters to write into an SDP offer or answer.
 #[derive(Debug)]
 pub struct Local<'a> {
     /// ICE user name fragment.
@@ -91,22 +92,23 @@ pub struct Remote {
 pub struct LocalDescription {
     /// The SDP text.
     pub sdp: String,
-    /// The track sent on each section, by mid.
+    /// The track sent on each SDP media section, by mid.
     pub mid_to_track: BTreeMap<String, TrackSid>,
 }
 
-/// An action or event that the engine must handle now.
+/// An action or event that `Negotiation::poll_due` returns for the media engine to handle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Due {
-    /// The engine must request a new SDP offer from the v1 client, with this many additional
-    /// receiving sections.
+    /// The engine must request a new SDP offer with additional receiving media sections. Occurs
+    /// only in single peer connection mode.
     SectionsNeeded {
         /// Number of additional audio sections.
         audio: u32,
         /// Number of additional video sections.
         video: u32,
     },
-    /// The engine must send a new SDP offer to the v0 subscriber ([`Negotiation::write_offer`]).
+    /// The engine must send a new SDP offer on the subscriber peer connection
+    /// ([`Negotiation::write_offer`]).
     Offer,
     /// Published tracks without a matching msid were bound to media sections by kind (audio or
     /// video). The engine must pass the updated sections to the router.
@@ -117,7 +119,7 @@ pub enum Due {
     CodecUnsupported(TrackSid),
 }
 
-/// Why a client's description cannot be used.
+/// The reason why a client's SDP offer or answer is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NegotiationError {
     /// The SDP could not be parsed.
@@ -126,7 +128,7 @@ pub enum NegotiationError {
     /// The client sent an offer instead of an answer, or the reverse.
     #[error("this peer connection does not accept {0}s")]
     WrongDirection(&'static str),
-    /// An answer to an offer that is not outstanding.
+    /// The SDP answer does not belong to a pending offer.
     #[error("no offer {0} is waiting for an answer")]
     NotOutstanding(u32),
     /// The description has no media section.
@@ -147,7 +149,7 @@ pub enum NegotiationError {
     /// The certificate fingerprint differs from the previous description.
     #[error("the certificate fingerprint changed; a new peer connection is needed")]
     Certificate,
-    /// The number of sections does not fit the previous description.
+    /// The number of media sections is inconsistent with the previous SDP.
     #[error("the description has {found} sections where at least {expected} are needed")]
     SectionCount {
         /// Number of sections previously negotiated.
@@ -155,10 +157,10 @@ pub enum NegotiationError {
         /// Number of sections in this description.
         found: usize,
     },
-    /// Section order or kind changed.
+    /// The media section at this index changed its position or media kind.
     #[error("section {0} does not match the previous description")]
     SectionChanged(usize),
-    /// Too many sections.
+    /// The SDP has more media sections than allowed.
     #[error("more than {0} media sections")]
     TooManySections(usize),
 }
@@ -184,11 +186,12 @@ struct Section {
 /// Whether the engine sends a subscribed track on a media section.
 #[derive(Debug)]
 enum Slot {
-    /// No track. `since` is the SDP version that freed the section, or 0 if it was never used.
+    /// The media section carries no track. `since` is the SDP version that freed it, or 0 if it was
+    /// never used.
     Free { since: u64 },
-    /// Assigned to a subscribed track.
+    /// The media section is assigned to a subscribed track.
     Bound(Assignment),
-    /// Unsubscribed, but no description has marked the section inactive yet.
+    /// The track was unsubscribed, but no SDP has marked its media section inactive yet.
     Draining,
 }
 
@@ -198,8 +201,8 @@ struct Assignment {
     stream: String,
     ssrc: u32,
     rtx_ssrc: u32,
-    /// Whether packets may be sent. True once the SDP answer has been written (v1 client) or
-    /// received (v0 client).
+    /// Whether packets may be sent. True once the SDP answer for this track has been written or
+    /// received.
     is_negotiated: bool,
 }
 
@@ -235,7 +238,7 @@ impl Default for Limits {
     }
 }
 
-/// A pending request to a v1 client for an SDP offer with more media sections.
+/// A pending request for the client to offer more media sections, in single peer connection mode.
 #[derive(Debug)]
 struct SectionRequest {
     audio_total: usize,
@@ -260,32 +263,32 @@ pub struct Negotiation {
     reusable_at: Vec<(String, Instant)>,
     /// The client understands one- and two-byte header extensions in one stream (RFC 8285 §6).
     allows_mixed: bool,
-    /// Highest total number of sections requested from the client.
+    /// Highest total number of media sections that the client has been requested to offer.
     requested_sections_max: usize,
     /// When to negotiate the pending changes.
     negotiate_at: Option<Instant>,
     requested: Option<SectionRequest>,
     next_offer: u32,
     outstanding: Option<offer::Outstanding>,
-    /// When to bind unmatched publications to sections by media kind.
+    /// When to bind published tracks without a matching msid to any media section of the same kind.
     bind_at: Option<Instant>,
     /// Whether negotiation is suspended after a takeover, until the client resumes.
     awaiting_resume: bool,
-    /// Deadline after a takeover for releasing the restored media sections that have no
-    /// subscription.
+    /// Deadline for resubscribing after a takeover. Restored media sections without a subscription
+    /// are then released.
     resubscribe_deadline: Option<Instant>,
     /// SSRCs that a previous home used with this connection's SRTP keys.
     reserved_ssrcs: Vec<u32>,
     quirks: Quirks,
-    /// MIME types of the codecs that a v0 subscriber does not support.
+    /// MIME types of the codecs that the client's SDP answers showed to be unsupported.
     missing_codecs: Vec<&'static str>,
     /// Tracks still to be reported as [`Due::CodecUnsupported`].
     unsupported: VecDeque<(Instant, TrackSid)>,
 }
 
 impl Negotiation {
-    /// Creates the initial state. For a v0 subscriber, schedules an offer with only the data
-    /// section.
+    /// Creates the initial state. For a subscriber peer connection, schedules an SDP offer with
+    /// only the data channel m-line.
     pub fn new(now: Instant, role: PeerRole, limits: Limits, rng: &mut impl Rng) -> Self {
         let mut negotiation = Self {
             role,
@@ -324,8 +327,8 @@ impl Negotiation {
         self.remote.as_ref()
     }
 
-    /// Subscribes the peer to a track, or updates the subscription. A section that is already
-    /// assigned keeps its stream id. Returns `false` if the track limit is reached.
+    /// Subscribes the peer to a track, or updates the subscription. An already assigned media
+    /// section keeps its msid stream id. Returns `false` if the track limit is reached.
     pub fn subscribe(
         &mut self,
         now: Instant,
@@ -343,7 +346,8 @@ impl Negotiation {
             // Offer a rejected track again only if its codec changed.
             sub.refused &= format.is_none() || format == sub.format;
             sub.format = format.or(sub.format);
-            // After a takeover, the media kind came from the restored section and may be wrong.
+            // Overwrite the media kind, because after a takeover it was inferred from the restored
+            // SDP and may be wrong.
             sub.kind = kind;
         } else if self.subscriptions.len() < self.limits.tracks_max {
             self.subscriptions.push(Subscription {
@@ -402,7 +406,7 @@ impl Negotiation {
         true
     }
 
-    /// Removes a subscription and schedules the release of its section.
+    /// Removes a subscription and schedules a negotiation that frees its media section.
     pub fn unsubscribe(&mut self, now: Instant, track: &TrackSid) {
         self.subscriptions.retain(|sub| sub.track != *track);
         let mut is_sent = false;
@@ -417,7 +421,8 @@ impl Negotiation {
         }
     }
 
-    /// Returns the next due action. Poll until `None` at the deadline and after every other call.
+    /// Returns the next action for the engine. Call until it returns `None`, both at `deadline()`
+    /// and after calling any other method.
     pub fn poll_due(&mut self, now: Instant) -> Option<Due> {
         self.release_unsubscribed(now);
         if let Some((_, track)) = self.unsupported.pop_front() {
@@ -465,7 +470,8 @@ impl Negotiation {
             _ if self.awaiting_resume => None,
             // Wait until the outstanding offer is answered or times out.
             PeerRole::Subscriber if self.outstanding.is_some() => None,
-            // Request sections only after the first offer, and one request at a time.
+            // Do not request media sections before the client's first offer, or while another
+            // request is pending.
             PeerRole::Single if self.requested.is_some() || self.sections.is_empty() => None,
             _ => self.negotiate_at,
         };
@@ -482,7 +488,7 @@ impl Negotiation {
         .min()
     }
 
-    /// The sections that the client sends published tracks on.
+    /// Returns the SDP media sections on which the client sends its published tracks.
     pub fn receive_sections(&self) -> Vec<ReceiveSection> {
         self.sections
             .iter()
@@ -535,7 +541,7 @@ impl Negotiation {
         self.negotiate_at.get_or_insert(at);
     }
 
-    /// Returns the subscriptions that still need a section.
+    /// Returns the subscriptions that still need an SDP media section.
     fn pending(&self) -> impl Iterator<Item = &Subscription> {
         self.subscriptions
             .iter()
@@ -591,8 +597,9 @@ impl Negotiation {
         }
     }
 
-    /// Returns whether to add a new section instead of reusing this one. That applies during
-    /// [`REUSE_DELAY`], and always for pion, which never restarts an inactive section's receiver.
+    /// Returns whether to add a media section instead of reusing the free section `mid`. Reuse is
+    /// avoided during [`REUSE_DELAY`], and for Pion clients, which never restart an inactive
+    /// section's receiver.
     fn avoids_reuse(&self, mid: &str, since: u64) -> bool {
         let is_stopped =
             since > 0 && self.quirks.forgets_codecs && self.role == PeerRole::Subscriber;
@@ -642,7 +649,7 @@ impl Section {
             && self.receive.is_none()
     }
 
-    /// Returns whether the section supports `format`. An unknown format matches any codec.
+    /// Returns whether this media section lists the codec `format`. `None` matches any codec.
     fn has_codec(&self, format: Option<Format>) -> bool {
         match format {
             Some(format) => codec::select(&self.codecs, format).is_some(),

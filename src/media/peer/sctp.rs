@@ -40,7 +40,7 @@ use crate::backlog::Share;
 use crate::command::Channel;
 use crate::discard::Discard;
 use crate::peer::contain::contain;
-use crate::reach::Reachability;
+use crate::reachability::Reachability;
 use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;
 use slow_consumer::{ConsumerState, SlowConsumerDetector};
@@ -57,13 +57,14 @@ pub(crate) use takeover::tracker::AssociationState;
 pub enum ChannelPlan {
     /// The client opens the channels with DCEP.
     Client,
-    /// The server opens the channels with DCEP, as on LiveKit's v0 subscriber connection.
+    /// The server opens the channels with DCEP, as on the subscriber connection in dual peer
+    /// connection mode.
     Server,
     /// The channels are pre-negotiated with stream ids 100, 101 and 102.
     Negotiated,
 }
 
-/// Limits of data channels.
+/// Size, rate and delay limits for one client's data channels.
 #[derive(Clone, Debug)]
 pub struct DataLimits {
     /// Maximum message size in bytes, in both directions.
@@ -77,11 +78,12 @@ pub struct DataLimits {
     pub slow_below_bps: u64,
     /// Capacity of each lossy send queue in bytes. A full queue drops its oldest messages.
     pub lossy_bytes_max: usize,
-    /// Maximum time to hold the SACK of a reliable message until
-    /// [`Command::DataReplicated`](crate::command::Command::DataReplicated) arrives. Zero disables holding.
+    /// Maximum time to delay the SACK of a reliable message until
+    /// [`Command::DataReplicated`](crate::command::Command::DataReplicated) confirms that other
+    /// nodes have it. Zero disables the delay.
     pub hold_max: Duration,
-    /// Reports whether this node is in contact with the cluster. SACKs are held beyond `hold_max`
-    /// while the node is isolated. `None` means always reachable.
+    /// Reports whether this node can reach the cluster. While it cannot, SACKs of unreplicated
+    /// messages are delayed beyond `hold_max`. `None` means always reachable.
     pub reachability: Option<Reachability>,
 }
 
@@ -105,7 +107,7 @@ pub struct DataCounts {
     /// Reliable messages that a client missed because it read too slowly
     /// ([`DataLimits::slow_below_bps`]).
     pub reliable_skipped: u64,
-    /// Lossy messages that newer ones replaced before they were sent.
+    /// Number of lossy messages dropped from the send queue in favor of newer messages.
     pub lossy_dropped: u64,
     /// Number of SACKs delayed because the client sent messages faster than their recipients read
     /// them.
@@ -139,7 +141,7 @@ pub enum SendError {
 pub(super) enum SctpEvent {
     /// The channel is open for sending and receiving.
     Open(Channel),
-    /// A message arrived.
+    /// A message from the client arrived on this channel.
     Data(Channel, Bytes, DeliveryToken),
 }
 
@@ -147,7 +149,8 @@ pub(super) enum SctpEvent {
 /// delivered to its recipients.
 #[derive(Debug)]
 pub(super) struct DeliveryToken {
-    /// The number to pass to [`Sctp::mark_replicated`], or 0 if no SACK is held for this message.
+    /// The message number to pass to [`Sctp::mark_replicated`], or 0 if the message's SACK does not
+    /// wait for replication.
     pub(super) number: u64,
     /// Counts the message in its sender's backlog of undelivered bytes until this guard is dropped.
     pub(super) share: Share,
@@ -176,7 +179,7 @@ struct Session {
     association: Box<Association>,
 }
 
-/// One connection's data channels.
+/// The SCTP association and data channels of one peer connection.
 pub(super) struct Sctp {
     plan: ChannelPlan,
     /// Whether this node is the DTLS client, which uses even stream ids (RFC 8832 §6).
@@ -187,7 +190,8 @@ pub(super) struct Sctp {
     pending: VecDeque<Session>,
     /// Tracks the association state for takeover snapshots.
     tracker: AssociationTracker,
-    /// The previous home's association, until it is restored here.
+    /// The SCTP association state from the previous home, kept until this node starts to restore
+    /// it.
     resumable: Option<PreviousAssociation>,
     /// Set if the association was restored from the previous home's snapshot.
     restored: Option<RestoredAssociation>,
@@ -207,7 +211,8 @@ pub(super) struct Sctp {
     dropped_in: u64,
     /// Stream ids of channels with application-defined labels.
     custom: Vec<u16>,
-    /// Number of messages lost because their first fragments went to the previous home.
+    /// Number of messages lost in a takeover, because only the previous home received their first
+    /// fragments.
     truncated: u64,
 }
 
@@ -262,8 +267,8 @@ impl Sctp {
         self.send_shared(now, channel, message, None)
     }
 
-    /// Queues a message. `share` counts it in the sender's backlog, until the message leaves the
-    /// queue or the receiving client stalls.
+    /// Queues a message. The `share` guard applies backpressure to the original sender, until the
+    /// message is dequeued or the receiving client stalls.
     pub(super) fn send_shared(
         &mut self,
         now: Instant,
@@ -281,7 +286,8 @@ impl Sctp {
         self.drive(now).map_err(|_| SendError::NotOpen)
     }
 
-    /// Marks message `number` as replicated, and sends the SACKs that were held for it.
+    /// Marks message `number` as replicated to other nodes, and sends the SACKs that were delayed
+    /// until then.
     pub(super) fn mark_replicated(&mut self, now: Instant, number: u64) {
         self.hold.mark_replicated(number);
         self.transmit_released(now);
@@ -436,7 +442,8 @@ impl Sctp {
     /// Processes association events, flushes the send queues and collects outgoing packets.
     fn drive(&mut self, now: Instant) -> Result<(), Discard> {
         self.drive_once(now)?;
-        // A SACK from rtc-sctp can release buffered chunks of a restored association.
+        // After a takeover, an outgoing SACK can make buffered incoming chunks deliverable. Pass
+        // those chunks to rtc-sctp now.
         while let Some(packet) = self
             .restored
             .as_mut()
@@ -481,7 +488,7 @@ impl Sctp {
         Ok(())
     }
 
-    /// Makes a pending association the current one when the client has confirmed it.
+    /// Switches to a pending SCTP association once its handshake has completed.
     fn promote(&mut self, now: Instant) {
         let ready = self
             .pending
@@ -534,14 +541,15 @@ impl Sctp {
                 .for_each(|packet| self.tracker.note_sent(packet));
             self.transmits.extend(sent);
         }
-        // Reset only after a panic. Failed handshakes stay until evicted, because rtc-sctp also
-        // reports a healthy association as closed before its COOKIE ECHO.
+        // Reset the SCTP state only after a panic. Keep associations that appear closed, because
+        // rtc-sctp also reports that state while it awaits the COOKIE ECHO.
         if broken {
             let _ = self.reset_after_panic();
         }
     }
 
-    /// Sends an association's packets through TSN translation, the SACK hold and flow control.
+    /// Queues an association's outgoing packets. Translates TSNs after a takeover, and delays SACKs
+    /// for replication and backpressure.
     fn transmit(&mut self, now: Instant, handle: AssociationHandle, packets: &mut Vec<Bytes>) {
         for packet in packets.drain(..) {
             let packet = match &mut self.restored {
@@ -641,7 +649,7 @@ impl Sctp {
         if let Ok(mut stream) = session.association.open_stream(id, Ppi::Binary)
             && channel != Channel::Reliable
         {
-            // This call fails only on a closed stream.
+            // Ignore the error, which occurs only if the stream is closed.
             let _ = stream.set_reliability_params(true, ReliabilityType::Rexmit, 0);
         }
         self.outgoing[channel as usize].bind(id);
@@ -654,7 +662,7 @@ impl Sctp {
                 Event::Stream(StreamEvent::Opened { .. }) => {
                     while association.accept_stream().is_some() {}
                 }
-                // The client closed a stream.
+                // Despite its name, this event reports that the client closed the stream `id`.
                 Event::AssociationLost { id, .. } => {
                     if let Some(outgoing) = self.outgoing.iter_mut().find(|o| o.is_bound_to(id)) {
                         outgoing.close();
@@ -689,8 +697,8 @@ impl Sctp {
             };
             match (channel, payload) {
                 (Some(channel), Ok(payload)) => {
-                    // Data implies that the client has the channel open, even if its DCEP ACK is
-                    // late.
+                    // Mark the channel open, because data proves that the client opened it, even if
+                    // its DCEP ACK is late.
                     self.confirm(channel);
                     let token = DeliveryToken {
                         number: match channel {

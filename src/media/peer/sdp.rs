@@ -99,7 +99,7 @@ pub enum Media {
     Audio,
     /// `m=video`.
     Video,
-    /// Data channels.
+    /// `m=application`, which carries the data channels.
     Application,
     /// An unsupported media type. The answer rejects the section and echoes this name.
     Other(String),
@@ -219,7 +219,7 @@ pub struct TransportAttributes {
     pub pwd: Option<String>,
     /// SHA-256 fingerprint of the DTLS certificate.
     pub fingerprint: Option<Fingerprint>,
-    /// DTLS role.
+    /// The DTLS role from `a=setup`.
     pub setup: Option<Setup>,
 }
 
@@ -238,7 +238,7 @@ pub struct Feedback {
     pub transport_cc: bool,
 }
 
-/// One payload type of a section.
+/// One RTP payload type of an SDP media section, with its codec parameters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Codec {
     /// RTP payload type.
@@ -264,7 +264,7 @@ pub struct Extmap {
     pub uri: String,
 }
 
-/// `a=msid`: which stream and track a section sends.
+/// The `a=msid` attribute, which identifies the stream and track that a media section sends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Msid {
     /// Stream id; `-` for none.
@@ -273,40 +273,40 @@ pub struct Msid {
     pub track: String,
 }
 
-/// A media section.
+/// A parsed SDP media section: an `m=` line and its attributes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Section {
-    /// The media type.
+    /// The media type of the `m=` line.
     pub media: Media,
     /// Port of the `m=` line; 0 means refused or stopped (unless bundle-only).
     pub port: u16,
-    /// `a=bundle-only`.
+    /// Whether `a=bundle-only` is present.
     pub bundle_only: bool,
     /// Transport protocol of the `m=` line.
     pub protocol: String,
     /// Formats of the `m=` line, in order of preference.
     pub formats: Vec<String>,
-    /// `a=mid`.
+    /// The media section's identifier, from `a=mid`.
     pub mid: String,
-    /// The direction attribute.
+    /// The media direction, from the point of view of the SDP's author.
     pub direction: Direction,
     /// `a=msid`, the first if there are several.
     pub msid: Option<Msid>,
     /// Payload types with an `a=rtpmap`, in the order of the `m=` line.
     pub codecs: Vec<Codec>,
-    /// Header extensions.
+    /// The RTP header extensions from `a=extmap`.
     pub extensions: Vec<Extmap>,
     /// The rids that the description's author sends, in `a=simulcast` order.
     pub rids: Vec<String>,
     /// The declared media SSRCs in order, each with its RTX SSRC.
     pub ssrcs: Vec<SsrcPair>,
-    /// `a=rtcp-mux`.
+    /// Whether `a=rtcp-mux` is present.
     pub rtcp_mux: bool,
-    /// Transport attributes of this section.
+    /// The ICE and DTLS attributes of this media section.
     pub transport: TransportAttributes,
-    /// `a=sctp-port`.
+    /// The data channels' SCTP port, from `a=sctp-port`.
     pub sctp_port: Option<u16>,
-    /// `a=max-message-size`, bytes; 0: no limit.
+    /// The `a=max-message-size` value in bytes. 0 means unlimited.
     pub max_message_size: Option<u64>,
 }
 

@@ -100,11 +100,13 @@ pub struct SrtpSender {
     streams: Streams<SendState>,
     /// Last SRTCP index used. All SSRCs share this counter.
     rtcp_index: u32,
-    /// SSRCs that another node used with this key, which are never used here.
+    /// SSRCs that a previous home used with this key. Sending on them is blocked to prevent nonce
+    /// reuse.
     forbidden: Vec<u32>,
     /// Number of RTP packets protected.
     packets: u64,
-    /// Whether index limits are enabled.
+    /// Whether SRTP packet indices are capped, to keep them below those that a new home would use
+    /// after a takeover.
     has_limits: bool,
 }
 
@@ -146,8 +148,8 @@ impl SrtpSender {
     /// Protects the RTP packet in `buf[..len]` and returns its new length. `buf` needs
     /// [`RTP_OVERHEAD_MAX`] spare bytes.
     ///
-    /// Returns `None` if the packet is malformed, `buf` is too small, its index may have been used
-    /// before, or the send credit is exhausted.
+    /// Returns `None` if the packet is malformed or `buf` is too small. Also returns `None` if the
+    /// packet index may have been used before, or exceeds the SSRC's `IndexLimit`.
     pub fn protect_rtp(&mut self, buf: &mut [u8], len: usize) -> Option<usize> {
         let head = RtpHeader::parse(buf.get(..len)?)?;
         if buf.len() < len + self.cipher.rtp_overhead() {
@@ -162,8 +164,8 @@ impl SrtpSender {
             return None;
         }
         self.packets += 1;
-        // Drop a packet above the index limit. Its index still counts as used, so the next
-        // checkpoint computes its limit from there.
+        // Drop a packet above the index limit, because a new home may use that index. The index
+        // stays recorded, so the next takeover checkpoint derives its limit from it.
         if self.has_limits && sent.exceeds_limit(index) {
             return None;
         }
@@ -251,7 +253,8 @@ impl SrtpSender {
         }
     }
 
-    /// Enables index limits. From then on, sent packets count as progress that needs a checkpoint.
+    /// Enables the per-SSRC limits on SRTP packet indices. From then on, sending packets triggers
+    /// takeover checkpoints, which are needed to raise the limits.
     pub const fn enable_limits(&mut self) {
         self.has_limits = true;
     }
@@ -388,8 +391,8 @@ impl SrtpReceiver {
             .filter_map(|(ssrc, window)| Some((ssrc, window.highest()?)))
     }
 
-    /// Returns whether a new SSRC or a rollover was seen since the last call. Both need a
-    /// checkpoint, because a new home cannot infer the ROC.
+    /// Returns whether a new SSRC or a sequence number rollover was seen since the last call. Both
+    /// require a takeover checkpoint, because a new home cannot infer the rollover counter.
     pub fn take_roc_changed(&mut self) -> bool {
         std::mem::take(&mut self.roc_changed)
     }

@@ -39,18 +39,19 @@ pub struct TransportConfig {
     pub timeouts: IceTimeouts,
     /// The side that opens the data channels.
     pub channels: ChannelPlan,
-    /// Limits of data channels.
+    /// Size, rate and delay limits for the data channels.
     pub data: DataLimits,
 }
 
 /// Transport parameters from the client's SDP.
 #[derive(Clone, Debug)]
 pub struct RemoteParameters {
-    /// `a=ice-ufrag`.
+    /// The client's ICE username fragment, from `a=ice-ufrag`.
     pub ufrag: String,
-    /// `a=ice-pwd`. A lite agent sends no checks and has no use for it.
+    /// The client's ICE password, from `a=ice-pwd`. Unused, because an ICE-lite agent sends no
+    /// connectivity checks.
     pub pwd: String,
-    /// `a=fingerprint:sha-256`.
+    /// The client's certificate fingerprint, from `a=fingerprint:sha-256`.
     pub fingerprint: Fingerprint,
     /// `a=setup`: with [`Setup::Passive`] the node sends the ClientHello, otherwise the client does.
     pub setup: Setup,
@@ -79,21 +80,21 @@ pub enum TransportEvent {
     Data {
         /// The channel on which the message arrived.
         channel: Channel,
-        /// The message.
+        /// The bytes of the reassembled message.
         payload: Bytes,
-        /// The number to pass to [`Transport::data_replicated`], or 0 if no SACK is held for this
-        /// message.
+        /// The message number to pass to [`Transport::data_replicated`], or 0 if the message's SACK
+        /// does not wait for replication.
         number: u64,
-        /// Counts the message in its sender's backlog. Drop this guard after delivery to all
-        /// recipients.
+        /// Backpressure guard that adds the message to its sender's count of undelivered bytes.
+        /// Drop it after delivery to all recipients.
         share: Share,
     },
     /// A local ufrag from before an ICE restart is no longer valid.
     UfragRetired(String),
 }
 
-/// The amounts by which a new home advances a snapshot's send counters. They must exceed the
-/// previous home's traffic since the snapshot.
+/// How many outgoing DTLS and SRTCP sequence numbers a new home skips in a takeover. Each amount
+/// must exceed the previous home's usage since the connection snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Skip {
     /// Number of DTLS record sequence numbers to skip.
@@ -124,9 +125,10 @@ pub struct Transport {
     fingerprint: Option<Fingerprint>,
     /// Fingerprint of the certificate presented to the client.
     local_fingerprint: Fingerprint,
-    /// Whether this node must send the ClientHello once ICE has a path.
+    /// Whether this node must send the ClientHello once ICE has a valid candidate pair.
     must_send_client_hello: bool,
-    /// Whether the transport was imported from another node's snapshot and has no ICE path yet.
+    /// Whether the transport was taken over from another node and has no valid ICE candidate pair
+    /// yet.
     awaits_path: bool,
     /// Whether the transport was restored and the client has not resumed yet. SCTP packets are
     /// dropped until then, and the client retransmits them.
@@ -199,9 +201,9 @@ impl Transport {
         Ok(this)
     }
 
-    /// Restores another node's connection on the client's existing path, already connected. Streams
-    /// keep their SSRCs and skip [`SRTP_INDEX_SKIP`] packet indices. Data channels wait for
-    /// [`Self::restore_channels`].
+    /// Restores another node's connection in the connected state, on the client's existing ICE
+    /// candidate pair. RTP streams keep their SSRCs and skip [`SRTP_INDEX_SKIP`] packet indices.
+    /// Data channels stay paused until [`Self::restore_channels`].
     ///
     /// # Errors
     /// See [`Self::import`].
@@ -225,8 +227,8 @@ impl Transport {
         Ok(this)
     }
 
-    /// Returns the ICE path for [`Self::restore`], or `None` if there is no path. The caller adds
-    /// the streams, using [`Self::note_sent`].
+    /// Returns the ICE credentials and nominated candidate pair for [`Self::restore`], or `None`
+    /// before nomination. The caller adds the RTP streams, using [`Self::note_sent`].
     #[must_use]
     pub fn path_snapshot(&self) -> Option<PathSnapshot> {
         self.ice.path_snapshot()
@@ -244,7 +246,8 @@ impl Transport {
         self.ice.ufrags()
     }
 
-    /// Starts the SCTP restore or restart after [`Self::restore_channels`], if a path is nominated.
+    /// Starts to restore or restart the SCTP association, if an ICE candidate pair is nominated.
+    /// Call after [`Self::restore_channels`].
     pub fn resume_channels(&mut self, now: Instant) {
         self.advance_on_path(now);
     }
@@ -252,8 +255,8 @@ impl Transport {
     /// Records the data channels that the client has open after a takeover. `sequence` is the last
     /// `DataPacket.sequence` already forwarded.
     ///
-    /// Once a path exists, the association is restored from the snapshot, or else restarted (RFC
-    /// 9260 §5.2). In both cases the channels open without DCEP.
+    /// After ICE nomination, the SCTP association is restored from the connection snapshot, or else
+    /// restarted (RFC 9260 §5.2). In both cases the channels open without DCEP.
     pub fn restore_channels(&mut self, channels: &[(Channel, u16)], sequence: u32) {
         let state = self.association.take();
         self.awaits_channels = false;
@@ -385,7 +388,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Starts the DTLS and SCTP steps that wait for an ICE path.
+    /// Starts the DTLS and SCTP steps that were deferred until ICE had a candidate pair.
     fn advance_on_path(&mut self, now: Instant) {
         if !self.dtls.is_connected() {
             if self.ice.remote().is_some() && std::mem::take(&mut self.must_send_client_hello) {
@@ -393,15 +396,16 @@ impl Transport {
             }
             return;
         }
-        // Report the connection without waiting for nomination, which saves one RTT. A client
-        // accepts media on any path where it sent a connectivity check.
+        // Report the connection before ICE nomination, which saves one RTT. A client accepts media
+        // on any candidate pair on which it sent a connectivity check.
         if self.ice.remote().is_some() && std::mem::take(&mut self.awaits_path) {
             self.events.push_back(TransportEvent::Connected);
         }
         if self.ice.nominated().is_none() {
             return;
         }
-        // SCTP waits for nomination, because the client would otherwise respond on its old path.
+        // Start SCTP only after ICE nomination, because the client would otherwise respond on its
+        // old candidate pair.
         self.sctp.begin(now);
         self.after_sctp(now);
     }
@@ -456,7 +460,7 @@ impl Transport {
             });
         }
         while let Some(packet) = self.sctp.poll_transmit() {
-            // Sending fails once DTLS is closed, which SCTP treats as packet loss.
+            // Ignore the error, which occurs once DTLS is closed. SCTP treats it as packet loss.
             let _ = self.dtls.send(now, &packet);
         }
     }
@@ -511,13 +515,14 @@ impl Transport {
         Some((remote, self.dtls.poll_transmit()?))
     }
 
-    /// The next event.
+    /// Dequeues the next transport event, if any.
     pub fn poll_event(&mut self) -> Option<TransportEvent> {
         self.events.pop_front()
     }
 
-    /// Queues a data channel message with its `share` of the sender's backlog. The reliable channel
-    /// accepts messages before it opens. A full lossy queue drops its oldest messages.
+    /// Queues a data channel message. The `share` guard applies backpressure to the original sender
+    /// while the message is queued. The reliable channel accepts messages before it opens. A full
+    /// lossy queue drops its oldest messages.
     ///
     /// # Errors
     /// [`SendError`] if the message was not queued.
@@ -539,8 +544,8 @@ impl Transport {
         self.after_sctp(now);
     }
 
-    /// Returns whether other nodes may lack the latest unacknowledged messages, because this node
-    /// is or was isolated.
+    /// Returns whether the client's latest data messages may be unreplicated, because this node is
+    /// or was partitioned from the cluster.
     #[must_use]
     pub fn may_lose_data(&self, now: Instant, was_isolated: bool) -> bool {
         self.sctp.may_lose(now, was_isolated)
@@ -558,8 +563,8 @@ impl Transport {
         self.ice.nominated()
     }
 
-    /// Returns the path for outgoing datagrams: the nominated one, or else the first that passed a
-    /// check.
+    /// Returns the ICE candidate pair to send on: the nominated pair, or else the first that passed
+    /// a connectivity check.
     #[must_use]
     pub fn destination(&self) -> Option<Path> {
         self.ice.remote()

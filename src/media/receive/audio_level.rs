@@ -21,7 +21,7 @@ const SILENCE: f32 = 0.01;
 /// Time without packets after which a track is silent. Opus DTX sends a packet every 400 ms.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Loudness of one track.
+/// Measures the smoothed audio level of one track.
 #[derive(Clone, Copy, Debug)]
 pub struct AudioLevel {
     loudest: u8,

@@ -1,9 +1,9 @@
-//! Maps a publisher's SSRCs to media sections and simulcast layers.
+//! Maps a publisher's SSRCs to SDP media sections and simulcast layers.
 //!
 //! The router keeps one table per publisher and consults it for every packet. SSRCs are declared
-//! (`a=ssrc`) or learned from the mid and rid extensions (RFC 8843 §9.2, RFC 8852). Clients omit
-//! those extensions after the first RTCP feedback, so learned SSRCs survive any renegotiation that
-//! keeps the section's track.
+//! (`a=ssrc`) or learned from the MID and RID extensions (RFC 8843 §9.2, RFC 8852). Clients omit
+//! those extensions after the first RTCP feedback. Learned SSRCs are therefore kept across
+//! renegotiation, unless the section's track changes.
 
 use flotilla_model::id::TrackSid;
 
@@ -42,7 +42,7 @@ pub struct Section {
 }
 
 impl Section {
-    /// Links a negotiated section to a track and its layers.
+    /// Associates a negotiated SDP media section with a track and its simulcast layers.
     #[must_use]
     pub fn new(negotiated: ReceiveSection, track: usize, layers: Vec<(String, usize)>) -> Self {
         let codecs = negotiated
@@ -97,7 +97,7 @@ impl Section {
     }
 }
 
-/// The identifying fields of a packet whose SSRC has no binding yet.
+/// The identifying fields of an RTP packet whose SSRC is not mapped to a track and layer yet.
 #[derive(Clone, Copy, Debug)]
 pub struct UnboundPacket<'a> {
     /// The packet's SSRC.
@@ -119,8 +119,8 @@ pub struct Demux {
 }
 
 impl Demux {
-    /// Replaces the sections. Keeps the learned SSRCs of sections whose mid and track are
-    /// unchanged.
+    /// Replaces the publisher's SDP media sections. Keeps the learned SSRCs of sections whose MID
+    /// and track are unchanged.
     pub fn set_sections(&mut self, sections: Vec<Section>) {
         let before = std::mem::replace(&mut self.sections, sections);
         let new_index = |old: usize| {
@@ -170,7 +170,8 @@ impl Demux {
             });
     }
 
-    /// Adds the SSRCs that the previous home learned. Existing bindings take precedence.
+    /// Adds the SSRC-to-layer mappings that the previous home learned from packets. Existing
+    /// mappings take precedence.
     fn restore_learned(&mut self) {
         for (index, section) in self.sections.iter().enumerate() {
             for (rid, ssrc, repair) in &section.negotiated.learned {
@@ -194,7 +195,7 @@ impl Demux {
         }
     }
 
-    /// Returns each bound SSRC with its binding, except RTX streams.
+    /// Returns each known SSRC with its SDP media section and layer, excluding RTX streams.
     pub fn media_streams(&self) -> impl Iterator<Item = (u32, Binding)> + '_ {
         self.streams
             .iter()
@@ -223,13 +224,14 @@ impl Demux {
         &self.sections
     }
 
-    /// Ids of header extensions; with BUNDLE they are the same in all sections.
+    /// Returns the RTP header extension ids. With BUNDLE, they are the same in all SDP media
+    /// sections.
     #[must_use]
     pub fn extensions(&self) -> &ExtensionIds {
         &self.extensions
     }
 
-    /// Returns the binding of an SSRC.
+    /// Returns the SDP media section and layer that an SSRC belongs to, if known.
     #[must_use]
     pub fn get(&self, ssrc: u32) -> Option<Binding> {
         self.streams.get(&ssrc).copied()
@@ -278,7 +280,7 @@ impl Demux {
             layer,
             is_repair,
         };
-        // A layer's new SSRC replaces its old SSRC.
+        // Remove the layer's previous SSRC, which the new SSRC replaces.
         self.streams.retain(|_, known| *known != binding);
         self.streams.insert(packet.ssrc, binding);
         Ok(binding)
@@ -292,7 +294,7 @@ impl Demux {
                 .position(|section| section.negotiated.mid.as_bytes() == mid)
                 .ok_or(Discard::UnknownStream);
         }
-        // Without a mid, the payload type must match exactly one section.
+        // Without a MID extension, the payload type must match exactly one SDP media section.
         let mut matching = self.sections.iter().enumerate().filter(|(_, section)| {
             section.has_media(packet.payload_type) || section.has_repair(packet.payload_type)
         });
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_type_selects_section_only_if_unambiguous() {
+    fn payload_type_selects_the_sdp_media_section_only_if_unambiguous() {
         let mut demux = Demux::default();
         let none = ReceiveExtensions::default();
         demux.set_sections(vec![section("1", "TR_a", &[], &[])]);
@@ -445,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn learned_ssrc_replaces_declared_ssrc() {
+    fn ssrc_learned_from_packets_replaces_the_ssrc_declared_in_sdp() {
         let mut demux = Demux::default();
         demux.set_sections(vec![section("1", "TR_a", &[], &[(40, Some(41))])]);
         assert!(demux.get(40).is_some_and(|binding| !binding.is_repair));
@@ -458,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_ssrcs_are_bound_without_mid_or_rid() {
+    fn ssrcs_from_the_previous_home_are_recognized_without_mid_or_rid() {
         let mut demux = Demux::default();
         let mut restored = section("1", "TR_a", &["q", "h", "f"], &[]);
         restored.negotiated.learned = vec![
@@ -473,7 +475,8 @@ mod tests {
         assert_eq!(of(&demux, 52), Some((0, false)));
         assert_eq!(of(&demux, 53), None);
         assert_eq!(demux.media_streams().count(), 2);
-        // An SSRC learned from packets replaces the restored one, even after renegotiation.
+        // Check that an SSRC learned from packets replaces the SSRC from the previous home, even
+        // after renegotiation.
         let one = b"1".as_slice();
         let learned = learn(&mut demux, 60, 96, &named(one, Some(b"f"), None));
         assert_eq!(learned, Ok((0, 2, false)));

@@ -1,7 +1,7 @@
-//! Throttles and retries the key frame requests of one layer.
+//! Throttles and retries the key frame requests of one simulcast layer.
 //!
-//! Requests from all subscribers are coalesced into one per interval, which is retried until a key
-//! frame arrives. The layer's stream owns this state, and the router's timer drives it.
+//! Requests from all subscribers are coalesced into one request per interval, which is retried
+//! until a key frame arrives. The layer's stream owns this state, and the router's timer drives it.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use flotilla_model::track::Quality;
 
 /// Time after which an unanswered key frame request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(350);
-/// Minimum interval between a key frame request and a following urgent one. libwebrtc ignores a
-/// request within 300 ms of the previous one.
+/// Minimum interval between key frame requests when a subscriber's video was interrupted. libwebrtc
+/// ignores a request within 300 ms of the previous request.
 const URGENT_INTERVAL: Duration = Duration::from_millis(320);
 
-/// Requests for key frames of one layer.
+/// Throttle and retry state for the key frame requests of one simulcast layer.
 #[derive(Debug)]
 pub struct KeyFrameRequests {
     is_pending: bool,
@@ -70,7 +70,7 @@ impl KeyFrameRequests {
         self.is_pending
     }
 
-    /// Cancels the pending request.
+    /// Cancels the pending key frame request.
     pub fn cancel(&mut self) {
         self.is_pending = false;
     }
@@ -104,7 +104,7 @@ impl KeyFrameRequests {
         )
     }
 
-    /// Returns whether a request is due, and if so records it as sent.
+    /// Returns whether a key frame request is due, and if so records it as sent.
     pub fn take_due(&mut self, now: Instant) -> bool {
         let is_due = self.deadline(now).is_some_and(|at| at <= now);
         if is_due {

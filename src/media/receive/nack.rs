@@ -14,20 +14,20 @@ pub const MISSING_MAX: usize = 512;
 const TRIES_MAX: u8 = 10;
 /// Minimum interval between NACKs for one packet, so that a retransmission has time to arrive.
 const RETRY_MIN: Duration = Duration::from_millis(25);
-/// Upper bounds of the reordering tolerance. Beyond them, a spurious NACK is cheaper than waiting.
+/// Upper bounds on how long a NACK is delayed in case the packet was only reordered. Beyond them, a
+/// spurious NACK is cheaper than waiting.
 const REORDER_TIME_MAX: Duration = Duration::from_millis(40);
 const REORDER_PACKETS_MAX: u64 = 96;
 /// Maximum age of a packet to NACK. A subscriber's jitter buffer would discard an older one.
 const AGE_MAX: Duration = Duration::from_secs(2);
 
-/// Tolerance for packet reordering. A missing packet counts as lost when either threshold is
-/// reached.
+/// Tolerance for packet reordering. A missing packet is NACKed when either threshold is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reordering {
-    /// Time to wait for a missing packet before it counts as lost.
+    /// Time to wait for a missing packet before it is NACKed.
     pub time: Duration,
-    /// Number of sequence numbers by which a missing packet must trail the newest packet to count
-    /// as lost.
+    /// Number of sequence numbers by which a missing packet must trail the newest packet before it
+    /// is NACKed.
     pub packets: u64,
 }
 
@@ -55,14 +55,14 @@ pub enum Origin {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repaired {
     /// RTT sample, measured from the packet's first NACK. The sample is too high if that NACK or
-    /// its response was lost. Measuring from the latest NACK could give a low RTT, which triggers
-    /// earlier retries and so stays low.
+    /// its response was lost. Measuring from the latest NACK could underestimate the RTT, and the
+    /// resulting early retries would reinforce that error.
     pub round_trip: Option<Duration>,
     /// Whether the packet arrived in response to a NACK.
     pub was_requested: bool,
 }
 
-/// Missing packets of one layer, in ascending order.
+/// Tracks the missing packets of one layer in sequence number order, and schedules their NACKs.
 #[derive(Debug)]
 pub struct NackGenerator {
     missing: VecDeque<Missing>,
@@ -301,7 +301,7 @@ impl Missing {
             None => self.since + tolerance.time,
             Some((_, requested)) => {
                 let interval = (rtt + rtt / 4 + Duration::from_millis(5)).max(RETRY_MIN);
-                // Back off after more than three NACKs.
+                // Double the retry interval after more than three NACKs for the packet.
                 requested + interval * if self.tries > 3 { 2 } else { 1 }
             }
         }
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn no_nack_within_reordering_tolerance() {
+    fn missing_packet_is_not_nacked_within_the_reordering_tolerance() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 6);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn three_newer_packets_trigger_a_nack() {
+    fn missing_packet_is_nacked_after_three_newer_packets_arrive() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 7);
@@ -393,7 +393,8 @@ mod tests {
     fn nack_delay_adapts_to_observed_reordering() {
         let mut now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
-        // Packets come 20 ms late, behind ten others, without being lost.
+        // Simulate reordering without loss: each delayed packet arrives 20 ms late, after ten newer
+        // packets.
         for base in 0..10_u64 {
             let lost = base * 20 + 5;
             nack.lost(now, lost, lost + 1);
@@ -404,7 +405,7 @@ mod tests {
             assert!(!repaired.was_requested);
             now += RTT;
         }
-        // Real losses shrink the tolerance back to its minimum.
+        // Check that real losses shrink the reordering tolerance back to its minimum.
         for base in 20..220_u64 {
             let lost = base * 20 + 5;
             nack.lost(now, lost, lost + 1);

@@ -9,7 +9,7 @@ use crate::rtp::sequence::distance_32;
 /// Relation between a stream's RTP clock and its sender's wall clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SenderClock {
-    /// Wall time, 32.32 fixed point seconds.
+    /// NTP timestamp of the sender report, in 32.32 fixed point seconds.
     pub ntp: u64,
     /// The RTP timestamp that corresponds to `ntp`.
     pub rtp: u32,
@@ -18,7 +18,7 @@ pub struct SenderClock {
 }
 
 impl SenderClock {
-    /// Wall time of an RTP timestamp.
+    /// Converts an RTP timestamp to the sender's NTP time.
     #[must_use]
     pub fn ntp_of(&self, rtp: u32, clock_rate: u32) -> u64 {
         let ticks = i128::from(distance_32(self.rtp, rtp));
@@ -26,7 +26,7 @@ impl SenderClock {
         self.ntp.wrapping_add(offset as u64)
     }
 
-    /// RTP timestamp of a wall time.
+    /// Converts the sender's NTP time to an RTP timestamp.
     #[must_use]
     pub fn rtp_of(&self, ntp: u64, clock_rate: u32) -> u32 {
         let offset = i128::from(ntp.wrapping_sub(self.ntp) as i64);
@@ -45,13 +45,13 @@ impl SenderClock {
     }
 }
 
-/// A duration in 32.32 fixed point seconds.
+/// Converts a duration to NTP format: 32.32 fixed point seconds.
 #[must_use]
 pub fn to_ntp(duration: Duration) -> u64 {
     (duration.as_secs() << 32) | ((u64::from(duration.subsec_nanos()) << 32) / 1_000_000_000)
 }
 
-/// A duration in ticks of a clock, wrapping.
+/// Converts a duration to RTP timestamp units at `clock_rate` Hz, modulo 2^32.
 #[must_use]
 pub fn to_ticks(duration: Duration, clock_rate: u32) -> u32 {
     (duration.as_micros() * u128::from(clock_rate) / 1_000_000) as u32
@@ -94,7 +94,8 @@ impl Reception {
         };
         if let Some(before) = self.transit.replace(transit) {
             let difference = distance_32(before, transit).unsigned_abs();
-            // A jump of the publisher's clock is not jitter.
+            // Exclude very large differences from jitter, because they indicate a jump in the
+            // publisher's RTP clock.
             if difference < 1 << 20 {
                 self.jitter = self
                     .jitter
@@ -110,7 +111,7 @@ impl Reception {
         self.last_report_at = Some(now);
     }
 
-    /// Interarrival jitter in clock units.
+    /// Returns the interarrival jitter in RTP timestamp units.
     #[must_use]
     pub fn jitter(&self) -> u32 {
         self.jitter >> 4
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_reported_per_interval() {
+    fn receiver_report_computes_fraction_lost_per_report_interval() {
         let now = crate::test_epoch();
         let mut reception = Reception::starting_at(100);
         for sequence in [100, 101, 103, 104] {

@@ -12,7 +12,7 @@ use crate::rtp::extension::ForwardedExtensions;
 /// Maximum stored payload length in bytes. Clients use an MTU of 1,200, which is well below it.
 pub const PAYLOAD_LEN_MAX: usize = 1_408;
 
-/// Metadata of a packet in the ring.
+/// Metadata of an RTP packet in the ring buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredPacket {
     /// Extended sequence number, or `u64::MAX` in an empty slot.
@@ -23,11 +23,13 @@ pub struct StoredPacket {
     pub timestamp: u32,
     /// Length of the payload; 0 for packets of padding only.
     pub len: u16,
-    /// RTP marker.
+    /// The RTP marker bit.
     pub marker: bool,
-    /// See [`crate::codec::Inspection::is_key_frame`].
+    /// Whether the payload is identifiable as part of a key frame
+    /// ([`crate::codec::Inspection::is_key_frame`]).
     pub is_key_frame: bool,
-    /// See [`crate::codec::Inspection::is_frame_start`].
+    /// Whether the payload marks the start of a frame
+    /// ([`crate::codec::Inspection::is_frame_start`]).
     pub is_frame_start: bool,
     /// The payload format.
     pub codec: Codec,
@@ -145,10 +147,10 @@ impl Ring {
         Some((stored, payload))
     }
 
-    /// Returns the first sequence number of the frame that contains `sequence`. Returns `None` if a
-    /// packet between the two is missing.
+    /// Returns the first sequence number of the frame that contains `sequence`. Returns `None` if
+    /// an earlier packet of that frame is missing.
     ///
-    /// `first_of_stream` is the stream's lowest sequence number, which counts as a frame start.
+    /// `first_of_stream` is the stream's lowest sequence number, which is treated as a frame start.
     #[must_use]
     pub fn frame_start(&self, sequence: u64, first_of_stream: u64) -> Option<u64> {
         let mut at = sequence;
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn full_ring_overwrites_the_oldest_packets() {
+    fn full_ring_buffer_overwrites_the_oldest_packets() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         assert!(!ring.insert(stored(now, 1, 0), b"x"));
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_the_ring_keeps_stored_packets() {
+    fn ring_buffer_keeps_its_packets_when_it_grows() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         ring.grow(4, now);

@@ -25,9 +25,10 @@ const AUDIO_SLOTS: usize = 128;
 /// Maximum ring buffer capacity, in packets. That is three seconds of video at 3 Mb/s, and takes
 /// 1.4 MB.
 const SLOTS_MAX: usize = 1_024;
-/// Duration of media that the ring should hold.
+/// Duration of media that the packet ring buffer is sized for.
 const RING_SPAN: Duration = Duration::from_millis(1_500);
-/// Largest forward jump in sequence numbers. A larger jump restarts the stream.
+/// Largest accepted forward jump in sequence numbers. A larger jump resets the stream's receive
+/// state.
 const JUMP_MAX: u64 = 4_096;
 /// Number of consecutive packets older than the receive window after which the stream resets its
 /// sequence number state.
@@ -47,11 +48,12 @@ pub enum SequenceNumber {
 /// Metadata of an incoming packet.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// The sequence number.
+    /// The packet's sequence number: 16 bits from a publisher, or already extended from another
+    /// node.
     pub numbering: SequenceNumber,
     /// RTP timestamp.
     pub timestamp: u32,
-    /// RTP marker.
+    /// The RTP marker bit.
     pub marker: bool,
     /// The payload format.
     pub codec: Codec,
@@ -79,7 +81,7 @@ pub struct Accepted {
     pub key_frame_start: Option<u64>,
 }
 
-/// Counters of a layer.
+/// Receive counters of one simulcast layer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
     /// Number of packets received, excluding duplicates.
@@ -111,11 +113,11 @@ pub struct Stream {
     pub ring: Ring,
     /// Missing packets and their NACK schedule.
     pub nack: NackGenerator,
-    /// Requests for key frames.
+    /// Throttle and retry state for key frame requests.
     pub key_frames: KeyFrameRequests,
     /// Loss and jitter statistics for RTCP receiver reports.
     pub reception: Reception,
-    /// The clock mapping from the latest sender report.
+    /// The RTP-to-NTP mapping from the publisher's latest sender report.
     pub clock: Option<SenderClock>,
     /// Picture size from the latest key frame that declared one.
     pub size: Option<Size>,
@@ -175,7 +177,7 @@ impl Stream {
         self.highest
     }
 
-    /// Resets the sequence state after the source or its SSRC changed.
+    /// Resets the sequence number state after the stream's sender or SSRC changed.
     pub fn restart(&mut self) {
         self.highest = None;
         self.clock = None;

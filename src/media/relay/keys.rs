@@ -77,7 +77,7 @@ impl SaltedKey {
     }
 }
 
-/// The encryption key for one direction of a relay link.
+/// The AES-128-GCM key for one direction of a relay link.
 pub struct DirectionKey {
     key: SaltedKey,
     /// Identifies the key in packet headers.
@@ -163,8 +163,8 @@ pub fn head(packet: &[u8]) -> Result<(u32, u64), Discard> {
     ))
 }
 
-/// A sliding replay window over packet counters. It is wide, because relay links reorder more than
-/// client paths.
+/// A sliding replay window over relay packet counters. It is wide, because inter-node links reorder
+/// more packets than client connections.
 pub struct ReplayWindow {
     highest: Option<u64>,
     seen: [u64; REPLAY_WORDS],
@@ -183,7 +183,7 @@ impl Default for ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Highest counter accepted.
+    /// Returns the highest packet counter accepted so far.
     #[must_use]
     pub fn highest(&self) -> Option<u64> {
         self.highest
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn key_depends_on_direction_boot_ids_secret_and_shard() {
+    fn relay_key_differs_by_direction_process_incarnation_secret_and_shard() {
         let secret = [7; 32];
         let key = DirectionKey::derive(&secret, 0, end(1, 10), end(2, 20));
         let packet = sealed(&key, b"hello", 99);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_fails_authentication() {
+    fn relay_packet_with_any_flipped_bit_fails_authentication() {
         let key = DirectionKey::derive(&[7; 32], 0, end(1, 10), end(2, 20));
         let packet = sealed(&key, b"hello", 99);
         for bit in 8..packet.len() * 8 {

@@ -13,7 +13,7 @@ use crate::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN}
 use crate::relay::message;
 use crate::relay::transit::Detour;
 
-/// Time between pings.
+/// Interval between the pings that measure a relay link's RTT.
 pub const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A link is down after this long without an authenticated packet.
 const LINK_TIMEOUT: Duration = Duration::from_secs(4);
@@ -23,7 +23,7 @@ const RTT_DEFAULT: Duration = Duration::from_millis(50);
 /// The local inputs to a link's key derivation.
 #[derive(Clone, Copy)]
 pub struct Local<'a> {
-    /// This node's id and boot id.
+    /// This node's id and process incarnation.
     pub end: LinkEnd,
     /// The local shard's index.
     pub shard: u16,
@@ -31,7 +31,8 @@ pub struct Local<'a> {
     pub secret: &'a [u8; 32],
 }
 
-/// The highest id of a real node. Higher ids address local shards (see [`sibling`]).
+/// The highest id of a real node. Higher values are pseudo node ids for this node's own shards (see
+/// [`sibling`]).
 pub const NODE_ID_MAX: u64 = u64::MAX - (1 << 16);
 
 /// Returns the pseudo node id that addresses `shard` on this node. Relay links between local shards
@@ -42,8 +43,8 @@ pub const fn sibling(shard: u16) -> NodeId {
 }
 
 impl Local<'_> {
-    /// Returns the local identity for a link to `node`. A link between shards has [`sibling`] ids
-    /// at both ends.
+    /// Returns this end's key derivation inputs for a link to `node`. A link between two local
+    /// shards uses pseudo node ids ([`sibling`]) at both ends.
     #[must_use]
     pub const fn towards(mut self, node: NodeId) -> Self {
         if node.0 > NODE_ID_MAX {
@@ -55,18 +56,18 @@ impl Local<'_> {
 
 /// A link to another node.
 pub struct Link {
-    /// The remote node's id and boot id.
+    /// The remote node's id and process incarnation.
     pub remote: LinkEnd,
     /// The remote node's relay address.
     pub address: SocketAddr,
     /// Whether the remote node was removed. The link keeps its keys and counters, to prevent nonce
     /// reuse if that node is added again.
     pub is_removed: bool,
-    /// The route through a third node, used while the direct path is down.
+    /// The detour through a third node, used while the direct link is down.
     pub detour: Option<Detour>,
-    /// Packets sent.
+    /// Number of relay packets sent on this link.
     pub packets_sent: u64,
-    /// Authentic packets received.
+    /// Number of relay packets received on this link that passed authentication.
     pub packets_received: u64,
     sealing: DirectionKey,
     opening: DirectionKey,

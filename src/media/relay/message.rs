@@ -34,7 +34,7 @@ pub const LAYER_REQUESTS_MAX: usize = 48;
 /// Maximum number of (sequence number, bitmask) pairs per NACK message, at 8 bytes each.
 pub const NACK_PAIRS_MAX: usize = 64;
 
-/// A track on a link: the hash of its sid, and the epoch of its publisher.
+/// Identifies a track in relay messages, by the hash of its sid and the epoch of its publisher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TrackRef {
     /// The FNV-1a hash of the track sid.
@@ -43,21 +43,21 @@ pub struct TrackRef {
     pub epoch: u64,
 }
 
-/// The header of a media message.
+/// The header of a relay message that carries one RTP payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Media {
     /// The track that the packet belongs to.
     pub track: TrackRef,
     /// The simulcast layer index.
     pub layer: u8,
-    /// Low bits of the layer's generation counter at the sending node. A new value means that the
-    /// layer's sequence numbers have restarted.
+    /// Low bits of the restart count of the layer's stream at the sending node. A new value means
+    /// that the sequence numbers have restarted.
     pub generation: u8,
     /// The payload's codec.
     pub codec: Codec,
     /// RTP clock rate in Hz. Must be a multiple of 1,000, up to 255,000.
     pub clock_rate: u32,
-    /// RTP marker.
+    /// The RTP marker bit.
     pub marker: bool,
     /// Whether the packet is a retransmission.
     pub is_repair: bool,
@@ -67,15 +67,16 @@ pub struct Media {
     pub sequence: u32,
     /// RTP timestamp.
     pub timestamp: u32,
-    /// Time since the packet arrived at the origin node, including known hop delays.
+    /// Time since the packet arrived at the publisher's node, including known inter-node delays.
     pub age: Duration,
 }
 
-/// Flag in [`LayerRequest::key_frames`] that bypasses the rate limit on key frame requests. It is
-/// set when a subscriber's video resumes after an interruption. No layer uses this bit.
+/// Flag in [`LayerRequest::key_frames`] that shortens the throttle interval for key frame requests.
+/// It is set when a subscriber's video resumes after an interruption. No layer uses this bit.
 pub const KEY_FRAME_URGENT: u8 = 1 << 7;
 
-/// A node's request for layers of one track. It is sent on change, and repeated in case of loss.
+/// A downstream node's request for simulcast layers of one relayed track. It is sent on change, and
+/// repeated periodically in case of loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LayerRequest {
     /// The requested track.
@@ -91,7 +92,7 @@ pub struct LayerRequest {
     pub fraction_lost: u8,
 }
 
-/// State of one track at the sending node.
+/// The state of a relayed track, which the upstream node reports to the downstream node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Status {
     /// The track that this status describes.
@@ -113,7 +114,7 @@ pub struct Clock {
     pub ntp: u64,
     /// The RTP timestamp that corresponds to `ntp`.
     pub rtp: u32,
-    /// Time since the report arrived at the origin node.
+    /// Time since the sender report arrived at the publisher's node.
     pub age: Duration,
 }
 
@@ -133,13 +134,14 @@ pub enum Message<'a> {
         /// Low 32 bits of the lost packets' extended sequence numbers.
         sequences: Sequences<'a>,
     },
-    /// State of a track at the other node.
+    /// The state of a relayed track at the upstream node.
     Status(Status),
     /// An RTT probe. The pong echoes its number.
     Ping(u64),
     /// The response to a ping.
     Pong(u64),
-    /// A client datagram proxied between its previous home and its new home.
+    /// A datagram to or from a client, forwarded between the client's previous home and its new
+    /// home.
     Proxied(ProxyHeader, &'a [u8]),
 }
 
@@ -353,7 +355,7 @@ pub fn write_nack(
     (writer.finish(), taken)
 }
 
-/// Writes a status message.
+/// Writes a track status message and returns its length.
 pub fn write_status(buffer: &mut [u8], status: &Status) -> usize {
     let mut writer = Writer::new(buffer, STATUS);
     writer.track(status.track);
@@ -370,22 +372,22 @@ pub fn write_status(buffer: &mut [u8], status: &Status) -> usize {
     writer.finish()
 }
 
-/// Writes a ping.
+/// Writes a ping message and returns its length.
 pub fn write_ping(buffer: &mut [u8], number: u64) -> usize {
     let mut writer = Writer::new(buffer, PING);
     writer.put(&number.to_be_bytes());
     writer.finish()
 }
 
-/// Writes the answer to a ping.
+/// Writes a pong that echoes the ping's `number`, and returns its length.
 pub fn write_pong(buffer: &mut [u8], number: u64) -> usize {
     let mut writer = Writer::new(buffer, PONG);
     writer.put(&number.to_be_bytes());
     writer.finish()
 }
 
-/// Writes a message with a proxied client datagram. Returns the message length, or 0 if it does not
-/// fit.
+/// Writes a message that carries a client datagram between a previous and a new home. Returns the
+/// message length, or 0 if it does not fit.
 pub fn write_proxied(buffer: &mut [u8], proxy_header: &ProxyHeader, datagram: &[u8]) -> usize {
     let kind = match proxy_header.direction {
         Direction::Up => CLIENT_UP,
@@ -499,7 +501,7 @@ mod tests {
     };
 
     #[test]
-    fn media_message_round_trips() {
+    fn relay_media_message_round_trips() {
         for flags in 0..8_u8 {
             let media = Media {
                 track: TRACK,
@@ -530,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn control_messages_round_trip() {
+    fn relay_control_messages_round_trip() {
         let mut buffer = [0; 1_200];
         let clock = Clock {
             layer: 1,
@@ -571,7 +573,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nack_list_round_trips(start in 0_u64..1 << 40, steps in proptest::collection::vec(1_u64..60, 1..100)) {
+        fn relay_nack_message_round_trips(start in 0_u64..1 << 40, steps in proptest::collection::vec(1_u64..60, 1..100)) {
             let mut next = start;
             let sequences: Vec<u64> = steps.iter().map(|step| { next += step; next }).collect();
             let mut buffer = [0; 1_200];
@@ -587,7 +589,9 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(kind in 0_u8..11, mut bytes in proptest::collection::vec(any::<u8>(), 0..120)) {
+        fn relay_message_parser_never_panics_on_arbitrary_bytes(
+            kind in 0_u8..11, mut bytes in proptest::collection::vec(any::<u8>(), 0..120)
+        ) {
             let _ = parse(&bytes);
             if let Some(first) = bytes.first_mut() {
                 *first = kind;

@@ -11,29 +11,32 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 /// Length of the proxy header in bytes, including the message type.
 pub const HEAD_LEN: usize = 20;
 
-/// The direction of a proxied datagram, or a control signal for the proxied path.
+/// The type of a message between a client's previous and new home: a forwarded datagram in either
+/// direction, or a control signal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     /// A datagram from the client.
     Up,
     /// A datagram to the client.
     Down,
-    /// Ends proxying, because the client has another path. Carries no datagram.
+    /// Stops the forwarding, because the client has switched to another ICE candidate pair. Carries
+    /// no datagram.
     Done,
-    /// A video datagram to a TCP client, which the proxy may drop under congestion.
+    /// A video datagram to a TCP client, which the forwarding node may drop under congestion.
     DownVideo,
     /// Reports that the client's TCP connection dropped video. Carries no datagram.
     Congested,
 }
 
-/// Identifies the client path of a proxied datagram.
+/// Identifies the client's 5-tuple for a datagram that is forwarded between its previous and its
+/// new home.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProxyHeader {
     /// The datagram's direction, or a control signal.
     pub direction: Direction,
     /// The client's address.
     pub client: SocketAddr,
-    /// Index of the proxying node's local address that the client sends to.
+    /// Index of the forwarding node's local address that the client sends to.
     pub local_index: u8,
 }
 
@@ -70,7 +73,7 @@ mod tests {
     use crate::relay::message::{Message, parse, write_proxied};
 
     #[test]
-    fn proxied_datagram_round_trips_with_its_address() {
+    fn forwarded_client_datagram_round_trips_with_the_client_address() {
         let mut buffer = [0; 1_200];
         for (direction, address) in [
             (Direction::Up, "192.0.2.7:300"),

@@ -23,7 +23,7 @@ pub const FIRST_BYTE: u8 = 0xc2;
 /// Length in bytes of the transit header, which precedes the inner relay packet.
 pub const HEAD_LEN: usize = 25;
 
-/// The source and destination of a transit packet.
+/// The source and destination nodes of a packet on a detour.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TransitHeader {
     /// The source node.
@@ -32,7 +32,7 @@ pub struct TransitHeader {
     pub target: NodeId,
 }
 
-/// Derives the key for transit packets that `from` sends to `target` through `via`.
+/// Derives the key that authenticates packets on the detour from `from` through `via` to `target`.
 fn derive_transit_key(
     secret: &[u8; 32],
     shard: u16,
@@ -45,16 +45,16 @@ fn derive_transit_key(
     info[16..32].copy_from_slice(&via.to_bytes());
     info[32..40].copy_from_slice(&target.0.to_be_bytes());
     info[40..].copy_from_slice(&shard.to_be_bytes());
-    // Discard the derived key identifier, because the transit node looks up the key by the node ids
-    // in the header.
+    // Discard the derived key identifier, because the intermediate node looks up the key by the
+    // node ids in the header.
     SaltedKey::derive(secret, b"flotilla relay transit v1", &info).0
 }
 
-/// The sender's state for a route through a transit node.
+/// The sending node's state for a detour through a third node.
 pub struct Detour {
-    /// The transit node's id and boot id.
+    /// The intermediate node's id and process incarnation.
     pub via: LinkEnd,
-    /// The transit node's relay address.
+    /// The intermediate node's address for relay packets.
     pub address: SocketAddr,
     header: TransitHeader,
     key: SaltedKey,
@@ -63,7 +63,7 @@ pub struct Detour {
 
 impl Detour {
     /// Creates a detour. The initial nonce `counter` must exceed all counters used on this detour
-    /// since this node or the transit node last restarted.
+    /// since this node or the intermediate node last restarted.
     #[must_use]
     pub fn new(
         secret: &[u8; 32],
@@ -120,16 +120,18 @@ impl Detour {
     }
 }
 
-/// A transit node's key and replay window for one source and target.
+/// The key and replay window that a detour's intermediate node keeps for one source and destination
+/// node.
 pub struct TransitKey {
-    /// The source node's boot id, from which the key was derived.
+    /// The source node's process incarnation, from which the key was derived.
     pub boot: BootId,
     key: SaltedKey,
     replay: ReplayWindow,
 }
 
 impl TransitKey {
-    /// Derives the key for transit packets that `from` sends to `target` through this node.
+    /// Derives the key that authenticates packets on the detour from `from` through this node to
+    /// `target`.
     #[must_use]
     pub fn new(
         secret: &[u8; 32],
@@ -162,7 +164,7 @@ impl TransitKey {
     }
 }
 
-/// Returns whether a datagram is a transit packet, to be forwarded to another node.
+/// Returns whether a datagram is on a detour, and so must be forwarded to another node.
 #[must_use]
 pub fn is_transit(packet: &[u8]) -> bool {
     packet.first() == Some(&FIRST_BYTE)
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn transit_packet_is_accepted_only_once() {
+    fn replayed_detour_packet_is_rejected() {
         let mut packet = wrapped(&mut detour());
         let mut transit_key = TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
         let header = TransitHeader {
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn transit_packet_with_flipped_bit_or_wrong_key_is_rejected() {
+    fn detour_packet_with_a_flipped_bit_or_wrong_key_is_rejected() {
         let packet = wrapped(&mut detour());
         let transit_key = || TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
         for bit in 0..packet.len() * 8 {
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn detour_writes_nothing_for_a_small_buffer_or_an_empty_packet() {
+    fn detour_packet_is_not_written_when_empty_or_larger_than_the_buffer() {
         let mut detour = detour();
         assert_eq!(detour.wrap(&mut [0; 40], |_| 20), 0);
         assert_eq!(detour.wrap(&mut [0; 10], |_| 20), 0);

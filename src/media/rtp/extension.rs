@@ -7,7 +7,7 @@ use crate::forward::parameters::ExtensionIds;
 /// Profile value that identifies one-byte RTP header extensions (RFC 8285 §4.2).
 pub const PROFILE_ONE_BYTE: u16 = 0xbede;
 
-/// Elements of a header extension block: id and value.
+/// Iterator over the id and value of each element in an RTP header extension block.
 pub struct Elements<'a> {
     rest: &'a [u8],
     is_two_byte: bool,
@@ -165,7 +165,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(
+        fn header_extension_parser_never_panics_on_arbitrary_bytes(
             profile in any::<u16>(),
             bytes in proptest::collection::vec(any::<u8>(), 0..64)
         ) {

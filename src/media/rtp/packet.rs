@@ -1,12 +1,11 @@
-//! The RTP header (RFC 3550 §5.1), parsed in place.
-//!
-//! Fed with decrypted packets by the router; the offsets it returns point into the packet.
+//! Parses the RTP header (RFC 3550 §5.1) of a decrypted packet without copying. The returned byte
+//! ranges refer to that packet.
 
 use std::ops::Range;
 
 use crate::discard::Discard;
 
-/// Length of the fixed header.
+/// Length of the fixed RTP header in bytes.
 pub const HEADER_LEN: usize = 12;
 
 /// A parsed RTP header, with the byte ranges of the extension block and the payload.
@@ -14,9 +13,9 @@ pub const HEADER_LEN: usize = 12;
 pub struct Header {
     /// Marker: last packet of a frame (video), first of a talk spurt (audio).
     pub marker: bool,
-    /// Payload type.
+    /// The 7-bit RTP payload type.
     pub payload_type: u8,
-    /// Sequence number.
+    /// The RTP sequence number.
     pub sequence: u16,
     /// RTP timestamp.
     pub timestamp: u32,
@@ -81,9 +80,9 @@ impl Header {
 pub struct Fields {
     /// The RTP marker bit.
     pub marker: bool,
-    /// Payload type.
+    /// The 7-bit RTP payload type.
     pub payload_type: u8,
-    /// Sequence number.
+    /// The RTP sequence number.
     pub sequence: u16,
     /// RTP timestamp.
     pub timestamp: u32,
@@ -114,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn header_fields_round_trip() {
+    fn rtp_header_fields_round_trip() {
         let fields = Fields {
             marker: true,
             payload_type: 96,
@@ -145,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_must_not_overlap_the_header() {
+    fn rtp_packet_is_refused_when_its_padding_overlaps_the_header() {
         let header = Header::parse(&packet(0xa0, &[0, 0, 3])).expect("padding only");
         assert!(header.payload.is_empty());
         assert_eq!(
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn short_packets_are_refused() {
+    fn truncated_rtp_packets_are_refused() {
         assert_eq!(Header::parse(&[0x80; 11]), Err(Discard::Truncated));
         assert_eq!(Header::parse(&packet(0x8f, &[])), Err(Discard::Truncated));
         assert_eq!(

@@ -1,7 +1,7 @@
-//! RTCP without allocation: an iterator over a compound packet, and a writer into a buffer.
+//! Parses and writes compound RTCP packets without allocating.
 //!
-//! Read from publishers (sender reports, BYE) and subscribers (receiver reports, NACK, PLI, FIR,
-//! REMB); written to both. RFC 3550 §6, RFC 4585 §6, RFC 5104 §4.3.1, draft-alvestrand-rmcat-remb.
+//! Publishers send sender reports and BYE. Subscribers send receiver reports, NACK, PLI, FIR and
+//! REMB. See RFC 3550 §6, RFC 4585 §6, RFC 5104 §4.3.1 and draft-alvestrand-rmcat-remb.
 
 use crate::discard::Discard;
 
@@ -20,7 +20,7 @@ const FORMAT_REMB: u8 = 15;
 /// Maximum number of report blocks, NACK pairs or SSRCs written to one packet.
 pub const REPORT_BLOCKS_MAX: usize = 31;
 
-/// Reception statistics about one source.
+/// An RTCP report block: the reception statistics for one SSRC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReportBlock {
     /// SSRC of the reported stream.
@@ -31,9 +31,10 @@ pub struct ReportBlock {
     pub packets_lost: i32,
     /// Extended highest sequence number received. The upper 16 bits count wraparounds.
     pub highest_sequence: u32,
-    /// Interarrival jitter in clock units.
+    /// Interarrival jitter in RTP timestamp units.
     pub jitter: u32,
-    /// Middle 32 bits of the NTP time of the last sender report; 0: none.
+    /// Middle 32 bits of the last sender report's NTP timestamp (LSR), or 0 if no report has
+    /// arrived.
     pub last_report: u32,
     /// Delay since the last sender report arrived (DLSR), in 1/65,536 s.
     pub delay: u32,
@@ -46,7 +47,7 @@ pub struct SenderInfo {
     pub ntp: u64,
     /// The RTP timestamp that corresponds to `ntp`.
     pub rtp: u32,
-    /// Packets sent.
+    /// Total number of RTP packets sent on this SSRC.
     pub packets: u32,
     /// Payload bytes sent.
     pub bytes: u32,
@@ -91,7 +92,7 @@ pub enum Packet<'a> {
     Fir(FirEntries<'a>),
     /// Receiver estimated maximum bitrate.
     Remb {
-        /// Bits per second.
+        /// The bandwidth estimate, in bits per second.
         bitrate_bps: u64,
         /// The SSRCs that the estimate covers.
         ssrcs: Ssrcs<'a>,
@@ -313,7 +314,7 @@ impl<'a> Writer<'a> {
         Self { buffer, len: 0 }
     }
 
-    /// Bytes written.
+    /// Returns the number of bytes written so far.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
@@ -472,7 +473,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// How many of the ascending `sequences` one NACK pair covers.
+/// Returns how many of the ascending `sequences` fit into one NACK entry (packet id and bitmask).
 fn pair_len(sequences: &[u16]) -> usize {
     let first = sequences[0];
     sequences

@@ -60,13 +60,13 @@ impl Arrivals {
         } else if highest - number >= WINDOW {
             return;
         } else if number < self.next {
-            // Report again starting at this late packet, as libwebrtc does.
+            // Rewind, so that the next TWCC feedback starts at this late packet, as libwebrtc does.
             self.next = number;
         }
         self.times_us[(number % WINDOW) as usize] = at_us;
     }
 
-    /// Returns whether any arrival is still unreported.
+    /// Returns whether any received packet has not been reported in TWCC feedback yet.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.highest.is_some_and(|highest| highest >= self.next)

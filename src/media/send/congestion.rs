@@ -12,20 +12,22 @@ use flotilla_model::unit::Bitrate;
 /// Congestion threshold for the REMB estimate, as a percentage of the send rate. A lower estimate
 /// signals congestion.
 const LOW_PERCENT: u64 = 80;
-/// Fraction lost above which the path is congested, in 1/256 (15 %).
+/// Fraction of lost packets above which a subscriber is considered congested, in units of 1/256 (15
+/// %).
 const LOSS_HIGH: u8 = 38;
 /// Number of consecutive checks that must find congestion before a track switches to a lower layer.
 const CONGESTED_CHECKS_MAX: u32 = 3;
-/// Initial and maximum delay before probing a higher layer.
+/// Initial and maximum delay before a higher simulcast layer is tried again after congestion.
 const RAISE_AFTER: Duration = Duration::from_secs(8);
 const RAISE_AFTER_MAX: Duration = Duration::from_secs(120);
-/// Period after a layer upgrade or video resumption in which new congestion doubles the delay
-/// before the next attempt.
+/// If congestion recurs within this time after a layer upgrade or video resumption, the delay
+/// before the next attempt doubles.
 const BACKOFF_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum age of a usable bandwidth estimate.
 const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(5);
-/// Initial and maximum duration for which video pauses after a TCP connection stalls. The pause
-/// backs off, because each resumption triggers key frames that all other subscribers also receive.
+/// Initial and maximum duration for which video pauses after a TCP connection stalls. Repeated
+/// pauses grow longer, because each resumption triggers key frames that all other subscribers also
+/// receive.
 const STALL_PAUSE: Duration = Duration::from_millis(500);
 const STALL_PAUSE_MAX: Duration = Duration::from_secs(16);
 
@@ -34,9 +36,9 @@ const STALL_PAUSE_MAX: Duration = Duration::from_secs(16);
 pub enum LayerChange {
     /// Keep the current layers.
     Keep,
-    /// Lower one track by one layer.
+    /// Switch one video track to the next lower simulcast layer.
     Lower,
-    /// Raise one track by one layer.
+    /// Switch one video track to the next higher simulcast layer.
     Raise,
 }
 
@@ -46,7 +48,7 @@ pub struct Congestion {
     estimate: Option<(Bitrate, Instant)>,
     congested_checks: u32,
     pause: Duration,
-    /// Time of the last layer change or stall.
+    /// Time of the last simulcast layer change or TCP stall.
     changed: Option<Instant>,
     raised: Option<Instant>,
     /// End time and duration of the last video pause caused by a stalled TCP connection.
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn limited_bandwidth_converges_on_the_layer_that_fits() {
+    fn congestion_control_converges_on_the_layer_that_fits_the_bandwidth() {
         let history = simulate(700_000, 600);
         assert_eq!(history[4], 1);
         let at_top = history[60..].iter().filter(|layer| **layer == 2).count();

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rtt_excludes_the_receiver_delay() {
+    fn rtt_from_a_receiver_report_excludes_its_dlsr() {
         let now = crate::test_epoch();
         let mut reports = Reports::default();
         reports.sent(now, 0x0001_2345_6789_abcd);

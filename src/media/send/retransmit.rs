@@ -14,7 +14,8 @@ const BURST: u64 = 96 * 1_024;
 /// Minimum refill rate in bytes per second, so that audio can always be retransmitted.
 const RATE_MIN: u64 = 16 * 1_024;
 
-/// A token bucket for retransmissions, with a list of the most recent ones.
+/// A token bucket that rate-limits retransmissions. It also records recently retransmitted packets,
+/// to ignore duplicate NACKs.
 #[derive(Debug)]
 pub struct Retransmissions {
     recent: [(u64, Option<Instant>); RECENT],

@@ -1,31 +1,32 @@
 //! Maps received sequence numbers, timestamps and VP8 counters to those sent to a subscriber.
 //!
-//! The offsets are constant between layer switches, dropped padding and resumes. A [`Segment`]
-//! holds them. A sent packet is a pure function of segment, header template and stored packet.
-//! Retransmissions are therefore rebuilt exactly from the shared ring, without per-subscriber
-//! packet state.
+//! The offsets change at layer switches, dropped padding and resumes. A [`Segment`] is a range of
+//! packets with constant offsets. A sent packet depends only on its segment, the header template
+//! and the stored packet. Retransmissions are therefore rebuilt exactly from the shared ring
+//! buffer, without per-subscriber packet state.
 
 use std::collections::VecDeque;
 
 use crate::receive::ring::StoredPacket;
 
-/// Number of past [`Segment`]s kept for retransmissions. New segments are rare, so they outlast the
-/// packets in the ring buffer.
+/// Number of past sequence number mappings ([`Segment`]s) kept for retransmissions. Mappings change
+/// rarely, so this many cover the packets in the ring buffer.
 const HISTORY: usize = 32;
 
 /// A range of packets from one layer that are forwarded with the same sequence number and timestamp
 /// offsets. All arithmetic wraps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Segment {
-    /// Index of the source layer.
+    /// Index of the simulcast layer that the packets belong to.
     pub layer: u8,
-    /// The source stream's generation (restart count) when the segment began.
+    /// The inbound stream's restart count at the start of this packet range.
     pub generation: u32,
     /// Whether headers carry the mid extension.
     pub has_mid: bool,
-    /// First source sequence number.
+    /// First inbound sequence number of the range.
     pub first: u64,
-    /// Last source sequence number, inclusive; `u64::MAX` while the segment is current.
+    /// Last inbound sequence number of the range, inclusive. `u64::MAX` while the range is still
+    /// being forwarded.
     pub last: u64,
     /// Offset added to a received sequence number to get the sent one.
     pub sequence_offset: u64,
@@ -98,7 +99,8 @@ impl Segment {
     }
 }
 
-/// A bounded list of a subscription's past segments, newest last.
+/// A bounded list of a subscription's past sequence number mappings, newest last. Used for
+/// retransmissions and late packets.
 #[derive(Debug, Default)]
 pub struct History {
     /// The past segments. Not preallocated, because most subscriptions rarely switch layers.
@@ -106,7 +108,8 @@ pub struct History {
 }
 
 impl History {
-    /// Appends a finished segment. Evicts the oldest if the history is full.
+    /// Appends a sequence number mapping that is no longer current. Evicts the oldest mapping if
+    /// the list is full.
     pub fn push(&mut self, segment: Segment) {
         if !segment.has_packets() {
             return;
@@ -117,7 +120,8 @@ impl History {
         self.segments.push_back(segment);
     }
 
-    /// Removes all segments, so that earlier packets can no longer be retransmitted.
+    /// Removes all past sequence number mappings, so that earlier packets can no longer be
+    /// retransmitted.
     pub fn clear(&mut self) {
         self.segments.clear();
     }
@@ -126,7 +130,7 @@ impl History {
         self.segments.iter().rev()
     }
 
-    /// Returns the segment that contains a received packet.
+    /// Returns the past mapping that covers an inbound sequence number.
     #[must_use]
     pub fn find_received(&self, layer: u8, generation: u32, received: u64) -> Option<&Segment> {
         self.newest_first().find(|segment| {
@@ -134,7 +138,7 @@ impl History {
         })
     }
 
-    /// Returns the segment that contains a sent sequence number.
+    /// Returns the past mapping that covers an outbound sequence number.
     #[must_use]
     pub fn find_sent(&self, sent: u64) -> Option<&Segment> {
         self.newest_first()
@@ -157,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_maps_between_received_and_sent_sequence_numbers() {
+    fn sequence_number_offset_maps_between_inbound_and_outbound_numbers() {
         let segment = segment(1, 1_000, 1_009, 500);
         assert_eq!(segment.sent(1_003), 503);
         assert_eq!(segment.received(503), Some(1_003));
@@ -168,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn history_keeps_only_the_newest_segments() {
+    fn only_the_newest_sequence_number_mappings_are_kept_for_retransmission() {
         let mut history = History::default();
         history.push(Segment::empty());
         for index in 0..40_u64 {
@@ -181,8 +185,8 @@ mod tests {
         );
         assert_eq!(history.find_received(1, 0, 395), None);
         assert_eq!(history.find_received(0, 1, 395), None);
-        // Adjacent segments in this test share one sent sequence number. The lookup returns the
-        // newer segment.
+        // Adjacent packet ranges in this test overlap by one outbound sequence number. Check that
+        // the lookup returns the newer range.
         assert_eq!(
             history.find_sent(1_000 + 39 * 9).map(|found| found.first),
             Some(390)

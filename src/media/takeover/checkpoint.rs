@@ -13,17 +13,17 @@ use crate::takeover::credit::SendCredit;
 use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::tick::{TICK, last_tick};
 
-/// Minimum interval between a peer's checkpoints. It bounds the cost of a client that keeps
-/// creating streams.
+/// Minimum interval between the takeover checkpoints of a peer connection. It bounds the cost of a
+/// client that keeps creating RTP streams.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 impl Engine {
-    /// Emits a checkpoint now, if the peer is connected.
+    /// Emits a takeover checkpoint now, if the peer connection is established.
     pub(crate) fn checkpoint(&mut self, now: Instant, id: PeerId) {
         self.checkpoint_before(now, self.next_checkpoint(now), id);
     }
 
-    /// Emits a checkpoint and schedules the following one for `next`.
+    /// Emits a takeover checkpoint and schedules the following checkpoint for `next`.
     fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -39,8 +39,8 @@ impl Engine {
             let streams = peer.sent_streams(now, id, &self.router);
             if let Some(sender) = peer.transport.sender() {
                 credit = SendCredit::reserve(sender, &streams);
-                // A stream blocked at its SRTP index limit looks idle. Force another checkpoint,
-                // because only a checkpoint can raise the limit.
+                // Force another takeover checkpoint if a stream is blocked at its SRTP index limit.
+                // The stream appears idle, but only a checkpoint can raise its limit.
                 peer.checkpoint.is_urgent |= self
                     .router
                     .block_streams(id, |ssrc| sender.is_blocked(ssrc));
@@ -67,8 +67,8 @@ impl Engine {
         last_tick(self.started, now) + self.config.checkpoint_interval.max(TICK)
     }
 
-    /// Schedules an early checkpoint, after a change that a new home could not infer, such as a new
-    /// SSRC.
+    /// Schedules an early takeover checkpoint, after a change that a new home could not infer, such
+    /// as a new SSRC.
     #[cold]
     pub(crate) fn checkpoint_soon(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
@@ -86,13 +86,13 @@ impl Engine {
         }
     }
 
-    /// Emits a checkpoint if one is due and the peer's state has changed.
+    /// Emits a takeover checkpoint if it is due and the peer connection's state has changed.
     pub(crate) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
         self.checkpoint_if_due_by(now, now, id);
     }
 
-    /// Emits a checkpoint if the peer's state has changed and a checkpoint is due no later than
-    /// `by`.
+    /// Emits a takeover checkpoint if it is due no later than `by` and the peer connection's state
+    /// has changed.
     pub(crate) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
         let next = self.next_checkpoint(by);
         let Some(peer) = self.peers.get_mut(&id) else {

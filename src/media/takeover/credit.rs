@@ -1,16 +1,17 @@
-//! Keeps a home's SRTP packet indices below those that a new home would use on the same SSRCs.
+//! Prevents SRTP nonce reuse in a takeover, by keeping this node's packet indices below those that
+//! a new home would use.
 //!
-//! The first checkpoint of a stream sets an upper limit on its indices. The limit rises only when
-//! the node passes a later checkpoint's [`SendCredit`] back to the engine. A stream pauses at its
-//! limit, so that the receiver keeps the right rollover counter (RFC 3711 §3.3.1).
+//! A stream's first takeover checkpoint sets an upper limit on its indices. The limit rises only
+//! when the node passes a later checkpoint's [`SendCredit`] back to the engine. A stream pauses at
+//! its limit, so that the receiver keeps the right rollover counter (RFC 3711 §3.3.1).
 
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::peer::srtp::{IndexLimit, SrtpSender};
 use crate::takeover::snapshot::{SRTCP_INDEX_SKIP, SRTP_INDEX_SKIP, SentStream};
 
-/// The highest SRTP packet indices that a checkpoint permits on each SSRC. These limits may be
-/// applied once no node can restore an older checkpoint.
+/// The highest SRTP packet index per SSRC that cannot collide with a new home restoring a given
+/// takeover checkpoint. These limits may be applied once no node can restore an older checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SendCredit(Vec<(u32, IndexLimit)>);
 
@@ -37,7 +38,7 @@ impl SendCredit {
         Self(limits)
     }
 
-    /// Returns true if the credit contains no SSRC.
+    /// Returns true if this contains no packet index limits.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -1,4 +1,4 @@
-//! Proxies a client's path through its previous home, until the client has a path to the new home.
+//! Forwards a client's packets through its previous home, until ICE connects to the new home.
 //!
 //! ```text
 //!  previous home (proxy)           new home
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The proxy forwards datagrams without decrypting them. The new home sees a [`PathKind::Proxied`]
-//! path, so ICE and the packet path need no special case. Proxies are never chained.
+//! path, so ICE and RTP forwarding need no special case. Proxies are never chained.
 //! A TURN allocation whose peer is another node is proxied in the same way.
 
 use std::collections::HashMap;
@@ -30,23 +30,27 @@ use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::transmit::DATAGRAM_LEN_MAX;
 
-/// Maximum time that a path is proxied. It is long enough for the client to resume and complete an
-/// ICE restart.
+/// Maximum time that a client's packets are forwarded to its new home. It is long enough for the
+/// client to resume and complete an ICE restart.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a released path stays proxied, for packets in flight.
+/// How long forwarding continues after the new home no longer needs it, so that packets in flight
+/// still arrive.
 const PROXY_LINGER: Duration = Duration::from_millis(500);
-/// Maximum number of distinct nodes that can proxy paths for this engine during its lifetime.
+/// Maximum number of distinct nodes that can forward client packets to this engine during its
+/// lifetime.
 const PROXY_NODES_MAX: usize = 255;
 
-/// The paths that this engine proxies, and those that other nodes proxy for it.
+/// Tracks the clients whose packets this engine forwards to another node, and those whose packets
+/// arrive through another node.
 #[derive(Default)]
 pub(crate) struct ProxyTable {
-    /// Paths that this engine proxies, by [`path_key`].
+    /// The client 5-tuples whose packets this engine forwards to another node, by [`path_key`].
     served: HashMap<(SocketAddr, u8), ProxiedPath>,
-    /// Nodes that have proxied a path for this engine. [`PathKind::Proxied`] stores an index into
-    /// this list.
+    /// Nodes that have forwarded client packets to this engine. [`PathKind::Proxied`] stores an
+    /// index into this list.
     nodes: Vec<NodeId>,
-    /// Restored connections that still use their proxied path.
+    /// Connections that this engine took over and whose packets still pass through the previous
+    /// home.
     restored: IdMap<PeerId, Path>,
 }
 
@@ -57,7 +61,7 @@ struct ProxiedPath {
 }
 
 impl ProxyTable {
-    /// Number of paths that this engine proxies.
+    /// Returns the number of client 5-tuples whose packets this engine forwards to another node.
     pub(crate) fn served_count(&self, now: Instant) -> usize {
         self.served
             .values()
@@ -66,7 +70,7 @@ impl ProxyTable {
     }
 
     fn serve(&mut self, now: Instant, path: Path, to: NodeId) {
-        // Expired entries are removed before the table grows.
+        // Remove expired entries only when the map is full, which amortizes the cost of the scan.
         if self.served.len() == self.served.capacity() {
             self.served.retain(|_, proxied| proxied.until > now);
             self.served.reserve(self.served.len());
@@ -88,8 +92,8 @@ impl ProxyTable {
         proxied.ok_or(Discard::UnknownPeer)
     }
 
-    /// Returns the [`PathKind`] for a path that `node` proxies, or `None` if there are too many
-    /// proxy nodes.
+    /// Returns the [`PathKind`] for client packets that arrive through `node`, or `None` if
+    /// `PROXY_NODES_MAX` is reached.
     pub(crate) fn proxied_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
         let slot = match self.nodes.iter().position(|known| *known == node) {
             Some(slot) => slot,
@@ -109,7 +113,8 @@ impl ProxyTable {
         self.restored.insert(id, path);
     }
 
-    /// The node that proxies a path, and the header for that path's datagrams.
+    /// Returns the node through which the client at `path` is reached, and the header for datagrams
+    /// sent through that node.
     fn route(&self, path: Path, direction: Direction) -> Option<(NodeId, ProxyHeader)> {
         let PathKind::Proxied {
             proxy,
@@ -130,17 +135,19 @@ impl ProxyTable {
     }
 }
 
-/// Returns the client address and local address index, which identify a path in proxy headers.
+/// Returns the client address and local address index, which identify the client's 5-tuple in a
+/// `ProxyHeader`.
 fn path_key(path: Path) -> Option<(SocketAddr, u8)> {
     Some((path.remote(), path.kind.local()?.try_into().ok()?))
 }
 
 impl Engine {
-    /// Closes a connection and proxies its path for the new home `to`. Returns the snapshot for
-    /// [`crate::command::Command::RestorePeer`]. Set `was_cut_off` if this node's lease has expired.
+    /// Closes a peer connection and starts forwarding the client's packets to the new home `to`.
+    /// Returns the connection snapshot for [`crate::command::Command::RestorePeer`]. Set
+    /// `was_cut_off` if this node's lease has expired.
     ///
     /// # Errors
-    /// The reason why the path cannot be proxied. The connection is left open.
+    /// The reason why the packets cannot be forwarded. The connection is left open.
     pub fn start_proxy(
         &mut self,
         now: Instant,
@@ -154,8 +161,9 @@ impl Engine {
         let peer = self.peers.get_mut(&id);
         let peer = peer.ok_or("there is no such connection")?;
         if peer.transport.may_lose_data(now, was_cut_off) {
-            // Acknowledging these messages could lose them. Unacknowledged, they are retransmitted
-            // to the client's next home, which may not be `to`.
+            // Fail, because the next step would acknowledge unreplicated data messages, which could
+            // then be lost. Without a SACK, the client retransmits them to its next home, which may
+            // not be `to`.
             return Err("other nodes may lack the client's last messages");
         }
         // This node stays up and delivers the received data messages, so it can acknowledge them
@@ -193,7 +201,8 @@ impl Engine {
         }
     }
 
-    /// Forwards a proxied path's datagram or congestion signal to the client's home.
+    /// Forwards a client's datagram or congestion signal to its home, if this node is the client's
+    /// proxy.
     pub(crate) fn forward_to_home(
         &mut self,
         now: Instant,
@@ -215,7 +224,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Handles the proxied datagram in the last relay packet, if there is one.
+    /// Handles the client datagram, if any, that is encapsulated in the relay packet just received
+    /// from another node.
     pub(crate) fn take_proxied(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
         let Some((node, proxy_header, range)) = self.router.take_proxied() else {
             return Ok(());
@@ -247,8 +257,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Fails the peers whose TURN allocation is on the lost `node`. Skips peers that `node` proxied
-    /// after a takeover, because their clients are already resuming.
+    /// Fails the peer connections whose TURN allocation is on the lost `node`. Skips connections
+    /// that `node` forwarded as their previous home, because those clients are already resuming.
     pub(crate) fn handle_proxy_lost(&mut self, node: NodeId) {
         let stranded = self.paths().filter(|(id, path)| {
             let route = self.proxies.route(*path, Direction::Done);
@@ -260,7 +270,8 @@ impl Engine {
         }
     }
 
-    /// Releases the proxied path of a connection that has closed or switched paths.
+    /// Notifies the previous home to stop forwarding packets, after the connection has closed or
+    /// switched ICE candidate pairs.
     pub(crate) fn release_proxy(&mut self, id: PeerId) {
         let Some(&client) = self.proxies.restored.get(&id) else {
             return;
@@ -275,7 +286,8 @@ impl Engine {
         }
     }
 
-    /// Wraps queued datagrams for proxied paths in relay packets to their proxies.
+    /// Encapsulates each queued datagram whose client is reached through another node in a relay
+    /// packet to that node.
     pub(crate) fn wrap_proxied(&mut self) {
         if self.proxies.nodes.is_empty() {
             return;

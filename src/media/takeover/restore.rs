@@ -1,8 +1,8 @@
-//! Restores a connection on its existing path, before the client resumes. Either the floating IP has
-//! moved to this node, or the previous home proxies the path.
+//! Restores a peer connection on its existing ICE candidate pair, before the client resumes. Either
+//! the floating IP has moved to this node, or the previous home forwards the client's packets.
 //!
 //! ```text
-//! RestorePeer ─► same path, keys, sections and SSRCs ─► media flows in both directions
+//! RestorePeer ─► same 5-tuple, keys, m-lines and SSRCs ─► media flows in both directions
 //! CreatePeer with the same id (the client has resumed) ─► data channels are restored
 //! ```
 
@@ -18,7 +18,8 @@ use crate::event::Event;
 use crate::takeover::snapshot::ParsedSnapshot;
 
 impl Engine {
-    /// Restores another node's connection. On failure, the client's resume creates a new one.
+    /// Restores another node's peer connection from its snapshot. On failure, a new connection is
+    /// created when the client resumes.
     pub(crate) fn restore_peer(
         &mut self,
         now: Instant,

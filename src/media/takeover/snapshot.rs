@@ -1,8 +1,9 @@
 //! The state that another node needs to restore a peer connection.
 //!
-//! The engine makes a snapshot for each checkpoint, and when it starts to proxy a path. The node
-//! encrypts the snapshot and sends it to other nodes. The encoding is CBOR with numbered fields.
-//! Decoders skip unknown fields, so a new field needs an unused number and an `Option` type.
+//! The engine makes a snapshot for each takeover checkpoint, and when it starts forwarding a
+//! client's packets to a new home. The node encrypts the snapshot and sends it to other nodes. The
+//! encoding is CBOR with numbered fields. Decoders skip unknown fields, so a new field needs an
+//! unused number and an `Option` type.
 
 pub(crate) mod path;
 pub(crate) mod transport;
@@ -24,7 +25,8 @@ pub struct ConnectionSnapshot {
     /// DTLS, SRTP and SCTP state. This is enough for a takeover with an ICE restart.
     #[n(0)]
     pub transport: TransportSnapshot,
-    /// ICE and stream state. Checkpoints have it only on nodes with a floating IP.
+    /// ICE and outgoing RTP stream state. Takeover checkpoints include it only if the node has a
+    /// floating IP.
     #[cbor(n(1), decode_with = "path::decode_valid")]
     pub path: Option<PathSnapshot>,
     /// The last SDP offer and answer. A checkpoint includes them only if they have changed and the
@@ -44,7 +46,8 @@ pub struct Descriptions {
     pub answer: String,
 }
 
-/// A complete snapshot, ready for [`Command::RestorePeer`](crate::command::Command::RestorePeer).
+/// A complete connection snapshot with parsed SDP, ready for
+/// [`Command::RestorePeer`](crate::command::Command::RestorePeer).
 #[derive(Clone, Debug)]
 pub struct ParsedSnapshot {
     /// DTLS, SRTP and SCTP state.
@@ -63,7 +66,7 @@ impl ParsedSnapshot {
 
 impl ConnectionSnapshot {
     /// Parses the SDP offer and answer. This is slow, so do not call it on a media thread. Returns
-    /// `None` if the path or the SDP is missing.
+    /// `None` if the snapshot lacks the ICE state or the SDP.
     #[must_use]
     pub fn parse(self) -> Option<ParsedSnapshot> {
         let Descriptions { offer, answer } = self.descriptions?;

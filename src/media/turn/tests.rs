@@ -49,7 +49,7 @@ struct Client {
     now: Instant,
     session: TurnSession,
     node: SingleAddressPolicy,
-    /// User, password and nonce.
+    /// The TURN username, password and nonce that authenticate requests.
     login: [&'static str; 3],
     id: u8,
 }
@@ -175,7 +175,7 @@ fn only_the_first_valid_allocate_request_succeeds() {
 }
 
 #[test]
-fn data_needs_a_permission_for_a_media_address() {
+fn data_is_relayed_only_to_cluster_addresses_with_a_turn_permission() {
     let mut client = Client::new(Carrier::Udp);
     assert_eq!(client.indicate(MEDIA), Some(AllocationMismatch));
     client.allocate();
@@ -220,7 +220,7 @@ fn channel_data_is_padded_on_tcp_only() {
 }
 
 #[test]
-fn an_allocation_outlives_its_credentials_only_while_it_carries_media() {
+fn expired_credentials_refresh_an_allocation_only_while_it_carries_media() {
     let mut client = Client::bound(Carrier::Tcp);
     client.node.has_expired = true;
     let forever = || -> Attributes { vec![Box::new(Lifetime(DEFAULT_LIFETIME * 1000))] };
@@ -246,7 +246,7 @@ fn an_allocation_outlives_its_credentials_only_while_it_carries_media() {
 }
 
 #[test]
-fn requests_are_bounded_per_second() {
+fn turn_requests_are_rate_limited() {
     let mut client = Client::bound(Carrier::Tcp);
     let last = (0..REQUESTS_MAX)
         .filter_map(|_| client.bind(0x4000, MEDIA))

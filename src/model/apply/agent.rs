@@ -1,4 +1,5 @@
-//! Applies and imports changes to agent workers and dispatches, and selects the rooms to schedule.
+//! Applies local and cross-region changes to agent workers and dispatches, and selects the rooms
+//! whose jobs need scheduling.
 //!
 //! [`super::job`] schedules the individual jobs. All changes to a dispatch use
 //! [`State::put_dispatch`], which maintains deadlines and assignments.
@@ -101,7 +102,8 @@ impl State {
         Ok(())
     }
 
-    /// Runs a join or a room's creation, then gives the room its agents and webhooks.
+    /// Applies a join or a room creation, then adds the requested agent dispatches and webhooks to
+    /// the room.
     pub(super) fn with_setup(
         &mut self,
         context: &mut Context<'_>,
@@ -143,7 +145,8 @@ impl State {
         limit::check("dispatches of a room", count + 1, limit::DISPATCHES_MAX)
     }
 
-    /// Adds a dispatch. An existing dispatch restarts only if all its jobs have ended.
+    /// Adds an agent dispatch to a room. If the dispatch already exists, it restarts only if all
+    /// its jobs have ended.
     fn add_dispatch(
         &mut self,
         context: &mut Context<'_>,
@@ -195,8 +198,9 @@ impl State {
             None => room.services.dispatches.remove(id),
         };
         self.index_dispatch((name, id), old.as_ref(), new.as_ref());
-        // Remove agents only for local dispatches. An imported dispatch may disappear because a
-        // third region took it over, while its jobs still run.
+        // Remove agent participants only for dispatches that this region schedules. Another
+        // region's dispatch may disappear because a third region took it over, while its jobs still
+        // run.
         let old = old.filter(|old| old.imported_from.is_none());
         for job in old.iter().flat_map(|old| old.jobs.values()) {
             let next = new.as_ref().and_then(|new| new.jobs.get(&job.number));
@@ -249,7 +253,7 @@ impl State {
         }
     }
 
-    /// Stores or deletes a worker. Returns true if the state changed.
+    /// Stores or deletes an agent worker's record. Returns true if the state changed.
     pub(super) fn put_worker(
         &mut self,
         context: &mut Context<'_>,
@@ -318,7 +322,7 @@ impl State {
         wins && self.put_dispatch(context, room, id, new)
     }
 
-    /// Ends the jobs of a room that has closed.
+    /// Terminates the agent jobs of a room that has closed.
     pub(super) fn end_dispatches(&mut self, context: &mut Context<'_>, room: &Room) {
         for (id, dispatch) in &room.services.dispatches {
             self.index_dispatch((&room.name, id), Some(dispatch), None);
@@ -328,7 +332,7 @@ impl State {
         }
     }
 
-    /// Advances the agent jobs that a successful command affects.
+    /// Runs the agent job scheduler for the rooms that a successful command affects.
     pub(super) fn schedule(&mut self, context: &mut Context<'_>, command: &Command) {
         let (mut created, mut checks_workers) = (Vec::new(), context.schedules_all);
         for event in &*context.events {

@@ -26,7 +26,7 @@ pub(super) struct Edit<'a> {
 }
 
 impl State {
-    /// Starts an edit. The room must exist.
+    /// Begins a set of changes to a room, and increments the room's version. The room must exist.
     pub(super) fn edit(&mut self, name: &RoomName, at: UnixMillis) -> Edit<'_> {
         let room = self.rooms.get_mut(name).expect("the caller looked it up");
         let room = Arc::make_mut(room);
@@ -45,7 +45,7 @@ impl State {
 }
 
 impl Edit<'_> {
-    /// Emits the edit's events and returns the room's new version.
+    /// Emits the events for the changes made to the room, and returns the room's new version.
     pub(super) fn finish(mut self, context: &mut Context<'_>) -> Version {
         if self.routes_changed {
             self.changes.push(RoomEvent::RoutesChanged);
@@ -66,7 +66,8 @@ impl Edit<'_> {
         self.changes.push(change);
     }
 
-    /// Returns the epoch for all participants that get a new home in this edit.
+    /// Returns the epoch shared by all of the room's participants that the current command assigns
+    /// to a new home.
     pub(super) fn new_epoch(&mut self) -> Epoch {
         *self.epoch.get_or_insert_with(|| {
             self.room.epoch_max.0 += 1;

@@ -1,7 +1,8 @@
-//! Moves and forwards participants to other rooms.
+//! Implements LiveKit's `MoveParticipant` and `ForwardParticipant`.
 //!
-//! A forwarded participant is a copy that each region derives from the original's record. The copy
-//! has the original's track sids, so the nodes relay each track once for all rooms.
+//! A forwarded participant is a copy in the destination room, which each region derives from the
+//! original's record. The copy has the original's track sids, so the nodes relay each track once
+//! for all rooms.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,7 +80,8 @@ impl State {
     ) -> Result<(), Rejection> {
         if let Some(room) = self.rooms.get(&create.name) {
             match room.participants.get(&one.identity) {
-                // A move replaces the participant's own forwarded copy.
+                // Allow an identity collision with the participant's own copy from
+                // `ForwardParticipant`, because a move replaces that copy.
                 Some(present) if present.forwarded_from.as_ref() == Some(from) => {}
                 Some(_) => return Err(Rejection::ParticipantExists),
                 None if one.needs_seat() && !room.has_free_seat(None) => {
@@ -95,8 +97,8 @@ impl State {
         self.create_room(context, create).map(drop)
     }
 
-    /// Updates forwarded copies from their originals after a command. Removing a copy stops the
-    /// forwarding.
+    /// After a command, synchronizes the participant copies that `ForwardParticipant` created with
+    /// their originals. Removing a copy stops the forwarding.
     pub(super) fn sync_forwards(&mut self, context: &mut Context<'_>) {
         let (copies, originals): (Vec<_>, Vec<_>) = std::mem::take(&mut context.forwarded)
             .into_iter()

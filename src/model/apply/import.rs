@@ -62,9 +62,9 @@ impl State {
         Ok(())
     }
 
-    /// Applies the import or removal of one record directly, without a log entry. Returns true if
-    /// the state changed. The leader calls this on a clone of its state, to propose only records
-    /// that have an effect.
+    /// Merges or removes one record of another region, without going through Raft. Returns true if
+    /// the state changed. The leader uses this as a dry run on a cloned state, to propose only
+    /// records that have an effect.
     pub fn try_import(
         &mut self,
         at: UnixMillis,
@@ -81,7 +81,8 @@ impl State {
     }
 
     fn import_record(&mut self, context: &mut Context<'_>, from: &Region, record: &Record) -> bool {
-        // An earlier record of the same import may have removed the region.
+        // Check that the exporting region still exists, because an earlier record of the same
+        // `Import` command may have removed it.
         if self.region(from).is_err() {
             return false;
         }
@@ -122,7 +123,8 @@ impl State {
                         imported_from: Some(from.clone()),
                         ..participant.presence
                     },
-                    // The serving region enforces the activation deadline.
+                    // Clear the join timeout, because only the region that serves the participant
+                    // enforces it.
                     activate_by: None,
                     ..Participant::clone(participant)
                 };
@@ -136,8 +138,9 @@ impl State {
             Key::Node(node) => self.withdraw_node(context, from, *node),
             Key::Worker(id) => self.put_worker(context, id, None),
             Key::Dispatch(room, id) => self.import_dispatch(context, from, (room, id), None),
-            // A participant that leaves the export without a tombstone has moved to a third region.
-            // Keep it for a grace period, until that region's export arrives.
+            // If a region stops exporting a participant but sends no tombstone, the participant has
+            // moved to a third region. Keep the participant for a grace period, until the third
+            // region's export arrives.
             Key::Participant(room, identity) => {
                 let is_change = self.present(room, identity).is_ok_and(|(_, present)| {
                     present.presence.is_from(from)
@@ -154,8 +157,8 @@ impl State {
                 }
                 is_change
             }
-            // These records stay when the other region stops exporting them. They have their own
-            // expiry, or are permanent.
+            // Keep these kinds of record when the other region stops exporting them, because they
+            // expire by themselves or are permanent.
             Key::Region(_)
             | Key::Report
             | Key::Tombstone(_)
@@ -165,8 +168,8 @@ impl State {
         }
     }
 
-    /// Imports a node. If a different region already uses the id, the node and its participants are
-    /// ignored.
+    /// Stores the record of a node in another region. If a different region already uses the node
+    /// id, the node and its participants are ignored.
     pub(super) fn import_node(&mut self, context: &mut Context<'_>, node: &Arc<Node>) -> bool {
         let known = self.node(node.id);
         if known.is_some_and(|known| known == node || known.region != node.region) {
@@ -228,8 +231,8 @@ impl State {
             }
             return true;
         }
-        // The session is unknown here, so the participant joined and left between two imports.
-        // Release its capacity reservation.
+        // Release the participant's reservation against `max_participants`. The participant joined
+        // and left in another region before its record was replicated here.
         self.regions.seats.remove(&(name.clone(), identity.clone()));
         let room = self.rooms.get(name);
         if room.is_some_and(|room| {
@@ -244,8 +247,9 @@ impl State {
 
     /// Returns whether a room that expired in another region is still in use here.
     ///
-    /// Imported participants count as users, unless their records must be stale. They are stale if
-    /// this region was lost, or if the room expired in the only other region.
+    /// Participants of other regions also keep the room open, unless their records are known to be
+    /// stale. That is the case if this region is declared lost, or if the room expired in the only
+    /// other region.
     fn is_used(&self, at: UnixMillis, room: &Room) -> bool {
         let is_stale = self.is_own_region_lost() || self.regions.others().count() == 1;
         let mut presences = room.participants.values().map(|one| &one.presence);
@@ -326,8 +330,8 @@ impl State {
         }
     }
 
-    /// Merges another region's header into the local room. The older room's sid wins. For options
-    /// and metadata, the later write wins.
+    /// Merges another region's sid, options and metadata for a room into the local room. The older
+    /// room's sid wins. For options and metadata, the later write wins.
     fn merge_room(&mut self, context: &mut Context<'_>, room: &Room, header: &RoomHeader) -> bool {
         let (mut ours, theirs) = (room.stamps(), &header.stamps);
         let takes_sid = (header.created_at, &header.sid) < (room.created_at, &room.sid);
@@ -405,8 +409,8 @@ impl State {
         let is_winner = match &present {
             Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
-            // Skip a participant whose client has not resumed. Otherwise a restarted region would
-            // restore participants whose clients have left.
+            // Do not import a participant whose client has not resumed since its home failed.
+            // Otherwise a restarted region would restore participants whose clients have left.
             _ if new.presence.awaits_client => false,
             Some(present) => self.precedence(&new) > self.precedence(present),
             None => true,
@@ -444,8 +448,9 @@ impl State {
         true
     }
 
-    /// Returns the sort key that decides between two records of one identity. The later join wins.
-    /// Within one session, the later rejoin or region change wins.
+    /// Returns the sort key that resolves a conflict between two regions' records of one
+    /// participant identity. The later join wins. Within one session, the later rejoin or region
+    /// change wins.
     fn precedence<'a>(&'a self, participant: &'a Participant) -> impl Ord + 'a {
         let region = participant.presence.imported_from.as_ref();
         let region = region.or(self.regions.own_name());
@@ -459,7 +464,8 @@ impl State {
 }
 
 impl Edit<'_> {
-    /// Replaces a session's record, and emits an event for each difference.
+    /// Replaces a participant's record with a newer record of the same session, and emits an event
+    /// for each difference.
     pub(super) fn replace(&mut self, before: &Arc<Participant>, new: Participant) {
         self.leave_home(before);
         self.record_forwards(before);

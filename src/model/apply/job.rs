@@ -35,9 +35,10 @@ const ASSIGNMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 const STEADY_MS: u64 = 2 * START_TIMEOUT_MS;
 /// Number of consecutive failures after which a job is not retried.
 const FAILURES_MAX: u32 = 6;
-/// Maximum number of workers that are offered a job before a backoff.
+/// Maximum number of agent workers that a job is offered to before the scheduler backs off.
 const OFFERS_PER_ROUND_MAX: usize = 8;
-/// Assumed load, in percent, of a job that the worker's last report does not include.
+/// Estimated load, in percent, added to an agent worker for each job that its last load report does
+/// not include.
 const JOB_LOAD: usize = 5;
 
 pub(super) struct Scheduler<'a, 'events> {
@@ -103,7 +104,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         self.dispatch
     }
 
-    /// Applies a worker's report on a job.
+    /// Applies an agent worker's status report for a job.
     pub(super) fn update(
         mut self,
         job: &Job,
@@ -112,8 +113,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     ) -> Result<Dispatch, Rejection> {
         let mut job = job.clone();
         let is_offered = job.phase == JobPhase::Offered(worker.clone());
-        // Accept the report from any worker of the pool: the process that runs the job may have
-        // reconnected under a new worker id.
+        // Accept the status report from any worker of the same agent pool. The process that runs
+        // the job may have reconnected under a new worker id.
         let has_begun = !matches!(job.phase, JobPhase::Offered(_))
             && self
                 .state
@@ -185,7 +186,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         self.dispatch.jobs.insert(number, Arc::new(job));
     }
 
-    /// Updates a job's phase from the presence of its worker and agent, and from its deadline.
+    /// Updates an agent job's phase, based on its deadline, its worker's connection, and whether
+    /// its agent is in the room.
     fn reconcile(&mut self, job: &mut Job) {
         let Some(worker) = job.worker().cloned() else {
             return;
@@ -221,7 +223,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         } if participant.job == Some(job.id())))
     }
 
-    /// Offers a job to the least loaded worker, preferring the local region.
+    /// Offers a job to the least loaded agent worker, preferring the local region.
     fn offer(&mut self, job: &mut Job) {
         let agents = &self.state.agents;
         let free = agents.workers.iter().filter(|(id, worker)| {
@@ -260,8 +262,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         }
     }
 
-    /// Fails the current attempt. The first retry is immediate, and later retries wait 1, 3, 7 and
-    /// 15 s.
+    /// Marks the agent job's current attempt as failed. The first retry is immediate, and later
+    /// retries are delayed by 1, 3, 7 and 15 s.
     fn fail(&mut self, job: &mut Job, error: &str) {
         self.end(job, JobPhase::Failed(error.to_owned()));
         let was_steady = job.started_at.after(STEADY_MS) <= self.context.at;

@@ -1,4 +1,4 @@
-//! Applies joins and rejoins.
+//! Applies joins, and rejoins (full reconnects that keep the participant's sid).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::participant::{
 use crate::permission::SubscriptionPermission;
 use crate::room::Room;
 
-/// Amount added to a participant's version at a rejoin or region change. Clients ignore updates
-/// with old versions, and may have seen higher versions that this region never imported.
+/// Amount added to `ParticipantInfo.version` at a rejoin or region change. Clients ignore updates
+/// with old versions, and may have seen higher versions that were never replicated to this region.
 const VERSION_JUMP: u32 = 1 << 12;
 
 impl State {
@@ -43,8 +43,8 @@ impl State {
         Ok(self.admit(context, join))
     }
 
-    /// Joins again under an existing sid. The new token sets name, metadata and permissions, as in
-    /// any join.
+    /// Applies a full reconnect that keeps the participant's sid. The new token sets name, metadata
+    /// and permissions, as in any join.
     pub(super) fn rejoin(
         &mut self,
         context: &mut Context<'_>,
@@ -89,8 +89,8 @@ impl State {
         Ok(joined(room, participant))
     }
 
-    /// Makes this region the participant's owner. Starts a new [`Epoch::term`], so that this record
-    /// supersedes all older ones.
+    /// Makes this region the participant's owner. Raises the epoch's timestamp part
+    /// ([`Epoch::term`]), so that all regions prefer this participant record to older records.
     pub(super) fn begin_term(
         &self,
         at: UnixMillis,
@@ -98,8 +98,8 @@ impl State {
         participant: &mut Participant,
     ) {
         participant.epoch = participant.epoch.next_term(at);
-        // Skip epoch terms that have a tombstone. Terms are timestamps, so another region may have
-        // used this one if the local clock is behind.
+        // Advance the epoch until no tombstone marks it as ended. Epochs derive from the clock, so
+        // a region with a faster clock may already have used this value.
         for _ in 0..limit::REGIONS_MAX {
             if self.has_tombstone(room, participant, participant.epoch.term()) {
                 participant.epoch = participant.epoch.next_term(at);

@@ -15,8 +15,8 @@ use crate::participant::{LeaveReason, Participant};
 
 impl State {
     /// Registers or updates a node. After a restart, the node keeps its participants under a new
-    /// epoch, and their clients may resume anywhere. A changed record with the same boot id begins
-    /// a new [`crate::cluster::LivenessEpoch`].
+    /// epoch, and their clients may resume anywhere. A record change without a restart also begins
+    /// a new [`crate::cluster::LivenessEpoch`], which invalidates pending `NodeLost` commands.
     pub(super) fn put_node(
         &mut self,
         context: &mut Context<'_>,
@@ -70,7 +70,7 @@ impl State {
         }
     }
 
-    /// Looks up a node, and checks that `boot` is its current boot id.
+    /// Looks up a node, and checks that `boot` identifies its current process incarnation.
     fn node_at_boot(&self, id: NodeId, boot: BootId) -> Result<&Arc<Node>, Rejection> {
         let node = self.nodes.get(&id).ok_or(Rejection::NodeNotFound)?;
         if node.boot == boot {
@@ -80,8 +80,8 @@ impl State {
         }
     }
 
-    /// Begins a new liveness epoch for a node that recovers from an expired lease. Fails if the
-    /// node is declared lost.
+    /// Records that a node has recovered from an expired lease, which invalidates pending
+    /// `NodeLost` commands. Fails if the node is already declared lost.
     pub(super) fn return_node(
         &mut self,
         context: &mut Context<'_>,
@@ -98,7 +98,7 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Refuses a node that cannot read every entry that the log may hold.
+    /// Refuses a node whose software is too old for the Raft log's current encoding version.
     fn check_formats(&self, node: &Node) -> Result<(), Rejection> {
         let (reads, needed) = (node.formats.log, self.log_version());
         if reads < needed {
@@ -207,8 +207,8 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Applies the moves that are still valid. If none is valid, returns the first move's
-    /// rejection.
+    /// Moves participants to new homes, skipping stale moves. If no move is valid, returns the
+    /// first move's rejection.
     pub(super) fn rehome(
         &mut self,
         context: &mut Context<'_>,
@@ -332,8 +332,8 @@ impl super::edit::Edit<'_> {
         *self.room.homes.entry(home).or_default() += 1;
         let after = self.participant(identity, |participant| {
             participant.home = home;
-            // The epoch must always increase. After a rejoin or region change, the participant's
-            // epoch is already above the room's counter.
+            // Ensure that the participant's epoch increases. After a rejoin or region change, it
+            // already exceeds the value from the room's epoch counter.
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
             participant.presence.awaits_client = awaits_client;
             participant.presence.moves = participant.presence.moves.saturating_add(1);

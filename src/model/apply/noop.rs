@@ -1,4 +1,5 @@
-//! Detects no-op commands, which request a state that already holds.
+//! Detects commands that would not change the state, so that they can be answered without a Raft
+//! write.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use crate::participant::{Participant, Subscriptions};
 
 impl State {
     /// Returns the reply to a command that would change nothing, so that the caller need not
-    /// propose it. Returns `None` otherwise, and for `Command::Noop`, which must reach the log.
+    /// propose it. Returns `None` otherwise, and for `Command::Noop`, a barrier that must be
+    /// committed through Raft.
     #[must_use]
     pub fn reply_if_noop(&self, command: &Command) -> Option<Reply> {
         if !self.is_noop(command) {

@@ -166,7 +166,7 @@ impl State {
         Ok(participant_reply(edit.finish(context), &participant))
     }
 
-    /// Removes a revocation and its deadline.
+    /// Removes a token revocation and its expiry deadline.
     pub(super) fn end_revocation(&mut self, room: &RoomName, identity: &Identity) {
         let removed = self.revocations.remove(&(room.clone(), identity.clone()));
         if let Some(revocation) = removed {
@@ -240,7 +240,7 @@ fn no_longer_allowed(participant: &Participant, permission: &Permission) -> Vec<
         .collect()
 }
 
-/// Whether a permission covers publishing from a source.
+/// Returns whether `permission` allows publishing from this track source, such as the camera.
 pub(super) fn may_publish(permission: &Permission, source: Source) -> bool {
     let sources = &permission.can_publish_sources;
     permission.can_publish && (sources.is_empty() || sources.contains(&source))

@@ -128,8 +128,8 @@ impl State {
             .present()
             .filter(|(name, _)| self.nodes_in(name).next().is_none());
         if let Some((name, record)) = starting.find(|(_, record)| record.bootstrap.node == node) {
-            // An identical request succeeds, because the new region's first node retries if it
-            // missed the reply.
+            // Accept a repeated request to add the same region, because the region's first node
+            // retries if it missed the reply.
             let is_repeated = name == region && record.bootstrap.address == address;
             return if is_repeated {
                 Ok(())
@@ -244,7 +244,7 @@ impl State {
         true
     }
 
-    /// The participants that are imported from a region, with their rooms.
+    /// Returns the participants that the given remote region serves, with their rooms.
     pub fn imported_from<'a>(
         &'a self,
         region: &'a Region,
@@ -422,8 +422,8 @@ impl State {
         }
     }
 
-    /// Returns whether this session has a tombstone that applies to the epoch term `term`, or to
-    /// all terms.
+    /// Returns whether a tombstone marks the participant's session as ended, either entirely or for
+    /// this value of `Epoch::term`.
     pub(super) fn has_tombstone(
         &self,
         room: &RoomName,

@@ -140,7 +140,8 @@ impl State {
     ) -> Version {
         let mut edit = self.edit(name, context.at);
         edit.close(reason);
-        // The `Closed` event implies that all routes are removed.
+        // Suppress `RoutesChanged`, because the `Closed` event implies that all relay routes are
+        // removed.
         edit.routes_changed = false;
         let version = edit.finish(context);
         if let Some(room) = self.rooms.remove(name) {

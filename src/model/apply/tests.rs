@@ -163,7 +163,7 @@ fn describe(events: &[Event]) -> Vec<String> {
 }
 
 #[test]
-fn first_join_creates_the_room_and_replies_with_it() {
+fn first_join_creates_and_returns_the_room() {
     let mut replica = Replica::new();
     let (reply, events) = replica.done(join("r", "a", 1));
     assert_eq!(describe(&events), ["created", "a joined"]);
@@ -202,7 +202,7 @@ fn join_with_the_same_identity_replaces_the_session() {
     assert!(replica.room("r").publishers.is_empty());
     assert_eq!(replica.room("r").homes, BTreeMap::from([(NodeId(2), 1)]));
 
-    // The first session's late commands are refused.
+    // Check that late commands from the replaced session are refused.
     assert_eq!(replica.refused(activate("r", "a")), Rejection::StaleSession);
     let late = publish("r", "a", "TR_2", Source::Camera);
     assert_eq!(replica.refused(late), Rejection::StaleSession);
@@ -360,7 +360,7 @@ fn room_closes_after_the_empty_or_departure_timeout() {
 }
 
 #[test]
-fn inactive_participant_is_removed_after_the_activation_timeout() {
+fn participant_is_removed_when_its_media_does_not_connect_in_time() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 1));
@@ -379,7 +379,7 @@ fn inactive_participant_is_removed_after_the_activation_timeout() {
 }
 
 #[test]
-fn epochs_increase_when_a_room_is_recreated() {
+fn participant_epochs_keep_increasing_when_a_room_is_recreated() {
     let mut replica = Replica::new();
     for identity in ["a", "b", "c"] {
         replica.done(join("r", identity, 1));
@@ -419,7 +419,7 @@ fn revoked_tokens_are_refused_until_the_revocation_expires() {
 }
 
 #[test]
-fn participant_update_merges_attributes_in_one_version_increment() {
+fn participant_update_merges_attributes_and_increments_the_version_once() {
     let mut replica = Replica::new();
     let mut first = join_of("r", "a", 1);
     first.attributes = BTreeMap::from([("k".into(), "v".into()), ("gone".into(), "x".into())]);
@@ -508,7 +508,7 @@ fn commands_that_change_nothing_are_answered_without_a_log_entry() {
 }
 
 #[test]
-fn subscription_permission_notifies_only_affected_subscribers() {
+fn subscription_permission_change_notifies_only_affected_subscribers() {
     let mut replica = Replica::new();
     for identity in ["a", "b", "c"] {
         replica.done(join("r", identity, 1));
@@ -530,7 +530,7 @@ fn subscription_permission_notifies_only_affected_subscribers() {
 }
 
 #[test]
-fn rehome_is_refused_with_a_stale_epoch() {
+fn move_to_a_new_home_is_refused_when_the_epoch_is_stale() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 1));

@@ -125,8 +125,8 @@ impl State {
             RoomEvent::Closed(_) if *command == Command::Expire && is_home() => {
                 vec![Notice::RoomExpired]
             }
-            // This arm matches only forwarded participants, which are active as soon as they join.
-            // Their tracks get separate events.
+            // Only participants forwarded from another room match this arm, because only they are
+            // already active when they join. Their tracks get separate events.
             RoomEvent::ParticipantJoined(one) if is_reported(one) => {
                 vec![Notice::Joined(for_event(one))]
             }

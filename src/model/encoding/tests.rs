@@ -414,7 +414,7 @@ fn encoded_log_entries_match_their_fixture() {
 }
 
 #[test]
-fn snapshot_matches_its_fixture() {
+fn encoded_raft_snapshot_matches_its_fixture() {
     let stored = check_fixture("snapshot.bin", &encode_snapshot(&state()));
     assert_eq!(decode_snapshot(&stored), Ok(state()));
 }
@@ -470,7 +470,7 @@ fn decoder_does_not_allocate_a_huge_declared_length() {
 }
 
 #[test]
-fn state_hash_is_the_sha256_prefix_of_the_snapshot() {
+fn state_hash_is_the_sha256_prefix_of_the_raft_snapshot() {
     let state = state();
     let digest = Sha256::digest(&encode_snapshot(&state)[1..]);
     let first: [u8; 8] = digest[..8].try_into().expect("has 32 bytes");
@@ -479,7 +479,7 @@ fn state_hash_is_the_sha256_prefix_of_the_snapshot() {
 }
 
 #[test]
-fn decode_refuses_empty_newer_truncated_and_overlong_frames() {
+fn decoder_refuses_empty_truncated_overlong_or_newer_version_input() {
     let snapshot = encode_snapshot(&Replica::new().state);
     assert_eq!(decode_snapshot(&[]), Err(DecodeError::Empty));
     let mut newer = snapshot.clone();
@@ -507,7 +507,7 @@ fn decode_refuses_empty_newer_truncated_and_overlong_frames() {
 }
 
 #[test]
-fn cached_rejections_survive_a_snapshot() {
+fn raft_snapshot_preserves_rejections_in_the_deduplication_cache() {
     let mut state = state();
     let refused = entries()
         .into_iter()

@@ -190,7 +190,7 @@ impl State {
     }
 }
 
-/// The permit of one connection. It is released on drop.
+/// One connection's slot in the connection limiter. It is released on drop.
 #[derive(Debug)]
 pub struct Permit {
     limiter: ConnectionLimiter,
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_idle_connection_is_evicted() {
+    fn longest_idle_connection_is_evicted_at_the_connection_limit() {
         let limiter = limiter(3, 0);
         let busy = acquire(&limiter, "10.0.0.1").expect("free");
         busy.mark_active();
@@ -279,7 +279,8 @@ mod tests {
         let younger = acquire(&limiter, "10.0.0.3").expect("free");
         let next = acquire(&limiter, "10.0.0.4").expect("evicts an idle connection");
         assert!(!is_evicted(&busy) && is_evicted(&oldest) && !is_evicted(&younger));
-        // After its request, a connection moves to the back of the eviction queue.
+        // Check that a connection moves to the back of the eviction queue when its request
+        // completes.
         busy.mark_idle();
         drop(oldest);
         let _last = acquire(&limiter, "10.0.0.5").expect("evicts an idle connection");
@@ -314,7 +315,8 @@ mod tests {
             "the same network"
         );
         let _other = acquire(&limiter, "2001:db8:0:1::3").expect("another network");
-        // At the per-address limit, an idle connection of the same address is evicted.
+        // Check that reaching the per-address limit evicts an idle connection from the same
+        // address.
         held[1].mark_idle();
         let _next = acquire(&limiter, "2001:db8::3").expect("evicts an idle connection");
         assert!(is_evicted(&held[1]));

@@ -43,7 +43,8 @@ pub struct StreamConfig {
     pub quick_ack: bool,
 }
 
-/// A connection's phase and last activity, shared by its socket and the HTTP server.
+/// A connection's HTTP request phase and time of last activity, shared by its socket and the HTTP
+/// server.
 #[derive(Debug)]
 pub struct Activity {
     /// The connection's permit from the limiter.
@@ -88,7 +89,7 @@ impl Activity {
         }
     }
 
-    /// Returns the current phase.
+    /// Returns whether the connection is receiving headers, handling a request or idle.
     #[must_use]
     pub fn phase(&self) -> Phase {
         match self.phase.load(Ordering::Relaxed) {
@@ -98,7 +99,7 @@ impl Activity {
         }
     }
 
-    /// Enters a phase and resets the activity timestamp.
+    /// Sets the connection's HTTP request phase and resets the time of last activity.
     pub fn enter(&self, phase: Phase) {
         self.touch();
         self.phase.store(phase as u64, Ordering::Relaxed);
@@ -109,8 +110,8 @@ impl Activity {
         }
     }
 
-    /// Returns the time of the last activity: the start of the current phase or, in the idle phase,
-    /// the client's last read.
+    /// Returns the time of the last activity, which is the start of the current `Phase`. In
+    /// `Phase::Idle`, it also advances when the client reads response data.
     #[must_use]
     pub fn last(&self) -> Instant {
         self.opened_at + Duration::from_millis(self.last.load(Ordering::Relaxed))
@@ -185,10 +186,11 @@ impl Stream {
         &self.metrics
     }
 
-    /// Attributes the connection to the client address from a PROXY header.
+    /// Attributes the connection to the client address from a PROXY protocol header.
     ///
     /// # Errors
-    /// Fails, and counts a refusal, if the limiter has no permit for that client.
+    /// Fails if a connection limit is reached for that client. The refusal is counted in
+    /// the metrics.
     pub fn set_client_address(&mut self, client: SocketAddr) -> Result<(), Refusal> {
         let permit = self
             .activity
@@ -264,7 +266,7 @@ impl Stream {
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if self.evicted.as_mut().poll(context).is_ready() {
             self.evicted = Box::pin(std::future::pending());
-            return Poll::Ready(self.close("made_room"));
+            return Poll::Ready(self.close("evicted"));
         }
         let due = match (self.last_read, self.config.idle_timeout) {
             (_, None) => return Poll::Pending,
@@ -380,7 +382,7 @@ impl AsyncWrite for Stream {
 pub struct Caller(Arc<Activity>);
 
 impl Caller {
-    /// Extracts the caller from request extensions, with or without TLS.
+    /// Returns the connection of a gRPC call from its request extensions, with or without TLS.
     #[must_use]
     pub fn of(extensions: &Extensions) -> Option<&Self> {
         let encrypted = || extensions.get::<TlsConnectInfo<Self>>();
@@ -389,7 +391,8 @@ impl Caller {
             .or_else(|| encrypted().map(TlsConnectInfo::get_ref))
     }
 
-    /// Protects the connection from eviction. Call it after the caller has authenticated.
+    /// Exempts the connection from eviction at the connection limit. Call it after the gRPC client
+    /// has authenticated.
     pub fn admit(&self) {
         if self.0.phase() != Phase::Request {
             self.0.enter(Phase::Request);

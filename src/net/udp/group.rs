@@ -26,13 +26,13 @@ pub(super) struct Groups {
 #[derive(Clone, Copy)]
 pub(super) struct Group {
     pub(super) to: Path,
-    /// Index of the group's first datagram.
+    /// Queue index of the first datagram to this destination.
     pub(super) first: usize,
     last: u32,
 }
 
 impl Groups {
-    /// Rebuilds the groups from a queue's datagrams.
+    /// Groups the datagrams of a transmit queue by destination, replacing the previous groups.
     pub(super) fn fill(&mut self, datagrams: &[Datagram]) {
         self.groups.clear();
         self.next.clear();
@@ -54,7 +54,7 @@ impl Groups {
         }
     }
 
-    /// The destinations, in the order of their first datagrams.
+    /// Returns one datagram list per destination, ordered by each destination's first datagram.
     pub(super) fn groups(&self) -> &[Group] {
         &self.groups
     }

@@ -46,7 +46,7 @@ pub(super) struct Receiver {
     is_drained: bool,
     /// Number of messages that the last `recvmmsg` call returned.
     filled: usize,
-    /// Index of the next message to deliver.
+    /// Index of the next `recvmmsg` message to pass to the caller.
     message: usize,
     offset: usize,
 }
@@ -98,8 +98,8 @@ impl Receiver {
         self.message < self.filled
     }
 
-    /// Delivers about `limit` datagrams. Stops early if the socket is empty or `handle` returns
-    /// false.
+    /// Passes about `limit` received datagrams to `handle`. Stops early if the socket is empty or
+    /// `handle` returns false.
     pub(super) fn receive(
         &mut self,
         socket: &UdpSocket,
@@ -129,8 +129,8 @@ impl Receiver {
         }
     }
 
-    /// Delivers the rest of the current message. Returns the datagram count and whether `handle`
-    /// accepts more.
+    /// Passes the remaining datagrams of the current `recvmmsg` message to `handle`. Returns their
+    /// count and whether `handle` accepts more.
     fn deliver(
         &mut self,
         handle: &mut impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,

@@ -26,7 +26,8 @@ const IOVECS: usize = 1024;
 const SEGMENTS_MAX: usize = 54;
 /// Maximum bytes per message: the UDP payload limit of IPv4.
 const MESSAGE_BYTES_MAX: usize = 65_507;
-/// Capacity of the set of destinations without GSO. The set is cleared when full.
+/// Maximum number of destinations remembered as having failed with GSO. The set is cleared when
+/// full.
 const NO_GSO_MAX: usize = 1024;
 /// Number of consecutive GSO failures that disable GSO for the whole socket.
 const GSO_FAILURES_MAX: u32 = 8;
@@ -214,8 +215,8 @@ impl Sender {
         report
     }
 
-    /// Builds one message, starting at datagram `first`. Returns the index of the first datagram
-    /// that did not fit.
+    /// Builds one `sendmmsg` message, starting at datagram `first`. Returns the index of the first
+    /// datagram that did not fit.
     fn add_message(
         &mut self,
         to: SocketAddr,
@@ -454,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_struct_matches_the_cmsg_layout() {
+    fn udp_segment_control_message_matches_the_kernel_cmsg_layout() {
         let control = Control::new(1200);
         #[expect(unsafe_code, reason = "the macros are unsafe functions")]
         // SAFETY: these macros only do arithmetic.

@@ -19,12 +19,13 @@ use super::set_option;
 /// Mask for the version and packet type in the first two bytes of RTCP (RFC 3550 §6.4.2).
 const VERSION_AND_TYPE: u32 = 0xc0ff;
 const RECEIVER_REPORT: u32 = 0x8000 | 201;
-/// Largest RTCP length field, in 32-bit words, that is steered to the report socket: a receiver
-/// report with 31 blocks. Longer datagrams could fill that socket's buffer.
+/// Largest RTCP length field, in 32-bit words, that is steered to the socket for receiver reports.
+/// It corresponds to 31 report blocks. Longer datagrams could fill that socket's buffer.
 const WORDS_MAX: u32 = 1 + 31 * 6;
-/// Numbers of bytes that may follow the receiver report in a non-urgent compound packet: nothing,
-/// or a REMB for one or two streams. A PLI (12 bytes) or FIR (20 bytes) does not match. A NACK with
-/// three or four entries has a REMB's length, so it is misclassified.
+/// Byte counts that may follow the receiver report in a compound packet steered to the second
+/// socket. They match no further packet, or a REMB for one or two streams. A PLI (12 bytes) or FIR
+/// (20 bytes) does not match. A NACK with three or four entries has a REMB's length, so it is
+/// misclassified.
 const ROUTINE_SUFFIX_BYTES: [u32; 3] = [0, 24, 28];
 /// Bytes of SRTCP's index and tag, with AES-GCM and with HMAC-SHA1.
 const SRTCP_TRAILER_BYTES: [u32; 2] = [20, 14];

@@ -1,4 +1,5 @@
-//! Tests of the UDP socket on loopback, at every offload level.
+//! Tests of the UDP socket on loopback: unbatched, with `sendmmsg` and `recvmmsg`, and with GSO and
+//! GRO.
 
 use flotilla_media::path::Path;
 use std::collections::BTreeMap;
@@ -207,9 +208,9 @@ fn bind_fails_if_the_port_is_in_use() {
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
 }
 
-/// A wildcard socket and a secondary socket share one port.
+/// A socket bound to the wildcard address and a socket bound to a specific IP share one port.
 #[test]
-fn secondary_socket_sends_and_receives_only_for_its_address() {
+fn socket_sharing_a_wildcard_port_handles_only_traffic_of_its_own_ip() {
     let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("binds");
     let timeout = Some(Duration::from_secs(5));
     client.set_read_timeout(timeout).expect("is set");
@@ -288,7 +289,7 @@ fn queued_datagrams_are_dropped_when_sending_is_not_permitted() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn only_non_urgent_receiver_reports_are_steered_to_the_report_socket() {
+fn only_receiver_reports_without_nack_or_pli_are_steered_to_the_second_socket() {
     // Builds an RTCP packet with length field `words`, followed by `trailing` bytes.
     let packet = |first: u8, kind: u8, words: u8, trailing: usize| {
         let mut bytes = vec![first, kind, 0, words];

@@ -5,7 +5,7 @@
 //!                                                                └─ shards: counters of relays
 //! ```
 //! [`serve`] runs it on its own port, with server reflection and the standard health service.
-//! Responses come from the replicated state and carry their log position.
+//! Responses come from the replicated state and include its Raft log position.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -49,7 +49,7 @@ mod tests;
 #[cfg(feature = "fuzzing")]
 pub use page::check_page;
 
-/// Generated from `proto/admin.proto`, which documents it.
+/// gRPC types generated from `proto/admin.proto`. See that file for their documentation.
 #[expect(missing_docs, reason = "generated code")]
 pub mod proto {
     tonic::include_proto!("flotilla.admin.v1");
@@ -86,9 +86,9 @@ pub struct AdminContext {
     pub group: Group,
     /// Links to other nodes.
     pub mesh: Mesh,
-    /// The media engines' counters.
+    /// Callback that collects the statistics of each shard's media engine.
     pub media: MediaStats,
-    /// Looks up participants' media paths on any node.
+    /// Queries any node for the ICE candidate pairs that its participants use.
     pub paths: PathService,
     /// History of recent takeovers.
     pub takeovers: History,
@@ -114,7 +114,7 @@ pub struct AdminTls {
     pub client_authority: Option<String>,
 }
 
-/// Why the admin port is not served.
+/// An error that prevents serving the admin port.
 #[derive(Debug, Error)]
 pub enum AdminError {
     /// The port is reachable from other hosts without authentication.
@@ -126,10 +126,10 @@ pub enum AdminError {
         /// The listening address.
         address: std::net::SocketAddr,
     },
-    /// The certificate, the key or the connection cannot be used.
+    /// The TLS configuration is invalid, or the gRPC transport failed.
     #[error("the admin port cannot be served: {0}")]
     Transport(#[from] tonic::transport::Error),
-    /// The listener has no address.
+    /// Reading the listener's local address failed.
     #[error("the admin port cannot be served: {0}")]
     Listener(#[from] std::io::Error),
     /// The reflection descriptors are invalid.

@@ -1,6 +1,7 @@
-//! `/agent`: the WebSocket of an agent's worker. One task runs its [`WorkerSession`].
+//! The `/agent` WebSocket endpoint for LiveKit agent workers. One task per connection runs a
+//! [`WorkerSession`].
 //!
-//! The worker is in the log for as long as the connection lasts. See `docs/agents.md`.
+//! A worker stays registered in the replicated state while it is connected. See `docs/agents.md`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,15 +32,15 @@ use crate::clock::wall_clock_ms;
 use crate::inbox::connection::close;
 use crate::proposal::new_request;
 
-/// Timeout for a worker's registration, as in LiveKit, and for each write.
+/// Timeout for an agent worker's registration, as in LiveKit. Also applies to each WebSocket write.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle time after which the server pings a worker.
+/// Idle time after which the server pings an agent worker.
 const PING_AFTER: Duration = Duration::from_secs(5);
-/// Number of unanswered pings after which the server closes a worker's connection.
+/// Number of unanswered pings after which the server disconnects an agent worker.
 const PINGS_MAX: u32 = 2;
-/// Minimum interval between log entries about one worker's load.
+/// Minimum interval between Raft proposals that update one agent worker's load.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of a worker's job reports that may await their Raft commit.
+/// Maximum number of an agent worker's job updates that may await their Raft commit.
 const REPORTS_MAX: usize = 10_000;
 const REPORT_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -92,8 +93,8 @@ pub(super) async fn open(
 struct WorkerTask {
     shared: Arc<Shared>,
     socket: WebSocket,
-    /// In-flight proposals of job reports, each yielding an optional reply for the worker. They run
-    /// concurrently, so that an unreachable region delays only its own jobs.
+    /// In-flight Raft proposals of job updates, each yielding an optional reply for the agent
+    /// worker. They run concurrently, so that an unreachable region delays only its own jobs.
     reports: JoinSet<Result<Option<Box<Message>>, ProposeError>>,
 }
 
@@ -122,7 +123,8 @@ impl WorkerTask {
         } = self;
         let closing = async move { close(&mut socket, close_code::ERROR, &reason).await };
         let removing = async {
-            // Commit the pending job reports first: reports from a removed worker have no effect.
+            // Commit pending job updates before unregistering the agent worker, because they would
+            // be ignored afterwards.
             let _ = timeout(WORKER_TIMEOUT, reports.join_all()).await;
             remove(&shared, id).await;
         };
@@ -161,8 +163,8 @@ impl WorkerTask {
             pool: session.pool.clone(),
             load: Load::default(),
         };
-        // Replicate the registration: other regions must know the worker before it can accept their
-        // jobs.
+        // Replicate the agent worker's registration to the other regions, so that the worker can
+        // accept their jobs.
         sessions
             .remote
             .propose(new_request(), AgentCommand::AddWorker(id, worker).into())
@@ -196,8 +198,8 @@ impl WorkerTask {
                     }
                     (ping_at, pings) = (Instant::now() + PING_AFTER, 0);
                 }
-                // A failed proposal closes the connection. The worker reports its jobs again when
-                // it reconnects.
+                // Close the connection if a Raft proposal failed. The agent worker reports its jobs
+                // again when it reconnects.
                 Some(reply) = self.reports.join_next() => if let Some(reply) = reply?? {
                     self.send(*reply).await?;
                 },
@@ -270,7 +272,7 @@ fn decode(frame: Option<Result<Frame, axum::Error>>) -> anyhow::Result<Option<Wo
     }
 }
 
-/// Proposes a worker's job report in the region that schedules the job.
+/// Proposes an agent worker's job update to the Raft group of the region that schedules the job.
 async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<(), ProposeError> {
     let (mut request, began) = (new_request(), Instant::now());
     loop {
@@ -304,8 +306,8 @@ async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<()
     }
 }
 
-/// Removes a worker from the log. Also needed after a timed-out registration, which may have
-/// committed.
+/// Removes an agent worker from the replicated state. Call this after a timed-out registration too,
+/// because the registration may have committed.
 async fn remove(shared: &Shared, id: WorkerId) {
     let command = Command::from(AgentCommand::RemoveWorker(id));
     while let Err(error) = shared.group.propose(new_request(), command.clone()).await

@@ -171,7 +171,8 @@ mod tests {
             refused(parts(1, Duration::from_secs(3))).await,
             BodyError::TooSlow
         );
-        // Each pause is within the limit, but the overall rate is too low.
+        // Check the minimum upload rate: no single pause times out, but the upload as a whole is
+        // too slow.
         assert_eq!(
             refused(parts(9, Duration::from_secs(1))).await,
             BodyError::TooSlow

@@ -260,7 +260,7 @@ struct KillQuery {
 async fn kill(State(shared): State<Arc<Shared>>, Query(query): Query<KillQuery>) -> Response {
     let node = NodeId(query.node);
     if node == shared.node {
-        // Delay the crash, so that the response reaches the page.
+        // Delay killing the process, so that the HTTP response reaches the demo page.
         tokio::spawn(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             crate::mesh::crash();

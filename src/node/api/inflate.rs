@@ -28,7 +28,7 @@ const READ_BYTES: usize = 16 * 1024;
 /// Maximum decompressed bytes per second for one client. Reads are throttled above this rate,
 /// because a few kilobytes can inflate to megabytes.
 const RATE: f64 = 1024.0 * 1024.0;
-/// Burst tolerance of [`RATE`].
+/// Burst allowance of the decompression rate limit, as a duration at [`RATE`].
 const BURST: Duration = Duration::from_secs(4);
 /// Bytes appended to a message before inflating it: the suffix of RFC 7692 §7.2.2, then an empty
 /// final deflate block.
@@ -120,7 +120,8 @@ impl<S> Inflated<S> {
     }
 }
 
-/// Rewrites one client's frames for the WebSocket library.
+/// Converts a client's compressed WebSocket frames to uncompressed frames for the WebSocket
+/// library.
 #[derive(Default)]
 struct Frames {
     /// Bytes read from the connection.

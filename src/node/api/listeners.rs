@@ -188,8 +188,8 @@ impl Acceptor {
         ));
     }
 
-    /// Finds the shard of an ICE-TCP or TURN connection. The first datagram for the engine stays
-    /// buffered.
+    /// Finds the shard that serves an ICE-TCP or TURN connection. The client's first datagram stays
+    /// buffered, so that the shard can process it.
     async fn find_shard<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut opening: PendingConnection<'_, S>,

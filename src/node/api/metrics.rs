@@ -21,12 +21,12 @@ use crate::telemetry::Metrics;
 struct Shared {
     metrics: Arc<Metrics>,
     authorization: Option<String>,
-    /// The latest rendering and its start time. Locked while rendering, so that concurrent scrapes
-    /// wait.
+    /// The cached `/metrics` response and the time at which its rendering started. Locked while
+    /// rendering, so that concurrent scrapes share the result.
     page: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Routes of the metrics port.
+/// Returns the HTTP router of the metrics port.
 pub fn router(metrics: Arc<Metrics>, auth: Option<&(String, Secret)>) -> Router {
     let authorization = auth.map(|(user, password)| {
         format!(
@@ -66,7 +66,8 @@ async fn show(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response
 }
 
 impl Shared {
-    /// Returns the metrics as rendered at `requested_at` or later.
+    /// Returns the `/metrics` response body. Reuses the cached body if it was rendered no earlier
+    /// than `requested_at`.
     async fn page(&self, requested_at: Instant) -> Option<Bytes> {
         let mut page = self.page.lock().await;
         if let Some((begun, text)) = &*page
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn concurrent_scrapes_share_one_rendering() {
+    async fn metrics_are_rendered_once_for_concurrent_scrapes() {
         let shared = Shared {
             metrics: Metrics::new(NodeId(1)).expect("no clash"),
             authorization: None,

@@ -1,7 +1,8 @@
-//! Signalling: `/rtc` (two peer connections), `/rtc/v1` (one), and their `/validate`.
+//! The signalling endpoints `/rtc` (dual peer connection mode) and `/rtc/v1` (single), and their
+//! `/validate` routes.
 //!
-//! A join is decided before the WebSocket is accepted, so that a refusal is an HTTP status with a
-//! plain text reason, which is what LiveKit's clients act upon.
+//! A join is accepted or rejected before the WebSocket upgrade, because LiveKit's clients expect a
+//! rejection as an HTTP status with plain text.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -25,8 +26,8 @@ use crate::inbox::connection::{SocketConfig, send_and_close};
 use crate::inbox::{Inbox, Message};
 use crate::telemetry::status_label;
 
-/// Multiple of the message size limit up to which an oversized message is still read, so that its
-/// sender gets a close code. Larger messages abort the connection.
+/// Oversized messages up to this multiple of the size limit are still read, so that the client
+/// receives a WebSocket close code. Larger messages abort the connection.
 const MESSAGE_SLACK: usize = 2;
 /// Read buffer size per WebSocket. The library's default of 128 KiB would dominate an idle
 /// participant's memory.
@@ -202,8 +203,8 @@ fn socket_config(shared: &Shared) -> SocketConfig {
     }
 }
 
-/// Rate limit for joins. In a burst, an early refusal makes clients retry, whereas a queue would
-/// time them all out.
+/// Rate limiter for joins. It rejects excess joins so that clients retry, because queueing a burst
+/// would make all of them time out.
 pub struct JoinLimit(Mutex<WriteBudget>);
 
 impl JoinLimit {
@@ -234,8 +235,9 @@ enum Admission {
     Unknown,
 }
 
-/// Refuses an extra publishing connection (the `publish=` parameter) if its owner's tokens are
-/// revoked. Such a connection has its own identity, which the revocation does not name.
+/// Rejects an additional publishing connection (the `publish=` parameter) if the owning
+/// participant's token is revoked. The usual revocation check misses this connection, because it
+/// has its own identity.
 async fn check_owner(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
     let Some(owner) = &connect.parameters.publishes_for else {
         return Ok(());
@@ -264,8 +266,8 @@ async fn admit(
     let (room, sid) = (room_of(&connect), reconnect.sid.clone());
     let identity = Identity(connect.claims.identity().to_owned());
     shared.sessions.await_other_regions(&connect).await;
-    // A client with a revoked token must not resume the session that the same identity opened with
-    // a newer token.
+    // Reject a resume with a revoked token. Otherwise it could hijack a session that the same
+    // identity opened with a newer token.
     let issued_at = connect.claims.issued_at();
     if shared.group.state().is_revoked(&room, &identity, issued_at) {
         return Ok(Admission::Unknown);

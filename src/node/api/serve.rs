@@ -65,7 +65,8 @@ pub async fn serve_one(
         async move {
             activity.enter(Phase::Request);
             let response = router.call(request).await;
-            // An open WebSocket never counts as idle, so it is not evicted.
+            // Detect WebSocket upgrades, because an open WebSocket must never be evicted as an idle
+            // connection.
             let is_upgrade = matches!(&response, Ok(response)
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS);
             if !is_upgrade {
@@ -98,7 +99,8 @@ async fn wait_for_timeout(activity: &Arc<Activity>, header_timeout: Duration) ->
         let due = match phase {
             Phase::Headers => since + header_timeout,
             Phase::Idle => since + IDLE_TIMEOUT,
-            // A running request has no deadline here; check again later.
+            // Neither the header timeout nor the idle timeout applies while a request is being
+            // handled, so check again later.
             Phase::Request => Instant::now() + header_timeout,
         };
         if due <= Instant::now() {

@@ -55,8 +55,8 @@ impl<S> LongTarget<S> {
     }
 }
 
-/// Returns the bytes for the HTTP library, or `None` if more of the request line is needed. `new`
-/// is the offset of the first byte not yet scanned.
+/// Returns the buffered bytes, rewritten if the query is too long. Returns `None` while the request
+/// line is incomplete. `new` is the offset of the first byte not yet scanned.
 fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
     let begins_well = bytes
         .iter()
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_query_moves_into_a_header() {
+    async fn overlong_query_string_is_rewritten_into_a_request_header() {
         let rest = "Host: a\r\n\r\nGET /second?x=1 HTTP/1.1\r\n\r\n";
         let query = "x".repeat(500_000);
         let long = format!("GET /rtc?{query} HTTP/1.1\r\n{rest}");

@@ -138,9 +138,9 @@ async fn answer(
         } => {
             check_rate(shared, &command)?;
             let needs_replication = needs_replication(shared, headers)?;
-            // If a second command (`after`, a token revocation) follows, require cross-region
-            // replication only for that one. It covers both, and a replication failure cannot skip
-            // the revocation.
+            // If a token revocation (`after`) follows, wait for cross-region replication only after
+            // the revocation. That wait covers both commands, and its failure cannot prevent the
+            // revocation.
             let mut result =
                 propose(shared, id, command, needs_replication && after.is_none()).await;
             if let Some(after) = after.filter(|_| !is_unavailable(&result)) {
@@ -207,7 +207,8 @@ fn admit(
     Ok((format, claims))
 }
 
-/// Planted bug: strips the token revocation from a command, if the test's environment enables it.
+/// Deliberately injected bug for tests: strips the token revocation from a command, if enabled in
+/// the environment.
 #[cfg(feature = "planted-bugs")]
 fn without_revocation(mut command: Command) -> Command {
     if let Command::Leave { revoke_before, .. } = &mut command
@@ -218,8 +219,8 @@ fn without_revocation(mut command: Command) -> Command {
     command
 }
 
-/// Derives the request id from the idempotency header, so that the log deduplicates retries at any
-/// node. Ids are scoped to the API key.
+/// Derives the request id from the idempotency header, so that the Raft state machine deduplicates
+/// retries sent to any node. Ids are scoped to the API key.
 fn request_id(headers: &HeaderMap, claims: &Claims, method: &str) -> Option<RequestId> {
     let given = headers.get(REQUEST_ID).filter(|given| !given.is_empty())?;
     let mut hash = Sha256::new();
@@ -279,7 +280,7 @@ async fn propose(
 }
 
 async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {
-    // The linearizable read includes every join acknowledged before this call.
+    // Use a linearizable read, so that every participant that joined before this API call is found.
     let state = read(shared).await?;
     let Some(room) = state.rooms.get(&send.room) else {
         return Err(ApiError::new(

@@ -1,4 +1,5 @@
-//! Delivers queued webhook events while this node is the Raft leader, and confirms them in the log.
+//! Delivers queued webhook events while this node is the Raft leader, and marks them as delivered
+//! in the replicated state.
 //!
 //! Each webhook receiver with queued events has its own task, scheduled by [`Delivery`]. See
 //! `docs/webhooks.md`.
@@ -25,9 +26,11 @@ mod post;
 
 pub use post::Poster;
 
-/// Interval of leadership checks while events are queued. Also the retry delay for proposals.
+/// Interval for checking Raft leadership while webhook events are queued. Also the retry delay for
+/// failed proposals.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Batching window for delivery confirmations. A new leader repeats unconfirmed deliveries.
+/// How long successful webhook deliveries are batched before they are committed through Raft. A new
+/// leader repeats uncommitted deliveries.
 const CONFIRM_AFTER: Duration = Duration::from_millis(50);
 
 /// Commits this node's webhook configuration. Returns `false` if the Raft group rejects it or has
@@ -88,7 +91,8 @@ fn leads(group: &Group) -> bool {
     status.role == Role::Leader && can_change(&status)
 }
 
-/// Delivers one receiver's events until its queue is empty or this node loses leadership.
+/// Delivers one webhook receiver's events until its queue is empty or this node loses Raft
+/// leadership.
 async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     let queue = |state: &State| Some(state.outbox.queues.get(receiver)?.events.clone());
     let (mut delivery, mut done) = (Delivery::default(), Vec::new());
@@ -124,7 +128,8 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     }
 }
 
-/// Confirms deliveries in the log. Returns the event numbers that may remain unconfirmed.
+/// Marks webhook events as delivered in the replicated state. Returns the numbers of the events
+/// whose commit may have failed.
 async fn confirm(group: &Group, receiver: &Receiver, numbers: Vec<u64>) -> Vec<u64> {
     let command = Command::Webhook(WebhookCommand::Confirm(receiver.clone(), numbers.clone()));
     let (confirmed, ()) = tokio::join!(group.propose(new_request(), command), sleep(CONFIRM_AFTER));

@@ -172,7 +172,7 @@ impl DetectorTask {
                     decided_ms = begun.elapsed().as_millis(),
                     "a lost node's participants have new homes"
                 ),
-                // The suspected node has recovered in the meantime.
+                // Ignore this rejection, because it means that the suspected node has recovered.
                 Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
                 Err(error) => warn!(peer = %suspect, %error, "cannot declare the node lost"),
             }

@@ -19,8 +19,8 @@ use tracing::info;
 use crate::mesh::{Mesh, SharedLiveness, Ticker};
 use crate::shard::Shards;
 
-/// Maintains detours around failed links until the task is dropped. A node counts as unreachable
-/// after a silence of `bound`.
+/// Maintains detours around failed inter-node links until the task is dropped. A node is
+/// unreachable if it has not responded for `bound`.
 pub async fn watch(
     group: Group,
     mesh: Mesh,
@@ -100,7 +100,8 @@ fn peers(group: &Group, mesh: &Mesh, liveness: &SharedLiveness) -> BTreeMap<Node
         .collect()
 }
 
-/// Pings `node` through each of `others`. Returns the nodes that reach it, in the given order.
+/// Pings `node` indirectly through each of `others`. Returns those that got a response, in the
+/// given order.
 async fn ping_indirectly(
     mesh: Mesh,
     node: NodeId,

@@ -30,8 +30,9 @@ pub async fn watch(mut plan: Plan, group: Group, moves: mpsc::Sender<Vec<Rehome>
     }
 }
 
-/// Executes moves. Connected clients are asked to resume elsewhere while their media still flows
-/// here. Participants without a local session are moved in the log.
+/// Moves participants off this draining node. Connected clients are asked to resume elsewhere while
+/// their media still flows here. Participants without a local session are assigned a new home
+/// through Raft.
 pub async fn execute(node: NodeId, group: Group, hub: Hub, mut moves: mpsc::Receiver<Vec<Rehome>>) {
     while let Some(mut moves) = moves.recv().await {
         moves.retain(|rehome| {

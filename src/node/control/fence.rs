@@ -1,8 +1,9 @@
-//! Renews this node's lease, and recovers after it has expired.
+//! Self-fencing: renews the lease that allows this node to serve participants, and recovers after
+//! the lease expires.
 //!
 //! Drives [`flotilla_control::liveness::fence::Guard`] on each ping response and timer tick.
-//! Recovery reads the log, and registers again if the node was declared lost. The node serves again
-//! only after the sessions of moved participants have ended.
+//! Recovery performs a linearizable read, and registers the node again if it was declared lost. The
+//! node serves again only after the sessions of moved participants have ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,6 @@ use flotilla_control::liveness::lease::Lease;
 use flotilla_model::cluster::Node;
 use flotilla_model::command::Command;
 use flotilla_raft::Group;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 
@@ -30,9 +30,9 @@ use crate::telemetry::Metrics;
 const STALE_SESSIONS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Configuration of a [`Fence`].
 pub struct FenceConfig {
-    /// This node's record, for registering again.
+    /// This node's entry in the replicated state, used to register again after being declared lost.
     pub record: Node,
-    /// Silence after which this node may be declared lost.
+    /// Time without a response from this node after which other nodes may declare it lost.
     pub failure_timeout: Duration,
     /// How long this node may be unhealthy, or unreachable for the leader, before it may be
     /// declared lost.
@@ -52,13 +52,13 @@ pub struct Fence {
     mesh: Mesh,
     hub: Hub,
     guard: Guard,
-    /// The running recovery attempt.
+    /// The running attempt to recover from an expired lease, if any.
     recovery_task: Option<JoinHandle<bool>>,
-    lease_held: watch::Sender<bool>,
+    lease_held: bool,
 }
 
 impl Fence {
-    /// Creates the fence for a lease that has not started yet.
+    /// Creates the lease renewal task. The lease is not valid yet.
     #[must_use]
     pub fn new(config: FenceConfig, group: Group, mesh: Mesh, hub: Hub, lease: Lease) -> Self {
         let guarded = GuardConfig {
@@ -74,15 +74,8 @@ impl Fence {
             mesh,
             hub,
             recovery_task: None,
-            lease_held: watch::Sender::new(false),
+            lease_held: false,
         }
-    }
-
-    /// Returns a watch channel that reports whether the lease is valid. Shards check the [`Lease`]
-    /// directly.
-    #[must_use]
-    pub fn lease_held(&self) -> watch::Receiver<bool> {
-        self.lease_held.subscribe()
     }
 
     /// Renews the lease until the task is dropped.
@@ -90,7 +83,7 @@ impl Fence {
         let liveness = self.mesh.liveness().clone();
         let mut ticker = Ticker::new(&liveness, self.config.failure_timeout);
         loop {
-            if !*self.lease_held.borrow() {
+            if !self.lease_held {
                 ticker.run_soon();
             }
             tokio::select! {
@@ -147,7 +140,7 @@ impl Fence {
         warn!(reason, "the lease has expired; this node sends no media");
         self.config.metrics.lease_expirations.inc();
         self.config.metrics.lease_held.set(0);
-        self.lease_held.send_replace(false);
+        self.lease_held = false;
         self.hub.broadcast(|| Message::LeaseExpired);
     }
 
@@ -156,7 +149,7 @@ impl Fence {
         if may_serve && self.decide(Guard::finish_recovery) {
             info!("the lease holds");
             self.config.metrics.lease_held.set(1);
-            self.lease_held.send_replace(true);
+            self.lease_held = true;
             self.hub.broadcast(|| Message::LeaseRenewed);
         }
     }
@@ -217,8 +210,8 @@ impl Recovery {
         true
     }
 
-    /// Commits `NodeReturns`, which invalidates earlier suspicions of this node. Returns false if
-    /// it fails, or if a concurrent `NodeLost` committed first.
+    /// Commits `NodeReturns`, which invalidates pending proposals to declare this node lost.
+    /// Returns false if the commit fails, or if a concurrent `NodeLost` committed first.
     async fn commit_return(&self) -> bool {
         let (node, boot) = (self.record.id, self.record.boot);
         let returns = Command::NodeReturns { node, boot };

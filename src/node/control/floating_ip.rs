@@ -31,13 +31,13 @@ const FAST_ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 /// Delay between lease expiry and releasing the floating IPs. It tolerates late lease renewals on a
 /// busy host.
 const LEASE_EXPIRY_GRACE: Duration = Duration::from_secs(1);
-/// Delay between the last client's resume and returning a floating IP to its owner. That client
-/// uses the address until its ICE restart completes.
+/// Delay before returning a floating IP to its original node, after the last client on that IP has
+/// resumed. The client needs the IP until its ICE restart completes.
 const LINGER: Duration = Duration::from_secs(3);
 
 /// The inputs of the floating IP task.
 pub struct FloatingIpContext {
-    /// Decides which addresses this node holds.
+    /// Decides which floating IPs this node acquires and releases.
     pub plan: Plan,
     /// How addresses are assigned to this host.
     pub method: FloatingIpMethod,
@@ -45,17 +45,18 @@ pub struct FloatingIpContext {
     pub group: Group,
     /// This node's sessions.
     pub sessions: Arc<Sessions>,
-    /// This node's lease.
+    /// This node's lease. The floating IPs are released if it stays expired.
     pub lease: Lease,
 }
 
-/// A floating IP that this node holds.
+/// A floating IP that is currently assigned to this host.
 struct HeldAddress {
     address: IpAddr,
     since: Instant,
     renewed_at: Instant,
     announced_at: Instant,
-    /// When the address became ready to return to its owner, with no client on it still to resume.
+    /// Since when this floating IP could be returned to its original node, because all its clients
+    /// have resumed.
     idle_since: Option<Instant>,
 }
 
@@ -88,10 +89,10 @@ pub async fn watch(context: FloatingIpContext) {
 struct Watcher {
     context: FloatingIpContext,
     held: Vec<HeldAddress>,
-    /// Addresses that could not be acquired, with their retry times.
+    /// Floating IPs that could not be acquired, with their retry times.
     failed: Vec<(IpAddr, Instant)>,
     expired_since: Option<Instant>,
-    /// True until the first address is acquired.
+    /// True until the first floating IP is acquired.
     first: bool,
 }
 
@@ -212,7 +213,7 @@ impl Watcher {
         }
     }
 
-    /// Renews and announces the held addresses.
+    /// Extends the lifetime of this host's floating IPs and announces them on the network.
     async fn renew(&mut self, now: Instant) {
         debug_assert!(RENEW_INTERVAL * 2 < ADDRESS_LIFETIME);
         if self.expired_since.is_some() {
@@ -237,7 +238,8 @@ impl Watcher {
         }
     }
 
-    /// Returns floating IPs to their recovered owners, once no client needs them on this node.
+    /// Returns floating IPs to their original nodes after those have recovered, once no client
+    /// needs the IPs here.
     async fn release(&mut self, now: Instant, to_release: &[IpAddr]) {
         let mut due = Vec::new();
         for held in &mut self.held {

@@ -1,4 +1,4 @@
-//! Checks this node's health, and passes the result to the mesh.
+//! Checks this node's health. Other nodes receive the result in ping responses.
 //!
 //! The decision logic is in [`flotilla_control::liveness::health`].
 
@@ -19,16 +19,16 @@ use crate::mesh::LocalHealth;
 
 /// Interval between health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Sliding window for join outcomes.
+/// Sliding window over which the health check counts successful and failed joins.
 const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of stored join outcomes.
 const OUTCOMES_MAX: usize = 4096;
 
-/// Whether recent joins on this node connected. Cheap to clone.
+/// Tracks whether the clients that recently joined on this node managed to connect. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct JoinOutcomes {
-    /// The time of each outcome and whether the client connected. Written by the feed task, read by
-    /// the health check.
+    /// The time of each join outcome, and whether the client connected. Written by the `Follower`
+    /// task, read by the health check.
     recent: Arc<Mutex<VecDeque<(Instant, bool)>>>,
 }
 

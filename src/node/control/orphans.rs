@@ -47,7 +47,8 @@ pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metr
             continue;
         }
         due.truncate(LEAVES_MAX);
-        // The local state may be stale: another node may have adopted these participants.
+        // Confirm with a linearizable read, because another node may already have taken these
+        // participants over.
         let state = match group.read().await {
             Ok(state) => state,
             Err(error) => {

@@ -1,8 +1,9 @@
-//! Reconciles the engines' relays with the routes in the replicated state, without I/O.
+//! Computes the commands that make the media engines' relays match the routes in the replicated
+//! state. Performs no I/O.
 //!
-//! The feed task calls it before sessions see a change, so an engine knows a relayed track before
-//! its first subscription. Startup, feed gaps and engine restarts all use
-//! [`Reconciler::reconcile_all`].
+//! It runs before sessions receive a change, so that a relayed track exists in the engine before
+//! its first subscription. [`Reconciler::reconcile_all`] runs at startup, after missed changes and
+//! after an engine restart.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,16 +28,16 @@ pub struct ReconcileAction {
     pub command: Command,
 }
 
-/// Tracks the links and relays configured on each engine.
+/// Tracks the inter-node links and relays that are configured on each shard's media engine.
 pub struct Reconciler {
     node: NodeId,
-    /// This process's boot id. The replicated state has the previous boot id until the node
-    /// registers.
+    /// Id of this process incarnation. The replicated state has the previous incarnation's id until
+    /// the node registers.
     boot: BootId,
     /// The UDP address of each shard.
     shards: Vec<SocketAddr>,
     links: Vec<BTreeMap<NodeId, (BootId, SocketAddr)>>,
-    /// Nodes that the shards know to be lost.
+    /// Lost nodes that have already been reported to the shards.
     lost: BTreeSet<NodeId>,
     /// Configured relays by room and shard index. A track forwarded to another room also has relays
     /// on that room's shard.
@@ -58,7 +59,8 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// Compares source, epoch and track description, but not the mute flag.
+    /// Returns whether both relays have the same sending node, epoch and track description. Ignores
+    /// the mute flag.
     fn is_same_relay(&self, other: &Self) -> bool {
         self.from == other.from
             && self.epoch == other.epoch
@@ -100,13 +102,14 @@ impl Reconciler {
         (fnv1a(room.as_str().as_bytes()) % self.shards.len() as u64) as usize
     }
 
-    /// Returns the actions that a change's events require.
+    /// Returns the media engine commands that the events of a committed change require.
     pub fn change(&mut self, events: &[Event], state: &State) -> Vec<ReconcileAction> {
         let mut actions = Vec::new();
         let mut rooms = BTreeSet::new();
         for event in events {
             match event {
-                // A node change can change the gateways between regions.
+                // Reconcile the relays too, because a changed or removed node can alter a room's
+                // gateways.
                 Event::NodeChanged(_) | Event::NodeRemoved(_) if state.regions.own.is_some() => {
                     return self.reconcile_all(state);
                 }
@@ -135,7 +138,7 @@ impl Reconciler {
         actions
     }
 
-    /// Returns the actions that make every engine match the state.
+    /// Returns the commands that make every media engine match the replicated state.
     pub fn reconcile_all(&mut self, state: &State) -> Vec<ReconcileAction> {
         let mut actions = Vec::new();
         self.links(state, &mut actions);
@@ -153,8 +156,8 @@ impl Reconciler {
         actions
     }
 
-    /// Whether an action ends the relay of a track that still exists. Sessions that have just moved
-    /// away may still use it briefly.
+    /// Returns whether to delay an action because it stops relaying a track that is still
+    /// published. Subscribers that are moving to another node may need the track briefly.
     #[must_use]
     pub fn may_delay(action: &ReconcileAction, state: &State) -> bool {
         let Command::Unpublish { track } = &action.command else {
@@ -176,7 +179,8 @@ impl Reconciler {
             || self.is_published_here((name, action.shard), track, state)
     }
 
-    /// Whether the track's publisher is local, in which case its session owns the track.
+    /// Returns whether the track's publisher is on this node. The publisher's session then manages
+    /// the track, not the reconciler.
     fn is_published_here(
         &self,
         (name, shard): (&RoomName, usize),
@@ -382,7 +386,7 @@ impl Reconciler {
 }
 
 impl ShardRelays {
-    /// Returns the other local shards at the far end of these relays.
+    /// Returns the pseudo node ids of the other local shards that send or receive these relays.
     fn siblings(&self) -> BTreeSet<NodeId> {
         let nodes = self
             .outgoing
@@ -393,8 +397,8 @@ impl ShardRelays {
     }
 }
 
-/// Returns the rooms that forward participants into room `name`, whose subscribers depend on those
-/// rooms' relays.
+/// Returns the source rooms of the participants that are forwarded into room `name`. Subscribers in
+/// `name` need the relays of those rooms.
 fn sources<'a>(state: &'a State, name: &RoomName) -> impl Iterator<Item = &'a RoomName> + use<'a> {
     let room = state
         .rooms

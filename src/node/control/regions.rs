@@ -1,9 +1,9 @@
-//! A region leader's tasks: it imports the other regions' change feeds and reports their
-//! reachability.
+//! Cross-region tasks of the Raft leader: it imports the other regions' replication streams and
+//! reports which regions are reachable.
 //!
 //! The decision logic is in [`flotilla_control::mirror`] and [`flotilla_control::regions`].
-//! Commands commit only in the Raft term that created them, so a former leader writes nothing
-//! stale.
+//! Commands commit only in the Raft term that created them, so a former leader cannot write stale
+//! data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,21 +32,25 @@ use crate::telemetry::Metrics;
 
 /// Interval for checking Raft leadership and running the failure detector for regions.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Time without a message after which another region's feed is reopened at a different node.
+/// Idle timeout of a cross-region replication stream. On timeout, the stream is reopened at a
+/// different node.
 const FEED_TIMEOUT: Duration = HEARTBEAT.saturating_mul(4);
-/// Delay before reopening a feed.
+/// Delay before reopening a cross-region replication stream.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
-/// Delay before reopening a feed after an error that needs an operator.
+/// Delay before reopening a cross-region replication stream after an error that only an operator
+/// can fix.
 const REOPEN_DELAY_AFTER_REFUSAL: Duration = Duration::from_secs(3);
-/// Maximum number of messages from another region's feed that are batched into one import.
+/// Maximum number of messages from a cross-region replication stream that are imported together.
 const PARTS_MAX: usize = 64;
 
-/// Imports and monitors the other regions whenever this node is the leader.
+/// Replicates the other regions' state and monitors their reachability while this node is the Raft
+/// leader.
 #[derive(Clone)]
 pub struct RegionLeader {
-    /// The local group and the links to other regions.
+    /// The local Raft group and the links to other regions.
     pub remote: Remote,
-    /// Time without a feed batch after which another region counts as unreachable.
+    /// Time without data on a region's replication stream after which that region is considered
+    /// unreachable.
     pub detection: Duration,
     /// This region's URL and networks.
     pub profile: Report,
@@ -62,7 +66,8 @@ struct Importer {
 }
 
 impl RegionLeader {
-    /// Runs until the task is dropped.
+    /// Imports the other regions' state whenever this node is the Raft leader. Runs until the task
+    /// is dropped.
     pub async fn run(self) {
         let mut interval = aligned_interval(TICK_INTERVAL);
         loop {
@@ -79,8 +84,8 @@ impl RegionLeader {
     }
 
     async fn run_term(&self, term: u64) {
-        // Wait until the previous leader's imports are applied, because new imports are diffs
-        // against the local state.
+        // Perform a linearizable read first. Cross-region imports are diffs against the local
+        // state, which must include the previous leader's imports.
         if self.remote.group.read().await.is_err() {
             return;
         }
@@ -183,7 +188,7 @@ fn log(command: &RegionCommand) {
     }
 }
 
-/// Imports one other region's feed.
+/// Reads one remote region's replication stream and commits its changes to the local Raft group.
 struct Feed {
     leader: RegionLeader,
     term: u64,
@@ -197,8 +202,8 @@ impl Feed {
         for attempt in 0_usize.. {
             let remote = &self.leader.remote;
             let state = remote.group.state();
-            // The remote region's liveness data may be stale, so alternate attempts pick a random
-            // node.
+            // On every second attempt, try a random node of the remote region, because the list of
+            // its reachable nodes may be stale.
             let reachable_addresses = remote
                 .reachable_addresses(&state, &self.region)
                 .pop()
@@ -265,8 +270,8 @@ impl Feed {
                 .propose(self.term, RegionCommand::Import(import))
                 .await
             {
-                // The failed import may still commit. Commit a no-op as a barrier, so that the next
-                // diff against the state sees the outcome.
+                // Commit a no-op as a barrier, because the failed import may still commit. The next
+                // import must be diffed against the resulting state.
                 while group
                     .propose(new_request(), flotilla_model::command::Command::Noop)
                     .await

@@ -1,5 +1,5 @@
-//! Registers this node in the log at startup. Participants of its previous boot get a new epoch and
-//! wait here for a resume ([`super::orphans`]).
+//! Registers this node in the replicated state at startup. Participants that it served before a
+//! restart get a new epoch, and are removed unless they resume ([`super::orphans`]).
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::proposal::new_request;
 /// Delay between registration attempts while the Raft group has no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Registers this node, retrying until the record commits.
+/// Registers this node in the replicated state, retrying until the proposal commits.
 ///
 /// # Errors
 /// Fails if this version is too old for the cluster, or a setting is out of range.
@@ -36,7 +36,7 @@ pub async fn register(group: &Group, record: Node) -> anyhow::Result<()> {
     }
 }
 
-/// Proposes the node's record once.
+/// Makes one attempt to register this node in the replicated state.
 pub(super) async fn attempt(group: &Group, record: &Node) -> Result<(), ProposeError> {
     let command = Command::PutNode(record.clone());
     group.propose(new_request(), command).await.map(drop)

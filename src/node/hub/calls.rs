@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 type PendingCalls = HashMap<Identity, oneshot::Sender<Bytes>>;
 
-/// Pending `PerformRpc` calls, keyed by a caller identity that only the called participant learns.
-/// Shared by API handlers and sessions.
+/// Pending `PerformRpc` calls, shared by API handlers and sessions. The key is a per-call sender
+/// identity that is disclosed only to the called participant.
 #[derive(Default)]
 pub struct Calls(Mutex<PendingCalls>);
 

@@ -1,7 +1,7 @@
-//! The hub's sans-IO core: local sessions and replay caches for each room.
+//! Sans-IO message routing: tracks each room's local sessions, and caches data messages for replay.
 //!
-//! It handles committed changes and data messages, and emits [`Outgoing`] messages for other nodes.
-//! [`super::Hub`] owns it behind a lock and passes those messages to the mesh.
+//! It handles committed changes and data messages, and emits [`Outgoing`] messages. [`super::Hub`]
+//! owns it behind a lock and sends those messages to the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,12 +37,12 @@ use recipients::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use replay::{Origin, age, boot_of};
 use replay_requests::ReplayRequests;
 
-/// A mesh message to send to another node.
+/// A message to send to another node.
 #[derive(Debug)]
 pub struct Outgoing {
     /// Destination node.
     pub to: NodeId,
-    /// Boot id of the destination process.
+    /// The destination node's process incarnation that the message is meant for.
     pub boot: BootId,
     /// Message content.
     pub body: Body,
@@ -51,16 +51,17 @@ pub struct Outgoing {
     /// Guard that delays the acknowledgement to the sending client until the destination node has
     /// the message.
     pub receipt: Option<Receipt>,
-    /// Backpressure guard that counts the message against its sender's backlog while the link is
-    /// congested.
+    /// Backpressure guard. While the inter-node link is congested, it keeps the message in the
+    /// sending client's count of undelivered bytes.
     pub share: Option<Share>,
 }
 
 impl Outgoing {
-    /// Creates a message for node `to`, addressed to that node's boot id in `state`.
+    /// Creates a message for the process incarnation of node `to` that is registered in `state`.
     fn new(state: &State, to: NodeId, mut body: Body, reliable: bool) -> Self {
-        // For a node in another region, send the revision of this region's last own change. That
-        // node may never import a later revision.
+        // For another region, stamp the message with the revision of the last change that
+        // originated here. The receiver waits for that revision, and later revisions may never be
+        // replicated to it.
         if state.regions.nodes.contains_key(&to)
             && let Body::Data(proto::Data { revision, .. })
             | Body::ReplayRequest(proto::ReplayRequest { revision, .. }) = &mut body
@@ -81,27 +82,28 @@ impl Outgoing {
 /// Routing state of all rooms on one node.
 pub struct Rooms {
     node: NodeId,
-    /// Replicated state after the log entry of the last dispatched change.
+    /// The replicated state after the Raft log entry whose change was last dispatched to sessions.
     state: Arc<State>,
     /// Revision of the last dispatched change. `state` may be newer, because one log entry can hold
     /// several changes.
     revision: Revision,
-    /// Log timestamp of the last dispatched change, or 0 if unknown.
+    /// Raft log timestamp of the last change dispatched to sessions, or 0 if unknown.
     log_time: UnixMillis,
     rooms: BTreeMap<RoomName, LocalRoom>,
     /// The room of each locally published track.
     tracks: BTreeMap<TrackSid, RoomName>,
-    /// Messages from each node, deferred until this node reaches the sender's revision.
+    /// Messages from each node, deferred until this node has applied the state revision at which
+    /// they were sent.
     deferred: BTreeMap<NodeId, DeferredQueue>,
-    /// Id of the last replay request sent.
+    /// Id of the last request to another node to replay missed data messages.
     last_request_id: u64,
     outgoing: Vec<Outgoing>,
     malformed: u64,
     /// Drop counts since the last call of [`Rooms::take_drop_counts`].
     missed: DropCounts,
-    /// Senders on other nodes that this node has paused.
+    /// Participants on other nodes whose data messages this node has paused through backpressure.
     paused_remote: BTreeSet<(RoomName, ParticipantSid)>,
-    /// Local senders that other nodes have paused.
+    /// Local participants whose data messages other nodes have paused through backpressure.
     paused_local: BTreeSet<(RoomName, ParticipantSid)>,
 }
 
@@ -116,28 +118,32 @@ pub struct DropCounts {
 
 struct LocalRoom {
     sessions: BTreeMap<ParticipantSid, LocalSession>,
-    /// Recent messages from local participants, replayed when this node applies a join late.
+    /// Recent data messages from local participants. They are replayed to a new participant if this
+    /// node applies its join late.
     cache: Cache,
     /// Recent messages by originating node, replayed to participants that change home.
     moves: BTreeMap<Origin, Cache>,
-    /// Messages that other nodes replayed to local participants, by replaying node. They are cached
-    /// for a further move, since the replaying node may fail.
+    /// Data messages that other nodes replayed to local participants, keyed by the replaying node.
+    /// They are needed if that node fails and the recipient changes home again.
     replayed: BTreeMap<Origin, Cache>,
     /// Participants that recently changed home, with the time of the move.
     moved: BTreeMap<Identity, (ParticipantSid, Instant)>,
     /// Time of each recent rejoin, in which a new client inherits a participant's sid. Messages
     /// from before that time are not replayed to the new client.
     rejoined: BTreeMap<ParticipantSid, Instant>,
-    /// Highest sequence number dispatched here, for each sender of reliable messages.
+    /// For each sending participant, the highest sequence number of the reliable data messages
+    /// dispatched on this node.
     dispatched: BTreeMap<ParticipantSid, u32>,
-    /// Highest sequence number that this node cached as a standby, for each sender.
+    /// For each sending participant, the highest sequence number of the data messages that this
+    /// node cached as its standby.
     standby_sequences: BTreeMap<ParticipantSid, u32>,
-    /// Senders on other nodes, each with its backlog at local receivers.
+    /// For each sending participant on another node, the bytes that local receivers have not read
+    /// yet.
     remote_senders: BTreeMap<ParticipantSid, RemoteSender>,
-    /// Nonces of the API messages that this node has sent.
+    /// Nonces of the `SendData` API calls that this node has handled, for deduplication.
     nonces: Nonces,
-    /// Nonces of the API messages delivered here. They deduplicate a call that is retried on
-    /// another node.
+    /// Nonces of the `SendData` API messages delivered here. They deduplicate a call that is
+    /// retried on another node.
     delivered: Nonces,
 }
 
@@ -201,10 +207,11 @@ fn cache_message(caches: &mut BTreeMap<Origin, Cache>, from: Origin, sent: Cache
 struct LocalSession {
     identity: Identity,
     inbox: Inbox,
-    /// Whether the join has been dispatched. The session receives data only afterwards.
+    /// Whether the session has been sent its participant's join event. It receives data messages
+    /// only afterwards.
     joined: bool,
-    /// Revision at which this node became the participant's home. Senders replay, in order, any
-    /// messages that they routed at an older revision.
+    /// State revision at which this node became the participant's home. Data messages routed at an
+    /// older revision are replayed, in order, by the sending node.
     since: Revision,
     /// When this node took the session over from another node. `None` if the participant joined
     /// here.
@@ -452,8 +459,8 @@ impl Rooms {
             self.reset_if_vacant(name, before);
         }
         match event {
-            // Ignore participants forwarded from another room: they have no client, and their track
-            // sids belong to the original participant.
+            // Skip participants forwarded from another room, because they have no client and reuse
+            // the original participant's track sids.
             RoomEvent::ParticipantJoined(one)
             | RoomEvent::ParticipantLeft {
                 participant: one, ..
@@ -465,8 +472,8 @@ impl Rooms {
             }
             RoomEvent::ParticipantMoved { participant, .. } => {
                 let is_here = participant.home == self.node;
-                // Drop the moved participant's cached messages. If it moved back, the cache would
-                // lack the messages that it sent elsewhere.
+                // Drop the cached data messages of the participant that moved away. If the
+                // participant returned, the cached sequence would have a gap.
                 if let Some(local) = self.rooms.get_mut(name) {
                     local.cache.forget(&participant.sid);
                 }
@@ -516,8 +523,9 @@ impl Rooms {
         }
     }
 
-    /// Resets the dispatched sequence numbers if the room had no local participant in `before`.
-    /// This node received no messages then, so the numbers are stale.
+    /// Clears the senders' last sequence numbers if the room had no local participant in `before`.
+    /// They are stale, because a node without participants receives none of the room's data
+    /// messages.
     fn reset_if_vacant(&mut self, name: &RoomName, before: &State) {
         let room = before.rooms.get(name);
         let was_here = room.is_some_and(|room| room.homes.contains_key(&self.node));
@@ -526,8 +534,8 @@ impl Rooms {
         }
     }
 
-    /// Resets to `state` at startup or after the change feed skipped changes. Each session receives
-    /// `state` to resynchronize.
+    /// Resets routing to `state`, at startup or after this node missed committed changes. Each
+    /// session receives `state` to resynchronize.
     pub fn restart(&mut self, now: Instant, wall: UnixMillis, state: Arc<State>) {
         self.tracks.clear();
         for (name, room) in state.rooms.iter() {
@@ -618,8 +626,9 @@ impl Rooms {
         let record = self.state.node(from);
         let is_lost = record.is_some_and(|record| record.state.is_lost());
         let name = RoomName(data.room.clone());
-        // Cache messages even for a local participant without a session yet, since that participant
-        // may move again. Also cache standby copies, which are addressed to their own sender.
+        // Create the room's cache even without a local session, in two cases. A local participant
+        // may move again before it resumes. Or this node is the sender's standby, indicated by a
+        // message addressed to its own sender.
         let is_standby_copy = data.only == data.from && !data.from.is_empty();
         let room = self.state.rooms.get(&name);
         if room.is_some_and(|room| is_standby_copy || room.homes.contains_key(&self.node)) {
@@ -726,7 +735,8 @@ impl Rooms {
             });
         }
         if let Some(standby) = standby {
-            // Addressing the copy to its own sender makes the standby cache it without delivery.
+            // Address the copy to the sending participant itself. The standby then caches the
+            // message without delivering it.
             let data = to_proto(now, name, &sent, Some(&message.from), revision);
             self.outgoing.push(Outgoing {
                 receipt,
@@ -744,8 +754,8 @@ impl Rooms {
         }
     }
 
-    /// Returns the sender's standby, which caches messages that have only local recipients. It
-    /// replays them if this node fails.
+    /// Returns the standby that must cache a data message whose recipients are all local. The
+    /// standby replays the message if this node fails.
     fn standby(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
         if !message.is_replayable() {
             return None;
@@ -806,11 +816,12 @@ impl Rooms {
         }
     }
 
-    /// Handles a mesh message from another node.
+    /// Handles a message from another node.
     pub fn receive(&mut self, now: Instant, inbound: Inbound) {
         let from = inbound.from;
         match inbound.body {
-            // The caller passes checkpoints to the takeover store.
+            // Ignore takeover checkpoints and their acknowledgements, because the caller handles
+            // them.
             Body::Checkpoint(_) | Body::CheckpointAck(_) => {}
             Body::Data(data) => self.defer(now, from, Deferred::Data(data)),
             Body::ReplayRequest(request) => self.defer(now, from, Deferred::ReplayRequest(request)),
@@ -829,8 +840,8 @@ impl Rooms {
         }
     }
 
-    /// Starts the reply to a takeover claim, with the highest sequence numbers of the participant's
-    /// reliable messages on this node.
+    /// Builds a partial reply to a takeover claim. It has the highest sequence numbers of the
+    /// reliable data messages received here from the participant.
     #[must_use]
     pub fn claim_reply(
         &self,
@@ -846,8 +857,9 @@ impl Rooms {
         };
         let dispatched = local.and_then(|local| local.dispatched.get(sid).copied());
         let cached = local.and_then(|local| local.standby_sequences.get(sid).copied());
-        // If no message of this sender was dispatched here, ignore sessions that were just taken
-        // over. They were on another node while it was sending.
+        // Report whether this node should have received the participant's data messages. If it
+        // received none, ignore recently taken-over sessions, because they were on another node at
+        // the time.
         let in_room = if dispatched.is_some() {
             others().next().is_some()
         } else {

@@ -1,4 +1,4 @@
-//! Tests of the hub with one room and an in-memory replicated state.
+//! Tests of message routing, with one room and an in-memory replicated state.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,7 +54,7 @@ impl World {
         world
     }
 
-    /// Registers node `id` in the log with boot id `boot`.
+    /// Registers node `id` in the replicated state, with process incarnation `boot`.
     fn start(&mut self, id: u64, boot: u64) -> Arc<Change> {
         self.apply(Command::PutNode(Node {
             boot: BootId(boot),
@@ -172,9 +172,10 @@ async fn data(receiver: &mut InboxReceiver) -> Vec<u32> {
     numbers
 }
 
-/// Log timestamps are far in the past, so the hub treats every join as applied late.
+/// The test's Raft log timestamps are far in the past, so every join triggers a replay of cached
+/// messages.
 #[tokio::test]
-async fn messages_reach_recipients_and_joiners_exactly_once() {
+async fn data_messages_reach_existing_and_joining_participants_exactly_once() {
     let mut world = World::new();
     let mut anna = world.join("anna");
     let mut ben = world.join("ben");
@@ -193,7 +194,7 @@ async fn messages_reach_recipients_and_joiners_exactly_once() {
 }
 
 #[tokio::test]
-async fn join_replay_skips_senders_that_have_left() {
+async fn joining_client_gets_no_cached_messages_from_senders_that_left() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let mut ben = world.join("ben");
@@ -207,7 +208,7 @@ async fn join_replay_skips_senders_that_have_left() {
         revoke_before: None,
         epoch: None,
     });
-    // Anna's session can still send briefly after her removal.
+    // Send a message after anna's removal, as her session can do until it ends.
     world.send("anna", 2, &[]);
     let mut cleo = world.join("cleo");
     assert_eq!(data(&mut cleo).await, [1], "only ben's message");
@@ -245,7 +246,7 @@ async fn claim_reply_ignores_sessions_that_were_just_taken_over() {
 /// One log entry contains two changes. A data message is sent after the first is dispatched, but
 /// before the second.
 #[tokio::test]
-async fn data_carries_the_last_dispatched_revision_within_a_log_entry() {
+async fn data_message_carries_the_revision_of_the_last_dispatched_change() {
     let mut rooms = Rooms::new(NodeId(1));
     let mut world = World::new();
     let _anna = world.join("anna");
@@ -293,7 +294,8 @@ async fn data_carries_the_last_dispatched_revision_within_a_log_entry() {
     };
     rooms.dispatch_change(now, WALL, &change(revision, first.events));
     send_data(&mut rooms, now, message("anna", 5, &[]));
-    // The older revision shows the receiver that this message precedes the replay for bert's move.
+    // Check that the message has the revision from before bert's move. The receiving node infers
+    // from it that a replay will follow.
     assert_eq!(
         sent(&mut rooms),
         [(NodeId(3), 5, revision.0, String::new())]
@@ -340,7 +342,7 @@ async fn last_sequence_number_resets_after_all_participants_moved_away() {
         None,
         "this node missed anna's later messages"
     );
-    // While one participant stays here, this node receives every message.
+    // Check that sequence numbers are tracked as long as one participant remains on this node.
     world.send("anna", 9, &[]);
     let _carl = world.join("carl");
     assert_eq!(last_sequence(&world), Some(9));
@@ -348,7 +350,7 @@ async fn last_sequence_number_resets_after_all_participants_moved_away() {
 
 /// Node 3 applies ben's move before this node does, and sends him a message.
 #[tokio::test]
-async fn data_is_deferred_until_the_senders_revision_is_applied() {
+async fn data_message_is_deferred_until_receiver_reaches_senders_revision() {
     let mut world = World::new();
     let _ben = world.join("ben");
     let _x = world.join("x");
@@ -396,7 +398,8 @@ async fn data_is_deferred_until_the_senders_revision_is_applied() {
     assert_eq!(after, [1, 2], "cached, then deferred");
     receive(&world, 4, now + 1);
     assert_eq!(data(&mut receiver).await, [4]);
-    // Node 3 sent this before applying the move, so it will replay the message in order.
+    // Receive a message that node 3 sent before it applied ben's move. Node 3 will replay that
+    // message in order.
     receive(&world, 6, now);
     assert_eq!(data(&mut receiver).await, [0; 0]);
 }
@@ -447,10 +450,10 @@ async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
             moves: vec![world.to("ben", 1)],
         });
         if after {
-            // The log records the restart only after the move.
+            // Commit node 3's restart only after the participant's move.
             world.start(3, 33);
         }
-        // Duplicates are harmless: sessions deduplicate by sequence number.
+        // Compare as a set, because sessions drop duplicates by sequence number.
         let received = BTreeSet::from_iter(data(&mut receiver).await);
         let what = format!("restarts before: {before}, after: {after}");
         assert_eq!(received, BTreeSet::from([1]), "{what}");
@@ -492,7 +495,7 @@ async fn session_lookup_requires_a_matching_identity_and_sid() {
 }
 
 #[tokio::test]
-async fn deleted_room_is_dropped_with_its_last_session() {
+async fn routing_state_of_a_deleted_room_is_freed_when_its_last_session_ends() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(Command::Leave {
@@ -514,7 +517,7 @@ async fn deleted_room_is_dropped_with_its_last_session() {
 }
 
 #[tokio::test]
-async fn api_data_nonces_are_deduplicated_per_room() {
+async fn send_data_calls_are_deduplicated_by_nonce_per_room() {
     let world = World::new();
     let nonce = Some([1; 16]);
     assert!(world.hub.is_new_nonce(&"r".into(), nonce));
@@ -538,7 +541,7 @@ async fn session_is_stale_only_while_its_participant_has_another_home() {
 }
 
 #[tokio::test]
-async fn session_counts_as_stale_after_leaving_but_not_while_joining() {
+async fn session_is_stale_after_its_participant_leaves_but_not_while_joining() {
     let mut world = World::new();
     let _receiver = world.join("alice");
     let present = world.state.clone();
@@ -579,7 +582,7 @@ fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
     data.collect()
 }
 
-/// Wraps a body as a message from the first boot of node `from`.
+/// Wraps `body` as a message from the first process incarnation of node `from`.
 fn inbound(from: u64, body: Body) -> Inbound {
     let (from, boot) = (NodeId(from), BootId(from));
     Inbound { from, boot, body }
@@ -649,7 +652,7 @@ async fn new_home_requests_replay_of_missing_messages_only() {
             let to: &[&str] = if number == 3 { &["ben"] } else { &[] };
             send_data(&mut one, now, message("anna", number, to));
         }
-        // The last message is still in flight.
+        // Deliver all but the last message, which stays in flight.
         deliver_outgoing(
             1,
             &mut one,
@@ -681,7 +684,7 @@ async fn new_home_requests_replay_of_missing_messages_only() {
             vec![to_ben(3), to_ben(5)]
         };
         assert_eq!(data_sent(&mut one), expected, "{is_ahead} {moves_again}");
-        // The previous home replays too, since it cannot know whether anna's home is alive.
+        // Check that ben's previous home replays the message too, in case anna's home has failed.
         assert_eq!(data_sent(&mut three), [to_ben(3)]);
     }
 }
@@ -721,7 +724,7 @@ async fn replay_is_requested_again_when_the_senders_home_is_lost() {
 /// Ben moves before receiving anna's last message. Her home is unreachable, but not yet declared
 /// lost.
 #[tokio::test]
-async fn previous_home_replays_messages_from_other_nodes() {
+async fn previous_home_replays_messages_when_the_senders_home_is_unreachable() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 2), ("cleo", 3)]);
     send_data(&mut one, now, message("anna", 1, &[]));

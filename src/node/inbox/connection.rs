@@ -27,13 +27,13 @@ use crate::telemetry::Metrics;
 const OUTGOING_MAX: usize = 1024;
 /// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after a signalling request during which pings still pass through the session, so that no
-/// pong overtakes the request's response.
+/// Period after a signalling request in which the session, not the connection task, responds to
+/// pings. This keeps a pong from overtaking the request's response.
 const PING_BYPASS_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for one write to a slow client. [`flotilla_net::tcp::stream::Stream`] disconnects a
 /// client sooner if it stops reading entirely.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Duration from which a write counts as slow. Completing a slow write proves that the client is
+/// Minimum duration of a slow WebSocket write. Completing a slow write proves that the client is
 /// still reading.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 /// Bytes that each client may have queued even when the shared memory budget is exhausted.
@@ -160,7 +160,8 @@ impl Connection {
 
     /// Closes with code 1000 after the queued responses.
     pub fn close(&self) {
-        // If the queue is full, the socket closes when the last sender is dropped.
+        // Ignore a full queue, because the socket also closes when the queue's last sender is
+        // dropped.
         let _ = self.outgoing.try_send(Outgoing::Close);
     }
 }
@@ -229,7 +230,7 @@ impl ConnectionIds {
     }
 }
 
-/// Sends one response on a socket that gets no session, then closes it.
+/// Sends one signalling response and closes the WebSocket, without creating a session.
 pub async fn send_and_close(mut socket: WebSocket, response: &SignalResponse, bytes_max: usize) {
     let frame = encode(&Codec::new(bytes_max), response);
     let _ = tokio::time::timeout(WRITE_TIMEOUT, socket.send(frame)).await;
@@ -357,7 +358,8 @@ impl ConnectionTask {
         };
         match request {
             Ok(request) => {
-                // If the write fails, the session's own pong fails too and ends the connection.
+                // Respond to a ping directly if possible. If that write fails, pass the ping to the
+                // session, whose failing pong then closes the connection.
                 if let Some(pong) = self.pong_for(&request)
                     && self.write(&pong).await
                 {

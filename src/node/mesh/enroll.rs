@@ -1,8 +1,8 @@
 //! Enrollment: checks that a starting node is compatible with the cluster.
 //!
-//! A node enrolls before joining, with a new or an existing data folder. It authenticates with the
-//! cluster secret and presents its configuration hash and wall clock. It receives the cluster id
-//! and the DTLS certificate, encrypted with a key derived from the secret.
+//! A node enrolls before joining, with a new or an existing data directory. It authenticates with
+//! the cluster secret and presents its configuration hash and wall clock. It receives the cluster
+//! id and the DTLS certificate, encrypted with a key derived from the secret.
 
 use std::time::Duration;
 
@@ -18,15 +18,16 @@ use super::{Mesh, VERSION};
 use crate::clock::wall_clock_ms;
 use crate::secret;
 
-/// Time without a response from a node after which its id may enroll from another address.
+/// How long a node must be unresponsive before a node at another address may enroll with the same
+/// id.
 const NODE_ID_REUSE_AFTER: Duration = Duration::from_secs(2);
-/// Timeout for a seed's response.
+/// Timeout for a seed node's response to an enrollment request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason for rejecting an enrollment. The text is shown to the operator.
 #[derive(Debug, Error)]
 pub enum Refusal {
-    /// The two nodes have different mesh versions.
+    /// The two nodes have different inter-node protocol versions.
     #[error(
         "incompatible builds: the connecting node has mesh version {}, the cluster has {}: run the same \
          build on all nodes (see Upgrading in docs/operations.md)",
@@ -49,9 +50,9 @@ pub enum Refusal {
         /// The name in the request.
         requested: String,
     },
-    /// The caller's data folder belongs to another cluster.
+    /// The enrolling node's data directory belongs to another cluster.
     #[error(
-        "your data folder belongs to another cluster (id {requested}, here {here}): use another cluster.data_dir, or empty it if its data may go"
+        "your data directory belongs to another cluster (id {requested}, here {here}): use another cluster.data_dir, or empty it if its data may go"
     )]
     OtherCluster {
         /// This cluster's id.
@@ -86,18 +87,18 @@ pub enum Refusal {
     Clock {
         /// Absolute skew in seconds.
         seconds: f64,
-        /// `ahead of` or `behind`.
+        /// Direction of the skew in the error message: `ahead of` or `behind`.
         direction: &'static str,
     },
-    /// The caller's build cannot read the cluster's log version.
+    /// The enrolling node's build does not support the cluster's Raft log format.
     #[error(
         "this cluster's log has version {needed}, your program reads up to {reads}: start the version that the \
          other nodes run (`flotilla admin nodes` shows it)"
     )]
     TooOld {
-        /// The cluster's log version.
+        /// The cluster's Raft log format version.
         needed: u8,
-        /// The highest log version that the caller reads.
+        /// The highest Raft log format version that the enrolling node supports.
         reads: u8,
     },
     /// The cluster-wide settings differ.
@@ -111,7 +112,7 @@ pub enum Refusal {
 pub struct Enrollment {
     /// This node's id.
     pub node: NodeId,
-    /// This process's boot id.
+    /// Identifies this process incarnation. It changes on every restart.
     pub boot: BootId,
     /// This node's cluster address.
     pub address: String,
@@ -129,7 +130,7 @@ pub struct Enrollment {
     pub sealed_certificate: Vec<u8>,
     /// Returns the current replicated state.
     pub state: Box<dyn Fn() -> std::sync::Arc<State> + Send + Sync>,
-    /// The mesh, for checking whether a node is alive.
+    /// Links to other nodes, for checking whether a node is alive.
     pub mesh: Mesh,
 }
 
@@ -198,7 +199,7 @@ impl Enrollment {
                 address: self.address.clone(),
             });
         }
-        // A node id stays bound to its address while the node there responds.
+        // Reject the node id if a live node at another address already uses it.
         if let Some(known) = state.node(node)
             && known.cluster_address != request.address
             && known.boot != BootId(request.boot)
@@ -213,7 +214,8 @@ impl Enrollment {
     }
 }
 
-/// Rejects a build that cannot read the log, so that it does not fail during replication.
+/// Rejects a node whose build does not support the Raft log format, because it would fail during
+/// replication.
 fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
     let (reads, needed) = (
         Formats::from_label(version).map_or(0, |formats| formats.log),
@@ -225,7 +227,7 @@ fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that a connecting node has the cluster's mesh version.
+/// Checks that a connecting node has the cluster's inter-node protocol version.
 pub(super) fn check_mesh_version(caller: u32, cluster: u32) -> Result<(), Refusal> {
     if caller != cluster {
         return Err(Refusal::MeshVersion { caller, cluster });
@@ -233,7 +235,8 @@ pub(super) fn check_mesh_version(caller: u32, cluster: u32) -> Result<(), Refusa
     Ok(())
 }
 
-/// Formats a mesh version. Builds before version 7 send none, which protobuf reads as 0.
+/// Formats an inter-node protocol version. Builds before version 7 omit the field, which protobuf
+/// decodes as 0.
 fn version_text(version: u32) -> String {
     match version {
         0 => "6 or older".to_owned(),
@@ -284,9 +287,9 @@ pub enum EnrollError {
 pub struct Enrolled {
     /// The cluster's id.
     pub cluster_id: String,
-    /// The cluster's DTLS certificate, in the format stored in the data folder.
+    /// The cluster's DTLS certificate, in the format stored in the data directory.
     pub certificate: Vec<u8>,
-    /// Addresses of the nodes of the caller's region.
+    /// Addresses of the existing nodes in the enrolling node's region.
     pub members: Vec<String>,
     /// The seed that answered.
     pub seed: String,
@@ -370,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn build_that_cannot_read_the_log_version_is_rejected() {
+    fn enrollment_rejects_a_node_that_cannot_read_the_raft_log_format() {
         let mut state = State::default();
         let mut put = |id, version: &str| {
             let node = Node {
@@ -388,7 +391,8 @@ mod tests {
             "{text}"
         );
         assert!(check_formats("9.0.0+log9.mesh1", &newer).is_ok());
-        // The log stays at the lowest version that any member reads.
+        // Add a node with an older build. The cluster must use a Raft log format that every member
+        // supports.
         let mixed = put(2, "0.1.0+log2.mesh1");
         assert!(check_formats("0.1.0+log2.mesh1", &mixed).is_ok());
     }

@@ -1,7 +1,8 @@
-//! The sending end of a mesh link.
+//! The sending end of an inter-node link.
 //!
-//! It numbers reliable frames, buffers them until acknowledged, and retransmits after a reconnect.
-//! The hub feeds it through a bounded queue. The task ends when the node is removed.
+//! Its task takes messages from a bounded queue. It numbers reliable frames, buffers them until
+//! acknowledged, and retransmits them after a reconnect. The task ends when the destination node is
+//! removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -44,8 +45,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(super) struct LinkContext {
     pub(super) health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
     pub(super) liveness: SharedLiveness,
-    /// Age limit for ping responses. Link heartbeats slow down while every node has responded
-    /// within it.
+    /// Link heartbeats are sent less often while every node has responded to a ping within this
+    /// time.
     pub(super) steady_within: Duration,
     pub(super) metrics: Arc<Metrics>,
 }
@@ -64,7 +65,8 @@ pub(super) struct LinkTask {
 
 struct BufferedFrame {
     frame: Frame,
-    /// Boot id of the destination, or `None` for any boot.
+    /// The destination's process incarnation that the frame is meant for, or `None` for any
+    /// incarnation.
     boot: Option<BootId>,
     delivery: Option<Delivery>,
 }
@@ -106,8 +108,8 @@ impl SendBuffer {
         });
     }
 
-    /// Renumbers the buffered frames to follow `sequence`, the last sequence number that the peer
-    /// has received. That number is nonzero if this link replaces an earlier link to the peer.
+    /// Renumbers the buffered frames to follow `sequence`, the last sequence number that the remote
+    /// node received. That number is nonzero if this link replaces an earlier link to the node.
     fn renumber_after(&mut self, sequence: u64) {
         for (number, entry) in (sequence + 1..).zip(&mut self.frames) {
             entry.frame.sequence = number;
@@ -141,8 +143,8 @@ impl SendBuffer {
         }
     }
 
-    /// Discards the frames addressed to the restarted peer's previous boot id, `gone`. All other
-    /// frames are retransmitted.
+    /// Handles a restart of the remote node: discards the frames addressed to its previous process
+    /// incarnation, `gone`. All other frames are retransmitted.
     fn handle_restart(&mut self, gone: BootId) {
         let is_gone = |entry: &BufferedFrame| entry.boot == Some(gone);
         let (over, left): (VecDeque<_>, _) = self.frames.drain(..).partition(is_gone);
@@ -389,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_restart_discards_only_frames_for_the_previous_boot() {
+    fn remote_restart_discards_only_frames_addressed_to_the_old_process() {
         let mut buffer = SendBuffer::default();
         let (first, second) = (BootId(7), BootId(8));
         let confirmed = Arc::new(AtomicBool::new(false));
@@ -418,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_unacknowledged_frames_does_not_confirm_their_receipt() {
+    fn dropped_unacknowledged_frames_are_not_reported_as_delivered() {
         let mut buffer = SendBuffer::default();
         let is_safe = Arc::new(AtomicBool::new(false));
         let flag = is_safe.clone();

@@ -35,18 +35,18 @@ use super::{LocalNode, Mesh, lock};
 pub(super) const PINGS_PER_TIMEOUT: u32 = 5;
 /// Capacity of the channel that feeds the ping stream. Excess pings are dropped.
 const STREAM_QUEUE: usize = 4;
-/// Initial backoff between connect probes. A lower value detects a crash sooner but opens more
-/// connections.
+/// Initial backoff between TCP connect probes. A lower value detects a node's crash sooner but
+/// opens more connections.
 const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Maximum backoff between connect probes.
+/// Maximum backoff between TCP connect probes.
 const PROBE_BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// Timeout for one connect probe.
+/// Timeout for one TCP connect probe, which checks whether a node's process still runs.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A shared handle to the liveness table. Cheap to clone.
+/// A shared handle to the table that tracks which other nodes are alive. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct SharedLiveness {
-    /// The liveness table. Written by ping tasks, the mesh service and the failure detector; read
-    /// by the control tasks.
+    /// Liveness of the other nodes. Written by ping tasks, the inter-node gRPC service and the
+    /// failure detector; read by the control tasks.
     table: Arc<Mutex<LivenessTable>>,
     changed: Arc<Notify>,
     answered: Arc<Notify>,
@@ -65,8 +65,8 @@ impl SharedLiveness {
         lock(&self.table).of(node).copied()
     }
 
-    /// Records a timer tick that was scheduled `expected` after the previous tick. Any extra delay
-    /// is a local stall and does not count as silence of other nodes.
+    /// Records a timer tick that was due `expected` after the previous tick. Any extra delay means
+    /// that this process stalled, and is excluded from other nodes' failure timeouts.
     pub fn tick(&self, now: Instant, expected: Duration) {
         lock(&self.table).tick(now, expected);
     }
@@ -76,13 +76,13 @@ impl SharedLiveness {
         self.changed.notified().await;
     }
 
-    /// Resolves when contact with a node was renewed since the last call. Supports only one waiting
-    /// task.
+    /// Resolves once any node has responded since the last call. Supports only one waiting task.
     pub async fn answered(&self) {
         self.answered.notified().await;
     }
 
-    /// See [`LivenessTable::set_idle`].
+    /// Sets whether the region has no participants, which allows fewer pings. See
+    /// [`LivenessTable::set_idle`].
     pub fn set_idle(&self, is_idle: bool) {
         lock(&self.table).set_idle(is_idle);
     }
@@ -127,8 +127,8 @@ impl SharedLiveness {
         }
     }
 
-    /// Returns whether this node sees `node` alive with the given boot id. Waits up to `within` for
-    /// a conclusive result.
+    /// Checks whether the given process incarnation of `node` is alive. Waits up to `within` for a
+    /// conclusive result.
     pub async fn find(
         &self,
         node: NodeId,
@@ -186,7 +186,7 @@ pub(super) async fn indirect_ping(
     request: IndirectPingRequest,
 ) -> Option<Finding> {
     let channel = channels.get(address, Lane::Ping).ok()?;
-    // Allow 50% more than the callee's deadline for the round trip.
+    // Extend the remote node's deadline by 50% to allow for the RPC's round trip.
     let timeout = Duration::from_millis(u64::from(request.within_ms) * 3 / 2 + 50);
     let mut client = MeshClient::new(channel);
     let call = client.indirect_ping(request);
@@ -194,7 +194,8 @@ pub(super) async fn indirect_ping(
     Some(reply.into_inner().finding().into())
 }
 
-/// Returns a timestamp token: the microseconds since the stream `started`.
+/// Returns the timestamp that the other node echoes back: microseconds since the ping stream
+/// `started`.
 fn token(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_micros()).unwrap_or_default()
 }
@@ -215,8 +216,8 @@ impl Responder {
         }
     }
 
-    /// Records an incoming ping, or the confirmation of a ping reply, in the liveness table.
-    /// Returns a reply only for a ping.
+    /// Records a ping in the liveness table and returns the reply. If `request` only acknowledges
+    /// an earlier reply, records that and returns `None`.
     pub(super) fn respond(&self, request: &PingRequest) -> Option<PingReply> {
         let (node, boot) = (NodeId(request.node), BootId(request.boot));
         let (liveness, own) = (self.mesh.liveness_of(node), &self.mesh.shared.own);
@@ -252,7 +253,7 @@ pub(super) struct PingTask {
     pub(super) address: String,
     pub(super) channels: Channels,
     pub(super) liveness: SharedLiveness,
-    /// Failure timeout: the node is unreachable after this much silence.
+    /// Time without a response after which the pinged node is considered unreachable.
     pub(super) failure_timeout: Duration,
 }
 
@@ -323,8 +324,8 @@ impl PingTask {
         }
     }
 
-    /// Pings until the stream breaks. A silent stream stays open, because only a reset indicates
-    /// that the process exited.
+    /// Sends pings until the stream fails. Missing replies do not close the stream, because only a
+    /// connection reset indicates that the remote process exited.
     async fn pump(
         &self,
         requests: mpsc::Sender<PingRequest>,
@@ -343,7 +344,7 @@ impl PingTask {
                 _ = due.tick() => self.ping_if_due(interval, started),
             };
             if let Some(request) = request {
-                // A full queue means that pings are already pending.
+                // Drop the ping if the queue is full, because earlier pings are still pending.
                 let _ = requests.try_send(request);
             }
         }
@@ -364,8 +365,8 @@ impl PingTask {
         })
     }
 
-    /// Records a ping reply, and returns a confirmation message if the reply requests one.
-    /// Recording must come first, because the confirmation renews the other node's lease.
+    /// Records a ping reply, and returns an acknowledgement if the reply requests one. The reply
+    /// must be recorded first, because the acknowledgement renews the other node's lease.
     fn handle_reply(&self, reply: &PingReply, started: Instant) -> Option<PingRequest> {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);

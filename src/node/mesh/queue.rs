@@ -1,4 +1,4 @@
-//! The send queue of a mesh link, bounded in bytes.
+//! The send queue of an inter-node link, bounded in bytes.
 //!
 //! Lossy and replayed messages have lower limits, so they cannot crowd out new reliable messages.
 
@@ -29,7 +29,8 @@ const BYTES_OVERHEAD: usize = 256;
 pub(super) struct Queued {
     pub(super) body: Body,
     pub(super) reliable: bool,
-    /// Boot id of the destination, or `None` for any boot.
+    /// The destination's process incarnation that the message is meant for, or `None` for any
+    /// incarnation.
     pub(super) boot: Option<BootId>,
     pub(super) delivery: Option<Delivery>,
 }
@@ -103,12 +104,12 @@ impl Queue {
         self.sender.send((len, queued)).is_ok()
     }
 
-    /// Keeps the last queued message counted against its sender's backlog while the link is
-    /// congested.
+    /// Applies backpressure to a message's sending client by keeping the `share` guard alive while
+    /// the link is congested.
     pub(super) fn hold_while_congested(&self, share: Share) {
         let mut shares = lock(&self.load.shares);
-        // Check under the lock, so that the receiving half cannot clear the shares between this
-        // check and the push.
+        // Check for congestion under the lock. Otherwise the receiving half could release all
+        // backpressure guards just before this guard is added.
         if self.load.is_congested() && self.load.is_up.load(Ordering::Relaxed) {
             shares.push(share);
         }
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replayed_messages_leave_capacity_for_new_ones() {
+    async fn send_queue_limits_replayed_messages_to_keep_space_for_new_messages() {
         let (queue, mut waiting) = Queue::new();
         let replayed = (0..1000).take_while(|_| queue.push(data("PA_a", true)));
         let replayed = replayed.count();

@@ -1,5 +1,5 @@
-//! The mesh's gRPC server: accepts links, delivers their frames once and in order, and enrolls
-//! nodes.
+//! The inter-node gRPC server: accepts links from other nodes, delivers their frames once and in
+//! order, and enrolls nodes.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -36,7 +36,8 @@ const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(1);
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
 /// Upper limit for the timeout that a caller requests for an indirect ping.
 const INDIRECT_PING_TIMEOUT_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent tunnels. Each partitioned pair of nodes needs three.
+/// Maximum number of concurrent detour tunnels through this node. Each pair of nodes without a
+/// direct link needs three.
 const TUNNELS_MAX: usize = 1024;
 /// Maximum number of sending nodes tracked.
 const NODES_MAX: usize = 4096;
@@ -51,7 +52,7 @@ pub struct ServiceConfig {
     pub enrollment: Enrollment,
     /// Handles takeover claims from other nodes.
     pub claims: Arc<dyn Claims>,
-    /// The sending side of the mesh, which has the node addresses and liveness tables.
+    /// This node's outgoing links, which provide the other nodes' addresses and liveness.
     pub mesh: super::Mesh,
     /// The health fault that this node reports.
     pub local_health: LocalHealth,
@@ -68,7 +69,7 @@ pub trait Claims: Send + Sync {
     async fn claim(&self, request: ClaimRequest) -> ClaimReply;
 }
 
-/// Implements the gRPC service.
+/// The gRPC service for inter-node links, pings, tunnels, enrollment and takeover claims.
 #[derive(Clone)]
 pub struct MeshService {
     shared: Arc<Shared>,
@@ -76,7 +77,7 @@ pub struct MeshService {
 
 struct Shared {
     config: ServiceConfig,
-    /// One entry per sending node, shared by its successive streams.
+    /// Receive state for each sending node. It persists across reconnects.
     senders: Mutex<BTreeMap<NodeId, Arc<AsyncMutex<Sender>>>>,
     /// Permits that limit the number of concurrent tunnels.
     tunnels: Arc<Semaphore>,
@@ -305,7 +306,7 @@ impl Mesh for MeshService {
         let (replies, outgoing) = mpsc::channel(REPLIES_MAX);
         let shared = self.shared.clone();
         tokio::spawn(async move {
-            // An error ends the stream; the caller opens it again.
+            // End the stream on any error. The remote node reconnects.
             if let Err(status) = shared.serve(hello, requests, replies.clone()).await {
                 let _ = replies.try_send(Err(status));
             }
@@ -330,7 +331,7 @@ impl Mesh for MeshService {
         let shared = self.shared.clone();
         let config = &shared.config;
         let responder = Responder::new(config.mesh.clone(), config.local_health.clone());
-        // An error ends the stream; the caller opens it again.
+        // End the stream on any error. The remote node reconnects.
         let is_ours = move |ping: &PingRequest| ping.cluster_id == shared.config.own.cluster_id;
         let replies = request
             .into_inner()
@@ -387,7 +388,7 @@ impl Mesh for MeshService {
     }
 }
 
-/// Kills this process with SIGKILL. No destructor runs and no peer is notified.
+/// Kills this process with SIGKILL. No destructor runs and no other node is notified.
 #[expect(unsafe_code, reason = "sending SIGKILL needs libc")]
 pub fn crash() -> ! {
     // SAFETY: no memory is involved; the call ends this process.

@@ -1,4 +1,4 @@
-//! Tests of the mesh over loopback gRPC connections, including disconnects.
+//! Tests of inter-node links over loopback gRPC connections, including disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,7 +116,8 @@ impl TestNode {
         let server = MeshServer::new(self.service.clone());
         let routes = tonic::service::Routes::new(self.channels.guard(server));
         let channels = self.channels.clone();
-        // Dropping this dedicated runtime breaks open streams, as a process exit would.
+        // Run the server on its own runtime. Dropping the runtime then breaks all open streams, as
+        // a process exit would.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -190,7 +191,7 @@ async fn no_frames_are_lost_after_a_node_is_removed_and_added_again() {
     let mut receiver = TestNode::new(2).await;
     let sender = Mesh::new(own(1), channels(SECRET), metrics());
     let nodes = BTreeMap::from([(NodeId(2), receiver.address.clone())]);
-    // Add and remove the peer repeatedly, as can happen when a node replays its Raft log.
+    // Add and remove the receiving node repeatedly, as can happen when a node replays its Raft log.
     for round in 0..3_u32 {
         sender.set_nodes(&nodes);
         let numbers = round * 100..(round + 1) * 100;
@@ -210,7 +211,8 @@ async fn detour_reaches_a_node_through_a_third_node() {
     let carrier = TestNode::new(3).await;
     let pool = channels(SECRET);
     let sender = Mesh::new(own(1), pool.clone(), metrics());
-    // The sender has a closed port as node 2's address. Node 3 has the real address.
+    // Break the direct link by giving the sender a closed port as node 2's address. Only node 3
+    // gets the real address.
     let nowhere = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = nowhere.local_addr().expect("bound").to_string();
     drop(nowhere);
@@ -319,7 +321,7 @@ async fn liveness_table_promptly_reflects_a_process_exit_and_restart() {
     other.cut();
     eventually("it is gone", || peer().is_gone(Instant::now())).await;
     let took = cut.elapsed();
-    // Refused connections reveal the exit before the failure timeout.
+    // Check that refused TCP connections reveal the process exit before the failure timeout.
     assert!(took < Duration::from_millis(400), "took {took:?}");
     let find = watcher
         .liveness()
@@ -341,7 +343,7 @@ async fn liveness_table_promptly_reflects_a_process_exit_and_restart() {
     assert_eq!(find.await, Finding::Gone, "another boot responds");
 }
 
-/// Nodes 1 and 2, which ping each other.
+/// Starts nodes 1 and 2, which ping each other.
 async fn pair() -> [TestNode; 2] {
     let sides = [TestNode::new(1).await, TestNode::new(2).await];
     let address = |side: &TestNode| (side.mesh.shared.own.node, side.address.clone());
@@ -353,7 +355,7 @@ async fn pair() -> [TestNode; 2] {
 }
 
 #[tokio::test]
-async fn idle_nodes_pause_pings_until_one_has_a_participant() {
+async fn liveness_pings_pause_while_no_node_has_participants() {
     let sides = pair().await;
     let peer = || {
         sides[0]
@@ -394,7 +396,7 @@ async fn two_nodes_alternate_their_pings() {
 }
 
 #[tokio::test]
-async fn ping_reply_needs_confirmation_only_on_the_callers_turn() {
+async fn ping_reply_requests_an_ack_only_if_the_ping_sets_the_has_turn_flag() {
     let mesh = Mesh::new(own(2), channels(SECRET), metrics());
     let responder = ping::Responder::new(mesh, LocalHealth::default());
     let asks = |has_turn, confirms| {
@@ -412,7 +414,7 @@ async fn ping_reply_needs_confirmation_only_on_the_callers_turn() {
 }
 
 #[tokio::test]
-async fn frozen_process_is_reported_as_silent_not_exited() {
+async fn frozen_process_is_reported_as_unresponsive_not_exited() {
     // Simulate a frozen process: the kernel accepts connections, but nothing responds.
     let frozen = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = frozen.local_addr().expect("bound").to_string();
@@ -433,7 +435,7 @@ async fn frozen_process_is_reported_as_silent_not_exited() {
             .is_gone(Instant::now())
     );
 
-    // An indirect ping gives the same result.
+    // Check that an indirect ping also reports the frozen node as unresponsive.
     let asker = Mesh::new(own(1), channels(SECRET), metrics());
     asker.set_nodes(&BTreeMap::from([(NodeId(2), side.address.clone())]));
     let found = asker
@@ -517,7 +519,7 @@ async fn enrollment_error_lists_the_unreachable_seeds() {
 }
 
 #[tokio::test]
-async fn node_of_an_older_mesh_version_can_neither_enroll_nor_link() {
+async fn node_with_an_older_protocol_version_can_neither_enroll_nor_connect() {
     let side = TestNode::new(2).await;
     let expected = format!("mesh version 6 or older, the cluster has {VERSION}: run the same");
     let (channels, seeds) = (channels(SECRET), [side.address.clone()]);

@@ -1,7 +1,7 @@
-//! The timer on which the tasks in [`crate::control`] check the liveness table.
+//! The adaptive timer that schedules the node liveness checks in [`crate::control`].
 //!
-//! While all nodes respond, no timeout can expire before the next ping, so one tick per ping
-//! suffices. A missing response or a local stall shortens the interval.
+//! While all nodes respond, it ticks once per ping, because no timeout can expire sooner. It ticks
+//! faster after a missing ping response or a stall of this process.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep_until};
 use super::SharedLiveness;
 use super::ping::PINGS_PER_TIMEOUT;
 
-/// Tick interval after a missing response or a local stall. It bounds the added delay of failure
-/// detection and detours.
+/// Tick interval after a missing ping response or a stall of this process. It bounds the latency
+/// that polling adds to failure detection and detours.
 const INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// Maximum tick interval.
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn unresponsive_node_shortens_the_tick_interval() {
+    async fn liveness_is_checked_more_often_while_a_node_is_unresponsive() {
         let liveness = SharedLiveness::default();
         let mut ticker = Ticker::new(&liveness, Duration::from_millis(500));
         ticker.due += INTERVAL_MAX;

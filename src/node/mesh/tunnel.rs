@@ -1,4 +1,4 @@
-//! Tunnels connections through a third node while the direct path is down.
+//! Tunnels connections through a third node while the direct link is down.
 //!
 //! ```text
 //! caller ══ chunks on a mesh stream ══ transit node ══ TCP ══ target's cluster port

@@ -22,18 +22,22 @@ use crate::mesh::proto;
 use crate::mesh::proto::regions_server::Regions;
 use crate::proposal::{can_change, new_request};
 
-/// Minimum interval between feed batches. Each batch costs the importing region one log entry.
+/// Minimum interval between batches on a cross-region replication stream. Each batch costs the
+/// importing region one Raft log entry.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum interval between feed batches. Empty batches serve as heartbeats.
+/// Maximum interval between batches on a cross-region replication stream. Empty batches serve as
+/// heartbeats.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
-/// Maximum size of one feed message in bytes.
+/// Maximum size of one message on a cross-region replication stream, in bytes.
 const PART_BYTES: usize = 256 * 1024;
-/// Maximum wait after startup for the log to record which nodes have restarted.
+/// Maximum time after startup that exports are delayed while restarted nodes register in the
+/// replicated state.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
 
 type Parts = mpsc::Sender<Result<proto::FeedPart, Status>>;
 
-/// Implements the gRPC service.
+/// The gRPC service that streams this region's changes to other regions and accepts their
+/// proposals.
 #[derive(Clone)]
 pub struct RegionService {
     remote: Remote,
@@ -63,8 +67,8 @@ impl RegionService {
         ))
     }
 
-    /// Returns whether the log has the current boot id of every live node, or [`SETTLE_MAX`] has
-    /// passed. Until then, a restarted region would export stale participants.
+    /// Returns whether every live node has registered its current process incarnation, or
+    /// [`SETTLE_MAX`] has passed. Until then, a restarted region would export stale participants.
     fn is_settled(&self, state: &State) -> bool {
         let mut alive = state.nodes.values().filter(|node| !node.state.is_lost());
         self.started.elapsed() > SETTLE_MAX
@@ -164,8 +168,8 @@ impl Regions for RegionService {
         let entry = entry.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let group = &self.remote.group;
         let result = if matches!(entry.command, Command::Region(_)) {
-            // Skip cross-region replication: room capacity reservations are not exported, and a
-            // join is waiting.
+            // Do not wait for cross-region replication. Room capacity reservations are not
+            // exported, so waiting would only delay the join.
             group.propose(entry.request, entry.command).await
         } else {
             let proposal = self.remote.propose_here(entry.request, entry.command);

@@ -29,7 +29,7 @@ pub(super) struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// Serves clients and metrics. Returns the addresses of plain HTTP.
+    /// Serves the client and metrics ports. Returns the listen addresses for plaintext HTTP.
     pub(super) fn serve_clients(
         &self,
         (ports, for_metrics): (ClientPorts, Option<TcpListener>),
@@ -145,7 +145,7 @@ impl Api<'_> {
     }
 }
 
-/// The engines' counters, for the admin service.
+/// Returns the callback through which the admin service collects media engine statistics.
 fn media_stats(shards: &Arc<Shards>) -> admin::MediaStats {
     let shards = shards.clone();
     Arc::new(move || {

@@ -1,7 +1,7 @@
 //! A separate tokio runtime for client-driven work.
 //!
-//! Consensus, leases and the mesh stay on the main runtime, so a flood of requests cannot delay
-//! heartbeats.
+//! Raft, lease renewal and inter-node links stay on the main runtime, so a flood of requests cannot
+//! delay heartbeats.
 
 use std::future::Future;
 
@@ -46,7 +46,8 @@ impl ClientRuntime {
 impl Drop for ClientRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            // A blocking shutdown is not allowed inside another runtime.
+            // Shut down in the background, because tokio forbids a blocking shutdown inside another
+            // runtime.
             runtime.shutdown_background();
         }
     }

@@ -1,4 +1,4 @@
-//! Second startup step: the lease and the shards.
+//! Second startup step: creates the node's lease and starts the media shards.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use super::{Member, Start};
 use crate::secret;
 use crate::shard::{ShardCommand, ShardEvent, Shards};
 
-/// Maximum time to withhold the SCTP acknowledgement of a client's reliable message until other
-/// nodes have it. The limit is well below clients' 400 ms retransmission timeout, and is lifted
-/// while this node may be isolated.
+/// Maximum delay of the SCTP acknowledgement for a client's reliable message while that message is
+/// replicated to other nodes. It is well below clients' 400 ms retransmission timeout. No limit
+/// applies while this node may be partitioned.
 const ACK_HOLD_MAX: Duration = Duration::from_millis(100);
-/// Checkpoint interval with a floating IP. It bounds how stale a restored connection's send state
-/// is.
+/// Interval between takeover checkpoints on a node with a floating IP. It bounds how stale a
+/// restored connection's send state is.
 const FLOATING_IP_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The running shards.
@@ -39,8 +39,8 @@ impl Media {
         let Start {
             config, addresses, ..
         } = start;
-        // Shards check the lease before sending. The lease becomes valid once the fence task has
-        // read the log.
+        // Create the lease that shards check before sending. It stays invalid until the renewal
+        // task has completed a linearizable read.
         let lease = Lease::new(Instant::now());
         #[cfg(feature = "planted-bugs")]
         let lease = {

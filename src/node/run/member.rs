@@ -1,4 +1,5 @@
-//! First startup step: data folder, Raft group, certificate, mesh and cluster port.
+//! First startup step: sets up the data directory, Raft group, DTLS certificate, inter-node links
+//! and cluster port.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use crate::shard::paths::PathService;
 use crate::takeover::Takeover;
 use crate::takeover::history::History;
 
-/// Maximum size of an incoming mesh message, in bytes.
+/// Maximum size of a message from another node, in bytes.
 const MESH_MESSAGE_MAX: usize = 4 * 1024 * 1024;
 
 /// The components of a node that has joined its region's Raft group.
@@ -45,7 +46,8 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Bootstraps, joins or reopens the group. Also returns the receiver of mesh messages.
+    /// Bootstraps, joins or reopens the Raft group. Also returns the receiver for messages from
+    /// other nodes.
     pub(super) async fn join(
         start: &Start,
         bootstrap: BootstrapMode,
@@ -75,7 +77,7 @@ impl Member {
         };
         let joined = member.prepare(bootstrap).await?;
         let certificate = Certificate::from_pem(&joined.certificate)
-            .context("the cluster's DTLS certificate (dtls.pem in the data folder)")?;
+            .context("the cluster's DTLS certificate (dtls.pem in the data directory)")?;
 
         let own = LocalNode {
             node: id,

@@ -19,8 +19,8 @@ use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;
 use crate::mesh::software_version;
 
-/// How long a restarting member waits for its compatibility check. A longer timeout reports more
-/// mismatches at startup, but slows a full cluster restart.
+/// How long a restarting node waits for another member to check its compatibility. A longer timeout
+/// catches more mismatches, but slows a full cluster restart.
 const REENROLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The inputs for establishing this node's membership.
@@ -60,8 +60,8 @@ impl Membership<'_> {
             }
         }
         if seeds.is_empty() {
-            // The node's previous run stopped before its join was seen to commit. Its Raft log
-            // already lists the other members.
+            // Handle a join that a restart interrupted: the local Raft log then already lists the
+            // other members.
             if self.group.is_initialized() {
                 return self.restart_as_member(certificate).await;
             }
@@ -135,15 +135,16 @@ impl Membership<'_> {
                 pem
             }
             None => bail!(
-                "dtls.pem is missing from the data folder and no other node answers to give it again: \
+                "dtls.pem is missing from the data directory and no other node answers to give it again: \
                  start another node first"
             ),
         };
         Ok(self.member(cluster_id, pem))
     }
 
-    /// Enrolls at all members concurrently. A node that has the certificate gives up after
-    /// [`REENROLL_TIMEOUT`], so that nodes restarting together do not wait for each other.
+    /// Sends an enrollment request to all members concurrently. If the DTLS certificate is already
+    /// stored, this times out after [`REENROLL_TIMEOUT`], so that restarting nodes do not block
+    /// each other.
     async fn enroll_again(
         &self,
         others: &[String],

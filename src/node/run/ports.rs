@@ -78,7 +78,8 @@ pub(super) fn secondary_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
     let is_ambiguous = |ip: &&IpAddr| {
         bind.iter().any(|bound| covers(*bound, **ip))
             && own.iter().any(|other| other != *ip && other.is_ipv6() == ip.is_ipv6())
-            // A new IPv6 address cannot be bound until duplicate address detection has finished.
+            // Skip addresses that cannot be bound, such as an IPv6 address still in duplicate
+            // address detection.
             && std::net::UdpSocket::bind((**ip, 0)).is_ok()
     };
     bind[1..]

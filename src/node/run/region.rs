@@ -1,4 +1,5 @@
-//! Third startup step: sessions, and the tasks that follow the region's log.
+//! Third startup step: sets up session handling, and starts the tasks that react to changes in the
+//! replicated state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -222,8 +223,8 @@ impl Region {
             takeovers,
             detection,
         );
-        // The fence, detours and failure detector poll on the same ticks, so sharing one task saves
-        // wakeups on an idle node.
+        // Run lease renewal, detour routing and failure detection in one task. Their timers
+        // coincide, so this saves wakeups on an idle node.
         tasks.spawn(async {
             tokio::join!(fence.run(), detours, watch.run());
             Ok(())
@@ -262,7 +263,7 @@ impl Region {
     }
 }
 
-/// Builds this node's record for the log.
+/// Builds this node's entry for the replicated state.
 fn record(start: &Start, shards: &Shards) -> NodeRecord {
     let Start {
         config, addresses, ..

@@ -1,5 +1,5 @@
-//! Graceful shutdown: drains participants, marks the node as stopped in the log, and ends its
-//! tasks.
+//! Graceful shutdown: drains participants, marks the node as stopped in the replicated state, and
+//! stops its tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,10 +16,10 @@ use crate::inbox::Message;
 use crate::proposal;
 use crate::proposal::new_request;
 
-/// Extra time for clients to resume elsewhere before the remaining participants are moved in the
-/// log.
+/// Extra time for clients to resume elsewhere, before the remaining participants are assigned new
+/// homes through Raft.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
-/// Maximum time that a stopping node proxies the paths of moved clients.
+/// Maximum time that a stopping node forwards moved clients' packets to their new homes.
 const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Time without a Raft leader after which a drain is abandoned, because the other nodes are
 /// presumably stopping too.
@@ -36,7 +36,7 @@ impl Node {
         self.open.store(false, Ordering::Relaxed);
         self.drain().await;
         let begun = Instant::now();
-        // Sessions of moved participants end by themselves when they see the move.
+        // Wait for the sessions of moved participants, which end when they receive the move event.
         while self.hub.session_count() > 0
             && drain::is_empty(&self.group.state(), self.id)
             && begun.elapsed() < LEAVE_TIMEOUT
@@ -50,8 +50,8 @@ impl Node {
         }
         self.wait_for_proxied_paths().await;
         self.hand_over_remaining().await;
-        // Clients that use this node's TURN server are now asked by their homes to resume. Keep
-        // forwarding their packets meanwhile.
+        // Keep forwarding packets for clients of this node's TURN server, while their homes ask
+        // them to resume.
         self.wait_for_proxied_paths().await;
         self.group.shutdown().await;
         self.mesh.stop();
@@ -115,13 +115,14 @@ impl Node {
         );
     }
 
-    /// Whether no other node and no other region can take participants.
+    /// Returns true if no other node, in any region, can take over this node's participants.
     fn is_alone(&self) -> bool {
         let state = self.group.state();
         !drain::has_successor(&state, self.id) && !state.regions.has_alternative()
     }
 
-    /// Waits for proxied paths to close. Moved clients use them until their ICE restart.
+    /// Waits until this node no longer forwards moved clients' packets to their new homes. A client
+    /// needs the forwarding until its ICE restart.
     async fn wait_for_proxied_paths(&self) {
         let begun = Instant::now();
         while begun.elapsed() < PROXY_WAIT_MAX {

@@ -25,18 +25,19 @@ use crate::takeover::{SessionRef, proxy};
 /// Timeout for the linearizable read that looks up a resuming client's unknown session. It exceeds
 /// a Raft election, and is below the native SDKs' 5 s resume timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a session has to end after the log has moved its participant away.
+/// Timeout for a local session to end after its participant's move to another node has committed.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Sessions {
-    /// Returns the participant that this client resumes, if it is in the log and the token permits
-    /// it.
+    /// Looks up a resuming client's participant in the replicated state. Returns `None` if it does
+    /// not exist or the token does not match.
     pub async fn find_elsewhere(&self, connect: &Connect) -> Option<Arc<Participant>> {
         let known = self.find_in(&self.group.state(), connect);
         if known.is_some() {
             return known;
         }
-        // The join may be too recent for the local state. Without a quorum, the lookup fails.
+        // Retry with a linearizable read, because this node may not have applied the join yet.
+        // Without a quorum, the lookup fails.
         let read = tokio::time::timeout(READ_TIMEOUT, self.group.read());
         let (read, ()) = tokio::join!(read, self.remote.catch_up());
         read.ok()?.ok()?;
@@ -49,8 +50,8 @@ impl Sessions {
     pub async fn await_other_regions(&self, connect: &Connect) {
         let state = self.group.state();
         let was_lost = state.is_own_region_lost();
-        // A client whose node is gone has no media, so its takeover proceeds even in an isolated
-        // region.
+        // Do not delay the resume in an isolated region if the client's home has failed, because
+        // the client has no media meanwhile.
         let has_no_node =
             participant_of(&state, connect).is_some_and(|(_, me)| self.has_lost_its_home(me));
         let may_be_behind = was_lost || self.remote.is_isolated(&state) && !has_no_node;
@@ -209,7 +210,8 @@ impl Task {
         }
     }
 
-    /// If the participant has a new home, closes its connections and proxies their paths.
+    /// If the participant has a new home, closes the local peer connections and forwards the
+    /// client's packets to that home.
     pub(super) async fn start_proxy(&mut self, receiver: &mut InboxReceiver) {
         let Some(epoch) = self.session.last_epoch().filter(|_| self.attached) else {
             return;

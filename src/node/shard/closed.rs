@@ -14,17 +14,17 @@ pub enum Closed {
     ByClient,
     /// The handshake or idle timeout expired.
     Silent,
-    /// The client neither reads nor acknowledges.
+    /// The client stopped reading or acknowledging TCP data.
     NotReading,
     /// The client uses a protocol that the port does not serve.
     UnknownProtocol,
-    /// A frame is longer than a datagram.
+    /// A frame exceeds the maximum datagram size.
     FrameTooLong,
-    /// The connection belongs to no peer of this node.
+    /// No peer connection on this node uses the connection.
     UnknownPeer,
     /// The TURN allocation was deleted or expired.
     AllocationEnded,
-    /// The TLS handshake failed, or a record is invalid.
+    /// The TLS handshake failed, or a TLS record is invalid.
     Tls,
     /// No certificate matches the requested server name (SNI).
     UnknownName,

@@ -22,22 +22,23 @@ use super::paths::ShardAddress;
 use super::turn::{TurnClient, TurnStep};
 
 /// Idle timeout of an ICE-TCP connection. It exceeds the 25 s between libwebrtc's connectivity
-/// checks on a backup path.
+/// checks on a backup candidate pair.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Timeout for an ICE-TCP connection that no peer uses: before its first valid connectivity check,
-/// or after its release. It exceeds the time for which a takeover proxies a path.
+/// Timeout for an ICE-TCP connection that no peer connection uses yet, or uses any longer. It
+/// exceeds the time for which a previous home forwards packets after a takeover.
 const UNOWNED_TIMEOUT: Duration = Duration::from_secs(20);
 /// `TCP_USER_TIMEOUT`: how long the kernel waits for a client to acknowledge or read data.
 const USER_TIMEOUT: Duration = Duration::from_secs(15);
 /// `TCP_NOTSENT_LOWAT`: limits unsent bytes in the kernel, where stale packets cannot be dropped.
 const UNSENT_BYTES_MAX: u32 = 8 * 1024;
 
-/// Callback for a client's datagram: its path, its destination node if not local, and its bytes.
+/// Callback for a client's datagram. The arguments are the network path, the destination node if
+/// not local, and the payload.
 pub(super) type Receive<'a> = dyn FnMut(Path, Option<NodeId>, &mut [u8]) + 'a;
 
 /// The protocol of a connection.
 pub enum Protocol {
-    /// ICE over TCP, on this path.
+    /// ICE-TCP, with the client's network path.
     Ice(Path),
     /// TURN, with the client's allocation state.
     Turn(Box<TurnClient>),
@@ -47,7 +48,7 @@ pub enum Protocol {
 pub enum Transport {
     /// A dedicated TCP socket.
     Tcp {
-        /// The socket.
+        /// The non-blocking socket connected to the client.
         socket: TcpStream,
         /// TLS state after the handshake, if the connection uses TLS.
         tls: Option<Box<ServerConnection>>,
@@ -58,8 +59,8 @@ pub enum Transport {
     Udp(Arc<UdpSocket>, SocketAddr),
 }
 
-/// Whether a peer uses an ICE-TCP connection as a path. A released connection is never owned again,
-/// so a client cannot keep many open by sending ICE checks on each in turn.
+/// Whether a peer connection uses this ICE-TCP connection. `Released` is final, so that a client
+/// cannot keep many TCP connections open by rotating its ICE checks among them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ownership {
     Unchecked { until: Instant },
@@ -257,7 +258,7 @@ impl Connection {
                 _ if bytes.is_empty() => return Ok(()),
                 Transport::Tcp { tls: Some(tls), .. } => tls.writer().write(bytes)?,
                 Transport::Tcp { socket, .. } => Unmerged(socket).write(bytes)?,
-                // A datagram that the kernel refuses is lost, as on a network.
+                // Ignore UDP send errors, which are equivalent to packet loss.
                 Transport::Udp(socket, client) => {
                     socket.send_to(bytes, *client).unwrap_or(bytes.len())
                 }
@@ -309,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unchecked_or_released_ice_tcp_connection_expires() {
+    fn ice_tcp_connection_expires_when_no_peer_connection_uses_it() {
         let start = Instant::now();
         let until = start + UNOWNED_TIMEOUT;
         let unchecked = Ownership::Unchecked { until };

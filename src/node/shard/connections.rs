@@ -149,8 +149,8 @@ impl Connections {
         }
     }
 
-    /// Like [`flotilla_net::udp::Socket::send_while`]. Consecutive datagrams for one TCP path share
-    /// a write.
+    /// Like [`flotilla_net::udp::Socket::send_while`]. Consecutive datagrams for one TCP connection
+    /// are sent in one write.
     pub(super) fn send_while(
         &mut self,
         now: Instant,

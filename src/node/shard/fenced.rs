@@ -1,5 +1,5 @@
-//! Fencing of the media path. Without a lease, a shard sends only to addresses that recently sent
-//! to it. The shard's thread owns this state.
+//! Restricts media output while the node's lease is expired, because other nodes may take its
+//! clients over. The shard then sends only to addresses from which it recently received packets.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -7,19 +7,20 @@ use std::time::{Duration, Instant};
 
 use tracing::info;
 
-/// Time after an address's last packet during which a fenced shard still sends to it.
+/// How long a shard with an expired lease keeps sending to an address after the last packet from
+/// that address.
 ///
-/// It exceeds libwebrtc's 2.5 s check interval on an idle path. It must end before a client can
-/// fail over: after 5 s in browsers, or after the signalling ping timeout.
+/// It exceeds libwebrtc's 2.5 s ICE check interval on an idle candidate pair. It must elapse before
+/// a client can fail over: after 5 s in browsers, or after the signalling ping timeout.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that the event loop must run without a stall before received packets prove that a client is
-/// still here. Packets queued during a stall may predate a takeover.
+/// Period after a process stall in which received packets do not mark a client as active. Those
+/// packets may have been queued before another node took the client over.
 pub(super) const RECOVERY_PERIOD: Duration = Duration::from_millis(500);
-/// Scheduling delay that counts as a stall, during which a takeover may have happened. It is below
-/// the kernel's 100 ms CPU quota period, so throttling counts too.
+/// Scheduling delay that is treated as a process stall, during which a takeover may have happened.
+/// It is below the kernel's 100 ms CPU quota period, so that CPU throttling is detected too.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(60);
-/// How long a shard keeps sending after lease expiry if the process never stalled. On a busy
-/// machine, renewals are occasionally late.
+/// How long a shard keeps sending after lease expiry if the process has not stalled. This tolerates
+/// late lease renewals on a busy host.
 pub(super) const LEASE_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of source addresses tracked.
 const ADDRESSES_MAX: usize = 64 * 1024;
@@ -63,7 +64,7 @@ impl Fenced {
         self.last_received.clear();
     }
 
-    /// Records that the sockets are empty.
+    /// Records that all packets queued in the sockets have been read.
     pub(super) fn mark_drained(&mut self) {
         self.has_backlog = false;
     }

@@ -1,7 +1,8 @@
-//! RPCs for other nodes' media addresses (used by TURN) and client paths (used by the admin API).
+//! RPCs that query other nodes' media addresses (for TURN) and their clients' ICE candidate pairs
+//! (for the admin API).
 //!
-//! Neither is in the log. Addresses are valid for one boot, and a path can change with every ICE
-//! check.
+//! Neither is in the replicated state. The addresses are valid only until a restart, and a
+//! candidate pair can change with every ICE check.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -25,7 +26,7 @@ use crate::mesh::proto::paths_server::Paths;
 use crate::mesh::proto::{AddressesReply, AddressesRequest, InUseReply, InUseRequest, PathInUse};
 use crate::shard::ShardHandle;
 
-/// RPC timeout, also used as the interval for polling the node table.
+/// RPC timeout. Also the interval for polling the cluster's list of nodes.
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A node id and a shard index on that node.
@@ -83,7 +84,8 @@ impl PathService {
             .map(PathsClient::new)
     }
 
-    /// Queries each home node for its participants' paths. Skips nodes that do not respond.
+    /// Queries each home for its participants' ICE candidate pairs. Skips nodes that do not
+    /// respond.
     pub async fn paths_of(
         &self,
         state: &State,
@@ -112,7 +114,7 @@ impl PathService {
         Some((node, reply.ok()?.ok()?.into_inner()))
     }
 
-    /// Keeps `addresses` up to date until the task is dropped.
+    /// Keeps `addresses` in sync with all nodes' media addresses, until the task is dropped.
     pub async fn follow(
         self,
         group: Group,

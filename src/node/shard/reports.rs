@@ -13,8 +13,8 @@ use flotilla_net::udp::Socket;
 /// Maximum interval between reads of RTCP receiver reports. A shard that forwards media also reads
 /// them on each engine tick.
 const INTERVAL_MAX: Duration = Duration::from_millis(50);
-/// Time since the last read after which any wakeup reads RTCP receiver reports. The next engine
-/// tick is at most 50 ms later, so a report waits at most 125 ms.
+/// Time after which any shard wakeup also reads the queued RTCP receiver reports. The next engine
+/// tick is at most 50 ms later, so a report is delayed by at most 125 ms.
 const OVERDUE: Duration = Duration::from_millis(75);
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Number of receiver reports in one read at which the read interval halves. The kernel's default
@@ -24,7 +24,8 @@ const BATCH_LARGE: usize = 64;
 const BATCH_SMALL: usize = 16;
 /// How long RTCP batching stays suspended after it delayed a NACK or keyframe request.
 const URGENT_PERIOD: Duration = Duration::from_secs(60);
-/// Maximum plausible queuing delay. A longer one means that the wall clock was stepped.
+/// Maximum plausible time that an RTCP report spends in the socket buffer. A longer time means that
+/// the wall clock was stepped.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The receiver report socket and its read schedule.
@@ -34,8 +35,8 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// Opens the report socket. Returns `None` if the OS cannot steer datagrams, which leaves
-    /// reports on the main socket.
+    /// Opens the socket for RTCP receiver reports. Returns `None` if the OS cannot steer datagrams
+    /// between sockets; the reports then arrive on the main socket.
     pub(super) fn open(main: &Socket) -> Option<Self> {
         let socket = main.divert_reports().inspect_err(|error| {
             tracing::info!(%error, "cannot open a separate socket for receiver reports");
@@ -82,7 +83,7 @@ impl ReadSchedule {
         }
     }
 
-    /// Returns whether batching is suspended, so that each report wakes the shard.
+    /// Returns whether RTCP batching is suspended, so that each receiver report wakes the shard.
     pub(super) fn is_urgent(&self, now: Instant) -> bool {
         now < self.urgent_until
     }
@@ -99,7 +100,8 @@ impl ReadSchedule {
             }
     }
 
-    /// Returns when the shard must wake for a read, or `None` if its regular wakeups suffice.
+    /// Returns when the shard must wake to read RTCP receiver reports, or `None` if its regular
+    /// wakeups suffice.
     pub(super) fn deadline(&self) -> Option<Instant> {
         (self.interval < INTERVAL_MAX).then(|| self.read_at + self.interval)
     }
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_rtcp_feedback_suspends_batching_temporarily() {
+    fn nack_or_keyframe_request_suspends_rtcp_batching_temporarily() {
         let now = Instant::now();
         let mut schedule = ReadSchedule::new(now);
         assert!(!schedule.is_urgent(now));

@@ -1,4 +1,4 @@
-//! Tests of the shard thread and of fencing.
+//! Tests of the shard thread, and of its send restrictions after the node's lease expires.
 
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::BootId;
@@ -51,12 +51,13 @@ async fn engine_panic_notifies_sessions_and_restarts_the_engine() {
 }
 
 #[test]
-fn fenced_shard_ignores_packets_queued_during_a_stall() {
+fn packets_queued_during_a_process_stall_do_not_mark_a_client_active() {
     let start = Instant::now();
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
     let mut fenced = Fenced::new(start);
     fenced.record_delay(start, Duration::from_secs(1));
-    // Packets queued during the stall are still being read after the recovery period has passed.
+    // Simulate reading packets that were queued during the stall, long after `RECOVERY_PERIOD` has
+    // passed.
     let late = start + RECOVERY_PERIOD * 3;
     fenced.record_packet(late, client);
     assert!(!fenced.may_send_to(late, client));
@@ -68,15 +69,17 @@ fn fenced_shard_ignores_packets_queued_during_a_stall() {
     assert!(!fenced.may_send_to(late, client));
     fenced.record_packet(late + RECOVERY_PERIOD * 3, client);
     assert!(!fenced.may_send_to(late + RECOVERY_PERIOD * 3, client));
-    // Packets in the recovery period may be stale even if the sockets were drained at once.
+    // Check that packets within `RECOVERY_PERIOD` are ignored even if the sockets were drained at
+    // once.
     fenced.mark_drained();
     fenced.record_packet(late + RECOVERY_PERIOD, client);
     assert!(!fenced.may_send_to(late + RECOVERY_PERIOD, client));
 }
 
-/// A throttled process would learn too late that a client has moved to another node.
+/// A CPU-throttled shard without a lease must not send, because it would detect a client's takeover
+/// too late.
 #[test]
-fn fenced_shard_sends_nothing_while_cpu_throttled() {
+fn shard_without_a_lease_sends_nothing_while_cpu_throttled() {
     // The kernel's CPU quota period. A 2% quota allows 2 ms per period.
     const PERIOD: Duration = Duration::from_millis(100);
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
@@ -93,7 +96,7 @@ fn fenced_shard_sends_nothing_while_cpu_throttled() {
         fenced.record_packet(now, client);
         assert!(!fenced.may_send_to(now, client));
     }
-    // Throttling ends.
+    // End the CPU throttling, and check that the shard sends again.
     now += RECOVERY_PERIOD;
     fenced.record_packet(now, client);
     assert!(!fenced.may_send_to(now, client), "not for long enough");
@@ -105,9 +108,9 @@ fn fenced_shard_sends_nothing_while_cpu_throttled() {
 
 /// A client fails over only after its pings time out, which takes at least 3 s.
 #[test]
-fn fenced_shard_stops_sending_before_a_silent_client_can_fail_over() {
+fn shard_without_a_lease_stops_sending_before_the_client_can_fail_over() {
     const PING_TIMEOUT: Duration = Duration::from_secs(3);
-    // libwebrtc's ICE check interval on an idle path.
+    // libwebrtc's ICE check interval on an idle candidate pair.
     const CHECK_INTERVAL: Duration = Duration::from_millis(2500);
     let start = Instant::now();
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
@@ -117,7 +120,7 @@ fn fenced_shard_stops_sending_before_a_silent_client_can_fail_over() {
     assert!(fenced.may_send_to(received + CHECK_INTERVAL, client));
     let gone = received + PING_TIMEOUT + Duration::from_millis(1);
     assert!(!fenced.may_send_to(gone, client));
-    // The client finds no other node and returns to this one.
+    // Simulate a client that returns to this node because no other node is reachable.
     fenced.record_packet(gone, client);
     assert!(fenced.may_send_to(gone, client));
 }
@@ -148,7 +151,8 @@ fn scheduling_delay_includes_stalls_anywhere_in_the_event_loop() {
         lateness(iteration_start, Some(wait), iteration_start + wait / 2),
         Duration::ZERO
     );
-    // Without a timeout, idling is indistinguishable from a stall and counts as one.
+    // Check that a poll without a timeout is treated as a stall, because the two are
+    // indistinguishable.
     assert_eq!(
         lateness(iteration_start, None, iteration_start + stopped),
         stopped

@@ -29,15 +29,15 @@ use crate::telemetry::Metrics;
 const RELAYED_PORTS: RangeInclusive<u16> = 16_384..=u16::MAX;
 /// Period in which a nonce is valid for starting a TURN session.
 const NONCE_PERIOD_MS: u64 = 3_600_000;
-/// Idle seconds after which a TURN allocation counts as abandoned. It exceeds the 25 s between
-/// libwebrtc's connectivity checks on a backup path.
+/// Idle seconds after which a TURN allocation is considered abandoned. It exceeds the 25 s between
+/// libwebrtc's connectivity checks on a backup candidate pair.
 const ABANDONED_AFTER_S: u64 = 40;
 /// Limit on a participant's allocations including abandoned ones, as a multiple of its quota.
 const ABANDONED_QUOTA_FACTOR: usize = 4;
 
 /// Configuration of a [`TurnServer`].
 pub struct TurnSettings {
-    /// The API keys.
+    /// The API keys, used to verify TURN credentials.
     pub keys: Keys,
     /// The node's addresses as clients see them.
     pub own: Vec<IpAddr>,
@@ -64,17 +64,17 @@ pub struct TurnServer {
 #[derive(Default)]
 struct Allocations {
     ports: HashSet<u16>,
-    /// The last relayed port assigned. Ports are assigned in rotation to delay reuse, because other
-    /// nodes cache paths by relayed address.
+    /// The most recently assigned TURN relayed port. Ports are assigned in rotation to delay reuse,
+    /// because other nodes identify clients by their relayed address.
     last_port: u16,
     by_participant: HashMap<ParticipantSid, Vec<LastActive>>,
 }
 
-/// Seconds from the server's start to the last message of an allocation.
+/// Time of a TURN allocation's last message, in seconds since the server started.
 type LastActive = Arc<AtomicU64>;
 
-/// Returns whether a participant has used up its quota. Idle allocations have a looser limit,
-/// because a client that changes networks cannot delete them.
+/// Returns whether a participant has reached its TURN allocation quota. Idle allocations have a
+/// higher limit, because a client that changes networks cannot delete them.
 fn is_quota_reached(allocations: &[LastActive], quota: usize, now_s: u64) -> bool {
     let live = allocations
         .iter()
@@ -114,7 +114,8 @@ struct Account {
 pub enum TurnStep {
     /// Send this response.
     Reply(Vec<u8>),
-    /// Deliver this byte range of the message to a shard, as a datagram from this path.
+    /// Deliver this byte range of the message to the given shard, as a datagram received on the
+    /// given network path.
     Data(Path, ShardAddress, Range<usize>),
     /// Drop the message. The metrics have already been updated.
     Discard,
@@ -136,8 +137,8 @@ impl TurnServer {
         })
     }
 
-    /// Creates a client with no allocation. The nonce derives from its address, so the challenge is
-    /// stateless.
+    /// Creates the state of a TURN client without an allocation. The nonce derives from the
+    /// client's address, so the authentication challenge needs no stored state.
     pub(crate) fn client(
         self: &Arc<Self>,
         id: ConnectionId,

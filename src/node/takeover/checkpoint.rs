@@ -1,8 +1,12 @@
-//! Encrypts a session's snapshots, stores them on this node, and sends them to its standbys.
+//! Takeover checkpoints: encrypts session and connection snapshots, stores them locally, and sends
+//! them to the standbys.
 //!
 //! A checkpoint has only the snapshots that changed. A new or restarted standby receives all of
-//! them. A connection on a floating IP may use further SRTP indexes (send credit) only after its
-//! successor node acknowledges the checkpoint.
+//! them.
+//!
+//! On a floating IP, a checkpoint also reserves further SRTP indexes, called send credit. The
+//! connection may use them only after the node that would inherit the IP acknowledges the
+//! checkpoint.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,11 +26,11 @@ use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, proto};
 use crate::shard::ShardCommand;
 
-/// Sends the checkpoints of one session.
+/// Sends one session's takeover checkpoints to its standbys.
 pub(crate) struct CheckpointSender {
     takeover: Arc<Takeover>,
-    /// The node and boot ids of the standbys that were sent a full checkpoint, and so need only
-    /// changes.
+    /// The standbys, by node and process incarnation, that were sent a full checkpoint and now need
+    /// only incremental ones.
     synced: Vec<(NodeId, Option<BootId>)>,
 }
 
@@ -46,7 +50,8 @@ impl CheckpointSender {
         credit: SendCredit,
     ) {
         let state = self.takeover.group.state();
-        // Only a path on a floating IP can be restored from a checkpoint.
+        // Keep the client's network path in the snapshot only if it uses a floating IP. Another
+        // node cannot send from any other address of this node.
         snapshot.path = snapshot.path.and_then(|mut path| {
             path.floating_ip = Some(self.takeover.floating_ips.address(path.local()?)?);
             let successor = state.node(state.successor(session.participant(&state)?)?)?;
@@ -123,7 +128,8 @@ impl CheckpointSender {
         self.takeover.store.put_local(Instant::now(), checkpoint)
     }
 
-    /// Sends a checkpoint to the participant's standbys and to `successors`, which acknowledge it.
+    /// Sends a takeover checkpoint to the participant's standbys and to `successors`. Successors
+    /// are the nodes that may inherit the floating IP, and must acknowledge the checkpoint.
     fn send(
         &mut self,
         state: &State,
@@ -158,8 +164,8 @@ impl CheckpointSender {
     }
 }
 
-/// One connection's SRTP send credit, withheld until the successor node acknowledges the matching
-/// checkpoint.
+/// SRTP indexes that a connection may use only after their takeover checkpoint is acknowledged. The
+/// acknowledgement comes from the node that would inherit the floating IP.
 pub(super) struct Credits {
     session: SessionRef,
     tracker: CreditTracker<SendCredit>,
@@ -169,8 +175,8 @@ impl Credits {
     fn grant(&mut self, target: Target) {
         if let Some(credit) = self.tracker.poll() {
             let peer = self.session.key.peer(target);
-            // If the shard's queue is full, drop this grant: the next checkpoint's send credit
-            // supersedes it.
+            // Drop the command if the shard's queue is full, because the next checkpoint raises the
+            // SRTP index limit again.
             let _ = self
                 .session
                 .shard
@@ -180,12 +186,12 @@ impl Credits {
 }
 
 impl Takeover {
-    /// Stores another node's checkpoint, and acknowledges it on request.
+    /// Stores a takeover checkpoint from another node, and acknowledges it if that node requests
+    /// it.
     pub fn handle_checkpoint(&self, from: NodeId, mut checkpoint: proto::Checkpoint) {
         let ack = checkpoint.ack.take();
-        // Store the checkpoint before reading the replicated state; a restore uses the opposite
-        // order. A concurrent restore then either sees this checkpoint or prevents its
-        // acknowledgement.
+        // Store the checkpoint before reading the replicated state. Restoring a connection uses the
+        // opposite order, so a concurrent restore cannot miss an acknowledged checkpoint.
         if self.store.put(Instant::now(), checkpoint)
             && let Some(ack) = ack.filter(|ack| is_from_current_home(&self.group.state(), ack))
         {
@@ -193,8 +199,8 @@ impl Takeover {
         }
     }
 
-    /// Handles a checkpoint acknowledgement, and grants the connection the SRTP send credit that
-    /// waited for it.
+    /// Handles the acknowledgement of a takeover checkpoint: allows the connection to use the SRTP
+    /// indexes that the checkpoint reserved.
     pub fn handle_ack(&self, from: NodeId, ack: proto::CheckpointAck) {
         let target = TARGETS[usize::from(ack.is_subscriber)];
         self.store

@@ -1,7 +1,8 @@
-//! Encrypts snapshots with AES-256-GCM before they are stored or sent to other nodes.
+//! Encrypts session and connection snapshots with AES-256-GCM before they are stored or sent to
+//! other nodes.
 //!
-//! The layout is: key period (8 bytes), random nonce (12), ciphertext, tag. The associated data
-//! binds a snapshot to its type and its participant.
+//! The layout is: key rotation period number (8 bytes), random nonce (12), ciphertext, tag. The
+//! associated data binds a snapshot to its type and its participant.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use bytes::Bytes;
@@ -15,9 +16,9 @@ use crate::secret;
 /// Rotation period of the snapshot encryption key, in milliseconds.
 const PERIOD_MS: u64 = 3_600_000;
 
-/// A type that [`SnapshotCipher`] can seal.
+/// A part of a takeover checkpoint that [`SnapshotCipher`] can encrypt.
 pub(super) trait Snapshot: Encode<()> + for<'b> Decode<'b, ()> {
-    /// Identifies the type in the associated data.
+    /// Identifies the snapshot type in the AEAD associated data.
     const KIND: u8;
 }
 
@@ -33,7 +34,8 @@ impl Snapshot for SessionSnapshot {
     const KIND: u8 = 2;
 }
 
-/// Seals and opens snapshots with keys derived from the cluster's secret and the hour.
+/// Encrypts and decrypts takeover snapshots. The key derives from the cluster secret and rotates
+/// hourly.
 pub(super) struct SnapshotCipher {
     secret: String,
 }
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_decrypts_only_for_its_cluster_participant_and_type() {
+    fn takeover_snapshot_decrypts_only_for_its_cluster_participant_and_type() {
         let (alice, bob, sealed) = ("PA_a".into(), "PA_b".into(), seal(WALL_MS));
         assert_eq!(open(&sealed), Some(SessionSnapshot::default()));
         assert_eq!(cipher().open::<SessionSnapshot>(&bob, &sealed), None);
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_or_modified_snapshot_fails_to_decrypt() {
+    fn truncated_or_modified_takeover_snapshot_fails_to_decrypt() {
         let sealed = seal(WALL_MS);
         for at in 0..sealed.len() {
             assert_eq!(open(&sealed[..at]), None);
@@ -133,7 +135,7 @@ mod tests {
     #[test]
     fn an_unknown_field_of_a_session_snapshot_is_skipped() {
         let mut newer = encode(&SessionSnapshot::default());
-        // The CBOR array gains a field with the value 1.
+        // Simulate a newer version by appending a field with the value 1 to the CBOR array.
         newer[0] += 1;
         newer.push(1);
         assert_eq!(decode(&newer), Ok(SessionSnapshot::default()));

@@ -1,7 +1,9 @@
-//! Both sides of a claim: a new home collects a session's state from the other nodes.
+//! Sends and handles takeover claims, with which a new home collects a session's state from the
+//! other nodes.
 //!
-//! The previous home ends the session and offers to proxy its paths. Standbys reply with their
-//! checkpoints. Every node reports the last reliable message that it has from the client.
+//! The previous home ends the session and offers to forward the client's packets. Standbys reply
+//! with their checkpoints. Every node reports the last reliable data message that it received from
+//! the client.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ const LOST_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long a local session may take to end when another node claims it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The parameters for claiming the state of a session that the log has moved to this node.
+/// Parameters of the takeover claim for a participant whose move to this node has committed.
 pub(crate) struct Claim {
     pub(crate) session: SessionRef,
     /// The participant's home when the resume arrived.
@@ -62,7 +64,8 @@ impl Claim {
 
 impl Takeover {
     /// Collects a session's state from the other nodes. The session must be attached to its shard.
-    /// Connections are restored as soon as the previous home offers to proxy them.
+    /// Peer connections are restored as soon as the previous home offers to forward the client's
+    /// packets.
     pub(crate) async fn claim_session(self: Arc<Self>, claim: Claim) -> (Claimed, Transports) {
         let started = Instant::now();
         let SessionRef {
@@ -89,8 +92,8 @@ impl Takeover {
         replies.push(self.local_reply(room, sid));
         let decision = claim.decide(None, &replies);
         let state = self.group.state();
-        // Restore no transport if the participant has moved again: its current range of DTLS record
-        // numbers belongs to the next home.
+        // Skip restoring the DTLS state if the participant has moved again. This node would
+        // otherwise use DTLS record sequence numbers that are reserved for the next home.
         let participant = claim
             .session
             .participant(&state)
@@ -172,8 +175,8 @@ impl Takeover {
         }
     }
 
-    /// Waits until the log declares `node` lost, plus [`LOST_TIMEOUT`]. The node's lease has
-    /// expired by then.
+    /// Waits until the replicated state marks `node` as lost, plus [`LOST_TIMEOUT`]. The node's
+    /// lease has expired by then.
     async fn wait_until_lost(&self, node: NodeId) {
         let mut feed = self.group.feed();
         let mut state = Arc::clone(feed.start());
@@ -187,8 +190,8 @@ impl Takeover {
         tokio::time::sleep(LOST_TIMEOUT).await;
     }
 
-    /// Restores the connections that node `proxy` offers to proxy. Returns false if the offer is
-    /// stale or cannot be decoded.
+    /// Restores the peer connections whose packets the previous home, `proxy`, offers to forward.
+    /// Returns false if the offer is stale or cannot be decoded.
     async fn accept_proxy_offer(
         &self,
         claim: &Claim,
@@ -233,8 +236,8 @@ impl Claims for Takeover {
         let (done, released) = oneshot::channel();
         let served = self.hub.release(&room, &sid, epoch, done);
         if served {
-            // Reply even after a timeout: a stuck session can send only as long as the node's lease
-            // allows.
+            // Reply to the claim even if the local session does not end in time. The node's lease
+            // limits how long a stuck session can send.
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, released).await;
         }
         ClaimReply {
@@ -245,7 +248,7 @@ impl Claims for Takeover {
     }
 }
 
-/// The metadata of each reply's checkpoint, for [`choose_mode`].
+/// Returns the metadata of the checkpoint in each claim reply, as input for [`choose_mode`].
 pub fn checkpoints<'a>(replies: impl IntoIterator<Item = &'a ClaimReply>) -> Vec<CheckpointInfo> {
     let infos = replies.into_iter().map(|reply| CheckpointInfo {
         epoch: Epoch(reply.epoch),
@@ -264,9 +267,11 @@ pub fn newest_session(replies: &[ClaimReply]) -> Option<&[u8]> {
     Some(&newest.session)
 }
 
-/// The sequence number of the client's last reliable message that every node of the room has.
+/// Returns the sequence number of the client's last reliable data message that reached every node
+/// serving the room.
 ///
-/// It is at least 1 if any node has a message, because the JavaScript SDK treats 0 as absent.
+/// The result is at least 1 if any node received a message, because the JavaScript SDK treats 0 as
+/// absent.
 #[must_use]
 pub fn last_sequence(replies: &[ClaimReply]) -> u32 {
     let has_sent = replies
@@ -276,10 +281,12 @@ pub fn last_sequence(replies: &[ClaimReply]) -> u32 {
     lowest.max(has_sent.into())
 }
 
-/// The highest sequence number that the previous home can have acknowledged to the client.
+/// Returns the highest data message sequence number that the previous home may have acknowledged to
+/// the client.
 ///
-/// An acknowledged message is on all nodes of the room, or on the standby if the room has one node.
-/// A node without any message entered the room later, and is ignored.
+/// An acknowledged message has reached all nodes serving the room, or the standby if only one node
+/// serves it. Nodes that received no message are ignored, because they started serving the room
+/// later.
 #[must_use]
 pub fn acknowledged(replies: &[ClaimReply]) -> u32 {
     let reached = || replies.iter().map(|reply| reply.reached).max();
@@ -297,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takeover_uses_the_newest_snapshot_and_the_lowest_sequence_number() {
+    fn claim_replies_merge_to_newest_snapshot_and_lowest_data_sequence() {
         let reply = |epoch, session: &'static str, in_room, last_sequence| ClaimReply {
             epoch,
             session: session.into(),

@@ -1,7 +1,8 @@
-//! Enforces mutes and permissions on restored connections until a session controls them.
+//! Enforces mutes and permissions on peer connections restored in a takeover, until the client
+//! resumes its session.
 //!
-//! A restored connection carries media before its client resumes, with the subscriptions of an older
-//! snapshot. One task per participant follows the room state in that interval.
+//! These connections already carry media, with subscriptions from a possibly outdated snapshot. One
+//! task per participant applies room state changes to them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,8 +21,8 @@ use crate::peers::SessionKey;
 
 type Tasks = HashMap<SessionKey, (oneshot::Sender<()>, JoinHandle<()>)>;
 
-/// The tasks that enforce mutes and permissions on restored connections. The lock is needed because
-/// restores start them and sessions stop them.
+/// The tasks that enforce mutes and permissions on peer connections restored in a takeover. The
+/// takeover code starts them and sessions stop them, hence the lock.
 #[derive(Default)]
 pub(super) struct Enforcers(Mutex<Tasks>);
 
@@ -76,7 +77,8 @@ impl Takeover {
 
 /// The tracks that a participant's restored connections send and receive.
 pub(super) struct RestoredMedia {
-    /// The participant's rejoin count at the restore. A rejoin replaces the connections.
+    /// The participant's rejoin count when its connections were restored. A different count means
+    /// that a rejoin has replaced them.
     rejoins: u8,
     /// Mute flag of each published track.
     published: BTreeMap<TrackSid, bool>,

@@ -1,8 +1,9 @@
-//! Restores connections from checkpoints when a lost node's floating IP moves to this node.
+//! Restores peer connections from takeover checkpoints when a lost node's floating IP moves to this
+//! node.
 //!
-//! Media flows again before the client resumes, so no session exists yet. Until the resume, a small
-//! task sends the connections' checkpoints. If the client resumes here, its session adopts the
-//! connections. If it resumes elsewhere, this node proxies them.
+//! Media flows again before the client resumes, so no session exists yet. Until the resume, a
+//! separate task sends the connections' checkpoints. If the client resumes here, its session adopts
+//! the connections. Otherwise this node forwards the client's packets to the new home.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,12 +26,12 @@ use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::peers::SessionKey;
 use crate::shard::{ShardCommand, Shards};
 
-/// The assumed network delay of a checkpoint.
+/// Assumed network delay of a takeover checkpoint, used to estimate the checkpoint's age.
 const CHECKPOINT_DELAY: Duration = Duration::from_millis(20);
 /// How long the shard may take to close connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A participant's restored connections, until its client resumes.
+/// A participant's peer connections that were restored on a floating IP and have no session yet.
 pub(super) struct Restored {
     pub(super) session: SessionRef,
     address: IpAddr,
@@ -80,7 +81,8 @@ impl Takeover {
         count
     }
 
-    /// The participant's connections on `address` that are safe to restore.
+    /// Decrypts the participant's takeover checkpoint, and returns the connections on floating IP
+    /// `address` that are safe to restore.
     fn open_checkpoint(
         &self,
         state: &State,
@@ -196,7 +198,8 @@ impl Takeover {
         }
     }
 
-    /// Closes a participant's restored connections, and proxies their paths if there is a new home.
+    /// Closes a participant's restored connections. If `new_home` is given, forwards the client's
+    /// packets to that node.
     pub(super) async fn close_restored(&self, sid: &ParticipantSid, new_home: Option<NodeId>) {
         let Some(restored) = self.store.take_restored(sid) else {
             return;
@@ -208,7 +211,8 @@ impl Takeover {
             self.offer_proxy(session, new_home, &snapshots);
         }
         session.shard.send(ShardCommand::Detach(session.key)).await;
-        // The shard runs commands in order, so this reply confirms the detach.
+        // Wait for the reply to one more command. The shard runs commands in order, so the reply
+        // proves that `Detach` has completed.
         let (reply, done) = oneshot::channel();
         session.shard.send(ShardCommand::Inspect(reply)).await;
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, done).await;

@@ -5,8 +5,8 @@
 //! feed ─ decided(change) ───┼─ History ─ admin ListTakeovers, metrics, log lines
 //! session ─ adopted, first packet ─┘
 //! ```
-//! Every node sees every decision in the log; detection is known to the node that proposed it,
-//! adoption and the first packet to the new home.
+//! Every node records each committed takeover. Only the node that detected the failure records the
+//! detection time. Only the new home records the resume and the first media packet.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,10 +25,10 @@ use crate::telemetry::{Histograms, Metrics};
 
 /// Maximum number of stored takeovers. The oldest are dropped first.
 pub const TAKEOVERS_MAX: usize = 10_000;
-/// Maximum number of stored loss detections, one per node.
+/// Maximum number of failed nodes whose detection time is stored.
 const DETECTIONS_MAX: usize = 256;
 
-/// Why a participant has another home, or a new epoch at the same one.
+/// Why a participant moved to another home, or got a new epoch on the same node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cause {
     /// The previous home was declared lost.
@@ -56,7 +56,8 @@ impl Cause {
         }
     }
 
-    /// Derives a move's cause from the previous home's node records.
+    /// Derives a takeover's cause from the previous home's status in the replicated state before
+    /// and after the move.
     fn of(before: &State, after: &State, from: NodeId, to: NodeId) -> Self {
         let (Some(then), now) = (before.node(from), after.node(from)) else {
             return Self::Moved;
@@ -88,15 +89,17 @@ pub struct TakeoverRecord {
     pub to: NodeId,
     /// New epoch.
     pub epoch: Epoch,
-    /// Last contact with the previous home. Set only on the detecting node.
+    /// Time of the last contact with the previous home. Set only on the node that detected the
+    /// failure.
     pub heard_at: Option<UnixMillis>,
-    /// When the loss was confirmed. Set only on the detecting node.
+    /// When the previous home's failure was confirmed. Set only on the node that detected the
+    /// failure.
     pub detected_at: Option<UnixMillis>,
     /// When this node applied the move.
     pub decided_at: UnixMillis,
     /// When the new home adopted the session, and in which takeover mode. Set only on the new home.
     pub adopted: Option<(UnixMillis, Mode)>,
-    /// Time of the first packet after the adoption. Set only on the new home.
+    /// Time of the first media packet after the takeover. Set only on the new home.
     pub first_packet_at: Option<UnixMillis>,
 }
 
@@ -105,8 +108,8 @@ pub struct TakeoverRecord {
 pub struct History {
     node: NodeId,
     metrics: Arc<Metrics>,
-    /// The recorded takeovers and loss detections. Written by the feed task, failure detection and
-    /// sessions; read by the admin service.
+    /// The recorded takeovers and node failures. Written by the `Follower` task, the failure
+    /// detector and sessions; read by the admin service.
     record: Arc<Mutex<Inner>>,
 }
 
@@ -153,7 +156,7 @@ impl Inner {
 }
 
 impl History {
-    /// Creates an empty history.
+    /// Creates an empty takeover history.
     #[must_use]
     pub fn new(node: NodeId, metrics: Arc<Metrics>) -> Self {
         Self {
@@ -255,7 +258,8 @@ impl History {
         }
     }
 
-    /// Records that this node has adopted a session. Only the first call for an epoch counts.
+    /// Records that this node has taken a session over. Repeated calls for the same epoch are
+    /// ignored.
     pub fn adopted(&self, sid: &ParticipantSid, epoch: Epoch, how: Mode) {
         let mut record = self.lock();
         let Some(entry) = record.get(sid, epoch) else {
@@ -280,7 +284,7 @@ impl History {
         );
     }
 
-    /// Records the first packet of an adopted session.
+    /// Records the time of a session's first media packet after a takeover.
     pub fn first_packet(&self, sid: &ParticipantSid, epoch: Epoch) {
         let mut record = self.lock();
         let Some(entry) = record.get(sid, epoch) else {
@@ -400,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn session_adoption_is_recorded_once_per_epoch() {
+    fn takeover_completion_is_recorded_once_per_epoch() {
         let takeovers = takeovers();
         takeovers.lock().push(takeover("PA_a", 3), Instant::now());
         takeovers.lock().push(takeover("PA_a", 4), Instant::now());
@@ -414,7 +418,7 @@ mod tests {
         assert!(matches!(list[1].adopted, Some((_, Mode::IceRestart))));
         assert!(list[1].first_packet_at.is_some());
         let text = takeovers.metrics.render();
-        let count = "flotilla_takeover_adoption_ms_count{how=\"ice_restart\"";
+        let count = "flotilla_takeover_adoption_ms_count{mode=\"ice_restart\"";
         assert!(text.contains(count), "{text}");
     }
 

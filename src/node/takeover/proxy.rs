@@ -1,7 +1,8 @@
-//! Proxies a client's paths when its session leaves a node that still runs.
+//! Forwards a client's packets to its new home after a takeover from a node that is still running.
 //!
-//! The previous home closes the connections and stores their snapshots as an offer. The new home
-//! receives the offer in the reply to its claim, and restores the connections before the ICE restart.
+//! The previous home closes the peer connections and stores their snapshots in a `ProxyOffer`. The
+//! new home receives it in the reply to its claim, and restores the connections before the ICE
+//! restart.
 
 use std::time::{Duration, Instant};
 
@@ -16,11 +17,12 @@ use crate::clock::wall_clock_ms;
 use crate::mesh::proto;
 use crate::shard::ShardCommand;
 
-/// How long the shard may take to start the proxy.
+/// Timeout for the shard to start forwarding a client's packets to the new home.
 const START_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Makes the shard proxy a session's paths. Returns the snapshots of the connections that it closed.
-/// The session's inbox then has every message that arrived on them.
+/// Makes the shard close a session's peer connections and forward the client's packets to the new
+/// home. Returns the connection snapshots. By then, every data message received on those
+/// connections is in the session's inbox.
 pub(crate) async fn start(
     session: &SessionRef,
     new_home: NodeId,
@@ -35,7 +37,8 @@ pub(crate) async fn start(
 }
 
 impl Takeover {
-    /// The other node that has claimed the session, or that is its home in the log.
+    /// Returns the session's new home, if another node has claimed the session or is its home in
+    /// the replicated state.
     pub(crate) fn new_home(&self, session: &SessionRef) -> Option<NodeId> {
         self.store
             .proxy_target(Instant::now(), &session.sid)
@@ -72,7 +75,8 @@ impl Takeover {
         self.store.put_offer(Instant::now(), sid, new_home, offer);
     }
 
-    /// Decrypts and parses the connection snapshots in a previous home's proxy offer.
+    /// Decrypts and parses the connection snapshots that the previous home sent in its
+    /// `ProxyOffer`.
     pub(super) fn open_offer(
         &self,
         sid: &ParticipantSid,

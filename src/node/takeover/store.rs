@@ -1,7 +1,7 @@
-//! The takeover state that a node has of each participant, outside the log.
+//! In-memory store for each participant's takeover state. It is not replicated through Raft.
 //!
-//! Sessions and the mesh add sealed checkpoints. Claims and floating IPs read them, and the feed
-//! task removes them. The store is in memory only, and takes the time as an argument.
+//! Local sessions and other nodes add encrypted checkpoints. Takeover claims and floating IP
+//! failovers read them, and the `Follower` task removes them. Callers pass in the current time.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,15 +25,15 @@ mod tests;
 const PARTICIPANTS_MAX: usize = 64 * 1024;
 /// Maximum size of one snapshot in a checkpoint, in bytes. Larger snapshots are dropped.
 const PART_BYTES_MAX: usize = 64 * 1024;
-/// How long the store keeps takeover claims, proxy offers and unneeded checkpoints. It exceeds both
-/// a takeover's duration and this node's replication lag.
+/// How long the store keeps takeover claims, `ProxyOffer`s and unneeded checkpoints. It exceeds
+/// both a takeover's duration and this node's Raft replication lag.
 const RETENTION: Duration = Duration::from_secs(10);
 
 /// Takeover state by participant.
 pub struct Store {
     node: NodeId,
-    /// Each participant's takeover state, shared by sessions, the mesh and the feed task. The lock
-    /// is never held across an await.
+    /// Each participant's takeover state, shared by many tasks. The lock is never held across an
+    /// await.
     entries: Mutex<HashMap<ParticipantSid, Entry>>,
 }
 
@@ -43,23 +43,22 @@ struct Entry {
     /// The epoch and arrival time of the last takeover claim from another node.
     claim: Option<(Epoch, Instant)>,
     proxy: Option<Box<Proxy>>,
-    /// SRTP send credit of the publisher and subscriber connections that awaits a checkpoint
-    /// acknowledgement.
+    /// SRTP indexes that the publisher and subscriber connections may use once their checkpoint is
+    /// acknowledged.
     credits: [Option<Box<Credits>>; 2],
     /// Connections on a floating IP whose client has not resumed yet.
     awaiting_resume: Option<Arc<Restored>>,
 }
 
-/// A proxy that a new home has requested, or that this node has started.
+/// The forwarding of a client's packets to its new home, either requested or already started.
 struct Proxy {
     new_home: NodeId,
     expires: Instant,
-    /// The snapshots of the proxied connections, for the new home. `None` until the proxy has
-    /// started.
+    /// The connection snapshots for the new home. `None` until packet forwarding has started.
     offer: Option<proto::ProxyOffer>,
 }
 
-/// The merged checkpoints of a session.
+/// A session's complete takeover checkpoint, merged from incremental updates.
 #[derive(Clone, Default)]
 pub(super) struct StoredCheckpoint {
     /// The newest version of each connection and session snapshot.
@@ -97,7 +96,7 @@ impl Store {
         stored.get_or_insert_default().merge(now, checkpoint)
     }
 
-    /// Runs `update` on a local connection's SRTP send credit that awaits a checkpoint
+    /// Runs `update` on the SRTP index reservations of a local connection that await a checkpoint
     /// acknowledgement.
     pub(super) fn with_credits<T>(
         &self,
@@ -152,7 +151,8 @@ impl Store {
         }
     }
 
-    /// Records moves and departures. Call it in log order, with the state before the events.
+    /// Updates the store for participants that changed home or left. Call it in Raft log order,
+    /// with the state before the events.
     pub fn handle_events(&self, before: &State, events: &[Event]) {
         for event in events {
             let Event::Room { room, change, .. } = event else {
@@ -181,8 +181,8 @@ impl Store {
         }
     }
 
-    /// Resynchronizes after the change feed skipped changes. Assumes that any participant may have
-    /// had another home in the meantime.
+    /// Resynchronizes the store after this node missed committed changes. Assumes that any
+    /// participant may have had another home in the meantime.
     pub fn handle_gap(&self, state: &State) {
         let epochs: HashMap<_, _> = participants(state)
             .map(|one| (&one.sid, one.epoch))
@@ -220,7 +220,7 @@ impl Store {
         });
     }
 
-    /// Records another node's takeover claim, and discards any proxy offer meant for a different
+    /// Records another node's takeover claim, and discards any `ProxyOffer` meant for a different
     /// node.
     pub(super) fn put_claim(
         &self,
@@ -237,12 +237,13 @@ impl Store {
         }
     }
 
-    /// The node that waits for this node to proxy the participant's paths.
+    /// Returns the new home that has requested forwarding of the client's packets, if any.
     pub(super) fn proxy_target(&self, now: Instant, sid: &ParticipantSid) -> Option<NodeId> {
         self.lock().get(sid)?.proxy_target(now)
     }
 
-    /// Stores the snapshots of proxied connections until `new_home` claims them.
+    /// Stores the snapshots of connections whose packets are forwarded to `new_home`, until that
+    /// node claims them.
     pub(super) fn put_offer(
         &self,
         now: Instant,
@@ -255,8 +256,8 @@ impl Store {
         entry.set_proxy(now, new_home, Some(offer));
     }
 
-    /// Removes and returns the proxy offer for `new_home`, so that its connections are restored at
-    /// most once.
+    /// Removes and returns the connection snapshots stored for `new_home`, so that they are
+    /// restored at most once.
     pub(super) fn take_offer(
         &self,
         now: Instant,
@@ -270,7 +271,7 @@ impl Store {
     }
 
     /// Registers connections that are about to be restored. Returns false if another node has
-    /// claimed a later epoch, which this node's log may not show yet.
+    /// claimed a later epoch, even if this node has not applied that move yet.
     pub(super) fn put_restored(&self, restored: Arc<Restored>) -> bool {
         let mut entries = self.lock();
         let entry = entries.entry(restored.session.sid.clone()).or_default();
@@ -320,7 +321,8 @@ impl StoredCheckpoint {
         }
         let is_complete = new.publisher.len().max(new.subscriber.len()) <= PART_BYTES_MAX;
         if new.epoch > parts.epoch {
-            // The session snapshot stays valid in a new epoch. Connection snapshots do not.
+            // Keep only the session snapshot, because connection snapshots are invalid in a new
+            // epoch.
             *parts = proto::Checkpoint {
                 session: std::mem::take(&mut parts.session),
                 ..proto::Checkpoint::default()

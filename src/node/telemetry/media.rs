@@ -155,9 +155,11 @@ impl MediaMetrics {
         })
     }
 
-    /// Records the change of one engine from `previous` to `current`, and updates `previous`.
+    /// Adds the difference between a media engine's `previous` and `current` statistics to the
+    /// metrics, and updates `previous`.
     ///
-    /// Empty `current` statistics remove an ended engine from the gauges and leave the counters unchanged.
+    /// Pass empty statistics for a stopped engine. That subtracts its share from the gauges and
+    /// leaves the counters unchanged.
     pub fn observe(&self, previous: &mut Exported, current: &EngineStats) {
         for (index, (.., read)) in GAUGES.iter().enumerate() {
             let before = std::mem::replace(&mut previous.gauges[index], read(current));

@@ -33,12 +33,12 @@ impl ServiceMetrics {
             outbox: make.gauges(
                 "flotilla_webhook_outbox",
                 "Undelivered webhook events in this region",
-                &["what"],
+                &["stat"],
             )?,
             agents: make.gauges(
                 "flotilla_agents",
                 "Workers, dispatches and jobs of this region",
-                &["what"],
+                &["stat"],
             )?,
         })
     }

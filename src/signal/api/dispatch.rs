@@ -85,11 +85,11 @@ pub(super) fn list(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
 }
 
 impl DispatchCall {
-    /// Encodes the response from the states before and after the command.
+    /// Encodes the API response from the replicated state before and after the command.
     ///
     /// # Errors
     ///
-    /// Returns `not_found` if `ListDispatch` names an unknown dispatch.
+    /// Returns `not_found` if `ListDispatch` requests an unknown agent dispatch.
     pub fn finish(
         &self,
         request: &ApiRequest<'_>,

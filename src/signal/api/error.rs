@@ -25,7 +25,7 @@ pub enum Code {
     NotFound,
     /// The participant or track already exists.
     AlreadyExists,
-    /// A limit is reached.
+    /// The request would exceed a resource limit.
     ResourceExhausted,
     /// The configuration disables the operation.
     FailedPrecondition,
@@ -81,7 +81,7 @@ impl ApiError {
         }
     }
 
-    /// Returns the error for an unknown route. `request` has the form `METHOD /path`.
+    /// Returns the error for an unknown HTTP route. `request` has the form `METHOD /path`.
     #[must_use]
     pub fn no_route(request: &str) -> Self {
         let path = request.split_once(' ').map_or(request, |(_, path)| path);

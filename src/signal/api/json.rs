@@ -42,7 +42,7 @@ macro_rules! describe {
         })*
 
         #[test]
-        fn every_described_message_has_a_descriptor() {
+        fn every_json_message_type_has_a_protobuf_descriptor() {
             $(livekit_protocol::$message::descriptor();)*
         }
     };

@@ -19,7 +19,7 @@ use crate::media::Channel;
 use crate::room_config::RoomTemplate;
 use crate::session::CommitError;
 
-/// Encodes the response to a request once its command has a result.
+/// Encodes the response to a `RoomService` request from the result of its Raft command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Responder {
     format: Format,
@@ -59,7 +59,7 @@ pub struct SendData {
     format: Format,
     /// The destination room.
     pub room: RoomName,
-    /// The deduplication key, see [`crate::data::Nonces`].
+    /// The nonce that identifies retries of this `SendData` call. See [`crate::data::Nonces`].
     pub nonce: Option<[u8; 16]>,
     bytes_max: usize,
     request: proto::SendDataRequest,

@@ -32,9 +32,10 @@ pub struct Rpc {
     pub room: RoomName,
     /// The participant that executes the method.
     pub callee: Identity,
-    /// The synthetic identity that receives the response.
+    /// The synthetic participant identity that represents the API caller. The client addresses its
+    /// RPC response to this identity.
     pub caller: Identity,
-    /// Timeout for the response.
+    /// Timeout for the client's RPC response.
     pub timeout: Duration,
     /// The request packet for the callee.
     pub message: DataOut,

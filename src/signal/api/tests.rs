@@ -121,7 +121,7 @@ fn rooms_can_be_created_listed_updated_and_deleted() {
 }
 
 #[test]
-fn participants_are_listed_changed_muted_and_removed() {
+fn room_service_lists_updates_mutes_and_removes_participants() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let track = world.publish(alice, microphone());
@@ -174,7 +174,7 @@ fn participants_are_listed_changed_muted_and_removed() {
 }
 
 #[test]
-fn remote_unmute_requires_the_config_option() {
+fn api_unmute_is_refused_unless_remote_unmute_is_enabled() {
     let body = json!({"room": "room", "identity": "alice", "trackSid": "TR_1"});
     let refused = call("MutePublishedTrack", &body).expect_err("refused");
     assert_eq!(
@@ -189,7 +189,7 @@ fn remote_unmute_requires_the_config_option() {
 }
 
 #[test]
-fn every_method_requires_its_grant() {
+fn api_methods_reject_tokens_without_the_required_grant() {
     let body = json!({"room": "room", "name": "room", "identity": "alice", "trackSid": "TR_1", "muted": true});
     for method in [
         "CreateRoom",
@@ -223,7 +223,7 @@ fn every_method_requires_its_grant() {
 }
 
 #[test]
-fn every_listed_method_has_a_handler() {
+fn every_declared_twirp_method_has_a_handler() {
     for method in METHODS {
         let answer = call(method, &json!({}));
         let is_unknown = matches!(&answer, Err(error) if error.code == Code::BadRoute);
@@ -371,9 +371,9 @@ fn create_room_updates_an_existing_room() {
     );
 }
 
-/// Covers bodies from current SDKs, newer SDKs and hand-written requests.
+/// Checks JSON request bodies as written by current SDKs, by newer SDKs, and by hand.
 #[test]
-fn bodies_with_unknown_or_null_fields_are_accepted() {
+fn api_requests_with_unknown_or_null_json_fields_are_accepted() {
     for (method, body) in [
         ("CreateRoom", json!({"name": "a", "somethingNew": 1})),
         (
@@ -444,7 +444,7 @@ fn data_message_size_limit_applies_to_the_whole_encoded_packet() {
 }
 
 #[test]
-fn bad_route_error_contains_the_path() {
+fn twirp_bad_route_error_contains_the_url_path() {
     let error = ApiError::no_route("POST /twirp/livekit.Nothing/Do");
     let body: serde_json::Value = serde_json::from_slice(&error.body()).expect("JSON");
     assert_eq!(
@@ -459,7 +459,7 @@ fn bad_route_error_contains_the_path() {
 
 proptest! {
     #[test]
-    fn parsing_arbitrary_bodies_never_panics(
+    fn api_parser_never_panics_on_arbitrary_request_bodies(
         method in 0..11usize,
         body in proptest::collection::vec(any::<u8>(), 0..100),
         json in any::<bool>(),

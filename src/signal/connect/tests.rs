@@ -74,7 +74,7 @@ fn join_request_decodes_from_every_base64_variant() {
 }
 
 #[test]
-fn v1_parameters_come_from_the_join_request() {
+fn rtc_v1_endpoint_reads_join_parameters_from_the_join_request() {
     let text = URL_SAFE
         .encode(wrapped(&request(), true))
         .replace('=', "%3D");
@@ -109,7 +109,7 @@ fn resume_request_carries_the_sid_and_reason() {
 }
 
 #[test]
-fn v0_parameters_come_from_the_query() {
+fn rtc_endpoint_reads_join_parameters_from_the_query_string() {
     let attributes = URL_SAFE.encode(r#"{"mood":"good"}"#);
     let query = format!(
         "access_token={}&sdk=js&version=2.0.0&protocol=15&os=mac%20OS&browser=Safari&auto_subscribe=0\
@@ -156,7 +156,7 @@ fn publish_only_connection_gets_a_separate_identity() {
 }
 
 #[test]
-fn invalid_requests_return_400_or_401() {
+fn invalid_websocket_upgrade_requests_return_400_or_401() {
     let token = token();
     let status = |endpoint, query: &str| {
         connect(endpoint, query, None, &config(), WALL)
@@ -181,7 +181,7 @@ fn invalid_requests_return_400_or_401() {
 }
 
 #[test]
-fn setting_own_attributes_requires_a_grant() {
+fn setting_participant_attributes_on_join_requires_a_token_grant() {
     let mut claims = claims("alice");
     claims.video.get_or_insert_default().can_update_own_metadata = None;
     let token = token::create(claims, "devkey", "secret").expect("signed");
@@ -224,7 +224,7 @@ fn oversized_compressed_join_request_is_rejected() {
 }
 
 #[test]
-fn command_rejections_map_to_http_statuses() {
+fn state_machine_rejections_map_to_http_statuses() {
     let status = |rejection: Rejection| HttpError::from(&rejection).status;
     assert_eq!(status(Rejection::RoomNotFound), 404);
     assert_eq!(status(Rejection::TokenRevoked), 401);

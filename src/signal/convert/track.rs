@@ -153,8 +153,8 @@ fn kind(request: &proto::AddTrackRequest) -> Kind {
     }
 }
 
-/// Returns the default stream id. It synchronizes camera with microphone, and screen share video
-/// with its audio.
+/// Returns a track's default media stream id. Camera and microphone share one id, as do screen
+/// share video and audio, so that receivers synchronize them.
 fn default_stream(source: Source, sid: &TrackSid) -> String {
     match source {
         Source::Camera | Source::Microphone => "camera".to_owned(),
@@ -163,8 +163,8 @@ fn default_stream(source: Source, sid: &TrackSid) -> String {
     }
 }
 
-/// Returns a request's codecs, at least one. A disabled codec falls back to the first enabled codec
-/// of its kind. The response tells the client which codec to send.
+/// Returns the codecs of an `AddTrackRequest`, at least one. A disabled codec is replaced by the
+/// first enabled codec of its kind. The publish response reports that choice to the client.
 #[must_use]
 pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec<TrackCodec> {
     let kind = kind(request);

@@ -9,10 +9,11 @@ use flotilla_model::id::{ParticipantSid, UnixMillis};
 
 use super::DataOut;
 
-/// Capacity of the replay cache for joins, in bytes. The oldest messages are evicted first.
+/// Capacity of the cache of data messages that are replayed to joining participants, in bytes. The
+/// oldest messages are evicted first.
 const JOIN_BYTES_MAX: usize = 100_000;
-/// Capacity of the replay cache for takeovers, in bytes per room and node. If it is too small, busy
-/// rooms lose messages in a takeover.
+/// Capacity of the cache of data messages that are replayed after a takeover, in bytes per room and
+/// node. If it is too small, busy rooms lose messages.
 const TAKEOVER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A cached data message with its timestamps.
@@ -23,7 +24,7 @@ pub struct CachedMessage {
     /// The latest Raft log timestamp that the sender's node knew when the message was sent, or 0 if
     /// unknown.
     pub log_time: UnixMillis,
-    /// The message.
+    /// The data message to replay.
     pub message: Arc<DataOut>,
 }
 
@@ -157,7 +158,7 @@ const NONCES_MAX: usize = 100;
 pub struct Nonces(VecDeque<[u8; 16]>);
 
 impl Nonces {
-    /// Records a nonce and returns whether it is new. `None` always counts as new.
+    /// Stores a nonce and returns whether it is new. Returns true for `None`.
     pub fn insert(&mut self, nonce: Option<[u8; 16]>) -> bool {
         let Some(nonce) = nonce else {
             return true;
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn join_cache_replays_the_last_ten_seconds_in_order() {
+    fn cache_replays_the_last_ten_seconds_of_data_to_joiners_in_order() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_joins();
         cache.push(sent(start, &message(1, 10)));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn log_timestamp_identifies_messages_sent_before_a_join() {
+    fn raft_timestamp_shows_whether_a_data_message_predates_a_join() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_takeovers();
         for (sequence, log_time) in [(1, 700), (2, 0), (3, 900), (4, 1000)] {
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn nonce_is_a_duplicate_until_evicted() {
+    fn repeated_send_data_nonce_is_detected_until_it_is_evicted() {
         let mut nonces = Nonces::default();
         let nonce = |number: u8| Some([number; 16]);
         assert!(nonces.insert(nonce(0)));

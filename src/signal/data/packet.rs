@@ -87,7 +87,7 @@ pub struct Rewrite<'a> {
     pub sid: &'a str,
     /// The sequence number, or 0 for none.
     pub sequence: u32,
-    /// The recipients.
+    /// The recipients' identities. An empty list means broadcast.
     pub destinations: &'a [Identity],
 }
 
@@ -291,7 +291,8 @@ impl<'a> Fields<'a> {
                 Value::Bytes(self.take(length)?)
             }
             5 => self.fixed(4)?,
-            // Proto3 does not support the group wire types.
+            // Reject all other wire types, including protobuf groups, which proto3 does not
+            // support.
             _ => return Err(PacketError::Malformed),
         };
         let raw = &start[..start.len() - self.0.len()];
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn inspect_extracts_the_routing_fields() {
+    fn inspecting_a_data_packet_extracts_its_routing_fields() {
         let seen = inspect(&packet().encode_to_vec()).expect("well formed");
         assert_eq!(seen.participant_identity, "forged");
         assert_eq!(
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_without_destinations_uses_those_of_its_nested_user_packet() {
+    fn data_packet_destinations_fall_back_to_the_nested_user_packet() {
         let packet = DataPacket {
             value: Some(data_packet::Value::User(UserPacket {
                 destination_identities: vec!["bob".into()],
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn rewrite_sets_server_fields_and_preserves_unknown_ones() {
+    fn packet_rewrite_sets_server_controlled_fields_and_keeps_unknown_fields() {
         let mut bytes = packet().encode_to_vec();
         bytes.extend(UNKNOWN);
         let destinations = [Identity::from("bob")];

@@ -1,4 +1,4 @@
-//! State shared by all phases of a session: ids, clock, outputs and the proposal queue.
+//! State shared by all phases of a session: ids, clock, outputs and the queue of Raft proposals.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ pub(super) struct Core {
     /// Whether a signal connection is open. Without one, responses are dropped, because a resume
     /// sends the full state again.
     pub(super) connected: bool,
-    /// Whether the node's lease has expired, so that another node may serve the client.
+    /// Whether the node's liveness lease has expired, so that another node may take over the
+    /// client.
     pub(super) lease_expired: bool,
     /// Whether the media engine has yet to create this session's peer connections. Media commands
     /// are dropped until then.
@@ -53,7 +54,7 @@ pub(super) struct Core {
     started_wall: UnixMillis,
 }
 
-/// The phase transition that follows an input.
+/// The change to the session's lifecycle phase that an input causes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(super) enum Flow {
@@ -61,7 +62,7 @@ pub(super) enum Flow {
     Stay,
     /// Propose that the participant leaves the room.
     Leave(flotilla_model::participant::LeaveReason),
-    /// End the session without proposing a leave.
+    /// End the session without proposing the participant's removal from the room.
     End(flotilla_model::participant::LeaveReason),
 }
 
@@ -118,9 +119,9 @@ impl Core {
         self.protocol = client.protocol;
         self.single = client.single_peer_connection;
         self.quirks = quirks(client, device);
-        // SDKs built on LiveKit's Rust SDK close the connection when a `LeaveRequest` asks them to
-        // resume. They count that as a failed resume and then do a full reconnect. The server
-        // therefore closes the connection without sending the request.
+        // Trigger resumes by closing the signal connection for protocol 12 or older, and for SDKs
+        // built on LiveKit's Rust SDK. Those SDKs would follow a `LeaveRequest` with a full
+        // reconnect instead of a resume.
         self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
     }
 
@@ -163,7 +164,7 @@ impl Core {
         }
     }
 
-    /// Queues a proposal. Returns false if the queue is full.
+    /// Queues a Raft proposal. Returns false if the queue is full.
     pub(super) fn propose(&mut self, command: Command, purpose: Purpose) -> bool {
         let request = self.ids.request();
         let proposal = Proposal {
@@ -177,7 +178,7 @@ impl Core {
         queued
     }
 
-    /// Emits the next queued proposal unless one is in flight.
+    /// Emits the next queued Raft proposal, unless another proposal is in flight.
     pub(super) fn propose_next(&mut self) {
         if let Some((request, command)) = self.proposals.send_next() {
             self.output(Output::Propose { request, command });
@@ -191,7 +192,8 @@ impl Core {
         message: impl Into<String>,
         request: Option<Request>,
     ) {
-        // Older clients expect a `RequestResponse` only for failures.
+        // Skip the success response for requests without an id, and for protocol 14 or older, where
+        // clients expect only failures.
         if reason == Reason::Ok && (request_id == 0 || self.protocol <= 14) {
             return;
         }
@@ -206,7 +208,7 @@ impl Core {
         }));
     }
 
-    /// Sends the client the error response for a failed proposal.
+    /// Sends the client an error response for a request whose Raft proposal failed.
     pub(super) fn respond_failed(
         &mut self,
         request_id: u32,

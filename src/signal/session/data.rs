@@ -23,11 +23,12 @@ use crate::media::{self, Channel, Target};
 pub(super) struct Channels {
     queues: [Queue; 3],
     queue_bytes_max: usize,
-    /// Highest sequence number accepted from the client.
+    /// Highest data message sequence number accepted from the client.
     sequence: u32,
-    /// Highest sequence number that a previous home may have acknowledged to the client.
+    /// Highest data message sequence number that a previous home may have acknowledged to the
+    /// client.
     acknowledged: u32,
-    /// Highest sequence number delivered to the client, per sender.
+    /// Highest data message sequence number delivered to the client, per sender.
     received: BTreeMap<ParticipantSid, u32>,
 }
 
@@ -39,8 +40,8 @@ struct Queue {
     bytes: usize,
 }
 
-/// Number of senders with a stored sequence number at which the session evicts the entries of
-/// senders that have left.
+/// Size threshold for the map of per-sender sequence numbers. At this size, the session evicts
+/// senders that have left the room.
 const SENDERS_MAX: usize = 1024;
 
 impl Channels {
@@ -74,12 +75,14 @@ impl Channels {
         self.received.get(sender).copied().unwrap_or_default()
     }
 
-    /// Returns the highest sequence number that may have been acknowledged to the client.
+    /// Returns the highest data message sequence number that may have been acknowledged to the
+    /// client.
     pub(super) fn acknowledged(&self) -> u32 {
         self.acknowledged.max(self.sequence)
     }
 
-    /// Restores the highest accepted and acknowledged sequence numbers of the previous home.
+    /// Restores the data message sequence numbers after a takeover: the highest that the previous
+    /// home accepted, and the highest that it acknowledged.
     pub(super) fn restore(&mut self, sequence: u32, acknowledged: u32) {
         self.sequence = sequence;
         self.acknowledged = acknowledged;
@@ -150,7 +153,8 @@ impl Live {
     ) -> Option<DataOut> {
         let hidden = self.me.permission.hidden;
         let destinations = self.destinations(&routing);
-        // Drop the packet if all its destinations are absent. An empty list would broadcast it.
+        // Drop the packet if none of its recipients is in the room, because an empty destination
+        // list would mean broadcast.
         let to_sids_only = routing.destinations.is_empty() && !routing.destination_sids.is_empty();
         if to_sids_only && destinations.is_empty() {
             return None;
@@ -186,7 +190,8 @@ impl Live {
         })
     }
 
-    /// Returns whether the packet may name another sender, as an agent's transcriptions do.
+    /// Returns whether the packet may specify another participant as its sender, as an agent's
+    /// transcriptions do.
     fn may_set_sender(&self, routing: &RoutingFields) -> bool {
         self.me.permission.agent
             && !routing.participant_identity.is_empty()

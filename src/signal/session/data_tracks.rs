@@ -1,8 +1,8 @@
-//! Data tracks: streams of frames on the lossy channel `_data_track`.
+//! LiveKit's data tracks: streams of frames on the lossy data channel `_data_track`.
 //!
-//! Tracks, subscriptions and handles are replicated, so they survive a takeover. The session
-//! proposes the client's requests and reports the resulting state. Forwarding rewrites only a
-//! packet's handle.
+//! Each packet identifies its track by a 16-bit handle, which forwarding rewrites for each
+//! subscriber. Tracks, subscriptions and handles are committed through Raft, so they survive a
+//! takeover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,8 +83,9 @@ impl Live {
         core: &Core,
         requested: &proto::PublishDataTrackRequest,
     ) -> Result<u16, (Reason, &'static str)> {
-        // A pending proposal may unpublish the track that has this name or handle. In that case,
-        // the state machine checks for duplicates instead.
+        // Skip the check for a duplicate name or handle while Raft proposals are pending, because
+        // they may unpublish the conflicting track. The replicated state machine still checks for
+        // duplicates.
         let own = self
             .me
             .data_tracks
@@ -278,8 +279,8 @@ impl Live {
         }
     }
 
-    /// Rewrites a data track packet to use this client's handle. Returns `None` if the client is
-    /// not subscribed.
+    /// Rewrites a data track packet to use this subscriber's handle (16-bit id) for the track.
+    /// Returns `None` if the client is not subscribed.
     pub(super) fn track_packet_for_client(&self, message: &DataOut) -> Option<Vec<u8>> {
         let (publisher, track) = message.data_track(&self.room)?;
         let handle = self.me.data_handle(publisher, track)?;

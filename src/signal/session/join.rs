@@ -26,7 +26,7 @@ use crate::data::DataOut;
 use crate::media;
 use crate::room_config::RoomTemplate;
 
-/// A join that is proposed but not yet applied.
+/// A participant's join that is proposed through Raft but not yet applied.
 #[derive(Debug)]
 pub(super) struct Pending {
     parameters: JoinParameters,
@@ -114,7 +114,8 @@ impl Pending {
         }
     }
 
-    /// Buffers snapshots and data messages. Client requests before the join response are ignored.
+    /// Buffers the room state and data messages that arrive during the join. Client requests before
+    /// the join response are ignored.
     pub(super) fn handle(&mut self, core: &mut Core, input: Input<'_>) {
         match input {
             Input::Snapshot { room: Some(room) } => self.newest = Some(Arc::clone(room)),
@@ -143,7 +144,8 @@ impl Pending {
             Err(error) => {
                 core.output(Output::Refuse(error.refusal));
                 core.connected = false;
-                // A join with an unknown outcome may still be applied, so roll it back.
+                // If the outcome of the join proposal is unknown, propose a leave, because the join
+                // may still commit.
                 return Err(if error.decided {
                     Flow::End(LeaveReason::JoinFailure)
                 } else {
@@ -179,7 +181,8 @@ impl Pending {
         Ok((live, flow))
     }
 
-    /// Returns the room state from the join's reply, or a newer state from an event.
+    /// Returns the room state from the result of the join proposal, or a newer state from a room
+    /// event.
     fn newest_of(
         &mut self,
         room: Arc<Room>,
@@ -219,8 +222,8 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
         }),
         Err(CommitError::Rejected(rejection)) => Err(Refused {
             refusal: HttpError::from(&rejection),
-            // `StaleSession` does not prove that the join failed. An earlier attempt may have been
-            // applied, and its session may have ended since.
+            // Treat `StaleSession` as an unknown outcome, because an earlier attempt of this join
+            // proposal may have been applied.
             decided: rejection != Rejection::StaleSession,
         }),
         Err(CommitError::Unavailable(text)) => Err(Refused {

@@ -24,19 +24,20 @@ use crate::token::{self, Claims};
 /// do a full reconnect.
 pub const RESUME_SETTLE: Duration = Duration::from_secs(5);
 
-/// A leave that is proposed but not yet applied. The session stays alive and retries until the
-/// outcome is known.
+/// A participant's leave that is proposed through Raft but not yet applied. The session retries the
+/// proposal until its outcome is known.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leaving {
     pub(super) reason: LeaveReason,
-    /// Whether the participant was seen in the room. If not, its join may still be applied.
+    /// Whether the session has seen its participant in the replicated room state. If not, the join
+    /// proposal may still commit.
     seen_in_room: bool,
 }
 
 impl Leaving {
-    /// Proposes that the participant leaves the room. An epoch newer than `epoch` means that
-    /// another node now serves the participant. The participant is then removed only if its client
-    /// asked to leave.
+    /// Proposes the participant's removal from the room. The removal requires that `epoch` is still
+    /// current, so that it has no effect after a takeover. A leave that the client requested is
+    /// unconditional.
     pub(super) fn propose(core: &mut Core, reason: LeaveReason, epoch: Option<Epoch>) -> Self {
         core.close_signal();
         core.proposals.clear();
@@ -67,8 +68,8 @@ impl Leaving {
         }
     }
 
-    /// Ends the session if a room snapshot shows that the participant has already left or been
-    /// replaced.
+    /// Ends the session if the full room state in `Input::Snapshot` shows that the participant has
+    /// left or been replaced.
     pub(super) fn handle(self, core: &Core, input: &Input<'_>) -> Flow {
         let Input::Snapshot { room } = input else {
             return Flow::Stay;
@@ -92,7 +93,8 @@ pub(super) fn handle_removed(core: &mut Core, reason: LeaveReason) -> Flow {
         | LeaveReason::RoomDeleted
         | LeaveReason::RoomClosed
         | LeaveReason::JoinFailure => Action::Disconnect,
-        // The cluster removed a client that is still connected, so let it reconnect.
+        // Request a full reconnect, because these reasons indicate a failure or a migration and not
+        // a deliberate removal.
         LeaveReason::Unknown
         | LeaveReason::ServerShutdown
         | LeaveReason::StateMismatch
@@ -105,7 +107,7 @@ pub(super) fn handle_removed(core: &mut Core, reason: LeaveReason) -> Flow {
     Flow::End(reason)
 }
 
-/// Makes the client resume.
+/// Makes the client resume its session, with a `LeaveRequest` or by closing the signal connection.
 pub(super) fn ask_to_resume(core: &mut Core, reason: i32) {
     if core.resumes_on_close {
         core.close_signal();
@@ -132,7 +134,7 @@ pub(super) fn hand_over(core: &mut Core) -> Flow {
     Flow::End(LeaveReason::Unknown)
 }
 
-/// Asks the client for a full reconnect and leaves the room.
+/// Requests a full reconnect from the client, and removes its participant from the room.
 pub(super) fn force_reconnect(core: &mut Core, reason: LeaveReason) -> Flow {
     send_leave(core, reason as i32, Action::Reconnect);
     Flow::Leave(reason)
@@ -150,19 +152,20 @@ impl Session {
     pub(super) fn handle_lease_renewed(&mut self) -> Flow {
         self.core.lease_expired = false;
         if let Phase::Live(live) = &mut self.phase {
-            live.set_quiet(&mut self.core, false);
+            live.set_suspended(&mut self.core, false);
         }
         Flow::Stay
     }
 
-    /// Suspends media to a disconnected client while the node's lease is expired. Another node may
-    /// take over without contacting this session. Media continues if the client resumes here.
+    /// Suspends media if the node's liveness lease has expired and the client has no signal
+    /// connection. Another node may already be serving that client. Media continues if the client
+    /// resumes on this node.
     pub(super) fn suspend_if_fenced(&mut self) {
         if let Phase::Live(live) = &mut self.phase
             && self.core.lease_expired
             && !self.core.connected
         {
-            live.set_quiet(&mut self.core, true);
+            live.set_suspended(&mut self.core, true);
         }
     }
 
@@ -213,8 +216,8 @@ impl Live {
         let video = claims.video.get_or_insert_default();
         (video.room, video.room_admin) = (name.to_string(), false);
         let token = token::create(claims, key, secret).unwrap_or_default();
-        // SDKs built on LiveKit's Rust SDK reconnect with the token from `RefreshToken`, and ignore
-        // the token in `RoomMoved`.
+        // Also send `RefreshToken`, because SDKs built on LiveKit's Rust SDK ignore the token in
+        // `RoomMoved` when they reconnect.
         core.reply(Message::RefreshToken(token.clone()));
         core.reply(Message::RoomMoved(proto::RoomMovedResponse {
             room: Some(proto::Room {

@@ -27,12 +27,12 @@ use crate::media;
 
 #[derive(Debug)]
 pub(super) struct Live {
-    /// The participant's replicated record.
+    /// This session's participant, as stored in the replicated state.
     pub(super) me: Arc<Participant>,
     /// The participant's last epoch with this node as its home. The replicated record `me` may
     /// already have a newer epoch.
     pub(super) epoch: Epoch,
-    /// The newest room state seen.
+    /// The newest replicated room state that the session has received.
     pub(super) room: Arc<Room>,
     /// Version of the last complete room state that the session loaded. Room events up to this
     /// version are skipped.
@@ -49,7 +49,7 @@ pub(super) struct Live {
     pub(super) channels: Channels,
     pub(super) data_tracks: DataTracks,
     pub(super) blob_reads: blobs::BlobReads,
-    /// Whether an `Activate` proposal is pending.
+    /// Whether the Raft proposal that marks the participant as active is pending.
     pub(super) activating: bool,
     /// Time of the next token refresh.
     pub(super) refresh_at: Instant,
@@ -63,10 +63,11 @@ pub(super) struct Live {
     /// shortly after the client's last resume.
     pub(super) drain_at: Option<Instant>,
     /// Whether media to the client is suspended, because another node may be serving it.
-    quiet: bool,
+    suspended: bool,
     /// The leave reason to use if the resume deadline passes.
     pub(super) leave_reason: LeaveReason,
-    /// A simulated signal disconnect requested for the next resume.
+    /// Set if `SimulateScenario` requested that the signal connection closes during the next
+    /// resume.
     pub(super) disconnect_on_resume: Option<super::resume::Disconnect>,
     /// Time at which the client stops being a simulated active speaker (`SimulateScenario`).
     pub(super) speech_until: Option<Instant>,
@@ -99,7 +100,7 @@ impl Live {
             trickles: false,
             resumed_at: None,
             drain_at: None,
-            quiet: false,
+            suspended: false,
             leave_reason: LeaveReason::SignalClose,
             disconnect_on_resume: None,
             speech_until: None,
@@ -115,9 +116,9 @@ impl Live {
     }
 
     /// Suspends or resumes sending media to the client.
-    pub(super) fn set_quiet(&mut self, core: &mut Core, quiet: bool) {
-        if std::mem::replace(&mut self.quiet, quiet) != quiet {
-            core.media(media::Command::SetQuiet { quiet });
+    pub(super) fn set_suspended(&mut self, core: &mut Core, suspended: bool) {
+        if std::mem::replace(&mut self.suspended, suspended) != suspended {
+            core.media(media::Command::SetSuspended { suspended });
         }
     }
 
@@ -262,7 +263,7 @@ impl Live {
         room.sid == self.room.sid || self.record_in(room).is_some()
     }
 
-    /// Whether a new join has taken over this session's sid.
+    /// Returns whether a newer client has joined `room` with this session's participant sid.
     fn is_replaced_in(&self, room: &Room) -> bool {
         self.record_in(room)
             .is_some_and(|me| me.presence.rejoins > self.me.presence.rejoins)
@@ -289,7 +290,8 @@ impl Live {
         }
     }
 
-    /// Resynchronizes the client and the media engine from the room state after events were lost.
+    /// Resynchronizes the client and the media engine from the full room state after the session
+    /// missed room events.
     pub(super) fn handle_snapshot(
         &mut self,
         core: &mut Core,

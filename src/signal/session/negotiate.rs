@@ -23,8 +23,8 @@ use crate::media::{self, Target};
 /// value delays clients that never send `SyncState`.
 const SYNC_STATE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Grace period after a client closes both its peer and signal connections. A rejoin within it
-/// keeps the participant's sid.
+/// How long a participant stays in the room after its client closes both the peer connection and
+/// the signal connection. A new join within this time keeps the participant's sid.
 pub(super) const REJOIN_GRACE: Duration = Duration::from_secs(1);
 
 /// The fields of the client's `RTCIceCandidateInit` JSON that the server reads.
@@ -101,7 +101,7 @@ impl Live {
             proto::SignalTarget::Subscriber if !core.single => Target::Subscriber,
             _ => Target::Publisher,
         };
-        // The final trickle message may carry no candidate.
+        // Ignore an empty candidate, which marks the end of trickle ICE.
         if trickle.candidate_init.is_empty() {
             return;
         }
@@ -131,8 +131,9 @@ impl Live {
         }
     }
 
-    /// Proposes `Activate` again for a participant whose client is connected. This clears the
-    /// `awaits_client` flag, which is set when the participant's node is declared lost.
+    /// Proposes `Activate` again, to record in the replicated state that the client is connected.
+    /// This clears the `awaits_client` flag, which is set when the participant's home is declared
+    /// lost.
     pub(super) fn confirm_presence(&mut self, core: &mut Core) {
         if core.connected && self.me.state == ParticipantState::Active {
             self.activate(core);

@@ -13,8 +13,8 @@ use crate::config::SessionLimits;
 /// Maximum total size of a client's SDP offers, in bytes per second. The number of offers has a
 /// separate limit.
 const BYTES_PER_SECOND: u32 = 1_000_000;
-/// Burst size of the SDP offer rate limiter: a client may use this duration's quota at once. A
-/// client that joins a large room sends several offers in quick succession.
+/// Burst size of the SDP offer rate limiter, as time at the sustained rate. Bursts occur when a
+/// client joins a large room.
 const BURST: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Offers {
         self.held_until = None;
     }
 
-    /// Returns the queued offer if it is due.
+    /// Returns the queued SDP offer once the rate limit and any delay allow it.
     pub(super) fn take(&mut self, now: Instant) -> Option<proto::SessionDescription> {
         if self.held_until.is_some_and(|until| until > now) {
             return None;
@@ -63,7 +63,7 @@ impl Offers {
         self.waiting.take()
     }
 
-    /// Returns when the queued offer is due.
+    /// Returns the time at which the queued SDP offer may be passed to the media engine.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.waiting.as_ref()?;
         self.limiter.ready_at().max(self.held_until)
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn large_offers_are_rate_limited_by_size() {
+    fn large_sdp_offers_are_rate_limited_by_size() {
         let mut world = World::new();
         let alice = world.join_default("alice");
         for id in 1..=500 {

@@ -1,8 +1,8 @@
-//! A session's bounded queue of Raft proposals. One proposal is in flight at a time.
+//! A session's bounded queue of Raft proposals.
 //!
-//! Concurrent proposals could be applied in either order, which could swap a mute and an unmute.
-//! State updates are coalesced by purpose and retried while the log is unavailable. Requests that
-//! expect a response fail instead.
+//! Only one proposal is in flight, because concurrent proposals, such as a mute and an unmute,
+//! could commit in either order. While Raft is unavailable, state updates such as mutes are
+//! coalesced and retried. Client requests that expect a response fail instead.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use super::CommitError;
 /// request is still accepted.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
-/// The purpose of a proposal, which determines how its outcome is handled.
+/// The operation that a Raft proposal performs, which determines how its result is handled.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Purpose {
     Join,
@@ -111,15 +111,15 @@ pub(super) struct Proposals {
     waiting_max: usize,
 }
 
-/// The effect of a commit result on the queue.
+/// The effect of a Raft proposal's result on the session's proposal queue.
 #[derive(Debug)]
 pub(super) enum Completion {
     /// The result does not belong to the proposal in flight.
     Nothing,
     /// The proposal in flight was applied or rejected.
     Decided(Box<Proposal>),
-    /// The Raft log is unavailable. Holds the proposals that have failed permanently, because their
-    /// purpose does not allow a retry.
+    /// Raft is unavailable. Contains the proposals that fail instead of being retried, such as
+    /// client requests that expect a response.
     Failed(Vec<Proposal>),
 }
 
@@ -133,8 +133,8 @@ impl Proposals {
         }
     }
 
-    /// Queues a proposal. Returns false if the queue is full. State updates that are retried until
-    /// applied bypass the limit, because coalescing keeps them to a few per track.
+    /// Queues a Raft proposal. Returns false if the queue is full. Retried state updates, such as
+    /// mutes, bypass the limit, because coalescing leaves only a few per track.
     pub(super) fn push(&mut self, proposal: Proposal) -> bool {
         let older = self
             .waiting
@@ -214,7 +214,7 @@ impl Proposals {
         Some(asked)
     }
 
-    /// Completes the proposal in flight, and schedules a retry if the log was unavailable.
+    /// Completes the proposal in flight, and schedules a retry if Raft was unavailable.
     pub(super) fn complete(
         &mut self,
         now: Instant,
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn proposals_are_sent_in_order_one_at_a_time() {
+    fn session_sends_raft_proposals_in_order_one_at_a_time() {
         let now = testing::start();
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, metadata())));

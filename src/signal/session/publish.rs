@@ -1,8 +1,8 @@
-//! The client's published tracks: adding, describing, muting, dynacast and unpublishing.
+//! The client's published tracks: publishing, codec updates, muting, dynacast and unpublishing.
 //!
-//! A track is announced to other participants once the media engine has reported its codecs. The
-//! engine learns of a track before the proposal commits, because the client's offer may follow its
-//! request immediately.
+//! A track becomes visible to other participants once the media engine has reported its codecs. The
+//! track is added to the engine before its Raft proposal commits, because the client's SDP offer
+//! may directly follow the `AddTrackRequest`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,13 +44,13 @@ struct PublishedTrack {
     track: Track,
     /// The client's id for the track, used until it receives the sid.
     cid: String,
-    /// Whether the publication is committed.
+    /// Whether the track's publication is committed through Raft.
     committed: bool,
     /// Whether `TrackSubscribed` was sent to the client.
     subscribed_sent: bool,
     /// The highest video quality that the server last asked the client to send (dynacast).
     wanted: Option<Quality>,
-    /// A scheduled quality reduction and its due time.
+    /// The time at which dynacast will lower the publisher's video quality, and the new quality.
     pending_downgrade: Option<(Instant, Quality)>,
 }
 
@@ -63,7 +63,8 @@ impl Published {
             .min()
     }
 
-    /// Retains the previous session's tracks until the client republishes them. See [`rejoin`].
+    /// Retains the tracks of an earlier session with the same participant sid, until the client
+    /// republishes them. See [`rejoin`].
     pub(super) fn inherit(&mut self, now: Instant, me: &Participant) {
         let until = now + rejoin::REPUBLISH_WITHIN;
         self.inherited = me.tracks.keys().map(|sid| (sid.clone(), until)).collect();
@@ -300,7 +301,8 @@ impl Live {
         }
     }
 
-    /// Stores the codecs that the media engine negotiated for a track, and announces the track.
+    /// Stores the codecs that the media engine negotiated for a track, and makes the track visible
+    /// to other participants.
     pub(super) fn handle_track_described(
         &mut self,
         core: &mut Core,
@@ -396,7 +398,8 @@ impl Live {
     /// Reconciles one of the client's tracks with its replicated state.
     pub(super) fn handle_own_track(&mut self, core: &mut Core, track: &Arc<Track>) {
         let Some(own) = self.published.tracks.get_mut(&track.sid) else {
-            // The publication timed out but was applied later, so roll it back.
+            // Unpublish a replicated track that the session does not have. Its publish proposal
+            // timed out but committed later.
             let unpublish = Purpose::Unpublish(track.sid.clone());
             if !core.proposals.has(&unpublish) && !self.published.inherited.contains_key(&track.sid)
             {
@@ -420,7 +423,8 @@ impl Live {
         self.notify_if_subscribed(core);
     }
 
-    /// Reconciles all of the client's tracks with the room state after events were lost.
+    /// Reconciles all of the client's tracks with the replicated state after the session missed
+    /// room events.
     pub(super) fn compare_own_tracks(&mut self, core: &mut Core) {
         let me = Arc::clone(&self.me);
         let gone: Vec<TrackSid> = self

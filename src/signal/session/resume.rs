@@ -1,8 +1,8 @@
 //! Resumes a session after the client lost its signal connection.
 //!
 //! On the same node, the client receives the updates it missed and restarts its media with a new
-//! offer. After a takeover ([`super::adopt`]), the new home responds in the same way from the
-//! replicated record.
+//! SDP offer. After a takeover ([`super::adopt`]), the new home builds the same responses from the
+//! replicated state.
 
 use std::time::Instant;
 
@@ -28,7 +28,7 @@ pub(super) enum Disconnect {
     AtOnce,
 }
 
-/// Maximum number of data channel receive states read from one `sync_state`.
+/// Maximum number of per-sender data sequence numbers read from a client's `SyncState`.
 const RECEIVE_STATES_MAX: usize = 4096;
 
 /// Returns the response to a resume of an unknown session. It asks for a full reconnect.
@@ -93,7 +93,7 @@ impl Live {
         core.connected = true;
         self.resume_by = None;
         self.resumed_at = Some(now);
-        self.set_quiet(core, false);
+        self.set_suspended(core, false);
         self.drain_at = self.drain_at.map(|_| now + leave::RESUME_SETTLE);
         self.leave_reason = LeaveReason::SignalClose;
         let disconnect = self.disconnect_on_resume.take();

@@ -58,8 +58,8 @@ pub(super) struct TrackSettings {
     fps_max: u32,
 }
 
-/// Number of stored track settings at which the session evicts the settings of tracks that are no
-/// longer published.
+/// Size threshold for the map of per-track settings. At this size, the session evicts the settings
+/// of tracks that are no longer published.
 const TRACK_SETTINGS_MAX: usize = 4096;
 
 impl Subscribed {
@@ -186,11 +186,12 @@ impl Live {
 
     fn subscribe(&mut self, core: &mut Core, publisher: &Arc<Participant>, track: &Track) {
         if self.sent.is_postponed(&publisher.sid) {
-            // Rate limiting has delayed the participant update that announces this track. The
-            // subscription starts when that update is sent.
+            // Defer the subscription, because the participant update that contains this track is
+            // delayed by rate limiting. Sending that update starts the subscription.
             return;
         }
-        // Announce the track to the client before its media arrives.
+        // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
+        // before its media arrives.
         self.ensure_sent(core, publisher);
         let settings = self.subscribed.settings(track);
         let sent = LastSent {
@@ -228,7 +229,8 @@ impl Live {
         }
     }
 
-    /// Unsubscribes from all tracks of a departed publisher. A leave emits no per-track events.
+    /// Unsubscribes from all tracks of a publisher that left the room, because leaving produces no
+    /// per-track unpublish events.
     pub(super) fn unsubscribe_from(&mut self, core: &mut Core, publisher: &ParticipantSid) {
         let tracks: Vec<TrackSid> = self
             .subscribed
@@ -361,7 +363,8 @@ impl Live {
         self.adjust(core, track);
     }
 
-    /// Proposes which participants may subscribe to the client's tracks.
+    /// Handles the client's `SubscriptionPermission`, which controls access to its tracks, by
+    /// proposing it through Raft.
     pub(super) fn handle_subscription_permission(
         &mut self,
         core: &mut Core,

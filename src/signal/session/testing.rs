@@ -215,7 +215,7 @@ impl World {
         client_id
     }
 
-    /// Node 2 begins to take over a participant's session.
+    /// Starts a takeover of a participant's session by node 2.
     pub(crate) fn begin_adopt(&mut self, identity: &str, parameters: JoinParameters) -> usize {
         let participant = self
             .room()
@@ -441,7 +441,7 @@ impl World {
         }
     }
 
-    /// Publishes a track and runs until it is announced to the other participants.
+    /// Publishes a track and runs the sessions until other participants can see it.
     pub(crate) fn publish(
         &mut self,
         client_id: usize,

@@ -30,7 +30,8 @@ const UPDATES_BURST: Duration = Duration::from_secs(8);
 /// The state last sent to the client, and the updates queued for it.
 #[derive(Debug)]
 pub(super) struct LastSent {
-    /// The last version sent for each participant that the client considers present.
+    /// The `ParticipantInfo` version last sent to the client, for each participant that the client
+    /// considers present.
     known: BTreeMap<ParticipantSid, SentParticipant>,
     /// The newest queued update of each participant.
     waiting: BTreeMap<ParticipantSid, QueuedUpdate>,
@@ -48,8 +49,8 @@ pub(super) struct LastSent {
 #[derive(Debug)]
 struct SentParticipant {
     identity: Identity,
-    /// The version of the participant's record last sent to the client, or 0 if the update about
-    /// its join is still queued.
+    /// The `ParticipantInfo` version last sent to the client, or 0 if the update about this
+    /// participant's join is still queued.
     version: u32,
     updates: RateLimiter,
 }
@@ -138,7 +139,8 @@ impl Live {
         !participant.permission.hidden || participant.sid == self.me.sid
     }
 
-    /// Returns the other visible participants and marks them as sent.
+    /// Returns the `ParticipantInfo` of all other visible participants, and records that the client
+    /// has received them.
     pub(super) fn others(&mut self) -> Vec<proto::ParticipantInfo> {
         let room = Arc::clone(&self.room);
         let mut others = Vec::new();
@@ -194,7 +196,8 @@ impl Live {
         self.count_changed(core, now);
         self.sent.speaking.remove(&participant.sid);
         if !core.connected {
-            // The client is disconnected. It learns that the participant left when it resumes.
+            // Skip the leave update while the client is disconnected, because a resume sends the
+            // missed leaves.
             return;
         }
         // From signal protocol 12, send no leave update when a new session replaces a participant
@@ -268,7 +271,8 @@ impl Live {
         }
     }
 
-    /// Builds a participant's update, marks it as sent and charges the rate limiter.
+    /// Builds a `ParticipantInfo`, records its version as sent, and deducts its size from the
+    /// update rate limit.
     fn info(&mut self, core: &Core, participant: &Participant) -> proto::ParticipantInfo {
         let info = convert::participant_info(participant);
         let rate = core.config.limits.update_bytes_per_second;
@@ -300,8 +304,8 @@ impl Live {
             is_postponed: false,
         });
         if left.is_none() {
-            // Record the participant now, so that a later leave is handled. Its version stays 0
-            // until the queued update is sent.
+            // Register the participant with version 0 until its queued update is sent, so that the
+            // session still handles its leave.
             self.sent
                 .known
                 .entry(participant.sid.clone())
@@ -327,7 +331,8 @@ impl Live {
         let room = Arc::clone(&self.room);
         let mut subscribe = Vec::new();
         for waiting in present {
-            // Use the newest record, because not every change queues an update.
+            // Prefer the participant's latest replicated state to the queued copy, because not
+            // every change queues an update.
             let newest = room.participants.get(&waiting.participant.identity);
             let newest = newest.filter(|newest| newest.sid == waiting.participant.sid);
             let participant = newest.unwrap_or(&waiting.participant);
@@ -347,8 +352,8 @@ impl Live {
         }
     }
 
-    /// Sends all participants, including the client's own, and any leaves that the client missed.
-    /// Used after a resume or lost events.
+    /// Sends the client the state of all participants, including its own and those that have left
+    /// unreported. Used after a resume or missed room events.
     pub(super) fn send_all_participants(&mut self, core: &mut Core) {
         self.sent.waiting.clear();
         (self.sent.flush_at, self.sent.batch_at) = (None, None);
@@ -432,13 +437,14 @@ impl Live {
         send_speakers(core, changed);
     }
 
-    /// Tells the client that it is an active speaker, for `SimulateScenario`.
+    /// Reports the client to itself as an active speaker, for `SimulateScenario`.
     pub(super) fn send_own_speech(&mut self, core: &mut Core, level: f32) {
         let speakers = vec![speaker(&self.me.sid, eighths(level))];
         send_speakers(core, speakers);
     }
 
-    /// Refreshes the client's token if its claims no longer match the participant's record.
+    /// Refreshes the client's token if its claims no longer match the participant's replicated
+    /// state.
     pub(super) fn handle_own_update(&mut self, core: &mut Core, now: Instant) {
         let me = &self.me;
         let claims = &mut core.claims;
@@ -475,8 +481,8 @@ impl Live {
     }
 }
 
-/// Returns whether two records have the same name, metadata, attributes, permission and data
-/// tracks.
+/// Returns whether two versions of a participant have the same name, metadata, attributes,
+/// permission and data tracks.
 fn has_same_details(one: &Participant, other: &Participant) -> bool {
     one.name == other.name
         && one.metadata == other.metadata

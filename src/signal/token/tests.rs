@@ -117,7 +117,7 @@ fn bad_tokens_are_refused_with_a_reason() {
 }
 
 #[test]
-fn validity_period_has_one_minute_of_leeway() {
+fn token_validation_tolerates_one_minute_of_clock_skew() {
     let at = |seconds: i64| UnixMillis((NOW.0 as i64 + seconds * 1000) as u64);
     let token = signed(claims());
     assert!(verify(&token, &keys(), at(70)).is_ok());
@@ -130,7 +130,7 @@ fn validity_period_has_one_minute_of_leeway() {
 }
 
 #[test]
-fn all_grants_round_trip_with_livekit_names() {
+fn all_token_grants_round_trip_with_livekit_json_names() {
     let json = serde_json::json!({
         "iss": "devkey", "sub": "alice", "exp": 2_000_000_000u64, "nbf": 1_600_000_000.5,
         "name": "Alice", "kind": "agent", "kindDetails": ["CLOUD_AGENT", "unknown"],
@@ -167,7 +167,7 @@ fn all_grants_round_trip_with_livekit_names() {
     assert!(read.administers("r") && !read.administers("s"));
 }
 
-/// Covers the claims that older and newer SDKs write.
+/// Checks token payloads as written by older and newer LiveKit SDKs.
 #[test]
 fn claims_with_unknown_or_null_fields_are_accepted() {
     let read = |claims: serde_json::Value| {
@@ -221,7 +221,7 @@ fn claims_with_unknown_or_null_fields_are_accepted() {
 }
 
 #[test]
-fn absent_grants_have_livekits_defaults() {
+fn omitted_token_grants_use_livekit_defaults() {
     let permission = claims().permission();
     assert!(permission.can_publish && permission.can_subscribe && permission.can_publish_data);
     assert!(!permission.can_update_metadata && permission.can_publish_sources.is_empty());

@@ -122,7 +122,8 @@ impl Testbed {
 
     async fn closes(&self, mut line: Connection, bytes: &[u8], reason: &str) -> Result<()> {
         line.io.write_all(bytes).await?;
-        // Ignore the read result, because a reset also counts as closed.
+        // Wait for the connection to close. Ignore read errors, because a TCP reset is also
+        // acceptable.
         let _ = timeout(TIMEOUT, line.io.read_to_end(&mut Vec::new())).await?;
         self.counts(["connections_closed", reason], |count| count > 0)
     }
@@ -177,7 +178,7 @@ async fn media_and_data_flow_over_ice_tcp_and_turn_on_every_shard() -> Result<()
             )
             .await?;
             observer.send(&[mark; 14_000], "", true).await?;
-            // Skip the recent messages that are replayed to a new participant.
+            // Skip the recent data messages that the server replays to a new participant.
             while timeout(TIMEOUT, tunneled.messages.recv())
                 .await?
                 .context("a message")?
@@ -360,8 +361,8 @@ struct Frames {
 }
 
 impl Frames {
-    /// Records the client's queued packets. Returns by how many frames the first of their video
-    /// packets lags behind the publisher's `frame`.
+    /// Records the client's queued packets. Returns how many frames the oldest queued video packet
+    /// lags behind the publisher's current `frame`.
     fn take(&mut self, client: &mut Client, frame: u32) -> u32 {
         let known = self.video.len();
         while let Ok(Packet { payload, .. }) = client.packets.try_recv() {
@@ -440,8 +441,8 @@ async fn slow_tcp_subscriber_loses_only_whole_video_frames() -> Result<()> {
         }
         sleep(Duration::from_millis(40)).await;
         for (client, frames, rate) in &mut readers {
-            // If the server queued video instead of dropping it, a slow subscriber would fall 150
-            // frames behind.
+            // Check the subscriber's lag. If the server queued video instead of dropping it, a slow
+            // subscriber would fall 150 frames behind.
             let behind = frames.take(client, frame);
             ensure!(behind < 60, "video is {behind} frames old");
             if frame == SLOW.end {

@@ -1,4 +1,4 @@
-//! Fuzz target `mesh`; see `targets.rs`.
+//! Fuzz target `mesh`, for messages between nodes; see `targets.rs`.
 #![no_main]
 
 #[path = "../targets.rs"]

@@ -260,7 +260,8 @@ impl World {
                 message::write_status(room, &status)
             }
             _ => {
-                // Arbitrary plaintext with valid authentication.
+                // Encrypt arbitrary bytes with the valid key, so that they pass authentication and
+                // reach the parser.
                 let plain = draw.bytes();
                 room[..plain.len()].copy_from_slice(plain);
                 plain.len()

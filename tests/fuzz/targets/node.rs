@@ -1,4 +1,5 @@
-//! Fuzzes a node's configuration parser and its handling of mesh frames and liveness messages.
+//! Fuzzes a node's configuration parser and its handling of messages from other nodes, including
+//! liveness pings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,13 +64,13 @@ pub(crate) fn configuration(bytes: &[u8]) {
     }
 }
 
-/// Ids of the peers. The node under test has id 1.
+/// Ids of the other nodes in the cluster. The node under test has id 1.
 const OTHERS: [u64; 2] = [2, 3];
 
 /// Participant identities. The last one is not in the room initially.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// The node under test, which receives the mesh messages.
+/// The node under test, which receives the fuzzed inter-node messages.
 struct LocalNode {
     now: Instant,
     state: State,
@@ -80,7 +81,8 @@ struct LocalNode {
     liveness: LivenessTable,
 }
 
-/// Interleaves mesh frames, pings, indirect pings and state changes as the input chooses.
+/// Fuzzes a node with inter-node messages, direct and indirect liveness pings, and replicated state
+/// changes, in any order.
 pub(crate) fn mesh(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
     let mut local = LocalNode::new();
@@ -132,7 +134,8 @@ impl LocalNode {
             command,
             origin: None,
         });
-        // A rejected command has no events, but still advances the revision.
+        // Publish a change even if the command was rejected, because a rejection also advances the
+        // state revision.
         let change = Arc::new(Change {
             revision: self.state.revision,
             log_index: self.state.revision.0,
@@ -215,7 +218,8 @@ impl LocalNode {
         }
     }
 
-    /// Builds a data message, which may be in order, a duplicate or from a future revision.
+    /// Builds an inter-node data message. It may be in order, a duplicate, or tagged with a state
+    /// revision that is not applied yet.
     fn data(&self, draw: &mut Draw<'_>) -> Data {
         Data {
             room: "r".to_owned(),
@@ -237,7 +241,8 @@ impl LocalNode {
         }
     }
 
-    /// Builds a replay request for a participant whose home may differ from the requesting node.
+    /// Builds a request to resend the data messages that a participant missed. The requesting node
+    /// need not be the participant's home.
     fn replay_request(&self, draw: &mut Draw<'_>) -> ReplayRequest {
         let name = NAMES[draw.number(NAMES.len())];
         ReplayRequest {

@@ -64,7 +64,6 @@ pub(crate) fn sealed(bytes: &[u8]) {
         };
         let body = draw.bytes().to_vec();
         let mut packet = vec![0; body.len() + 64];
-        // The plaintext follows the header.
         let start = HEAD_LEN;
         packet[start..start + body.len()].copy_from_slice(&body);
         let length = sender.seal(&mut packet, body.len(), counter);

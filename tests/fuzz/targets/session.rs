@@ -128,7 +128,8 @@ impl World {
         self.add_session(session);
     }
 
-    /// Returns true if another session fits, possibly by replacing a closed one.
+    /// Returns true if another session can be added within `SESSIONS_MAX`, not counting closed
+    /// sessions.
     fn has_capacity(&self) -> bool {
         self.slots.len() < SESSIONS_MAX || self.slots.iter().any(|index| index.closed)
     }

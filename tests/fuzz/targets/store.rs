@@ -1,8 +1,8 @@
-//! Fuzzes the store on a simulated disk. Power cuts interrupt appends, truncations, votes and
-//! snapshots. Finally, bytes on the disk are corrupted.
+//! Fuzzes the Raft storage on a simulated disk. Power cuts interrupt appends, truncations, votes
+//! and snapshots. Finally, bytes on the disk are corrupted.
 //!
-//! Acknowledged writes must survive a power cut, and unacknowledged ones may. Neither a power cut
-//! nor corruption may produce an entry that was never written.
+//! Acknowledged writes must survive a power cut; unacknowledged writes may be lost. Neither a power
+//! cut nor corruption may produce an entry that was never written.
 
 use std::collections::BTreeMap;
 
@@ -58,8 +58,8 @@ fn open(disk: &SimulatedDisk) -> Result<(Storage, Probe), String> {
 async fn play(mut draw: Draw<'_>) {
     let disk = SimulatedDisk::new(u64::from(draw.u16()));
     let mut expected = Expected::default();
-    // The state if the operation that a power cut interrupted took effect. Recovery may yield this
-    // state or `expected`.
+    // `possible` is `expected` plus the operation that a power cut interrupted. Recovery may yield
+    // either state.
     let mut possible = expected.clone();
     let mut seen = Written::new();
     for _ in 0..64 {
@@ -101,7 +101,8 @@ async fn play(mut draw: Draw<'_>) {
         }
         disk.halt();
         disk.power_on();
-        // Recovery decides whether the interrupted operation took effect.
+        // Reopen the store and adopt its recovered state as the expected state, because the
+        // interrupted operation may have taken effect.
         if let Ok((storage, mut probe)) = open(&disk) {
             check(&mut probe, &expected, &possible, true).await;
             expected = found(&mut probe, &expected, &possible).await;
@@ -114,8 +115,8 @@ async fn play(mut draw: Draw<'_>) {
     tamper(&mut draw, &disk, &seen).await;
 }
 
-/// Returns a pseudo-random payload that is unique to one entry. With equal payloads, sectors of two
-/// partial writes could form a valid record and falsely fail the check.
+/// Returns a pseudo-random payload that is unique to one log entry. With identical payloads, two
+/// torn writes could combine into a valid journal record and cause a false failure.
 fn filler(of: u64, size: usize) -> String {
     let mut random = of;
     let letters = std::iter::repeat_with(|| {
@@ -161,7 +162,8 @@ async fn operation(
             let id = after.entries.get(&keep).map(|(term, _)| (*term, keep));
             if id.is_some() {
                 after.entries.retain(|index, _| *index <= keep);
-                // Entries that replace the truncated ones need a new term.
+                // Increment the term, because entries that replace truncated entries must have a
+                // newer term.
                 after.vote = Some(after.vote.unwrap_or(1) + 1);
                 let term = after.vote.unwrap_or(1);
                 probe.vote(term).await?;
@@ -215,7 +217,8 @@ async fn check(probe: &mut Probe, expected: &Expected, possible: &Expected, aliv
     let lasts = [expected.last(), possible.last()];
     assert!(lasts.contains(&last), "{last} is none of {lasts:?}");
     for (index, (term, text)) in &expected.entries {
-        // An unacknowledged truncation may have taken effect.
+        // Require the entry only if the interrupted operation keeps it, because an unacknowledged
+        // truncation may have taken effect.
         let kept = possible.entries.get(index) == Some(&(*term, text.clone()));
         let found = contents.entries.iter().find(|entry| entry.index == *index);
         match found {
@@ -236,7 +239,7 @@ async fn check(probe: &mut Probe, expected: &Expected, possible: &Expected, aliv
     }
 }
 
-/// Reads the recovered state and checks its snapshot.
+/// Reads the store's state after recovery and checks its Raft snapshot.
 async fn found(probe: &mut Probe, expected: &Expected, possible: &Expected) -> Expected {
     let contents = probe.contents().await.expect("it was read before");
     let purged = contents.purged.map_or(0, |(_, index)| index);

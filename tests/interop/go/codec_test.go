@@ -12,7 +12,8 @@ import (
 	"github.com/pion/webrtc/v4/pkg/media"
 )
 
-// The SDK offers a second track only with the codecs of the first answer, so that answer must keep H.264.
+// TestCodecOfEachTrack publishes VP8 and then H.264. The first SDP answer must keep H.264, because the SDK later
+// offers only that answer's codecs.
 func TestCodecOfEachTrack(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)
@@ -40,7 +41,8 @@ func TestCodecOfEachTrack(t *testing.T) {
 	})
 }
 
-// The SDK reports a track on its first packet, so the server must send one even for a muted track.
+// The server must send an RTP packet even for a muted track, because the SDK reports a subscription only on the
+// first packet.
 func TestMutedTrack(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)

@@ -36,7 +36,7 @@ func nodes(t *testing.T) []node {
 	return found
 }
 
-// inEachMode runs a test with the SDK's default of two peer connections, and with one.
+// inEachMode runs a test in dual peer connection mode (the SDK's default) and in single peer connection mode.
 func inEachMode(t *testing.T, test func(*testing.T, ...lksdk.ConnectOption)) {
 	t.Run("two connections", func(t *testing.T) { test(t) })
 	t.Run("one connection", func(t *testing.T) { test(t, lksdk.WithSinglePeerConnection()) })
@@ -153,7 +153,7 @@ func (p *participant) receives(t *testing.T, what string, sids ...string) {
 	}
 }
 
-// publication waits until a remote track is announced, and returns it.
+// publication waits until the SDK lists a remote track's publication, and returns it.
 func (p *participant) publication(t *testing.T, identity, sid string) *lksdk.RemoteTrackPublication {
 	t.Helper()
 	var found *lksdk.RemoteTrackPublication

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// TestPath holds a call across two nodes until stdin has input, so the caller can inspect its ICE paths.
+// TestPath keeps a two-node call open until stdin has input, so that the parent process can inspect the selected
+// ICE candidate pairs.
 func TestPath(t *testing.T) {
 	nodes, begun := nodes(t), time.Now()
 	alice := join(t, nodes[0].URL, "alice")

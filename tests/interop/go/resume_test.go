@@ -25,7 +25,7 @@ func TestResumeAfterSignalLoss(t *testing.T) {
 	})
 }
 
-// TestNodeDies kills the first node.
+// TestNodeDies kills alice's node and checks that she resumes on another node.
 func TestNodeDies(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)
@@ -33,7 +33,7 @@ func TestNodeDies(t *testing.T) {
 		alice := join(t, balancer.url, "alice", options...)
 		bob := join(t, nodes[2].URL, "bob", options...)
 		resumes(t, alice, bob, func() {
-			// Redirect before the kill. The SDK tries to resume only once, and then does a full reconnect.
+			// Switch the load balancer before the kill, because the SDK tries to resume only once before a full reconnect.
 			balancer.setBackends(nodes[1])
 			if err := syscall.Kill(nodes[0].PID, syscall.SIGKILL); err != nil {
 				t.Fatalf("cannot kill the node: %v", err)
@@ -42,8 +42,8 @@ func TestNodeDies(t *testing.T) {
 	})
 }
 
-// resumes checks that media and data continue after lose breaks alice's connection. Alice must keep her sid, and bob
-// must not see her leave.
+// resumes calls `lose` to break alice's connection, and checks that media and data continue. Alice must keep her
+// sid, and bob must not see her leave.
 func resumes(t *testing.T, alice, bob *participant, lose func()) {
 	t.Helper()
 	voice, camera, answer := alice.publishAudio(t), alice.publishVideo(t, true), bob.publishAudio(t)

@@ -31,7 +31,7 @@ const server = createServer(async (request, response) => {
 });
 await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
 
-/** Monotonic milliseconds minus the page's clock. */
+/** Milliseconds to add to a page timestamp to convert it to CLOCK_MONOTONIC. */
 let offset = 0;
 const emit = (line) => process.stdout.write(`${JSON.stringify(line)}\n`);
 const translate = (at) => Math.round((at + offset) * 10) / 10;
@@ -63,7 +63,8 @@ await page.goto(`http://127.0.0.1:${server.address().port}/`);
 await page.waitForFunction(() => window.agent);
 let bestRtt = await synchronise(10);
 setInterval(async () => {
-  // The two clocks do not drift apart, so only a sample with a lower RTT replaces the offset.
+  // Keep the clock offset unless the new sample has a lower RTT, because the page and host clocks do not drift
+  // apart.
   const before = offset;
   const trip = await synchronise(1).catch(() => Infinity);
   if (trip > bestRtt) offset = before;

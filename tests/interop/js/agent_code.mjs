@@ -21,12 +21,12 @@ export function cycle() {
 
 const table = TONES.map((tone) => 2 * Math.cos((2 * Math.PI * tone) / RATE));
 
-/** Tracks the position in the tone cycle of one publisher's audio. */
+/** Detects progress in a publisher's test audio, which is a repeating sequence of eight tones. */
 export class ToneTracker {
   #rest = new Float32Array(0);
   #last = null;
 
-  /** Returns the times at which the tone cycle advanced. `at` is the time of the last sample. */
+  /** Returns the times at which the test audio changed to its next tone. `at` is the time of the last sample. */
   advances(samples, at) {
     const all = new Float32Array(this.#rest.length + samples.length);
     all.set(this.#rest);
@@ -81,10 +81,10 @@ export function drawCounter(luma, count) {
   }
 }
 
-/** The counter in a luma plane of any size; null if it cannot be read. */
+/** Decodes the frame number that `drawCounter` drew, at any resolution. Returns null if it is unreadable. */
 export function readCounter(luma, width, height, stride = width) {
   let count = 0;
-  // Sampling every fourth row saves CPU time, because an agent reads hundreds of frames per second.
+  // Sample only every fourth row to save CPU time, because a client reads hundreds of frames per second.
   const [top, bottom] = [Math.floor((height * 2) / 5), Math.floor((height * 3) / 5)];
   for (let bit = 0; bit < BITS; bit += 1) {
     const centre = Math.floor(((bit + 0.5) * width) / BITS);

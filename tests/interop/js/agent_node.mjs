@@ -52,7 +52,7 @@ async function* frames(name, stream) {
 
 async function listen(track, sender) {
   const tracker = new ToneTracker();
-  // The jitter buffer outputs audio at a constant rate, so long frames lose no timing precision.
+  // Read 100 ms frames. They lose no timing precision, because the jitter buffer outputs audio at a constant rate.
   const options = { sampleRate: RATE, numChannels: 1, frameSizeMs: 100 };
   for await (const frame of frames(`audio ${sender}`, new AudioStream(track, options))) {
     const at = now();
@@ -86,7 +86,7 @@ async function publish(room, stop) {
   const turn = Int16Array.from(cycle(), (sample) => sample * 32767);
   // The audio loop runs detached, so `publish` returns once the tracks are published.
   void (async () => {
-    // Send a whole tone cycle per frame, because the FFI call costs more than the samples.
+    // Send all eight test tones in one audio frame, because the overhead per FFI call dominates the CPU cost.
     while (!stop.aborted) await audio.captureFrame(new AudioFrame(turn, RATE, 1, turn.length));
   })().catch((failure) => stop.aborted || reporter.event('send_failed', { text: String(failure) }));
   let count = 0;
@@ -107,16 +107,16 @@ async function join({ url, token, hears, pause }) {
   session = { room, abort };
   for (const [name, event] of Object.entries(events)) {
     room.on(event, (...args) => {
-      const who = args.find((arg) => arg?.identity !== undefined && arg !== room.localParticipant)?.identity;
+      const subject = args.find((arg) => arg?.identity !== undefined && arg !== room.localParticipant)?.identity;
       const text = args.find((arg) => ['string', 'number'].includes(typeof arg));
       const sid = name === 'reconnected' ? room.localParticipant?.sid : undefined;
-      reporter.event(name, { who, text: text === undefined ? undefined : String(text), sid });
+      reporter.event(name, { subject, text: text === undefined ? undefined : String(text), sid });
     });
   }
   room.on(RoomEvent.TrackSubscribed, (track, _publication, participant) => {
     const follow = track.kind === TrackKind.KIND_AUDIO ? listen : watch;
     follow(track, participant.identity).catch((failure) =>
-      reporter.event('stream_failed', { who: participant.identity, text: String(failure) }),
+      reporter.event('stream_failed', { subject: participant.identity, text: String(failure) }),
     );
   });
   const choose = (publication, participant) => {

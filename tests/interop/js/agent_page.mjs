@@ -1,10 +1,10 @@
-// The page of agent_chromium.mjs: a participant on livekit-client, as a module beside the SDK's bundle.
+// The browser side of agent_chromium.mjs: a test participant that uses livekit-client.
 
 import { Room, RoomEvent, Track, version } from './livekit-client.esm.mjs';
 
 import { ToneTracker, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
 
-/** Reports are batched per task, because each call costs two round trips to Playwright. */
+/** Pending output lines. They are sent in batches, because each call to Playwright costs two round trips. */
 const lines = [];
 function emit(line) {
   if (lines.push(line) === 1) queueMicrotask(() => window.report(lines.splice(0)));
@@ -26,7 +26,7 @@ const events = {
 };
 let session = null;
 
-/** Data channels that the SDK made, and the connection that has them. */
+/** The data channels that the SDK created. `publisher` is their peer connection. */
 const channels = [];
 let publisher = null;
 const createDataChannel = RTCPeerConnection.prototype.createDataChannel;
@@ -110,23 +110,23 @@ async function join({ url, token, hears, pause }) {
   session = { room, abort, elements: new Set() };
   for (const [name, event] of Object.entries(events)) {
     room.on(event, (...args) => {
-      const who = args.find((arg) => arg?.identity !== undefined && arg !== room.localParticipant)?.identity;
+      const subject = args.find((arg) => arg?.identity !== undefined && arg !== room.localParticipant)?.identity;
       const text = args.find((arg) => ['string', 'number'].includes(typeof arg));
       const sid = name === 'reconnected' ? room.localParticipant.sid : undefined;
-      reporter.event(name, { who, text: text === undefined ? undefined : String(text), sid });
+      reporter.event(name, { subject, text: text === undefined ? undefined : String(text), sid });
     });
   }
   room.on(RoomEvent.TrackSubscribed, (track, _publication, participant) => {
-    // Chromium decodes remote audio only where an element plays it.
+    // Attach the track, because Chromium decodes remote audio only while a media element plays it.
     if (track.kind === Track.Kind.Audio) track.attach();
     const follow = track.kind === Track.Kind.Audio ? listen : watch;
     follow(track.mediaStreamTrack, participant.identity).catch((failure) =>
-      reporter.event('stream_failed', { who: participant.identity, text: String(failure) }),
+      reporter.event('stream_failed', { subject: participant.identity, text: String(failure) }),
     );
   });
   room.on(RoomEvent.TrackUnsubscribed, (track) => track.detach());
   room.on(RoomEvent.ConnectionQualityChanged, (quality, participant) => {
-    // After ten seconds of `lost` quality, the SDK does a full reconnect.
+    // Report `lost` connection quality, because the SDK does a full reconnect after ten seconds of it.
     if (participant === room.localParticipant && quality === 'lost') reporter.event('quality_lost');
   });
   const choose = (publication, participant) => {
@@ -164,8 +164,9 @@ async function join({ url, token, hears, pause }) {
 }
 
 /**
- * livekit-client 2.25 queues a message while an attempt to resume runs. If that attempt fails, later messages
- * overtake the queued one, and servers drop it as old. This sender then waits for the next attempt.
+ * Returns a send function that keeps messages in order by pausing between resume attempts. livekit-client 2.25
+ * queues a message during an attempt. If the attempt fails, later messages overtake it, and the server drops it as
+ * stale.
  */
 function orderedSender(room) {
   let hasQueued = false;

@@ -92,7 +92,7 @@ const publishVideo = (page, name, source, videoCodec) =>
     { name, source, videoCodec },
   );
 
-/** Waits until a track is decoded. Returns the codec in use and the announced codec. */
+/** Waits until a track is decoded. Returns the codec in use and the codec signaled in `TrackInfo`. */
 async function received(page, name) {
   const probe = async (name) => {
     for (const participant of window.call.room.remoteParticipants.values()) {
@@ -191,7 +191,7 @@ for (const single of [true, false]) {
     const subscriber = await join(nodes[1], room, 'subscriber', { single });
     await publisher.evaluate(async () => {
       const context = new AudioContext({ sampleRate: 48000 });
-      /** A track with one tone per channel. */
+      /** Creates an audio track with one tone per channel. */
       const play = (...tones) => {
         const out = new MediaStreamAudioDestinationNode(context, { channelCount: tones.length });
         const merger = new ChannelMergerNode(context, { numberOfInputs: tones.length });

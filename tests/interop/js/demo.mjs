@@ -16,7 +16,10 @@ before(async () => {
 });
 after(async () => browser?.close());
 
-/** Fetches the cluster view. Retries once, because a keep-alive connection may lead to a killed node. */
+/**
+ * Fetches the cluster state from the demo API. Retries once, because a keep-alive connection may lead to a killed
+ * node.
+ */
 export async function cluster(room) {
   const address = new URL(`/demo/api/cluster?room=${room}`, url);
   const answer = await fetch(address).catch(() => fetch(address));

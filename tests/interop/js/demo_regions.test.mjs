@@ -22,7 +22,7 @@ async function eventually(what, condition) {
   }
 }
 
-/** Starts an SDK agent, which joins at the URL returned by the token endpoint of `node`. */
+/** Starts an SDK client process, which joins at the URL returned by the token endpoint of `node`. */
 async function agent(context, identity, node, program, script) {
   const { token } = await (await fetch(new URL(`/demo/api/session?room=${room}&identity=${identity}`, url))).json();
   const headers = { Authorization: `Bearer ${token}` };
@@ -57,7 +57,7 @@ async function pageGets(page, identity) {
   let before = await received(page, identity);
   await eventually(`a page sees and hears ${identity}`, async () => {
     const now = await received(page, identity);
-    // A new stream resets the counters.
+    // Take a new baseline if the counters decreased, because a new stream restarts them at zero.
     if (now.frames < before.frames || now.energy < before.energy) before = now;
     return now.frames > before.frames + 20 && now.energy > before.energy + 0.001;
   });

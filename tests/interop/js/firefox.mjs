@@ -11,7 +11,7 @@ import { createServer } from 'node:http';
 import { networkInterfaces } from 'node:os';
 import { text } from 'node:stream/consumers';
 
-/** Runs in the page. */
+/** Connects the two participants. This function runs inside the Firefox page. */
 async function call(words) {
   const { Room, RoomEvent, createLocalTracks } = await import('/sdk');
   const until = async (holds) => {

@@ -49,13 +49,13 @@ def now_ms():
 
 
 class ToneTracker:
-    """Tracks the position in the tone cycle of one publisher's audio."""
+    """Detects progress in a publisher's test audio, which is a repeating sequence of eight tones."""
 
     def __init__(self):
         self.last = None
 
     def advances(self, samples, at):
-        """Returns the times at which the tone cycle advanced. `at` is the time of the last sample."""
+        """Returns the times at which the test audio changed to its next tone. `at` is the time of the last sample."""
         windows = samples.reshape(-1, WINDOW)
         loud = numpy.sqrt((windows**2).mean(axis=1)) >= LOUD
         tones = numpy.abs(windows @ BASIS).argmax(axis=1)
@@ -68,7 +68,8 @@ class ToneTracker:
 
 
 def read_counter(frame):
-    """A faster `media.read_counter`, because an agent reads hundreds of frames per second."""
+    """Decodes the number drawn in a video frame. Faster than `media.read_counter`, for hundreds of frames per
+    second."""
     i420 = frame if frame.type == rtc.VideoBufferType.I420 else frame.convert(rtc.VideoBufferType.I420)
     width, height = i420.width, i420.height
     luma = numpy.frombuffer(i420.data, dtype=numpy.uint8)[: width * height].reshape(height, width)
@@ -160,7 +161,7 @@ class Agent:
         remote = next((a.identity for a in args if isinstance(a, rtc.RemoteParticipant)), None)
         text = next((str(a) for a in args if isinstance(a, (int, str))), None)
         sid = self.room.local_participant.sid if name == "reconnected" else None
-        self.event(name, who=remote, text=text, sid=sid)
+        self.event(name, subject=remote, text=text, sid=sid)
 
     async def send_audio(self, source):
         cycle = numpy.concatenate(
@@ -169,7 +170,7 @@ class Agent:
                 for tone in TONES
             ]
         )
-        # Send a whole tone cycle per frame, because the FFI call costs more than the samples.
+        # Send all eight test tones in one audio frame, because the overhead per FFI call dominates the CPU cost.
         turn = (cycle * 12_000).astype(numpy.int16)
         while True:
             await source.capture_frame(rtc.AudioFrame(turn.tobytes(), SAMPLE_RATE, 1, len(turn)))
@@ -195,7 +196,7 @@ class Agent:
 
     def subscribed(self, track, _publication, participant):
         follow = self.listen if track.kind == rtc.TrackKind.KIND_AUDIO else self.watch
-        # The SDK keeps the stream of a removed track open, and each open stream costs CPU time per frame.
+        # Cancel the task of a replaced track, because the SDK leaves its stream open, which costs CPU time.
         name = f"{participant.identity} {track.kind}"
         for former in [task for task in self.tasks if task.get_name() == name]:
             former.cancel()
@@ -204,7 +205,8 @@ class Agent:
     async def listen(self, track, identity):
         tracker = ToneTracker()
         stamps = self.stamps.setdefault(("audio", identity), [])
-        # The jitter buffer outputs audio at a constant rate, so long frames lose no timing precision.
+        # Read long audio frames. They lose no timing precision, because the jitter buffer outputs at a constant
+        # rate.
         stream = rtc.AudioStream(track, sample_rate=SAMPLE_RATE, num_channels=1, frame_size_ms=FRAME_MS)
         try:
             async for event in stream:

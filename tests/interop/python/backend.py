@@ -28,7 +28,7 @@ def server_api(url):
 
 
 async def restart(cluster, number):
-    """Starts a killed node, and waits until it serves."""
+    """Restarts a killed node, and waits until it serves requests."""
     cluster.node(number).start()
     await asyncio.to_thread(cluster.wait, cluster.node(number).healthy, 30, f"node {number} is healthy again")
 
@@ -51,7 +51,7 @@ class Receiver:
         return web.Response()
 
     def of(self, room, path="/"):
-        """A room's events in the order of their first arrival."""
+        """Returns a room's webhook events, in the order of their first delivery."""
         return [event for (at, _), event in self.events.items() if (at, event.room.name) == (path, room)]
 
     def names(self, room, path="/"):

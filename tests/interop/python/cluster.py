@@ -33,7 +33,7 @@ def binary():
 
 # These ports are below the ephemeral range, so no outgoing connection takes one before its node binds it.
 _ports = itertools.cycle(range(12_000, 32_000))
-# The factor keeps processes with neighbouring pids far apart, so two test runs do not choose the same ports.
+# Start at an offset derived from the pid, so that concurrent test runs choose different ports.
 for _ in range(os.getpid() * 7_639 % 20_000):
     next(_ports)
 
@@ -88,7 +88,7 @@ class Node:
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
             **settings,
         }
-        # JSON is YAML.
+        # Write the YAML configuration as JSON, which is a subset of YAML.
         self.config.write_text(json.dumps(config, indent=1))
 
     def start(self):
@@ -192,7 +192,7 @@ class Cluster:
         assert not failures, failures
 
     def check_logs(self):
-        """Asserts that no node logged a panic or an error, and then deletes the cluster's folder."""
+        """Asserts that no node logged a panic or an error, and then deletes the cluster's directory."""
         for node in self.nodes:
             text = node.log.read_text()
             for line in text.splitlines():

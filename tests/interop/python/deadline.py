@@ -16,14 +16,14 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    # pytest redirects stderr during a test, so the plugin keeps a copy.
+    # Duplicate the stderr descriptor now, because pytest redirects it during a test.
     config.stash[STDERR] = os.dup(2)
 
 
 def abort_run(test, seconds, stderr):
     os.write(stderr, f"\n{test} FAILED: timed out after {seconds:g} s\n".encode())
     faulthandler.dump_traceback(stderr)
-    # The exit skips the teardown of fixtures, which would stop nodes and browsers.
+    # Kill the nodes and browsers here, because aborting the run skips fixture teardown.
     for child in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
             child.kill()

@@ -48,7 +48,7 @@ def draw_counter(count, width, height):
 
 
 def read_counter(frame):
-    """Returns the counter in a frame of any resolution, or None if it is unreadable."""
+    """Decodes the frame number that `draw_counter` drew, at any resolution. Returns None if it is unreadable."""
     i420 = frame.convert(rtc.VideoBufferType.I420)
     width, height = i420.width, i420.height
     luma = numpy.frombuffer(i420.data, dtype=numpy.uint8)[: width * height].reshape(height, width)

@@ -44,12 +44,13 @@ class Networks:
         self.ip(name, "link set lo up")
 
     def attach(self, name, net, hosts, has_ipv4=True):
-        """Adds a namespace with these host numbers in one of the router's two networks."""
+        """Adds a network namespace to the router's subnet `net`. `hosts` lists the host parts of its IP addresses."""
         self.add(name)
         peer = f"peer name eth0 netns {self.within(name)[-1]}"
         self.ip("router", f"link add {name} up master net{net} type veth {peer}")
         self.ip(name, "link set eth0 up")
-        # IPv4 prefers its first address as a source, and IPv6 its last.
+        # Add the IPv6 addresses in reverse: Linux prefers the last IPv6 address as the source, but the first IPv4
+        # address.
         self.ip(name, *(f"address add 2001:db8:{net}::{host}/64 dev eth0" for host in reversed(hosts)))
         self.ip(name, f"route add default via 2001:db8:{net}::254")
         if has_ipv4:
@@ -66,7 +67,8 @@ class Networks:
                 f"address add 198.18.{net}.254/24 dev net{net}",
                 f"address add 2001:db8:{net}::254/64 dev net{net}",
             )
-        # Chromium first resolves a TURN server's name with a trailing dot.
+        # Also list each name with a trailing dot, because Chromium resolves that form of a TURN server's name
+        # first.
         hosts = (f"{net}{n} node{n}.test node{n}.test.\n" for n in NODES for net in ("198.18.1.", "2001:db8:1::"))
         (self.folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(hosts))
         self.run("router", ROOT / "tests/certificate.sh", self.folder, "DNS:node1.test,DNS:node2.test")

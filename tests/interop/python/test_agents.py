@@ -32,7 +32,7 @@ def cluster():
 
 
 class Worker:
-    """A process of worker.py, with the processes of its jobs."""
+    """A LiveKit agent worker process (worker.py) and its job subprocesses."""
 
     @contextlib.asynccontextmanager
     async def running(self, url, name):
@@ -72,7 +72,8 @@ async def call(url, room, **dispatch):
 
 
 async def answered(anna, worker):
-    """Waits for new audio from the worker's only job in the room. Returns that job's `began` event."""
+    """Waits until `anna` receives new audio from the room's only agent. Returns the `began` event of the agent's
+    job."""
     (job,) = await until(lambda: worker.events("began", anna.room_name), 60, "the job begins")
     anna.pitches.clear()
     await until(lambda: anna.hears(f"agent-{job['job']}", 880), 60, "the agent answers")
@@ -84,7 +85,7 @@ def print_durations(what, seconds):
     print(f"{len(seconds)} {what} after {statistics.median(seconds):.1f} s, at worst {max(seconds):.1f} s")
 
 
-def test_an_agent_answers_and_keeps_its_job_when_its_node_is_killed(cluster, room):
+def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room):
     async def scenario():
         front, pauses = Balancer([node.port for node in cluster.nodes]), []
         await front.start()
@@ -122,7 +123,7 @@ def test_an_agent_answers_and_keeps_its_job_when_its_node_is_killed(cluster, roo
     asyncio.run(scenario())
 
 
-def test_a_job_runs_again_when_its_worker_is_killed(cluster, room):
+def test_agent_job_restarts_when_its_worker_is_killed(cluster, room):
     async def scenario():
         begun, heard = [], []
         async with contextlib.AsyncExitStack() as stack:
@@ -175,12 +176,12 @@ class BareWorker:
         return job
 
 
-def test_workers_that_decline_fail_or_send_invalid_messages(cluster, room):
+def test_agent_dispatch_tolerates_declining_and_faulty_workers(cluster, room):
     async def scenario():
         async with aiohttp.ClientSession() as http, server_api(cluster.url(3)) as server, Receiver().at(PORT):
             with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
                 await http.ws_connect(f"{cluster.url(1)}/agent?access_token={token(room, 'anna')}")
-            # A dispatch waits for its agent's first worker.
+            # Dispatch the agent before any agent worker exists. The job must be offered once a worker registers.
             await server.room.create_room(api.CreateRoomRequest(name=room, agents=[{"agent_name": "bare"}]))
             faulty = await BareWorker().register(http, cluster.url(1), agent_name="bare")
             await faulty.send(update_worker={"load": float("nan")})

@@ -143,7 +143,7 @@ def test_deleting_a_room_disconnects_all_participants(cluster, room):
     with_api(cluster, 3, scenario)
 
 
-def test_calls_without_the_grant_are_refused(cluster, room):
+def test_api_requests_without_the_required_grant_are_rejected(cluster, room):
     async def scenario(client):
         await client.room.create_room(api.CreateRoomRequest(name=room))
         jwt = api.AccessToken(KEY, SECRET).with_identity("x").with_grants(api.VideoGrants()).to_jwt()

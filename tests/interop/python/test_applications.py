@@ -73,7 +73,7 @@ def test_data_tracks_survive_the_loss_of_a_node(module_cluster, room, single):
     asyncio.run(scenario())
 
 
-def test_encrypted_media_and_data_with_frame_metadata(cluster, room):
+def test_e2ee_media_data_and_frame_metadata_reach_subscribers(cluster, room):
     async def scenario():
         anna, ben = Client(cluster.url(1), room, "anna"), Client(cluster.url(2), room, "ben")
         keys = rtc.E2EEOptions(rtc.KeyProviderOptions(shared_key=b"a key that no node has"))
@@ -92,7 +92,8 @@ def test_encrypted_media_and_data_with_frame_metadata(cluster, room):
         anna.tasks.append(asyncio.create_task(paint()))
         await anna.publish_tone(440)
         await wait_for_playback(ben, "anna")
-        # Only the first stream of a track gets the metadata, and each `Client` has opened one.
+        # Use a plain `rtc.Room`: only a track's first `VideoStream` receives frame metadata, and `Client` opens its
+        # own.
         bare, subscribed = rtc.Room(), {}
         bare.on("track_subscribed", lambda _, publication, __: subscribed.update({publication.sid: publication}))
         await bare.connect(cluster.url(3), token(room, "bare"), rtc.RoomOptions(encryption=keys))
@@ -130,7 +131,7 @@ def test_perform_rpc_reaches_a_participant_from_any_node(cluster, room):
     asyncio.run(scenario())
 
 
-def test_a_participant_is_moved_with_its_tracks(module_cluster):
+def test_move_participant_moves_its_tracks_to_the_new_room(module_cluster):
     async def scenario():
         anna, ben = Client(module_cluster.url(1), "lobby-a", "anna"), Client(module_cluster.url(2), "lobby-a", "ben")
         async with together(anna, ben, carl := Client(module_cluster.url(3), "lobby-b", "carl")), server_api(module_cluster.url(2)) as server:
@@ -149,9 +150,9 @@ def test_a_participant_is_moved_with_its_tracks(module_cluster):
     asyncio.run(scenario())
 
 
-def test_a_participant_is_forwarded_to_rooms_of_any_shard_and_node(module_cluster):
+def test_forward_participant_reaches_rooms_on_any_shard_and_node(module_cluster):
     async def scenario():
-        # Room "c" is on the shard of room "a", and room "b" on the other.
+        # Cover both cases: destination room "c" shares a shard with source room "a", and room "b" does not.
         anna, near = Client(await balancer_url(module_cluster), "a", "anna"), Client(await balancer_url(module_cluster), "b", "near")
         far, beside = Client(module_cluster.url(2), "b", "far"), Client(module_cluster.url(2), "c", "beside")
         async with together(anna, near, far, beside), server_api(module_cluster.url(3)) as server:
@@ -167,7 +168,9 @@ def test_a_participant_is_forwarded_to_rooms_of_any_shard_and_node(module_cluste
             await server.room.remove_participant(api.RoomParticipantIdentity(room="c", identity="anna"))
             await until(lambda: not beside.room.remote_participants, 20, "one forward has ended")
             await wait_for_playback(far, "anna")
-            assert far.named("active_speakers_changed") and not anna.room.remote_participants
+            # Speaker detection needs up to 700 ms of audio on one node, which is longer than the waits above.
+            await until(lambda: far.named("active_speakers_changed"), 10, "anna is an active speaker")
+            assert not anna.room.remote_participants
             await anna.close()
             await until(lambda: "anna" not in far.room.remote_participants, 20, "the copy leaves with its original")
 
@@ -196,7 +199,7 @@ def test_livekit_config_file_and_flags_start_a_node():
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
     assert "cluster init" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
-    # The second start reuses the data folder of the first.
+    # Start twice, to check that the node also starts from an existing data directory.
     for _ in range(2):
         with started_like_livekit(cluster, flags):
             (warning,) = [text for text in node.log.read_text().splitlines() if "no effect" in text]

@@ -1,4 +1,4 @@
-"""Five SDKs join, publish and subscribe from networks that block most things. `pytest -s` prints their paths."""
+"""Five SDKs join, publish and subscribe behind restrictive firewalls. `pytest -s` prints the transports used."""
 
 import asyncio
 import json
@@ -14,19 +14,19 @@ from test_go import program  # noqa: F401
 SECURE_URLS = ["wss://node1.test", "wss://node2.test"]
 PLAIN_URLS = ["ws://node1.test:7880", "ws://node2.test:7880"]
 PATHS = ["udp", "tcp", "turn-udp", "turn-tcp", "turn-tls"]
-# STUN's magic cookie is at byte 4 of plain TURN, and at byte 6 of ICE over TCP.
+# Match each protocol by the offset of STUN's magic cookie: byte 4 in TURN over TCP, byte 6 in ICE over TCP.
 PLAIN_TURN, ICE_TCP = (f"tcp dport 443 @ih,{bit},32 0x2112a442" for bit in (32, 48))
-# libwebrtc makes its TCP candidates 50 ms after it asks for relays, and makes none if a relay connects first.
-# So TURN and TLS lose their first segment, which the kernel retransmits after 200 ms.
+# Delay TURN and TLS by 200 ms, by dropping their first TCP data segment. libwebrtc gathers TCP candidates 50 ms
+# after TURN candidates, and skips them if TURN connects first.
 LATE_RELAYS = f"{ICE_TCP} ct mark set 1; tcp dport 443 tcp flags psh ct mark 0 ct mark set 1 drop"
-# Maps each network to its firewall rules and to the best path that they allow.
+# Maps each network to its firewall rules and to the best media transport that they allow.
 NETWORKS = {
     "nat": ("meta nfproto ipv6 meta l4proto udp drop", "udp"),
     "ipv6-only": ("accept", "udp"),
     "no-udp": (f"{LATE_RELAYS}; meta l4proto udp drop", "tcp"),
     "tcp-443": (f"{LATE_RELAYS}; tcp dport 443 accept; drop", "tcp"),
     "tls-443": (f"{PLAIN_TURN} drop; {ICE_TCP} drop; tcp dport 443 accept; drop", "turn-tls"),
-    # TCP 443 is closed, because a busy Chromium can reach TURN over TLS first and then stays there.
+    # Block TCP 443, because a busy Chromium may connect with TURN over TLS first and never switch to UDP.
     "udp-443": ("udp dport 443 accept; tcp dport 7880 accept; drop", "turn-udp"),
 }
 
@@ -42,7 +42,7 @@ def networks(tmp_path_factory):
 
 
 @pytest.mark.parametrize("network", NETWORKS)
-def test_a_call_connects(networks, program, network):  # noqa: F811
+def test_sdks_connect_through_restrictive_firewalls(networks, program, network):  # noqa: F811
     rules, best = NETWORKS[network]
     urls = PLAIN_URLS if network == "udp-443" else SECURE_URLS
 
@@ -50,7 +50,8 @@ def test_a_call_connects(networks, program, network):  # noqa: F811
         def kinds():
             return {path["kind"] for path in networks.paths(room)[identity]}
 
-        # Go and Firefox keep the first path that they choose, and a busy machine can make that a worse one.
+        # Accept a worse transport for Go and Firefox, because they keep the first ICE candidate pair that they
+        # select.
         fitting = set(PATHS[PATHS.index(best) :]) if sdk in ("go", "firefox") else {best}
         await until(lambda: set() < kinds() <= fitting, 20, f"{sdk} moves from {kinds()} to one of {fitting}")
         print(f"{network}: {sdk} joined and published after {took:.0f} ms on {kinds()}")
@@ -62,7 +63,8 @@ def test_a_call_connects(networks, program, network):  # noqa: F811
             Agent("chromium", [*inside, "node", JS / "agent_chromium.mjs"]),
         ]
         if network == "tls-443":
-            # The Python and Node SDKs refuse a private CA for TURN: findings/python-sdk-turn-tls-roots.sh.
+            # Use only Chromium, because the Python and Node SDKs reject a private CA for TURN. See
+            # findings/python-sdk-turn-tls-roots.sh.
             participants = [participants[2], Agent("second chromium", participants[2].program)]
         await asyncio.gather(*(participant.start() for participant in participants))
         took = {}

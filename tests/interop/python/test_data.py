@@ -8,7 +8,7 @@ from media import Client, together, until
 COUNT = 10_000
 
 
-def test_ten_thousand_reliable_messages_in_order_once_each(cluster, room):
+def test_ten_thousand_reliable_messages_arrive_once_and_in_order(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")

@@ -14,7 +14,7 @@ MODES = ["two connections", "one connection"]
 
 @pytest.fixture(scope="session")
 def program():
-    """Compiles the Go test binary into the target folder. The first build takes about a minute."""
+    """Compiles the Go test binary into the target directory. The first build takes about a minute."""
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "interop-go"
     # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
@@ -39,11 +39,11 @@ def run(program, cluster, names, seconds):
     assert "--- PASS: Test" in done.stdout, f"{names} ran no test"
 
 
-def test_calls_and_data(program, cluster):
+def test_go_sdk_exchanges_media_and_data(program, cluster):
     run(program, cluster, "^(TestCall|TestData|TestResumeAfterSignalLoss)$", 180)
 
 
-def test_codecs_and_muted_tracks(program, cluster):
+def test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks(program, cluster):
     run(program, cluster, "^(TestCodecOfEachTrack|TestMutedTrack)$", 180)
 
 
@@ -51,7 +51,7 @@ def test_rapid_rejoins_and_subscription_changes_converge(program, cluster):
     run(program, cluster, "^(TestLeaveAndReturn|TestLastSubscriptionChangeWins)$", 240)
 
 
-def test_resumes_when_its_node_dies(program, own_cluster):
+def test_go_sdk_resumes_when_its_node_dies(program, own_cluster):
     for mode in MODES:
         run(program, own_cluster, f"^TestNodeDies$/^{mode.replace(' ', '_')}$", 120)
         first = own_cluster.node(1)

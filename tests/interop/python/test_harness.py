@@ -27,7 +27,7 @@ def has_ended(pid):
         return True
 
 
-def test_deadline_reports_the_test_and_kills_its_children(tmp_path):
+def test_timed_out_test_is_reported_and_its_child_processes_are_killed(tmp_path):
     (tmp_path / "test_endless.py").write_text(ENDLESS)
     command = [sys.executable, "-m", "pytest", "-p", "deadline", "-p", "no:cacheprovider", "--deadline=2", tmp_path]
     done = subprocess.run(command, cwd=pathlib.Path(__file__).parent, capture_output=True, text=True, check=False)

@@ -29,21 +29,21 @@ def run(name, seconds, **environment):
     assert re.search(r"pass [1-9]", done.stdout), f"{name} ran no test"
 
 
-def test_rtc_node(cluster):
+def test_node_sdk_exchanges_media_and_data(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("rtc_node.test.mjs", 180, FLOTILLA_NODES=json.dumps(nodes))
 
 
-def test_codecs(cluster):
+def test_chromium_negotiates_codecs_and_features(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("codecs.test.mjs", 600, FLOTILLA_NODES=json.dumps(nodes))
 
 
-def test_demo_page(tmp_path):
+def test_demo_page_plays_media_across_nodes(tmp_path):
     run_demo(tmp_path, "demo_page.test.mjs")
 
 
-def test_demo_regions(tmp_path):
+def test_demo_call_survives_region_failures(tmp_path):
     run_demo(tmp_path, "demo_regions.test.mjs", "--regions", "3")
 
 

@@ -47,7 +47,7 @@ def cluster():
 
 
 async def response(socket, *kinds):
-    """The next signal response of one of these kinds."""
+    """Returns the next `SignalResponse` whose message type is in `kinds`."""
     while True:
         message = rtc.SignalResponse.FromString(await socket.receive_bytes(timeout=20))
         if message.WhichOneof("message") in kinds:
@@ -85,7 +85,7 @@ def test_config_size_limits_are_enforced(cluster, room):
             assert [await status("CreateRoom", name="r" * size) for size in (60, 61)] == [200, 400]
             assert [await validate("i" * size) for size in (8, 9)] == [200, 400]
             assert [await status("CreateRoom", name="r", unknown="u" * size) for size in (900, 1000)] == [200, 400]
-            # The limit applies to the protobuf-encoded key, which is two bytes longer.
+            # The length limit for a data blob's key applies to its protobuf encoding, which adds two bytes.
             assert [await is_stored(*blob) for blob in (("ab", 1), ("abc", 1), ("b", 30))] == [True, False, False]
             assert await register("a" * 150) == aiohttp.WSMsgType.BINARY != await register("a" * 250)
 

@@ -42,7 +42,7 @@ def test_audio_and_video_flow_between_three_nodes(cluster, room, single):
     asyncio.run(scenario())
 
 
-def test_v0_and_v1_clients_share_a_room(cluster, room):
+def test_dual_and_single_peer_connection_clients_exchange_media(cluster, room):
     async def scenario():
         old = await Client(cluster.url(1), room, "old").connect(single=False)
         new = await Client(cluster.url(2), room, "new").connect(single=True)
@@ -59,7 +59,7 @@ def test_v0_and_v1_clients_share_a_room(cluster, room):
     asyncio.run(scenario())
 
 
-def test_late_joiner_gets_tracks_at_once(cluster, room):
+def test_late_joiner_receives_already_published_tracks(cluster, room):
     async def scenario():
         early = Client(cluster.url(1), room, "early")
         async with together(early):
@@ -73,7 +73,7 @@ def test_late_joiner_gets_tracks_at_once(cluster, room):
     asyncio.run(scenario())
 
 
-def test_h264_crosses_nodes(cluster, room):
+def test_h264_video_reaches_a_subscriber_on_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -86,7 +86,7 @@ def test_h264_crosses_nodes(cluster, room):
     asyncio.run(scenario())
 
 
-def test_layer_change_changes_the_resolution(cluster, room):
+def test_simulcast_layer_change_switches_the_received_resolution(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -102,7 +102,7 @@ def test_layer_change_changes_the_resolution(cluster, room):
     asyncio.run(scenario())
 
 
-def test_selective_subscription(cluster, room):
+def test_manual_subscription_starts_and_stops_the_relay(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -129,7 +129,7 @@ def test_selective_subscription(cluster, room):
     asyncio.run(scenario())
 
 
-def test_mute_reaches_the_other_node(cluster, room):
+def test_track_mute_is_signaled_to_a_subscriber_on_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -148,7 +148,7 @@ def test_mute_reaches_the_other_node(cluster, room):
     asyncio.run(scenario())
 
 
-def test_unpublish_reaches_the_other_node(cluster, room):
+def test_unpublish_is_signaled_to_a_subscriber_on_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")

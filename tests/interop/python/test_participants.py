@@ -7,7 +7,7 @@ from livekit import api, rtc
 from media import KEY, SECRET, Client, together, until
 
 
-def test_joins_and_leaves_are_seen_everywhere(cluster, room):
+def test_joins_and_leaves_are_signaled_to_participants_on_other_nodes(cluster, room):
     async def scenario():
         names = ["one", "two", "three"]
         clients = [Client(cluster.url(n + 1), room, name) for n, name in enumerate(names)]
@@ -22,7 +22,7 @@ def test_joins_and_leaves_are_seen_everywhere(cluster, room):
     asyncio.run(scenario())
 
 
-def test_metadata_name_and_attributes(cluster, room):
+def test_metadata_name_and_attribute_updates_reach_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one", can_update_own_metadata=True)
         two = Client(cluster.url(2), room, "two")
@@ -41,7 +41,7 @@ def test_metadata_name_and_attributes(cluster, room):
     asyncio.run(scenario())
 
 
-def test_own_metadata_needs_the_grant(cluster, room):
+def test_metadata_update_requires_can_update_own_metadata(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one", can_update_own_metadata=False)
         two = Client(cluster.url(2), room, "two")
@@ -83,7 +83,7 @@ def test_subscribing_requires_can_subscribe(cluster, room):
     asyncio.run(scenario())
 
 
-def test_publisher_chooses_its_subscribers(cluster, room):
+def test_track_subscription_permissions_restrict_subscribers(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         allowed = Client(cluster.url(2), room, "allowed")

@@ -8,7 +8,7 @@ from balancer import Balancer
 from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 
 
-def test_call_on_three_nodes_survives_sigkill_of_one(own_cluster, room):
+def test_call_survives_sigkill_of_one_of_three_nodes(own_cluster, room):
     async def scenario():
         balancer = Balancer([own_cluster.node(1).port])
         await balancer.start()

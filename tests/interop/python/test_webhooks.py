@@ -99,7 +99,7 @@ def test_failed_webhook_delays_only_its_room(module_cluster):
     asyncio.run(scenario())
 
 
-def test_webhooks_refuse_own_addresses_by_default_and_verify_tls(tmp_path, monkeypatch):
+def test_webhooks_reject_loopback_urls_by_default_and_verify_tls(tmp_path, monkeypatch):
     subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -123,15 +123,15 @@ def test_webhooks_refuse_own_addresses_by_default_and_verify_tls(tmp_path, monke
         asyncio.run(scenario(cluster))
 
 
-def test_no_event_is_lost_when_its_sender_is_killed(module_cluster):
+def test_no_webhook_is_lost_when_the_sending_node_is_killed(module_cluster):
     async def scenario():
         pauses, hooks = [], Receiver()
         for number in range(ROUNDS):
             leader, rooms = module_cluster.leader(), [f"kill-{number}-{at}" for at in range(20)]
             all_queued, killed_at, before = asyncio.Event(), [], hooks.posts
 
-            # Kill the leader while events are in every state: confirmed, delivered but unconfirmed, in flight and
-            # queued.
+            # Kill the Raft leader with webhook events in every state: queued, in flight, delivered, and recorded as
+            # delivered.
             async def kill(*_):
                 await all_queued.wait()
                 if hooks.posts - before > number % 30 and not killed_at:

@@ -1,4 +1,4 @@
-//! Invariant I2: an acknowledged command stays in the log, even if every machine loses power.
+//! Invariant I2: an acknowledged command stays in the Raft log, even if every machine loses power.
 
 use std::collections::{BTreeMap, BTreeSet};
 

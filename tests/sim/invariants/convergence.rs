@@ -9,7 +9,7 @@ use crate::observer::{Context, Fact};
 use crate::time::{Time, secs};
 use crate::world::World;
 
-/// Maximum age of the last packet of a subscribed track.
+/// At the end of a run, each subscribed track must have delivered a packet within this time.
 const PACKET_AGE_MAX: u64 = secs(4);
 /// Time that a client must have been connected before its media is checked.
 const CONNECTED_MIN: u64 = secs(6);

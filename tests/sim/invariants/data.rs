@@ -22,7 +22,7 @@ use crate::world::World;
 
 /// Time after a join during which a client may receive messages from before the join.
 const JOIN_WINDOW: u64 = secs(5);
-/// Retention time of the replay buffer, plus a margin for messages in flight.
+/// Time for which nodes buffer data messages for resending, plus a margin for messages in flight.
 const RETENTION: u64 = secs(25);
 
 /// Maximum age of the simulator's last periodic quorum check. A loss of quorum may be detected this
@@ -33,7 +33,7 @@ const QUORUM_SAMPLE_AGE: u64 = ms(500);
 #[derive(Default)]
 pub struct ExactlyOnce {
     joined: BTreeMap<ParticipantSid, Time>,
-    /// The revision at which each participant joined.
+    /// The revision of the replicated state at which each participant joined.
     listed: BTreeMap<ParticipantSid, Revision>,
     homes: BTreeMap<ParticipantSid, u64>,
     messages: BTreeMap<(ParticipantSid, u32), Copies>,
@@ -97,8 +97,8 @@ impl ExactlyOnce {
                     copies.revision = Revision(data.revision);
                 }
             }
-            // A restarted process also lacks the messages that were sent to its node while it was
-            // down.
+            // Discard the node's message copies when its process exits. Repeat this at startup,
+            // because messages sent during the downtime never arrived.
             Fact::Ended { node, .. } | Fact::Started { node, .. } => {
                 for copies in self.messages.values_mut() {
                     copies.holders.remove(node);
@@ -117,8 +117,8 @@ impl ExactlyOnce {
         copies.is_gone() || self.joined.get(own).is_some_and(|at| copies.sent < *at)
     }
 
-    /// Returns true if participant `own` must receive the message. That requires a surviving copy,
-    /// sent after the sender's home applied the join of `own`.
+    /// Returns true if participant `own` must receive the data message. A node must still store the
+    /// message, and the sender's home must have applied `own`'s join before sending it.
     fn is_owed(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
         let copies = self.messages.get(&(sender.clone(), sequence));
         copies

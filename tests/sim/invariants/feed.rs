@@ -1,5 +1,5 @@
-//! Invariant I7: a node's change feed delivers every change once and in order, or restarts from a
-//! full state.
+//! Invariant I7: a node dispatches every committed state change once and in order, or
+//! resynchronizes from the full state.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use flotilla_model::id::BootId;
 use super::Invariant;
 use crate::observer::{Context, Fact};
 
-/// Checks that change feeds skip no revision. Stores the last revision that each process
-/// dispatched.
+/// Checks that no node skips a revision when it dispatches committed state changes. Stores the last
+/// revision that each process dispatched.
 #[derive(Default)]
 pub struct GaplessFeed(BTreeMap<(u64, BootId), u64>);
 

@@ -1,5 +1,5 @@
-//! Invariant I5: a subscriber is never sent a packet under an older epoch than an earlier packet.
-//! This applies to both the publisher's epoch and the subscriber's epoch.
+//! Invariant I5: the epochs of the packets sent to a subscriber never decrease. This applies to
+//! both the publisher's epoch and the subscriber's epoch.
 
 use std::collections::BTreeMap;
 

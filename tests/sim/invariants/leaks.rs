@@ -1,5 +1,5 @@
-//! Invariant I14: departed participants and timed-out requests leak no sessions, peers,
-//! checkpoints, proposals, reads or mesh frames.
+//! Invariant I14: departed participants and timed-out requests leak no resources. This covers
+//! sessions, media connections, takeover checkpoints, Raft proposals, reads and inter-node frames.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use crate::observer::{Context, Fact};
 use crate::time::{ms, secs};
 use crate::world::World;
 
-/// Checks at the end of the run that no node has leaked sessions, peers or pending requests.
+/// Checks at the end of the run that no node has leaked sessions, media connections or pending
+/// requests.
 #[derive(Default)]
 pub struct NoLeaks;
 

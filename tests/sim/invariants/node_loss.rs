@@ -1,5 +1,5 @@
-//! Invariant I15: a node's lease expires before the log declares it lost. A process that is
-//! declared crashed has really exited.
+//! Invariant I15: a node's lease expires before the cluster declares the node lost. A process that
+//! is declared crashed has really exited.
 
 use flotilla_model::cluster::LossCause;
 

@@ -1,5 +1,6 @@
-//! Invariants I2, I15: the cluster never drops a participant that is connected or within its grace
-//! period. Clients see a participant leave only after the log records the departure.
+//! Invariants I2, I15: the cluster never drops a participant that is connected or within its
+//! reconnect grace period. Clients see a participant leave only after the departure is committed
+//! through Raft.
 
 use std::collections::BTreeSet;
 

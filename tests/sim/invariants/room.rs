@@ -52,7 +52,8 @@ impl Invariant for SingleRoom {
                         if let Some((_, participants)) = self.open.get_mut(room) {
                             participants.remove(&participant.sid);
                         }
-                        // The simulated workload never deletes rooms.
+                        // Treat a removal by `DeleteRoom` as a violation, because the simulated
+                        // workload never deletes rooms.
                         if matches!(command, Command::DeleteRoom { .. }) {
                             return Err(format!(
                                 "{room} was closed with participant {}",

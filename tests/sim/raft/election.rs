@@ -117,7 +117,8 @@ impl Replica {
         if self.role != Role::Leader {
             return;
         }
-        // A leader knows the commit index only after it has committed an entry in its term.
+        // Use the commit index only if this leader has committed an entry in its own term. Before
+        // that, the index may be stale.
         let index = if self.term_at(self.commit) == Some(self.term) {
             self.commit
         } else {

@@ -59,7 +59,8 @@ pub enum RaftMessage {
         entries: Vec<Arc<LogEntry>>,
         /// Leader's commit index.
         commit: u64,
-        /// Heartbeat round, used to confirm leadership for reads.
+        /// Sequence number of the leader's heartbeat. Followers echo it to confirm leadership for
+        /// ReadIndex.
         round: u64,
     },
     /// An AppendEntries response.
@@ -70,7 +71,7 @@ pub enum RaftMessage {
         fits: bool,
         /// The durable match index on success, or the index to retry from on a conflict.
         matched: u64,
-        /// Heartbeat round of the request.
+        /// The heartbeat sequence number, echoed from the request.
         round: u64,
     },
     /// A RequestVote request.
@@ -103,7 +104,7 @@ pub enum RaftMessage {
     },
     /// Proposals that a follower forwards to the leader.
     Forward {
-        /// The proposals.
+        /// The commands for the leader to append.
         commands: Vec<LoggedCommand>,
     },
     /// Rejects forwarded proposals because their receiver is not the leader.
@@ -113,12 +114,12 @@ pub enum RaftMessage {
     },
     /// A follower's ReadIndex request.
     AskIndex {
-        /// Request id.
+        /// Request id, echoed in the response.
         id: u64,
     },
     /// A ReadIndex response.
     Index {
-        /// Request id.
+        /// Id of the ReadIndex request that this message answers.
         id: u64,
         /// The index that the follower must apply before it reads.
         index: u64,
@@ -134,7 +135,8 @@ pub enum Out {
     Sync(u64),
     /// An entry was applied.
     Applied(Box<AppliedEntry>),
-    /// A snapshot replaced the state, so the change feed must restart.
+    /// A Raft snapshot replaced the state, so consumers of state changes must resynchronize from
+    /// the full state.
     Replaced,
     /// The result of [`super::Replica::read`]: request id and read index.
     ReadIndex(u64, u64),
@@ -144,15 +146,15 @@ pub enum Out {
     Committed(Arc<LogEntry>),
 }
 
-/// An applied entry.
+/// A log entry with the results of applying it to the state machine.
 #[derive(Debug)]
 pub struct AppliedEntry {
     /// Hash of the resulting state. Computed only for every 16th entry.
     pub hash: Option<u64>,
-    /// The entry.
+    /// The log entry that was applied.
     pub entry: Arc<LogEntry>,
     /// The result of each command.
     pub outcomes: Vec<(RequestId, Result<Reply, Rejection>)>,
-    /// The change feed item of each command.
+    /// The state change that each command produced.
     pub changes: Vec<Arc<Change>>,
 }

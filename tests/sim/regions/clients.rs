@@ -30,14 +30,14 @@ pub(super) struct Session {
     /// The client's previous region. Set only if the client spent over three seconds there and
     /// moved without an outage.
     pub(super) came_from: Option<usize>,
-    /// The highest term that the participant has had. The term increases with each takeover by
-    /// another region.
+    /// The highest `term` that the participant has had. This fencing token increases with each
+    /// takeover by another region.
     pub(super) term_max: u64,
-    /// Whether a region resumed the session from a stale participant record, so that the new term
-    /// does not exceed `term_max`.
+    /// Whether a region resumed the session from a stale copy of the participant, and so assigned a
+    /// fencing token no higher than `term_max`.
     pub(super) is_outdated: bool,
     /// Number of rejoins, as recorded in the client's token. A region refuses a resume if its
-    /// imported participant record has a lower count.
+    /// replicated copy of the participant has a lower count.
     rejoins: u8,
 }
 

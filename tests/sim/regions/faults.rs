@@ -121,8 +121,8 @@ impl Simulation {
             .for_each(|feeds| feeds[at].restart(self.now));
     }
 
-    /// Changes the status of region `of` from `from` to `status`, by a command in the log of region
-    /// `at`. Does nothing if the status is not `from`.
+    /// Commits a command in region `at` that sets the status of region `of` to `status`. Does
+    /// nothing unless the current status is `from`.
     fn set_status(&mut self, at: usize, of: usize, from: RegionStatus, status: RegionStatus) {
         let region = self.regions[of].site.name.clone();
         let asked = &mut self.regions[at];

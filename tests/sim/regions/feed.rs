@@ -1,5 +1,5 @@
-//! The feed from one region to another: a delayed stream of batches, interrupted by cut links and
-//! restarts.
+//! Simulates the replication stream from one region to another: delayed batches of changes,
+//! interrupted by cut links and restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ pub(super) struct Feed {
     pub(super) cut_until: Ms,
     /// Whether to drop the next non-empty batch, as an injected fault.
     pub(super) skips: bool,
-    /// Time of the last interruption.
+    /// Time at which the replication stream was last interrupted.
     pub(super) broken_at: Ms,
-    /// When a batch last arrived.
+    /// Arrival time of the last batch of replicated changes.
     pub(super) heard_at: Ms,
     sent: State,
     sent_at: Ms,
@@ -51,7 +51,7 @@ impl Feed {
         self.broken_at = now;
     }
 
-    /// Restarts the feed with a full export.
+    /// Restarts the replication stream, so that the source region resends its whole exported state.
     pub(super) fn restart(&mut self, now: Ms) {
         self.received = State::default();
         self.reopen(now);

@@ -14,13 +14,14 @@ use super::{Ms, RegionBug, Simulation};
 const LAG_MAX: Ms = 300;
 /// Guaranteed time that participants of an unreachable region have to reconnect.
 const GRACE: Ms = 60_000;
-/// Time without interruption after which a feed between regions is assumed to have caught up.
+/// Time without interruption after which a cross-region replication stream is assumed to have
+/// caught up.
 const CATCH_UP_TIME: Ms = 3_000;
 /// Time after a client's departure by which every region must have expired its session. Does not
 /// apply if the client's region was down meanwhile.
 const SESSION_EXPIRY_MAX: Ms = 25_000;
 
-/// A broken invariant.
+/// A violation of a multi-region invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     /// Name of the invariant.
@@ -35,7 +36,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The history that the invariants need.
+/// Past client writes and departures, recorded for the invariant checks.
 #[derive(Default)]
 pub(super) struct History {
     /// Time at which each session's client left permanently.
@@ -166,8 +167,8 @@ impl Simulation {
             } => {
                 self.cover("region-loss");
                 let of = self.index_of(region);
-                // Also count recently interrupted feeds. A region's report that `of` is unreachable
-                // stays valid until the reporting region itself times out.
+                // Count the regions whose replication stream from region `of` was interrupted in
+                // the last 7 s. Their reports that `of` is unreachable may still be valid.
                 let missed =
                     |to: &usize| *to != of && self.now < self.feeds[of][*to].broken_at + 7_000;
                 let count = (0..self.regions.len()).filter(missed).count();

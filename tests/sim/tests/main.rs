@@ -1,4 +1,5 @@
-//! The simulator's test suite: random seeds, determinism, regression plans and planted bugs.
+//! The simulator's test suite: random seeds, determinism, regressions and detection of deliberately
+//! injected bugs.
 
 mod planted;
 mod regions;

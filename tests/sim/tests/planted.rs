@@ -1,4 +1,5 @@
-//! Checks that each planted bug's plan fails with the bug and passes without it.
+//! Checks that each deliberately injected bug makes its saved simulation fail, and that the
+//! simulation passes without the bug.
 
 use std::path::Path;
 
@@ -6,7 +7,7 @@ use sim::bug::Bug;
 use sim::planted::{catch, plan_of};
 
 #[test]
-fn every_planted_bug_is_caught() {
+fn simulator_detects_every_injected_bug() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("bugs");
     let planted = Bug::ALL
         .iter()

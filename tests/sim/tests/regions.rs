@@ -1,17 +1,17 @@
-//! Runs a few multi-region seeds and the planted region bugs. `make sim-regions` runs a thousand
-//! seeds.
+//! Runs the multi-region simulation with a few seeds and with each deliberately injected bug. `make
+//! sim-regions` runs a thousand seeds.
 
 use sim::regions::{RegionBug, run, run_seeds};
 
 #[test]
-fn resume_from_a_stale_record_does_not_restore_a_departed_participant() {
+fn resume_in_a_region_with_stale_state_does_not_restore_a_departed_participant() {
     for seed in [362, 501] {
         assert_eq!(run_seeds(seed..seed + 1, 1).1, []);
     }
 }
 
 #[test]
-fn multi_region_runs_satisfy_all_invariants() {
+fn multi_region_simulations_satisfy_all_invariants() {
     let (coverage, failed) = run_seeds(0..30, 2);
     assert_eq!(failed, []);
     for what in [
@@ -29,7 +29,7 @@ fn multi_region_runs_satisfy_all_invariants() {
 }
 
 #[test]
-fn every_planted_region_bug_is_caught() {
+fn multi_region_simulator_detects_every_injected_bug() {
     for bug in RegionBug::ALL {
         // Try seed 87 first, because it is one of the few seeds that expose `ConflictsNotRetried`.
         assert!(

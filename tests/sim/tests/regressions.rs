@@ -1,4 +1,5 @@
-//! Replays the plans of fixed bugs. Each plan file describes its bug in a comment.
+//! Replays the saved fault schedules that exposed past bugs. Each file describes its bug in a
+//! comment.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,7 @@ use sim::plan::Plan;
 use sim::run::run;
 
 #[test]
-fn regression_plans_satisfy_all_invariants() {
+fn fault_schedules_of_fixed_bugs_violate_no_invariant() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
     let mut paths: Vec<_> = fs::read_dir(folder)
         .expect("the folder is there")

@@ -10,7 +10,7 @@ const SEEDS: u64 = 500;
 
 #[test]
 #[expect(clippy::print_stdout, reason = "prints the summary of the runs")]
-fn random_runs_satisfy_all_invariants() {
+fn simulations_with_random_faults_satisfy_all_invariants() {
     let record = run_seeds(0, SEEDS, 2, 1);
     println!("{}", record.line());
     if let Some((plan, violation)) = record.failed.first() {
@@ -53,7 +53,7 @@ fn random_runs_satisfy_all_invariants() {
 }
 
 #[test]
-fn idle_clusters_with_paused_pings_satisfy_all_invariants() {
+fn invariants_hold_when_idle_nodes_pause_their_liveness_pings() {
     let mut record = Record::default();
     for seed in 0..SEEDS / 5 {
         let plan = Plan {
@@ -71,7 +71,7 @@ fn idle_clusters_with_paused_pings_satisfy_all_invariants() {
 }
 
 #[test]
-fn same_seed_gives_the_same_trace() {
+fn simulation_is_deterministic_for_the_same_seed() {
     for seed in [1, 17, 171, 1717] {
         let plan = Plan::of_seed(seed);
         let (one, other) = (run(&plan), run(&plan));

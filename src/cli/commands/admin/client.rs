@@ -12,7 +12,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Code, Request, Response, Status, Streaming};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for unary calls. It exceeds the service's own deadlines.
+/// Timeout for unary gRPC calls. It exceeds the admin service's deadlines, so that the service's
+/// error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(100);
 /// Timeout for fetching replication progress from the Raft leader in `flotilla admin status`.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,23 +54,24 @@ fn read(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// The entries of all pages of a list.
+/// The combined entries of all pages of a paginated admin response.
 pub(super) struct List<T> {
     pub(super) entries: Vec<T>,
     pub(super) room_version: u64,
     pub(super) position: Option<proto::Position>,
 }
 
-/// One page of a list.
+/// One page of a paginated admin response.
 struct ListPage<T> {
     entries: Vec<T>,
-    /// Empty on the last page.
+    /// The token that requests the next page. Empty on the last page.
     next_page_token: String,
     room_version: u64,
     position: Option<proto::Position>,
 }
 
-/// Fetches all pages of a list. The version and log position come from the last page.
+/// Fetches all pages of a paginated admin response. The result has the state version and Raft log
+/// position of the last page.
 async fn collect<T>(
     mut fetch: impl AsyncFnMut(Option<proto::Page>) -> anyhow::Result<ListPage<T>>,
 ) -> anyhow::Result<List<T>> {
@@ -319,8 +321,8 @@ impl Client {
         self.unpack(response)
     }
 
-    /// Opens a watch stream. Returns the raw status on failure, so that the caller can decide
-    /// whether to retry.
+    /// Opens a stream of replicated state changes. Returns the gRPC status on failure, so that the
+    /// caller can decide whether to retry.
     pub(super) async fn watch(
         &mut self,
         room: &str,

@@ -176,7 +176,7 @@ pub(super) fn done(at: Option<proto::Position>, room_version: Option<u64>) -> Va
     })
 }
 
-/// Renders one message of a watch stream.
+/// Renders one message of `flotilla admin watch` as JSON.
 pub(super) fn message(message: &Message) -> Value {
     match message {
         Message::Snapshot(snapshot) => json!({

@@ -32,7 +32,8 @@ fn print(table: &Table, nothing: &str) -> String {
     }
 }
 
-/// Replaces control characters and truncates long text, because clients control the content.
+/// Replaces control characters and truncates long text, because table cells can contain untrusted
+/// client input.
 fn sanitize(text: &str) -> String {
     let printable = |c: char| if c.is_control() { '\u{fffd}' } else { c };
     let mut shown: String = text.chars().take(CELL_MAX + 1).map(printable).collect();

@@ -28,7 +28,7 @@ async fn run(port: &Port, arguments: &[&str]) -> (Value, String) {
 }
 
 #[tokio::test]
-async fn subcommands_print_json_and_tables() {
+async fn admin_subcommands_print_json_and_tables() {
     let port = Port::open().await;
     port.call().await;
 

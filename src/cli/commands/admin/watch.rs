@@ -35,9 +35,8 @@ pub(super) async fn run(
                         let Some(message) = response.message else {
                             continue;
                         };
-                        // Remember the revision from which to resume after a reconnect. A snapshot
-                        // that spans several messages counts only once its last message has
-                        // arrived.
+                        // Store the revision from which to resume after a reconnect. If the initial
+                        // state spans several messages, only its last message sets the revision.
                         if let Some(revision) = revision(&message) {
                             after = Some(revision);
                         }

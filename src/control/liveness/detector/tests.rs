@@ -68,9 +68,10 @@ fn node_unreachable_from_only_the_leader_is_lost_after_the_long_timeout() {
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
 }
 
-/// A witness reports the suspect as silent, but detoured traffic arrives before the leader decides.
+/// Another voter fails to reach the suspected node. Before the leader decides, a message from that
+/// node arrives through a detour.
 #[test]
-fn detoured_traffic_overrides_an_earlier_failed_indirect_ping() {
+fn node_is_not_declared_lost_if_a_detoured_message_follows_failed_pings() {
     let start = Instant::now();
     let now = start + FAILURE_TIMEOUT * 2;
     let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
@@ -147,7 +148,7 @@ fn failure_timeout_restarts_when_a_node_registers_again() {
 /// The suspected node recovers from an expired lease. Pings that it missed before the recovery must
 /// not get it declared lost.
 #[test]
-fn indirect_ping_results_from_an_earlier_liveness_epoch_are_ignored() {
+fn pings_missed_before_a_node_recovered_do_not_get_it_declared_lost() {
     let start = Instant::now();
     let now = start + FAILURE_TIMEOUT;
     let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
@@ -170,8 +171,7 @@ fn indirect_ping_results_from_an_earlier_liveness_epoch_are_ignored() {
     let [Step::DeclareLost { epoch, cause, .. }] = declared[..] else {
         panic!("expected a loss: {declared:?}");
     };
-    // `NodeLost` is proposed after the node has recovered, so the command's liveness epoch is
-    // stale.
+    // Check that a `NodeLost` command from before the node's recovery is refused as stale.
     let refused = world.refuse(Command::NodeLost {
         node,
         boot: epoch.boot,

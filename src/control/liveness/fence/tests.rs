@@ -1,4 +1,4 @@
-//! Tests of self-fencing and recovery.
+//! Tests that a node stops serving when its lease expires, and recovers afterwards.
 
 use flotilla_model::command::Command;
 
@@ -18,8 +18,8 @@ const fn config() -> GuardConfig {
     }
 }
 
-/// Returns the guard's first action after the time `since`, during which only node 3 responds
-/// directly. `echoed` is the age of the leader's last detoured response, if any.
+/// Returns the action of `Guard::tick` after a period of length `since`, in which only node 3
+/// responds directly. `echoed` is the age of the leader's last response through a detour, if any.
 fn tick(since: Duration, echoed: Option<Duration>) -> Action {
     let start = Instant::now();
     let now = start + since;
@@ -51,7 +51,7 @@ fn tick(since: Duration, echoed: Option<Duration>) -> Action {
 }
 
 #[test]
-fn detoured_contact_with_the_leader_keeps_the_lease() {
+fn lease_stays_valid_when_the_leader_is_reachable_only_by_a_detour() {
     assert_eq!(tick(FAILURE_TIMEOUT / 2, None), Action::None);
     assert_eq!(tick(LOST_AFTER, Some(FAILURE_TIMEOUT)), Action::None);
     assert!(matches!(tick(LOST_AFTER, None), Action::Expired(_)));

@@ -160,7 +160,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn agent_jobs_converge_across_regions_and_survive_snapshots(steps in prop::collection::vec((0..3_usize, 0..18_u8, 0..12_usize), 1..50)) {
+    fn agent_jobs_converge_across_regions_and_survive_raft_snapshots(steps in prop::collection::vec((0..3_usize, 0..18_u8, 0..12_usize), 1..50)) {
         let mut sites = watched();
         for (step, (at, what, choice)) in steps.into_iter().enumerate() {
             sites.iter_mut().for_each(|site| site.clock.0 += 300);

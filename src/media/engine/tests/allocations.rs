@@ -1,4 +1,4 @@
-//! Checks that the packet path, including SRTP, does not allocate. A global allocator counts
+//! Checks that packet forwarding, including SRTP, does not allocate. A global allocator counts
 //! allocations per thread.
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -12,7 +12,7 @@ thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The system's allocator, counting per thread.
+/// Wraps the system allocator and counts allocations per thread.
 struct Counting;
 
 #[expect(
@@ -39,7 +39,8 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 fn count() {
-    // The thread-local counter may already be destroyed during thread exit.
+    // Ignore the error, because the thread-local counter may already be destroyed during thread
+    // exit.
     let _ = ALLOCATIONS.try_with(|counter| counter.set(counter.get() + 1));
 }
 
@@ -82,7 +83,7 @@ fn counting_allocator_detects_an_allocation() {
 }
 
 #[test]
-fn forwarding_allocates_nothing() {
+fn rtp_forwarding_makes_no_heap_allocation() {
     const SUBSCRIBERS: usize = 5;
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
@@ -108,7 +109,7 @@ fn forwarding_allocates_nothing() {
 }
 
 #[test]
-fn retransmitting_allocates_nothing() {
+fn rtp_retransmission_makes_no_heap_allocation() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = subscriber(&mut world, 0);
@@ -130,7 +131,7 @@ fn retransmitting_allocates_nothing() {
         let mut nack = world.clients[bob].seal_rtcp(&nack(lost.ssrc, lost.sequence));
         let (allocated, out) = handle(&mut world, 0, from, &mut nack);
         repeated += out.len();
-        // The first retransmission may allocate state for the RTX stream.
+        // Exclude the first retransmission, because it may allocate state for the RTX stream.
         if number > 100 {
             allocations += allocated;
         }
@@ -140,7 +141,7 @@ fn retransmitting_allocates_nothing() {
 }
 
 #[test]
-fn relaying_allocates_nothing_at_either_end() {
+fn relaying_a_track_makes_no_heap_allocation_on_either_node() {
     let mut world = World::new(2);
     link(&mut world);
     let alice = publisher(&mut world, 0);

@@ -1,9 +1,9 @@
-//! Tests of `Proxied` takeover. The previous home proxies the client's path until the client has a
-//! direct path to the new home.
+//! Tests of `Proxied` takeover. The previous home forwards packets between the client and the new
+//! home, until the client connects to the new home directly.
 
 use super::takeover::{self, Call, Protocol};
 use super::*;
-use crate::reach::Reachability;
+use crate::reachability::Reachability;
 
 fn links(world: &mut World) {
     for engine in 0..3 {
@@ -19,7 +19,8 @@ fn links(world: &mut World) {
 }
 
 impl Call {
-    /// Moves both connections to engine `to`, with engine `from` proxying their paths.
+    /// Moves both clients' connections to engine `to`. Engine `from` then forwards packets between
+    /// the clients and `to`.
     fn start_proxy(&mut self, from: usize, to: usize) {
         let now = self.world.now;
         for client in [self.alice, self.bob] {
@@ -66,19 +67,21 @@ fn assert_call_survives_proxied_takeover(protocol: Protocol) {
         call.start_proxy(from, to);
         assert_eq!(call.proxied(from), 2);
         call.world.run(Duration::from_millis(5));
-        // The clients have not resumed yet, so both directions pass through the previous home.
+        // Send media before the clients resume signalling. Packets in both directions pass through
+        // the previous home.
         call.play(begin..begin + 100);
         call.assert_media();
         assert_eq!(call.world.engines[from].stats(call.world.now).peers, 0);
 
-        // The clients resume and restart ICE, which releases the proxied paths.
+        // Resume signalling and restart ICE, after which the previous home stops forwarding the
+        // clients' packets.
         let sources = call.world.ssrc_senders.len();
         call.move_all(to, true);
-        // Wait for ICE to complete. Unlike real clients, test clients abandon the old path before
-        // they have checked the new one.
+        // Wait for ICE to complete. Unlike real clients, test clients abandon the old candidate
+        // pair before they have checked the new pair.
         call.world.run(Duration::from_millis(200));
         call.play(begin + 100..begin + 150);
-        // No media packet has been lost since the takeover.
+        // Check that no media packet has been lost since the takeover.
         call.assert_media();
         call.assert_data_exchange(call.alice, to, 2 * hop as u8);
         call.assert_data_exchange(call.bob, to, 2 * hop as u8 + 1);
@@ -96,19 +99,19 @@ fn assert_call_survives_proxied_takeover(protocol: Protocol) {
 }
 
 #[test]
-fn v1_call_survives_proxied_takeover() {
+fn single_connection_call_survives_takeover_proxied_by_the_previous_home() {
     assert_call_survives_proxied_takeover(Protocol::V1);
 }
 
 #[test]
-fn v0_call_survives_proxied_takeover() {
+fn dual_connection_call_survives_takeover_proxied_by_the_previous_home() {
     assert_call_survives_proxied_takeover(Protocol::V0);
 }
 
-/// An isolated node does not acknowledge data messages, so the client retransmits them to its new
-/// home.
+/// A node partitioned from the cluster withholds SCTP acknowledgements, so that the client
+/// retransmits its data messages to the new home.
 #[test]
-fn isolated_node_refuses_to_proxy_a_client_with_unreplicated_data_messages() {
+fn proxied_takeover_is_refused_while_a_partitioned_node_has_unreplicated_data() {
     let reach = Reachability::new(crate::test_epoch());
     let world = World::with(3, |config| {
         config.data.hold_max = Duration::from_millis(100);
@@ -124,7 +127,8 @@ fn isolated_node_refuses_to_proxy_a_client_with_unreplicated_data_messages() {
     };
     call.world.run(Duration::from_millis(50));
     assert!(proxied(&mut call, alice, true).is_err());
-    // The SCTP acknowledgement is due after 200 ms, but is withheld.
+    // Run past the 200 ms SCTP acknowledgement delay. The partitioned node must still withhold the
+    // acknowledgement.
     call.world.run(Duration::from_millis(600));
     assert!(proxied(&mut call, alice, false).is_err());
     let bob = call.bob;
@@ -150,7 +154,7 @@ fn isolated_node_refuses_to_proxy_a_client_with_unreplicated_data_messages() {
 }
 
 #[test]
-fn proxying_is_temporary_and_requires_a_relay_link_and_a_local_path() {
+fn takeover_proxy_needs_a_relay_link_and_a_direct_client_and_expires() {
     let mut call = Call::new(Protocol::V1);
     let now = call.world.now;
     let alice = peer(call.alice);
@@ -170,7 +174,8 @@ fn proxying_is_temporary_and_requires_a_relay_link_and_a_local_path() {
     let now = call.world.now;
     let again = call.world.engines[1].start_proxy(now, alice, NodeId(3), false);
     assert!(again.is_err(), "proxies must not be chained");
-    // Only the new home sends on the proxied path.
+    // Kill the new home. Check that the previous home sends no media of its own, and eventually
+    // stops forwarding the clients' packets.
     let before = call.world.clients[call.bob].rtp.len();
     let unknown = |call: &Call| {
         let stats = call.world.engines[0].stats(call.world.now);

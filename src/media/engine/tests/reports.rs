@@ -1,4 +1,4 @@
-//! Tests of RTCP receiver reports that the shard reads from their socket with a delay.
+//! Tests of RTCP receiver reports that wait in a socket buffer before the shard reads them.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Tests of `FloatingIp` takeover. The path, keys and SSRCs stay the same, and no SRTP index is
-//! reused.
+//! Tests of `FloatingIp` takeover. The client's 5-tuple, keys and SSRCs stay the same, and no SRTP
+//! index is reused.
 
 use super::takeover::{Call, Protocol};
 use super::*;
@@ -84,7 +84,8 @@ fn a_call_is_restored(protocol: Protocol) {
         let begin = 100 + 100 * hop as u16;
         let begun = call.world.now;
         call.play(begin..begin + 100);
-        // The audio timestamp advances by the elapsed time, regardless of the checkpoint's age.
+        // Check that the audio RTP timestamp advanced by the elapsed time, regardless of the
+        // takeover checkpoint's age.
         let step = call.first_audio_timestamp().wrapping_sub(clock);
         let passed = begun.saturating_duration_since(played).as_millis() as u32 * 48;
         assert!(
@@ -92,8 +93,8 @@ fn a_call_is_restored(protocol: Protocol) {
             "{passed} {step}"
         );
         played = call.world.now;
-        // SSRCs and sections are unchanged, and sequence numbers jump ahead. The client's replay
-        // window would reject a reused index.
+        // Check that SSRCs and SDP media sections are unchanged. Sequence numbers must jump ahead,
+        // because the client would reject a reused SRTP index.
         call.assert_media();
         let after = call.received();
         assert_eq!(
@@ -116,7 +117,7 @@ fn a_call_is_restored(protocol: Protocol) {
     }
     assert_eq!(call.hellos(), hellos, "no handshake");
 
-    // The clients resume signalling. Media keeps flowing, and the data channels are restored.
+    // Resume signalling, then check that media continues and the data channels are restored.
     call.world.clients[call.bob].rtp.clear();
     let sources = call.world.ssrc_senders.len();
     call.move_all(2, true);
@@ -140,20 +141,21 @@ fn a_call_is_restored(protocol: Protocol) {
 }
 
 #[test]
-fn v1_call_survives_floating_ip_takeover() {
+fn call_survives_floating_ip_takeover_in_single_peer_connection_mode() {
     a_call_is_restored(Protocol::V1);
 }
 
 #[test]
-fn v0_call_survives_floating_ip_takeover() {
+fn call_survives_floating_ip_takeover_in_dual_peer_connection_mode() {
     a_call_is_restored(Protocol::V0);
 }
 
 #[test]
-fn streams_pause_at_their_srtp_index_limit_while_checkpoints_are_lost() {
+fn rtp_pauses_at_the_srtp_index_limit_when_no_checkpoint_reaches_the_standby() {
     let mut call = Call::within(Protocol::V1, World::with_floating_ips(1));
     call.play(0..60);
-    // The standby receives this checkpoint and no later one.
+    // Simulate a standby that receives the current takeover checkpoint and misses all later
+    // checkpoints.
     let stored = call.world.standby_snapshot(call.bob).expect("a checkpoint");
     let end = SRTP_INDEX_SKIP as u16 + 1_000;
     call.play(60..end);

@@ -19,7 +19,7 @@ const V0_AUDIO_SSRC: u32 = 3_177_281_995;
 pub(super) const RELIABLE: u16 = 3;
 const LOSSY: u16 = 1;
 
-/// The LiveKit signalling version: two peer connections (v0) or one (v1).
+/// LiveKit's connection mode: dual peer connection (`V0`) or single peer connection (`V1`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Protocol {
     V0,
@@ -58,8 +58,8 @@ impl Protocol {
     }
 }
 
-/// Rewrites a packet for the given protocol version. MID and RID are optional, because clients omit
-/// them once their SSRCs are acknowledged.
+/// Rewrites an RTP packet to match the captured SDP of `protocol`. MID and RID are optional,
+/// because clients omit them once their SSRCs are acknowledged.
 fn adapt(protocol: Protocol, packet: &[u8], sends_mid_and_rid: bool) -> Vec<u8> {
     let (audio_mid, audio_ssrc, video_mid) = protocol.mids_and_audio_ssrc();
     let seen = seen(packet);
@@ -148,7 +148,8 @@ impl Call {
         let at = self.world.now;
         self.world.clients[client].data(at, |_| ());
         self.world.run(CONNECT_TIME);
-        // The server opens a v0 subscriber's channels.
+        // Skip the subscriber in dual peer connection mode, because the server opens its data
+        // channels.
         if client == self.alice || self.protocol == Protocol::V1 {
             let at = self.world.now;
             self.world.clients[client].data(at, |sctp| {
@@ -266,8 +267,8 @@ impl Call {
         }
         self.world.run(CONNECT_TIME);
         if self.arrived(client, engine, round).is_empty() {
-            // If the checkpoint was stale, the messages arrive only after the client's SCTP
-            // retransmission.
+            // Allow time for the client's SCTP retransmission, which is needed if the takeover
+            // checkpoint was stale.
             self.world.run(Duration::from_secs(2));
         }
         assert_eq!(self.arrived(client, engine, round), up);
@@ -348,7 +349,7 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
     call.move_all(1, with_keys);
     assert_eq!(call.mids, mids);
     assert_eq!(shape(&call.description), before);
-    // A message sent during the takeover is queued until the channel opens.
+    // Send a data message during the takeover. It must be queued until the data channel opens.
     let early = Command::SendData {
         peer: peer(call.bob),
         channel: Channel::Reliable,
@@ -374,7 +375,7 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
             .all(|(now, before)| now > before);
         assert!(begun, "a handshake each");
     }
-    // The new home requests a key frame of the highest layer before any media arrives.
+    // Check that the new home requests a key frame of the highest layer before any media arrives.
     let requests = key_frame_requests(&call.world, call.alice, rtcp);
     assert_eq!(requests, BTreeSet::from([0x1002]));
 
@@ -432,7 +433,7 @@ fn data_channels_reported_after_takeover_are_restored() {
         .take_over(call.alice, 1, PeerRole::Single, restore);
     call.publish(1, &["TR_AM", "TR_VC"]);
     call.world.offer(call.alice, call.protocol.offer());
-    // A message sent before the engine knows the channels must still arrive.
+    // Send a message before the data channels are reported to the new home. It must still arrive.
     let at = call.world.now;
     call.world.clients[call.alice].data(at, |sctp| sctp.send(at, RELIABLE, b"\x07early"));
     call.world.run(CONNECT_TIME);
@@ -449,22 +450,22 @@ fn data_channels_reported_after_takeover_are_restored() {
 }
 
 #[test]
-fn v1_call_survives_takeover_with_restored_dtls_keys() {
+fn single_peer_connection_call_survives_takeover_with_restored_dtls_keys() {
     a_call_continues(Protocol::V1, true);
 }
 
 #[test]
-fn v1_call_survives_takeover_with_a_new_handshake() {
+fn single_peer_connection_call_survives_takeover_with_a_new_dtls_handshake() {
     a_call_continues(Protocol::V1, false);
 }
 
 #[test]
-fn v0_call_survives_takeover_with_restored_dtls_keys() {
+fn dual_peer_connection_call_survives_takeover_with_restored_dtls_keys() {
     a_call_continues(Protocol::V0, true);
 }
 
 #[test]
-fn v0_call_survives_takeover_with_a_new_handshake() {
+fn dual_peer_connection_call_survives_takeover_with_a_new_dtls_handshake() {
     a_call_continues(Protocol::V0, false);
 }
 
@@ -475,7 +476,8 @@ fn call_survives_repeated_takeovers() {
         call.play(0..60);
         let mids = call.mids.clone();
         let mut first = 60;
-        // Take over with keys, then with a handshake, then with that handshake's keys.
+        // The first takeover restores the DTLS keys, and the second forces a new handshake. Later
+        // takeovers restore the keys from that handshake.
         for (round, (engine, with_keys)) in [(1, true), (2, false), (0, true), (1, true)]
             .into_iter()
             .enumerate()
@@ -508,7 +510,8 @@ fn previous_and_new_home_never_send_on_the_same_ssrc() {
     let mut call = Call::new(Protocol::V0);
     call.play(0..60);
     link(&mut call.world);
-    // Only Bob moves. His previous home is unaware of the takeover and keeps sending.
+    // Move only the subscriber, Bob. His previous home is unaware of the takeover and keeps
+    // sending.
     let restore = call.restore(call.bob, true);
     call.world
         .take_over(call.bob, 1, PeerRole::Subscriber, restore);
@@ -563,7 +566,7 @@ fn subscriber_that_resumes_late_triggers_a_key_frame_request() {
 }
 
 #[test]
-fn restored_sections_without_a_subscription_are_released() {
+fn sdp_media_sections_without_a_subscription_are_released_after_takeover() {
     for protocol in [Protocol::V0, Protocol::V1] {
         let mut call = Call::new(protocol);
         call.play(0..30);
@@ -589,7 +592,7 @@ fn restored_sections_without_a_subscription_are_released() {
         assert_eq!(mids.keys().next(), Some(&of("TR_AM")));
         let section = description.sections.iter().find(|s| s.mid == of("TR_VC"));
         assert_eq!(section.expect("kept").direction, Direction::Inactive);
-        // After a delay, the section is reused for the next video track.
+        // Check that the unused SDP media section is reused for the next video track after a delay.
         if protocol == Protocol::V0 {
             call.world.run(Duration::from_secs(3));
         }
@@ -614,7 +617,7 @@ fn restored_sections_without_a_subscription_are_released() {
 }
 
 #[test]
-fn restored_subscriber_gets_no_offer_before_it_resumes() {
+fn new_home_sends_no_sdp_offer_before_the_subscriber_resumes() {
     let mut call = Call::new(Protocol::V0);
     let restore = call.restore(call.bob, true);
     call.world
@@ -635,7 +638,7 @@ fn restored_subscriber_gets_no_offer_before_it_resumes() {
 }
 
 #[test]
-fn checkpoints_are_emitted_on_new_streams_during_traffic_and_on_export() {
+fn takeover_checkpoints_are_emitted_on_new_ssrcs_periodically_and_on_request() {
     let mut call = Call::new(Protocol::V1);
     let count = |world: &World, client: usize| {
         world.count_events(
@@ -660,7 +663,8 @@ fn checkpoints_are_emitted_on_new_streams_during_traffic_and_on_export() {
     assert!((4..=8).contains(&moved), "{moved} in five seconds");
     assert!(count(&call.world, bob) > 0);
 
-    // `Export` emits a checkpoint immediately, and `ClosePeer` does not notify the client.
+    // Check that `Command::Export` emits a takeover checkpoint immediately, and that
+    // `Command::ClosePeer` does not notify the client.
     call.play(254..256);
     let before = count(&call.world, alice);
     call.world.command(0, Command::Export { peer: peer(alice) });
@@ -684,7 +688,7 @@ fn checkpoints_are_emitted_on_new_streams_during_traffic_and_on_export() {
 }
 
 #[test]
-fn periodic_work_needs_no_extra_wakeups_while_media_flows() {
+fn engine_timers_cause_no_extra_wakeups_while_media_flows() {
     let mut call = Call::new(Protocol::V1);
     call.play(0..100);
     let counts = |world: &World| {
@@ -702,7 +706,7 @@ fn periodic_work_needs_no_extra_wakeups_while_media_flows() {
 }
 
 #[test]
-fn rtp_sequence_number_rollover_triggers_a_checkpoint() {
+fn rtp_sequence_number_rollover_triggers_a_takeover_checkpoint() {
     let mut call = Call::new(Protocol::V1);
     let (mid, ssrc, _) = call.protocol.mids_and_audio_ssrc();
     let extensions: [(u8, &[u8]); 1] = [(MID, mid)];
@@ -717,7 +721,7 @@ fn rtp_sequence_number_rollover_triggers_a_checkpoint() {
 }
 
 #[test]
-fn invalid_restore_state_is_refused_or_ignored() {
+fn takeover_does_not_use_invalid_sdp_or_keys_of_another_session() {
     let mut call = Call::new(Protocol::V0);
     call.play(0..10);
     let (offer, answer) = call.world.clients[call.bob].agreed.clone().expect("agreed");
@@ -740,7 +744,8 @@ fn invalid_restore_state_is_refused_or_ignored() {
             descriptions: Some((descriptions.0.into(), descriptions.1.into())),
             ..good.clone()
         };
-        // A v0 subscriber cannot be restored without its media sections.
+        // A subscriber-only connection must fail, because the server needs the previous SDP to
+        // build its next offer.
         call.world
             .take_over(call.bob, 1, PeerRole::Subscriber, restore.clone());
         assert_eq!(failed(&call.world), before + 1);
@@ -750,7 +755,8 @@ fn invalid_restore_state_is_refused_or_ignored() {
                 peer: peer(call.bob),
             },
         );
-        // A v1 client repeats its media sections in its next offer.
+        // In single peer connection mode the takeover must succeed, because the client's next offer
+        // lists all its media sections.
         call.world.take_over(call.bob, 1, PeerRole::Single, restore);
         assert_eq!(failed(&call.world), before + 1);
         let (_, mids) = call.world.offer(call.bob, captures::PY_V1_JOIN);
@@ -762,7 +768,7 @@ fn invalid_restore_state_is_refused_or_ignored() {
             },
         );
     }
-    // Simulate the snapshot of a different session by changing the client's certificate
+    // Simulate the transport snapshot of a different session by changing the client's certificate
     // fingerprint.
     let bytes = encode(&call.world.snapshot(call.bob).expect("a checkpoint"));
     let mut other = bytes.clone();
@@ -796,7 +802,7 @@ fn invalid_restore_state_is_refused_or_ignored() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
-    fn corrupted_restore_state_does_not_panic(
+    fn takeover_with_corrupted_connection_state_does_not_panic(
         which in 0..4_usize,
         cuts in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0..4_u8), 1..6),
         streams in proptest::collection::vec(any::<u16>(), 0..4),

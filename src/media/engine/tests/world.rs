@@ -43,7 +43,7 @@ const DTLS_PEER: SocketAddr = SocketAddr::new(
     9,
 );
 
-/// The local address index of a floating IP that an engine has taken over.
+/// Index of the UDP socket on which an engine serves a floating IP that it has taken over.
 pub(super) const FLOATING_IP_LOCAL: Local = 2;
 
 pub(super) fn engine_address(index: usize) -> SocketAddr {
@@ -204,7 +204,7 @@ impl World {
         self.command(engine, command);
     }
 
-    /// The newest checkpoint of a client's connection.
+    /// Returns the transport state from the newest takeover checkpoint of a client's connection.
     pub(super) fn snapshot(&self, client: usize) -> Option<TransportSnapshot> {
         self.events.iter().rev().find_map(|(_, event)| match event {
             Event::Checkpoint { peer, snapshot, .. } if *peer == PeerId(client as u64) => {
@@ -232,7 +232,7 @@ impl World {
         snapshot.parse()
     }
 
-    /// Waits for the newest offer to a v0 subscriber and answers it.
+    /// Waits for the server's newest SDP offer on a subscriber-only connection, and answers it.
     pub(super) fn answer(&mut self, client: usize) -> (Description, Mids) {
         let engine = self.clients[client].engine;
         let peer = PeerId(client as u64);
@@ -379,7 +379,8 @@ impl World {
         for client in &mut self.clients {
             for bytes in client.out.drain(..) {
                 let to = engine_address(client.engine);
-                // A handshake record with a ClientHello in it.
+                // Count DTLS handshake records (content type 22) that contain a ClientHello
+                // (message type 1).
                 client.hellos += usize::from(bytes[0] == 22 && bytes.get(13) == Some(&1));
                 self.wire.push_back((due, client.address, to, bytes));
             }
@@ -394,11 +395,11 @@ pub(super) struct Client {
     pub(super) address: SocketAddr,
     ufrag: String,
     remote: Option<Credentials>,
-    /// Fingerprint in the server's last description.
+    /// The DTLS certificate fingerprint in the server's latest SDP.
     server_fingerprint: Option<Fingerprint>,
-    /// Last offer and answer.
+    /// The last completed SDP offer and answer.
     pub(super) agreed: Option<(String, String)>,
-    /// ClientHellos sent.
+    /// Number of DTLS ClientHello messages that this client has sent.
     pub(super) hellos: usize,
     dtls: dtls::tests::Client,
     sctp: Option<sctp::tests::Client>,
@@ -653,7 +654,7 @@ impl Client {
     }
 }
 
-/// Builds a track record as it appears in a client's publish request.
+/// Builds a track as a client would describe it in an `AddTrackRequest`.
 pub(super) fn track(sid: &str, kind: Kind, cid: &str) -> Box<Track> {
     let layer = |quality: Quality| Layer {
         quality,

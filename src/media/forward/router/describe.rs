@@ -1,5 +1,5 @@
-//! Builds a track's codec description from the publish request, the SDP and received packets. Each
-//! change is reported, so that a new home knows the encodings after a takeover.
+//! Builds a track's codec description from the `AddTrackRequest`, the SDP and received packets.
+//! Each change emits an event, so that a new home can restore the encodings after a takeover.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,8 @@ use crate::forward::parameters::ReceiveSection;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::track::{Track, quality_of};
 
-/// Merges the publisher's announced codecs into the track, keeping learned values such as SSRCs.
+/// Merges the codecs from the publisher's `AddTrackRequest` into the track. Keeps values learned
+/// since, such as SSRCs.
 pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
     if announced.is_empty() {
         return;
@@ -52,7 +53,8 @@ pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
     track.codecs = codecs;
 }
 
-/// Updates the track's codecs from a negotiated section. Emits `TrackDescribed` if they changed.
+/// Updates the track's codecs from its negotiated SDP media section. Emits `TrackDescribed` if they
+/// changed.
 pub(super) fn record_section(
     track: &mut Track,
     peer: PeerId,
@@ -71,7 +73,8 @@ pub(super) fn record_section(
         });
     }
     if let (Some(known), Some(negotiated)) = (track.codecs.first_mut(), section.codecs.first()) {
-        // Use the announced codec if it was negotiated, otherwise the client's preferred codec.
+        // Use the codec from the `AddTrackRequest` if it was negotiated, otherwise the client's
+        // preferred codec.
         let chosen = section
             .codecs
             .iter()
@@ -134,8 +137,8 @@ pub(super) fn record_ssrc(
     }
 }
 
-/// Returns a layer's entry in the primary codec, creating it if missing. Without simulcast, the
-/// only entry matches regardless of quality.
+/// Returns a layer's `LayerInfo` in the track's first codec, creating it if missing. Without
+/// simulcast, returns the only entry regardless of its quality.
 fn layer_info(track: &mut Track, layer: usize) -> Option<&mut LayerInfo> {
     let rid = track.layers.get(layer)?.rid.clone();
     let kind = track.kind;
@@ -173,14 +176,16 @@ fn layer_info(track: &mut Track, layer: usize) -> Option<&mut LayerInfo> {
     codec.layers.get_mut(index)
 }
 
-/// Returns the rid and index of each layer in a section, lowest first. The index comes from the
-/// announced quality, the conventional rid name, or the SDP order.
+/// Returns the RID and index of each simulcast layer in an SDP media section, lowest first. The
+/// index is derived from the quality in the `AddTrackRequest`, the conventional RID name, or the
+/// SDP order.
 pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(String, usize)> {
     if track.kind == Kind::Audio {
         return vec![(String::new(), 0)];
     }
     if section.rids.is_empty() {
-        // A single stream is the highest layer. Several declared SSRCs are simulcast layers.
+        // Without RIDs, treat a single stream as the highest layer, and several SSRCs in the SDP as
+        // simulcast layers.
         let count = section.ssrcs.len().clamp(1, LAYERS_MAX);
         let first = if count == 1 { LAYERS_MAX - 1 } else { 0 };
         return (first..first + count)
@@ -272,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn rids_map_to_layers_by_announced_quality_or_rid_name_or_sdp_order() {
+    fn rids_map_to_simulcast_layers_by_declared_quality_or_name_or_sdp_order() {
         let mut track = Track::new("TR_a".into(), Kind::Video);
         assert_eq!(indices(&track, &section(&[], &[])), [2]);
         assert_eq!(
@@ -324,7 +329,7 @@ mod tests {
             (77, 78)
         );
         assert_eq!(codec.layers[1].bitrate_bps, 1);
-        // A later announcement without SSRCs keeps the learned SSRCs.
+        // Check that merging a codec list without SSRCs keeps the SSRCs learned from packets.
         merge(
             &mut track,
             &[announced("", &[(Quality::Low, ""), (Quality::High, "")])],

@@ -13,7 +13,8 @@ use crate::relay::link::Link;
 use crate::relay::transit::{self, Detour, TransitKey};
 
 impl Router {
-    /// Authenticates a transit packet and forwards its contents to the target node.
+    /// Authenticates a packet on a detour through this node, and forwards the inner relay packet to
+    /// its destination node.
     pub(super) fn forward_transit<W: Wire>(
         &mut self,
         bytes: &mut [u8],
@@ -75,7 +76,7 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Rebuilds the detours through `via` after its address or boot id changed.
+    /// Rebuilds the detours through node `via` after it restarted or changed its address.
     pub(super) fn renew_detours(&mut self, now: Instant, via: NodeId) {
         let concerned = |link: &&Link| {
             let detour = link.detour.as_ref();
@@ -88,8 +89,8 @@ impl Router {
         }
     }
 
-    /// Returns an initial relay packet counter that exceeds all earlier counters. The value grows
-    /// by one per nanosecond of uptime, which is faster than packets can be sent.
+    /// Returns an initial nonce counter for relay packets that exceeds all earlier counters. The
+    /// value grows by one per nanosecond of uptime, which is faster than packets can be sent.
     pub(super) fn counter_from(&self, now: Instant) -> u64 {
         let age = now.saturating_duration_since(self.started_at).as_nanos();
         let age = u64::try_from(age).unwrap_or(u64::MAX);

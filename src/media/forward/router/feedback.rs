@@ -63,7 +63,7 @@ impl Router {
         Ok(())
     }
 
-    /// Returns the track key and the layer that a peer publishes under an SSRC.
+    /// Returns the index in `tracks` and the simulcast layer that belong to a publisher's SSRC.
     fn published_layer(&mut self, peer_id: PeerId, ssrc: u32) -> Option<(usize, &mut Layer)> {
         let peer = self.peers.get(&peer_id)?;
         let binding = peer.demux.get(ssrc).filter(|binding| !binding.is_repair)?;

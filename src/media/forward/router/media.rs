@@ -172,7 +172,7 @@ impl Router {
         blocks: &red::Blocks<'_>,
         wire: &mut W,
     ) {
-        // Audio has one layer.
+        // Use layer 0, because RED carries audio, which has no simulcast layers.
         const LAYER: usize = 0;
         for (index, block) in blocks.redundant.iter().enumerate().rev() {
             let sequence = sequence.wrapping_sub(index as u16 + 1);
@@ -210,8 +210,8 @@ impl Router {
     ) -> Result<Option<Duration>, Discard> {
         let track = self.tracks.get_mut(key).ok_or(Discard::UnknownTrack)?;
         let has_nack = track.has_nack && !track.is_muted;
-        // A muted track's packets are stored as padding. Receiver reports stay correct, and neither a
-        // retransmission nor RED can leak the payload later.
+        // Store a muted track's packets without their payload. Receiver reports stay correct, and
+        // neither a retransmission nor RED can leak the payload later.
         let payload = if track.is_muted { &[] } else { payload };
         let layer = track
             .layers
@@ -228,7 +228,8 @@ impl Router {
             track.is_started = true;
         }
         if !was_live {
-            // Select layers now, because a layer's first packet may start a key frame.
+            // Run layer selection immediately, so that subscribers do not miss a key frame at the
+            // start of a newly active layer.
             track.select(now);
             self.timers.run_soon();
         }

@@ -1,8 +1,8 @@
-//! Relays tracks between nodes. The downstream node requests layers, and the upstream node sends
-//! only those.
+//! Relays tracks between nodes. The downstream node requests simulcast layers, and the upstream
+//! node sends only those.
 //!
-//! Packets without a route are dropped instead of buffered, because a new route triggers a key
-//! frame request anyway.
+//! Packets that arrive before their track's route is known are dropped. Buffering is unnecessary,
+//! because a new route triggers a key frame request.
 
 use std::time::Instant;
 
@@ -77,8 +77,8 @@ impl Router {
         }
     }
 
-    /// Returns the key of a track relayed from `node`. Fails if the track has another source or the
-    /// epoch is stale.
+    /// Returns the index in `tracks` of a track relayed from `node`. Fails if the track has another
+    /// source or the publisher's epoch is stale.
     fn expected_track(&mut self, node: NodeId, reference: TrackRef) -> Result<usize, Discard> {
         let key = *self
             .by_hash
@@ -92,8 +92,8 @@ impl Router {
             return Err(Discard::UnknownTrack);
         }
         if reference.epoch > track.reference.epoch {
-            // The publisher has a newer epoch, which the upstream node learned from the Raft log
-            // before this node did.
+            // Adopt the publisher's newer epoch. The upstream node has applied a Raft log entry
+            // that this node has not applied yet.
             track.restart_relay(reference.epoch);
         }
         Ok(key)
@@ -188,7 +188,8 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Retransmits buffered packets in response to a relay NACK, within the retransmission budget.
+    /// Retransmits buffered packets in response to another node's NACK, subject to the
+    /// retransmission rate limit.
     fn repair_relay<W: Wire>(
         &mut self,
         now: Instant,
@@ -236,7 +237,8 @@ impl Router {
         Ok(())
     }
 
-    /// Applies a track status from the upstream node: mute flag, live layers and sender clock.
+    /// Applies a track status message from the upstream node: mute flag, active layers and the
+    /// publisher's RTP-to-NTP mapping.
     fn handle_status(
         &mut self,
         now: Instant,

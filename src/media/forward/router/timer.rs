@@ -1,8 +1,8 @@
-//! The router's periodic work: layer selection, key frame requests, NACKs, reports, relay feedback
-//! and audio levels.
+//! The router's periodic work: layer selection, key frame requests, NACKs, RTCP reports, relay
+//! feedback and audio levels.
 //!
-//! One tick iterates over all tracks and peers. Packet loss, commands and requests schedule an
-//! earlier run.
+//! Each periodic tick iterates over all tracks and peer connections. Packet loss, commands and
+//! requests can make the timers run before the next tick.
 
 use std::time::{Duration, Instant};
 
@@ -28,16 +28,16 @@ use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
 
-/// Minimum interval between timer runs that a state change triggers before the next tick. It
-/// batches changes and bounds the CPU load that a client can cause.
+/// Minimum interval between timer runs triggered by state changes. It batches the changes and
+/// bounds the CPU load that a client can cause.
 const RUN_INTERVAL_MIN: Duration = Duration::from_millis(3);
 /// Interval between audio level reports.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between congestion checks of subscribers.
 const CONGESTION_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between simulcast layer requests to the upstream node of a relay. Until the first
-/// packet arrives, requests repeat faster (12.5 ms, doubling to 100 ms), because that node may not
-/// know the route yet.
+/// packet arrives, requests repeat faster (12.5 ms, doubling to 100 ms). The upstream node may not
+/// have applied the route yet.
 const LAYER_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const LAYER_REQUEST_RETRY_MIN: Duration = Duration::from_micros(12_500);
 const LAYER_REQUEST_DOUBLINGS: u32 = 3;
@@ -115,7 +115,7 @@ impl Router {
         self.run_timers(now, now.max(self.timers.tick), wire);
     }
 
-    /// Runs due timers, including the tick if its deadline is at or before `ticks_until`.
+    /// Runs expired timers. Also runs the periodic tick if it is due at or before `ticks_until`.
     pub(super) fn run_timers<W: Wire>(&mut self, now: Instant, ticks_until: Instant, wire: &mut W) {
         let is_tick = ticks_until >= self.timers.tick;
         if is_tick {
@@ -429,8 +429,8 @@ impl Router {
         }
     }
 
-    /// Pauses all video to a peer whose connection dropped video packets. Video later resumes one
-    /// layer lower.
+    /// Pauses all video to a client whose TCP send queue dropped video packets. Video later resumes
+    /// one simulcast layer lower.
     pub fn peer_stalled(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -448,7 +448,8 @@ impl Router {
         self.timers.run_soon();
     }
 
-    /// Lowers the layer cap of congested subscribers, and raises it again when they recover.
+    /// Lowers the maximum simulcast layer of congested subscribers, and raises it again when they
+    /// recover.
     fn update_congestion(&mut self, now: Instant) {
         for (id, peer) in &mut self.peers {
             if peer.congestion.is_stalled(now) {
@@ -456,8 +457,8 @@ impl Router {
             }
             let mut sent = 0;
             let mut fraction_lost = 0;
-            // Find the track with the highest bitrate, which is downgraded on congestion, and the
-            // track with the lowest quality cap, which is upgraded on recovery.
+            // Find two candidates. On congestion, the track with the highest bitrate is downgraded.
+            // On recovery, the track with the lowest quality limit is upgraded.
             let mut highest: Option<(u64, usize)> = None;
             let mut lowest: Option<(Quality, usize)> = None;
             for section in &peer.sections {
@@ -530,7 +531,8 @@ const EMPTY_LAYER_REQUEST: LayerRequest = LayerRequest {
     fraction_lost: 0,
 };
 
-/// Returns the layer request for a track relayed from `node`, if one is due.
+/// Returns the message that requests a relayed track's simulcast layers from the upstream `node`,
+/// if that message is due.
 fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<LayerRequest> {
     if track.source != TrackSource::Relay(node) {
         return None;
@@ -564,8 +566,8 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
     let is_periodic = now >= inbound.request_at;
     let is_waiting = layers != 0 && !is_started;
     if is_waiting && is_periodic {
-        // Repeat pending key frame requests. The upstream node ignores requests that arrive before
-        // it knows the route.
+        // Repeat pending key frame requests, because the upstream node ignores requests until it
+        // has applied the route.
         for (index, layer) in track.layers.iter().enumerate() {
             if layers & 1 << index != 0 && layer.stream.key_frames.is_pending() {
                 key_frames |= 1 << index

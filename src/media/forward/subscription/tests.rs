@@ -1,4 +1,4 @@
-//! Sequence numbers, padding, late packets and retransmissions of one subscription.
+//! Tests of one subscription: sequence numbers, padding, late packets and retransmissions.
 
 use std::net::SocketAddr;
 

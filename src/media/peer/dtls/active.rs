@@ -1,9 +1,9 @@
-//! The DTLS client role, used when a client chooses `a=setup:passive`, as LiveKit's Go SDK does.
+//! The node's DTLS client role, used when the remote peer chooses `a=setup:passive`, as LiveKit's
+//! Go SDK does.
 //!
-//! The DTLS server retransmits its last flight only when it receives the client's flight with new
-//! record numbers (RFC 6347 §4.2.4). Plaintext records are therefore renumbered on each
-//! transmission. The record number of `Finished` is authenticated, so rtc-dtls must rebuild that
-//! flight.
+//! A DTLS server retransmits its last flight only when it receives our flight with new record
+//! numbers (RFC 6347 §4.2.4). Plaintext records are therefore renumbered on each transmission. The
+//! record number of `Finished` is authenticated, so rtc-dtls must re-encode that flight.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -24,7 +24,8 @@ const REBUILDS_MAX: u32 = 7;
 pub(super) struct Active {
     /// Sequence number of the next plaintext record.
     next_record: u64,
-    /// Number of times that rtc-dtls has rebuilt the current flight.
+    /// Number of times that rtc-dtls has re-encoded the current handshake flight for
+    /// retransmission.
     rebuilds: u32,
 }
 
@@ -36,7 +37,8 @@ impl Active {
         numbered.freeze()
     }
 
-    /// Renumbers the records of a new flight and resets the rebuild count.
+    /// Prepares a new handshake flight for sending: renumbers its plaintext DTLS records and resets
+    /// `rebuilds`.
     pub(super) fn begin_flight(&mut self, datagrams: &mut [Bytes]) {
         self.rebuilds = 0;
         for datagram in datagrams {
@@ -73,7 +75,7 @@ impl Dtls {
         self.active.is_some()
     }
 
-    /// Returns whether a handshake has started, which fixes the DTLS roles.
+    /// Returns whether a handshake has started, after which the DTLS roles cannot change.
     pub(in crate::peer) const fn has_begun(&self) -> bool {
         !matches!(self.phase, Phase::Listening)
     }
@@ -89,8 +91,8 @@ impl Dtls {
             && active.rebuilds < REBUILDS_MAX
         {
             active.rebuilds += 1;
-            // rtc-dtls has a 1 ms retransmission timer, so this call makes it rebuild the flight.
-            // An error is ignored here, and surfaces with the next incoming record.
+            // Fire rtc-dtls's 1 ms retransmission timer, so that it re-encodes the flight. Ignore
+            // any error, because it surfaces with the next incoming record.
             let _ = contain("dtls", || endpoint.handle_timeout(PEER, now));
             let rebuilt = drain_transmits(endpoint);
             if !rebuilt.is_empty() {

@@ -137,7 +137,7 @@ impl Certificate {
         Self::prepare(inner, provider)
     }
 
-    /// The PEM text that [`Certificate::from_pem`] reads. It holds the private key.
+    /// Serializes the certificate and its private key as PEM, for [`Certificate::from_pem`].
     ///
     /// # Errors
     /// [`CertificateError::Pem`] if the key cannot be exported.
@@ -190,7 +190,8 @@ impl Certificate {
                 .with_certificates(vec![inner.clone()])
                 .with_srtp_protection_profiles(profiles)
                 .with_client_auth(ClientAuthType::RequireAnyClientCert)
-                // Trust comes from the fingerprint, compared after the handshake.
+                // Skip certificate chain validation, because the SDP fingerprint is verified after
+                // the handshake.
                 .with_insecure_skip_verify(true)
                 .with_extended_master_secret(ExtendedMasterSecretType::Require)
                 // The name is arbitrary, because WebRTC authenticates by fingerprint.
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_pem_is_refused() {
+    fn malformed_pem_is_rejected() {
         let pem = Certificate::generate()
             .and_then(|c| c.to_pem())
             .expect("generates");

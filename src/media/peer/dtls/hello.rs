@@ -17,7 +17,7 @@ pub(super) const fn profile_number(profile: Profile) -> u16 {
     }
 }
 
-/// Whether a handshake record begins with a ClientHello.
+/// Returns whether the payload of a DTLS handshake record begins with a ClientHello.
 pub(super) fn is_client_hello(payload: &[u8]) -> bool {
     payload.first() == Some(&CLIENT_HELLO)
 }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_hellos_are_refused() {
+    fn truncated_client_hello_is_rejected() {
         let message = hello(&[0, 14, 0, 5, 0, 2, 0, 7, 0]);
         assert_eq!(srtp_profiles(&message), Some(vec![7]));
         for len in 0..message.len() {

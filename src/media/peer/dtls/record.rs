@@ -18,7 +18,7 @@ const RANGES_MAX: usize = 64;
 /// Maximum number of records per datagram.
 const RECORDS_MAX: usize = 32;
 
-/// The content type of a record.
+/// The content type field of a DTLS record header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ContentType {
     ChangeCipherSpec,
@@ -48,12 +48,12 @@ impl ContentType {
     }
 }
 
-/// A record within a datagram.
+/// A parsed DTLS record that borrows from its datagram.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) content: ContentType,
     pub(super) epoch: u16,
-    /// Header and payload.
+    /// The whole encoded DTLS record, including its header.
     pub(super) bytes: &'a [u8],
     pub(super) payload: &'a [u8],
 }
@@ -86,7 +86,8 @@ pub(super) fn split(datagram: &[u8]) -> impl Iterator<Item = Result<Record<'_>, 
 
 fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
     let &[content, major, minor, e0, e1, _, _, _, _, _, _, l0, l1] = datagram.first_chunk()?;
-    // A first ClientHello may claim DTLS 1.0.
+    // Accept DTLS 1.0 as well as 1.2, because the record of a first ClientHello may carry version
+    // 1.0.
     if major != 0xfe || !matches!(minor, 0xfd | 0xff) {
         return None;
     }

@@ -36,7 +36,7 @@ pub struct DtlsSnapshot {
     /// SHA-256 fingerprint of the remote WebRTC client's certificate, regardless of its DTLS role.
     #[cbor(n(6), with = "minicbor::bytes")]
     client: [u8; 32],
-    /// The node is the DTLS client.
+    /// Whether the node has the DTLS client role.
     #[n(7)]
     is_active: bool,
 }
@@ -145,19 +145,20 @@ impl DtlsSnapshot {
         self.sequence
     }
 
-    /// Returns a copy whose next record number is `sequence`.
+    /// Returns a copy whose next outgoing DTLS record has the sequence number `sequence`.
     pub(super) fn at(&self, sequence: u64) -> Self {
         let mut this = self.clone();
         this.sequence = sequence;
         this
     }
 
-    /// Skips record numbers that the previous home may have used.
+    /// Returns a copy that skips `records` DTLS sequence numbers, which the previous home may have
+    /// used.
     pub(super) fn skip(&self, records: u32) -> Self {
         self.at(self.sequence.saturating_add(u64::from(records)))
     }
 
-    /// Raises the next record number to at least `sequence`.
+    /// Raises the sequence number of the next outgoing DTLS record to at least `sequence`.
     pub(crate) fn advance_to(&mut self, sequence: u64) {
         self.sequence = self.sequence.max(sequence);
     }

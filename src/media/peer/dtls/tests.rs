@@ -16,7 +16,7 @@ const BOTH: [SrtpProtectionProfile; 2] = [
     SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm,
 ];
 
-/// A DTLS client.
+/// The DTLS endpoint of a simulated WebRTC client.
 pub(crate) struct Client {
     pub(crate) endpoint: Endpoint,
     flight: Flight,
@@ -28,7 +28,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A client that sends the ClientHello.
+    /// Creates a client that starts the handshake with a ClientHello.
     pub(crate) fn new(now: Instant, profiles: &[SrtpProtectionProfile], mtu: usize) -> Self {
         let (config, fingerprint) = Self::config(profiles, mtu, true);
         let mut endpoint = Endpoint::new(PEER, TransportProtocol::UDP, None);
@@ -255,7 +255,7 @@ fn connected(profiles: &[SrtpProtectionProfile], mtu: usize) -> Net {
 
 /// Checks the 99th percentile of handshake time at each loss rate.
 #[test]
-fn every_handshake_survives_loss() {
+fn handshake_as_dtls_server_completes_despite_packet_loss() {
     for (percent, p99_max) in [(0, 150), (5, 450), (10, 700), (20, 1000)] {
         let mut times = Vec::new();
         for seed in 0..200 {
@@ -290,7 +290,7 @@ fn start_active(now: Instant, mtu: usize, loss: f64, seed: u64) -> Net {
 }
 
 #[test]
-fn handshake_as_dtls_client_survives_packet_loss() {
+fn handshake_as_dtls_client_completes_despite_packet_loss() {
     for (percent, p95_max) in [(0, 150), (5, 700), (20, 3000)] {
         let mut times = Vec::new();
         for seed in 0..200 {
@@ -391,7 +391,7 @@ fn server_prefers_the_gcm_srtp_profile() {
         assert_eq!(net.server.srtp().is_some(), profile.is_some());
         let Some(profile) = profile else { continue };
 
-        // Both ends have the same keys.
+        // Check that both endpoints derived the same SRTP keys.
         let len = profile.material_len();
         let material = state
             .export_keying_material(EXPORTER_LABEL, &[], len)
@@ -423,7 +423,7 @@ fn fragmented_handshake_is_reassembled() {
 }
 
 #[test]
-fn data_flows_both_ways() {
+fn application_data_is_delivered_in_both_directions() {
     let mut net = connected(&BOTH, 1200);
     for index in 0..100_u32 {
         net.client.send(net.now, &index.to_be_bytes());
@@ -477,7 +477,7 @@ fn fingerprint_mismatch_fails_the_connection() {
 }
 
 #[test]
-fn data_is_buffered_until_the_fingerprint_arrives() {
+fn application_data_is_buffered_until_the_sdp_fingerprint_is_set() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
     let fingerprint = client.fingerprint;
@@ -517,7 +517,7 @@ fn close_sends_an_alert_only_if_requested() {
 }
 
 #[test]
-fn session_is_restored_on_another_node() {
+fn dtls_server_session_is_restored_on_another_node() {
     let mut net = connected(&BOTH, 1200);
     for _ in 0..10 {
         net.server
@@ -582,7 +582,7 @@ fn snapshot_matches_the_state_exported_by_rtc_dtls() {
 }
 
 #[test]
-fn broken_snapshots_are_refused() {
+fn invalid_dtls_snapshot_is_rejected() {
     let now = crate::test_epoch();
     let snapshot = connected(&BOTH, 1200).server.export().expect("connected");
     let written = snapshot.write().expect("numbers are left");

@@ -76,9 +76,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Message, Discard> {
     Ok(message)
 }
 
-/// Whether a message has the right HMAC-SHA1 (RFC 8489 §14.5).
+/// Returns whether MESSAGE-INTEGRITY is valid for `key` (RFC 8489 §14.5).
 ///
-/// The check rewrites the message's length field, and restores it.
+/// `message` is mutable because verification temporarily changes its length field.
 pub(crate) fn is_signed_with(message: &mut Message, key: &[u8]) -> bool {
     let mut attributes = message.attributes.0.iter();
     let hmac = attributes.find(|attribute| attribute.typ == ATTR_MESSAGE_INTEGRITY);
@@ -100,7 +100,7 @@ pub(super) enum RequestKind {
     UnknownAttributes(Vec<AttrType>),
 }
 
-/// A binding request.
+/// A parsed STUN binding request from the client.
 pub(super) struct Request {
     message: Message,
 }

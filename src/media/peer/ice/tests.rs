@@ -132,7 +132,7 @@ fn binding_response_has_the_mapped_address() {
 }
 
 #[test]
-fn latest_nomination_selects_the_path() {
+fn latest_nomination_selects_the_candidate_pair() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
     let first = agent.handle(now, address(1), &Check::new(&local, true).bytes());
@@ -161,7 +161,7 @@ fn latest_nomination_selects_the_path() {
 }
 
 #[test]
-fn invalid_checks_get_no_response() {
+fn invalid_connectivity_checks_get_no_response() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
     let good = Check::new(&local, true).bytes();
@@ -247,7 +247,7 @@ fn role_conflict_and_unknown_attributes_are_answered_with_errors() {
 }
 
 #[test]
-fn agent_disconnects_then_fails_without_checks() {
+fn agent_disconnects_then_fails_when_connectivity_checks_stop() {
     let start = crate::test_epoch();
     let (mut agent, local, _) = agent(start);
     assert_eq!(agent.state(), IceState::Waiting);
@@ -283,7 +283,7 @@ fn agent_fails_after_the_connect_timeout() {
 }
 
 #[test]
-fn ice_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
+fn ice_restart_keeps_the_old_candidate_pair_until_the_next_nomination() {
     let now = crate::test_epoch();
     let (mut agent, old, mut rng) = agent(now);
     agent
@@ -293,7 +293,8 @@ fn ice_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
     let new = agent.local().clone();
     assert!(new.ufrag != old.ufrag && new.pwd != old.pwd);
 
-    // The client's new ufrag is not known yet, and its old path remains valid.
+    // Send a connectivity check before the client's new ufrag is signaled. The old candidate pair
+    // must stay valid.
     let mut check = Check::new(&new, false);
     check.from_ufrag = "themtoo";
     assert_eq!(agent.handle(now, address(2), &check.bytes()), Ok(None));
@@ -317,7 +318,7 @@ fn ice_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
 }
 
 #[test]
-fn unfinished_restarts_retire_the_oldest_credentials() {
+fn repeated_unfinished_ice_restarts_invalidate_the_oldest_credentials() {
     let now = crate::test_epoch();
     let (mut agent, first, mut rng) = agent(now);
     for _ in 0..5 {
@@ -361,7 +362,7 @@ fn candidates_are_in_order_of_preference() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn arbitrary_messages_are_rejected(
+    fn ice_agent_rejects_random_bytes(
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
         keep in 0_usize..60,
     ) {
@@ -382,7 +383,7 @@ proptest! {
 }
 
 #[test]
-fn restored_agent_keeps_credentials_and_nominated_path() {
+fn restored_agent_keeps_credentials_and_nominated_candidate_pair() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     let now = crate::test_epoch();
     let timeouts = IceTimeouts::default();
@@ -398,7 +399,7 @@ fn restored_agent_keeps_credentials_and_nominated_path() {
     let path = before.path_snapshot().expect("a path");
     assert_eq!((path.client, path.local()), (client, Some(1)));
 
-    // On the new home, the floating IP has a different local endpoint index.
+    // Simulate a new home on which the floating IP has a different index among the local addresses.
     let mut after = IceAgent::restore(now, timeouts, &path.with_local(3));
     let new_path = Path::new(client, PathKind::Udp(3));
     assert_eq!(after.remote(), Some(new_path));

@@ -1,4 +1,4 @@
-//! Answers the offers of v1 clients and v0 publishers.
+//! Answers a client's SDP offers, on a publisher peer connection or in single peer connection mode.
 
 use std::time::Instant;
 
@@ -28,7 +28,7 @@ const LAYERS_MAX: usize = 3;
 pub struct Offer {
     description: Description,
     remote: Remote,
-    /// The client restarts ICE: the answer must carry new credentials.
+    /// Whether the offer restarts ICE, in which case the answer must carry new credentials.
     pub restarts_ice: bool,
 }
 
@@ -99,7 +99,8 @@ impl Negotiation {
         })
     }
 
-    /// Applies an offer and returns the answer. Assigns free sections to pending subscriptions.
+    /// Applies an SDP offer and returns the answer. Assigns free media sections to pending
+    /// subscriptions.
     pub fn answer(
         &mut self,
         now: Instant,
@@ -128,7 +129,7 @@ impl Negotiation {
         written
     }
 
-    /// Updates all sections from an offer.
+    /// Updates all media sections from the client's SDP offer.
     pub(super) fn apply_offer(&mut self, now: Instant, description: Description) {
         self.allows_mixed = description.allows_mixed;
         self.reorder_sections(&description);
@@ -154,7 +155,8 @@ impl Negotiation {
         let mut known = std::mem::take(&mut self.sections);
         for offered in &description.sections {
             let at = known.iter().position(|section| section.mid == offered.mid);
-            // A placeholder: its empty mid matches no offered section.
+            // Insert a placeholder for a newly offered media section. Its empty mid marks it as not
+            // negotiated yet.
             let new = || Section {
                 mid: String::new(),
                 ..offer::data_section()
@@ -164,7 +166,7 @@ impl Negotiation {
         }
     }
 
-    /// Updates one section from an offer.
+    /// Updates one media section from the client's SDP offer.
     fn apply_offered_section(
         &mut self,
         now: Instant,
@@ -245,7 +247,7 @@ impl Negotiation {
         }
     }
 
-    /// Writes a description of the current sections.
+    /// Writes the local SDP offer or answer for the current media sections.
     pub(super) fn describe(&self, local: &Local<'_>, setup: Setup) -> LocalDescription {
         let sections = self
             .sections
@@ -322,7 +324,8 @@ impl Negotiation {
         }
     }
 
-    /// After an answer, marks bound sections as negotiated and frees draining sections.
+    /// After an SDP answer, enables sending on media sections with a track, and frees those whose
+    /// track was unsubscribed.
     fn commit_slots(&mut self) {
         for section in &mut self.sections {
             match &mut section.slot {
@@ -337,7 +340,7 @@ impl Negotiation {
         }
     }
 
-    /// Clears the outstanding section request if the client now has enough sections.
+    /// Clears the pending request for more media sections if the client has now offered enough.
     fn fulfil_request(&mut self) {
         let (audio, video) = (
             self.count_receiving_sections(Kind::Audio),
@@ -360,8 +363,8 @@ impl Negotiation {
             .count()
     }
 
-    /// Returns a request that the v1 client offer more media sections. Returns `None` if a request
-    /// is already pending or no new offer is needed.
+    /// Returns a request for the client to offer more media sections, in single peer connection
+    /// mode. Returns `None` if a request is already pending or no new offer is needed.
     pub(super) fn sections_needed(&mut self, now: Instant) -> Option<Due> {
         if self.sections.is_empty() || self.requested.is_some() {
             return None;

@@ -1,9 +1,9 @@
 //! Selects the codec of each published track, and detects codecs that a subscriber lacks.
 //!
-//! An answer lists one codec per publishing section, so that the codec cannot change mid-stream.
-//! The first choice is the codec announced with the track, then the section's previous codec, then
-//! the first offered. Some clients never offer an omitted codec again; their answers list the other
-//! codecs last.
+//! An SDP answer lists one codec per publishing media section, so that the codec cannot change
+//! mid-stream. The first choice is the codec from `AddTrackRequest`, then the section's previous
+//! codec, then the first offered. Some clients never offer an omitted codec again, so answers to
+//! them also list the other codecs, last.
 //!
 //! A subscription with an unsupported codec is reported as [`super::Due::CodecUnsupported`].
 
@@ -21,7 +21,7 @@ use crate::peer::sdp::codec::{self, Accepted, Format};
 /// LiveKit's `maxaveragebitrate` for stereo, in bits per second. Clients may send less.
 const STEREO_BITRATE_MAX: &str = "510000";
 
-/// The codec settings that a client announced when publishing a track.
+/// The codec settings that a client requested in `AddTrackRequest`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct CodecPreference {
     /// Lower-case MIME type, or empty for no preference.
@@ -67,8 +67,8 @@ impl CodecPreference {
 }
 
 impl Negotiation {
-    /// Selects one codec for each publishing section. Call for every answer, after binding
-    /// publications to sections.
+    /// Selects one codec for each media section on which the client publishes. Call for every SDP
+    /// answer, after binding published tracks to sections.
     pub(super) fn choose_codecs(&mut self) {
         let codec_preferences = self.codec_preferences();
         for (section, preference) in self.sections.iter_mut().zip(codec_preferences) {
@@ -95,8 +95,8 @@ impl Negotiation {
         }
     }
 
-    /// Returns each section's codec preference. It comes from the bound track, or else from the
-    /// oldest unbound publication of the same kind.
+    /// Returns the requested codec settings for each media section. A section without a track uses
+    /// the oldest published track of its kind that has no section yet.
     fn codec_preferences(&self) -> Vec<Option<CodecPreference>> {
         let mut unbound: Vec<&Publication> = self
             .published
@@ -117,7 +117,8 @@ impl Negotiation {
         self.sections.iter().map(&mut preference).collect()
     }
 
-    /// Returns whether a track announced after the last answer needs different codec settings.
+    /// Returns whether a track published after the last SDP answer requests codec settings that
+    /// differ from that answer.
     pub(super) fn has_unapplied_preference(&self) -> bool {
         let differs = |(section, preference): (&Section, Option<CodecPreference>)| {
             let Some((receive, preference)) = section.receive.as_ref().zip(preference) else {
@@ -144,7 +145,8 @@ impl Negotiation {
                 .any(differs)
     }
 
-    /// Sets the client's codec workarounds. They apply from the next description.
+    /// Sets the codec workarounds that this client needs. They take effect in the next SDP offer or
+    /// answer.
     pub fn set_quirks(&mut self, quirks: Quirks) {
         self.quirks = quirks;
     }
@@ -169,8 +171,8 @@ impl Negotiation {
         receive.agreed = Some(mime);
     }
 
-    /// Records the track codecs that the client's answer omitted. Offers list the track's codec
-    /// first, so this also works for clients that answer with a single codec.
+    /// Records a track's codec as unsupported if the client's SDP answer omits it. Offers list that
+    /// codec first, so this also works for clients that answer with a single codec.
     pub(super) fn record_missing_codecs(&mut self) {
         for section in &self.sections {
             let format = self.subscription_on(section).and_then(|sub| sub.format);
@@ -222,7 +224,8 @@ impl Negotiation {
             let mime = sub.format.map(Format::mime);
             return mime.is_none_or(|mime| !self.missing_codecs.contains(&mime));
         }
-        // A client's offer lists every codec that it can receive.
+        // Look for the codec in the client's offered media sections, which list every codec that it
+        // can receive.
         let mut sections = self
             .sections
             .iter()

@@ -1,4 +1,5 @@
-//! Creates offers for v0 subscribers and applies their answers.
+//! Creates SDP offers and applies the client's answers, on the subscriber connection of dual peer
+//! connection mode.
 
 use std::time::Instant;
 
@@ -78,7 +79,7 @@ impl Negotiation {
         (id, self.describe(local, Setup::ActPass))
     }
 
-    /// Adds a section for each pending subscription, up to the limit.
+    /// Adds an SDP media section for each subscription that lacks one, up to `sections_max`.
     fn add_sections(&mut self) {
         let kinds: Vec<Kind> = self.pending().map(|sub| sub.kind).collect();
         for kind in kinds {

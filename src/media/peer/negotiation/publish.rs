@@ -33,20 +33,20 @@ pub(super) struct Publication {
     pub(super) state: BindState,
 }
 
-/// Whether a publication is bound to a section.
+/// Whether a published track is matched to an SDP media section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BindState {
-    /// Waiting for a section.
+    /// No SDP media section has matched the track yet.
     Pending,
-    /// The track was bound to a section, or superseded by a newer publication. It is reported as
-    /// ended once no section carries it.
+    /// The track was matched to a media section, or replaced by a newer track with the same cid. It
+    /// is reported as ended once no media section carries it.
     Bound,
     /// The client ended the track. It is bound again only if a section's msid matches its client
     /// track id (cid).
     Ended,
 }
 
-/// The state of a section on which the client sends.
+/// The state of an SDP media section on which the client publishes.
 #[derive(Debug)]
 pub(super) struct Receive {
     msid: Option<Msid>,
@@ -59,7 +59,7 @@ pub(super) struct Receive {
     pub(super) agreed: Option<&'static str>,
     /// The Opus settings in the answer.
     pub(super) opus: Option<OpusSettings>,
-    /// The bound track, with the index into its codecs.
+    /// The published track that this media section carries, with an index into the track's codecs.
     pub(super) binding: Option<Binding>,
     /// SSRCs learned from packets: rid, media SSRC and RTX SSRC (0 if unknown).
     learned: Vec<(String, u32, u32)>,
@@ -95,8 +95,8 @@ impl Receive {
         }
     }
 
-    /// Copies state from the previous offer of this section. Learned SSRCs must survive, because
-    /// clients stop sending the rid header extension.
+    /// Copies state from the previous offer of this media section. Keeps the SSRCs learned from
+    /// packets, because clients eventually stop sending the rid header extension.
     pub(super) fn inherit(&mut self, known: &Self) {
         self.since = known.since;
         if self.cid() == known.cid() {
@@ -162,7 +162,7 @@ impl Negotiation {
         true
     }
 
-    /// Removes a publication. Its section remains available for another track.
+    /// Removes a published track. Its SDP media section remains available for another track.
     pub fn unpublish(&mut self, now: Instant, track: &TrackSid) {
         if self.published.remove(track).is_some() {
             for receive in self.sections.iter_mut().filter_map(|s| s.receive.as_mut()) {
@@ -177,11 +177,11 @@ impl Negotiation {
         self.published.contains_key(track)
     }
 
-    /// Binds publications to sections. Returns whether any binding changed.
+    /// Matches published tracks to SDP media sections. Returns whether any match changed.
     pub(super) fn bind(&mut self, now: Instant) -> bool {
         let before = self.bindings();
-        // After a takeover, use the mids in the replicated track records until the client sends its
-        // next offer.
+        // After a takeover, match tracks by their mids in the replicated state, until the client
+        // sends its next offer.
         if self.awaiting_resume {
             self.bind_by_mid();
         }
@@ -198,8 +198,8 @@ impl Negotiation {
         self.sections.iter().map(binding).collect()
     }
 
-    /// Binds restored tracks by the mid in their replicated record, unless the section's msid
-    /// matches another track.
+    /// After a takeover, matches each track to a media section by its mid in the replicated state.
+    /// Skips a section whose msid matches another track.
     fn bind_by_mid(&mut self) {
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
@@ -241,8 +241,8 @@ impl Negotiation {
         }
     }
 
-    /// Restores layer SSRCs from the replicated track record, because the client no longer sends
-    /// rids.
+    /// Restores the simulcast layers' SSRCs from the replicated state, because the client's packets
+    /// no longer carry rids.
     fn restore_ssrcs(&mut self) {
         for receive in self.sections.iter_mut().filter_map(|s| s.receive.as_mut()) {
             let Some(binding) = &receive.binding else {
@@ -274,7 +274,7 @@ impl Negotiation {
                 continue;
             };
             let kind = self.sections[index].media.kind();
-            // If several publications share a cid, the newest wins.
+            // If several published tracks have the same client track id (cid), use the newest.
             let found = self
                 .published
                 .values()
@@ -288,7 +288,8 @@ impl Negotiation {
             let Some((_, track, codec)) = found else {
                 continue;
             };
-            // Older unbound publications with this cid are superseded. `take_ended` reports them.
+            // End older tracks with this client track id (cid) that have no media section.
+            // `take_ended` reports them.
             for older in self.published.values_mut() {
                 let is_same = older.track.codecs.iter().any(|codec| codec.cid == cid);
                 if is_same && older.state == BindState::Pending && older.track.sid != track {
@@ -315,7 +316,8 @@ impl Negotiation {
         }
     }
 
-    /// Binds by media kind, as a fallback for clients whose msid differs from the announced cid.
+    /// Matches published tracks to media sections by kind (audio or video). This fallback serves
+    /// clients whose msid differs from the cid in `AddTrackRequest`.
     fn bind_by_kind(&mut self, now: Instant) {
         self.bind_at = None;
         let mut unbound: Vec<(Instant, TrackSid, Kind)> = self
@@ -415,7 +417,8 @@ impl Negotiation {
         changed
     }
 
-    /// Returns the tracks that lost their last section since the last call.
+    /// Returns the published tracks that have ended since the last call, because no SDP media
+    /// section carries them.
     pub fn take_ended(&mut self) -> Vec<TrackSid> {
         let sections = &self.sections;
         let ended = |publication: &Publication| {
@@ -438,7 +441,7 @@ impl Negotiation {
     }
 }
 
-/// One section that carries a published track.
+/// The negotiated parameters of an SDP media section that carries a published track.
 struct BoundSection {
     /// Index into the track's codecs.
     codec: usize,
@@ -484,7 +487,7 @@ fn bound_section(section: &Section, track: &TrackSid) -> Option<BoundSection> {
     })
 }
 
-/// Merges a track's announced encodings with the parameters negotiated in its sections.
+/// Merges a track's encodings from `AddTrackRequest` with the parameters negotiated in SDP.
 fn described_codecs(track: &Track, bound_sections: &[BoundSection]) -> Vec<TrackCodec> {
     let mut codecs = track.codecs.clone();
     for bound_section in bound_sections {
@@ -537,8 +540,9 @@ fn layers<'a>(
     .collect()
 }
 
-/// Maps rids to qualities, lowest first. Uses the announced layers, then LiveKit's rids (`q`, `h`,
-/// `f`). If any rid is unknown, assumes that the SDP lists them in ascending quality.
+/// Maps rids to qualities, lowest first. Uses the layers from `AddTrackRequest`, then LiveKit's
+/// rids (`q`, `h`, `f`). If any rid is unknown, assumes that the SDP lists the rids in ascending
+/// quality.
 fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a str)> {
     const ASCENDING: [Quality; 3] = [Quality::Low, Quality::Medium, Quality::High];
     let by_name = |rid: &str| match rid {
@@ -574,8 +578,8 @@ fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a s
     found
 }
 
-/// Copies resolutions and bitrates from the layers that the client announced. The default
-/// resolution is the track's, halved for each layer below the highest.
+/// Copies resolutions and bitrates from the layers in `AddTrackRequest`. The default resolution is
+/// the track's, halved for each layer below the highest.
 fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Layer> {
     let count = layers.len();
     for (index, layer) in layers.iter_mut().enumerate() {
@@ -597,7 +601,8 @@ fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Laye
     layers
 }
 
-/// Returns the router's parameters for a section, or `None` if no published track is bound to it.
+/// Returns the parameters that the RTP router needs to receive on a media section, or `None` if it
+/// carries no published track.
 pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
     let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
     let binding = receive.binding.as_ref()?;

@@ -1,12 +1,12 @@
-//! Restores the negotiated sections of a connection after a takeover.
+//! Restores the negotiated SDP media sections of a peer connection after a takeover.
 //!
 //! The inputs are the connection's last offer and answer. The previous home's `a=msid` lines
-//! identify the tracks that it sent. Each keeps its section, which is released if no subscription
-//! follows. Published tracks get their mids and SSRCs from replicated state (`publish.rs`). The
-//! descriptions are untrusted, but can only affect the client's own connection.
+//! identify the tracks that it sent. Each track keeps its section, which is released if no
+//! subscription follows. Published tracks get their mids and SSRCs from replicated state
+//! (`publish.rs`). The SDP is untrusted, but can only affect the client's own connection.
 //!
-//! Negotiation is suspended until [`Negotiation::restart`] (v0 subscriber) or the client's next
-//! offer.
+//! Negotiation is suspended until the client's next offer, or until [`Negotiation::restart`] on a
+//! subscriber peer connection.
 
 use std::time::{Duration, Instant};
 
@@ -20,11 +20,11 @@ use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::{self, Description, Direction, Media, Msid, Parsed, codec, extension};
 use crate::takeover::snapshot::SentStream;
 
-/// How long a restored section waits for a subscription to its track. A higher value delays
-/// releasing the sections of removed tracks.
+/// How long after a takeover a media section stays reserved for a subscription to its previous
+/// track. A higher value delays releasing the sections of removed tracks.
 const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long restored sections wait for the client to resume after a transparent takeover. Exceeds
-/// the time that a participant may stay without a signal connection.
+/// How long media sections stay reserved after a transparent takeover if the client has not
+/// resumed. Exceeds the time that a participant may stay without a signal connection.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the server's certificate fingerprint from an offer/answer pair.
@@ -54,12 +54,14 @@ impl Negotiation {
         let mut this = Self::new(now, role, limits, rng);
         this.reserved_ssrcs = used.to_vec();
         this.awaiting_resume = true;
-        // The previous home may have requested any number of sections.
+        // Accept offers up to the media section limit, because the number that the previous home
+        // requested is unknown.
         this.requested_sections_max = limits.sections_max;
         this.negotiate_at = None;
         if let Some((offer, answer)) = descriptions {
             match role {
-                // A publisher receives no tracks, and its next offer has all needed state.
+                // A publisher connection needs no restoring: it has no subscriptions, and the
+                // client's next offer contains all state.
                 PeerRole::Publisher => {}
                 PeerRole::Subscriber => this.restore_offered(now, offer, answer, rng)?,
                 PeerRole::Single => this.restore_answered(now, offer, answer, rng)?,
@@ -131,7 +133,7 @@ impl Negotiation {
         has_same
     }
 
-    /// Tracks that have a section, with their stream ids.
+    /// Returns the subscribed tracks that have an SDP media section, with their msid stream ids.
     pub fn assigned(&self) -> impl Iterator<Item = (&TrackSid, &str)> {
         self.sections
             .iter()
@@ -141,8 +143,8 @@ impl Negotiation {
             })
     }
 
-    /// Restores a v0 subscriber from the previous home's offer. The answer may lack the last
-    /// sections, if the client had not answered that offer yet.
+    /// Restores a subscriber peer connection from the previous home's SDP offer. The answer may
+    /// lack the last media sections, if the client had not answered that offer yet.
     fn restore_offered(
         &mut self,
         now: Instant,
@@ -168,7 +170,7 @@ impl Negotiation {
             if let Some(theirs) = theirs {
                 self.apply_answered_section(now, index, theirs);
             }
-            // The new SSRC has not been signaled to the client yet.
+            // Do not send on this media section until its new SSRC is signaled to the client.
             if let Slot::Bound(assignment) = &mut self.sections[index].slot {
                 assignment.is_negotiated = false;
             }
@@ -249,8 +251,8 @@ impl Negotiation {
         });
     }
 
-    /// Returns the media kind of a track's restored section. This allows subscribing before the
-    /// track's metadata arrives.
+    /// Returns the kind (audio or video) of the media section that carried `track` before the
+    /// takeover. This allows subscribing before the track's metadata arrives.
     #[must_use]
     pub fn restored_kind(&self, track: &TrackSid) -> Option<Kind> {
         self.resubscribe_deadline?;

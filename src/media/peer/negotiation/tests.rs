@@ -139,7 +139,7 @@ const JS_VIDEO_CID: &str = "1c40ce2e-9acf-467d-b58f-8595be7a2456";
 const JS_AUDIO_CID: &str = "bb08be43-dfa6-4423-9113-aa30e25b48f5";
 
 #[test]
-fn every_captured_offer_gets_a_matching_answer() {
+fn offers_captured_from_livekit_sdks_get_matching_answers() {
     for (name, sdp) in captures::ALL
         .iter()
         .filter(|(name, _)| name.ends_with("offer"))
@@ -189,8 +189,8 @@ fn every_captured_offer_gets_a_matching_answer() {
                 );
             }
             if theirs.media == Media::Audio {
-                // Receiving sections list RED. Publishing sections list it only if the track
-                // requests it.
+                // Expect RED on media sections where the client receives. Where it publishes,
+                // expect RED only if the track requests it.
                 let formats = if theirs.direction.sends() {
                     &["111"][..]
                 } else {
@@ -216,7 +216,7 @@ fn answer_keeps_the_offered_simulcast_order() {
 }
 
 #[test]
-fn subscription_uses_a_spare_section() {
+fn subscription_is_assigned_to_an_unused_media_section() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(fixture.due(), None);
@@ -227,7 +227,8 @@ fn subscription_uses_a_spare_section() {
         Some(Due::SectionsNeeded { audio: 0, video: 0 })
     );
     assert!(fixture.negotiation.send_sections().is_empty());
-    // Only one section request is outstanding at a time.
+    // Another subscription must not trigger a second request for media sections while the first is
+    // pending.
     fixture.subscribe("TR_VC2", Kind::Video);
     assert_eq!(fixture.due(), None);
     let (answer, written) = fixture.offer(captures::JS_V1_JOIN);
@@ -263,7 +264,7 @@ fn subscription_uses_a_spare_section() {
 }
 
 #[test]
-fn section_request_is_repeated_only_after_its_timeout() {
+fn request_for_media_sections_is_repeated_only_after_its_timeout() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.offer(captures::PY_V1_JOIN);
     for index in 0..5 {
@@ -274,7 +275,8 @@ fn section_request_is_repeated_only_after_its_timeout() {
         fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 2 })
     );
-    // An offer already in flight fills the spare sections and triggers no second request.
+    // Deliver an offer that the client sent before it received the request for more media sections.
+    // No second request may follow.
     let (_, written) = fixture.offer(captures::PY_V1_JOIN);
     assert_eq!(written.mid_to_track.len(), 4);
     assert_eq!(fixture.due(), None);
@@ -293,7 +295,7 @@ fn section_request_is_repeated_only_after_its_timeout() {
 }
 
 #[test]
-fn section_is_negotiated_inactive_before_it_carries_another_track() {
+fn media_section_is_negotiated_inactive_before_it_is_reused() {
     let mut fixture = Fixture::new(PeerRole::Single);
     for (index, kind) in [Kind::Video; 3].into_iter().enumerate() {
         fixture.subscribe(&format!("TR_VC{index}"), kind);
@@ -304,7 +306,7 @@ fn section_is_negotiated_inactive_before_it_carries_another_track() {
     fixture.unsubscribe("TR_VC1");
     fixture.subscribe("TR_VC9", Kind::Video);
     assert_eq!(fixture.negotiation.send_sections().len(), 2);
-    // A draining section cannot be reused yet.
+    // The unsubscribed track's media section cannot be reused until an answer marks it inactive.
     assert_eq!(
         fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 1 })
@@ -324,7 +326,7 @@ fn section_is_negotiated_inactive_before_it_carries_another_track() {
 }
 
 #[test]
-fn unsupported_codec_triggers_no_section_request() {
+fn no_media_section_is_requested_for_a_codec_that_the_client_lacks() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.offer(captures::JS_V1_JOIN);
     let sid = TrackSid::from("TR_VC1");
@@ -363,7 +365,7 @@ fn codec_set_after_the_answer_needs_no_renegotiation() {
 }
 
 #[test]
-fn track_is_bound_whether_published_before_or_after_the_offer() {
+fn track_gets_its_media_section_whether_published_before_or_after_offer() {
     let all = [Quality::Low, Quality::Medium, Quality::High];
     let mut fixture = Fixture::new(PeerRole::Single);
     let video = track("TR_VC", Kind::Video, JS_VIDEO_CID, &all);
@@ -415,7 +417,7 @@ fn track_is_bound_whether_published_before_or_after_the_offer() {
 }
 
 #[test]
-fn publishing_the_same_client_track_id_ends_the_older_unbound_track() {
+fn republishing_a_cid_ends_the_older_track_that_has_no_media_section() {
     let mut fixture = Fixture::new(PeerRole::Single);
     for sid in ["TR_VC1", "TR_VC2"] {
         let video = track(sid, Kind::Video, JS_VIDEO_CID, &[]);
@@ -430,7 +432,7 @@ fn publishing_the_same_client_track_id_ends_the_older_unbound_track() {
 }
 
 #[test]
-fn learned_ssrcs_survive_renegotiation() {
+fn ssrcs_learned_from_packets_are_kept_across_renegotiation() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let sid = TrackSid::from("TR_VC");
     let video = track(
@@ -459,7 +461,7 @@ fn learned_ssrcs_survive_renegotiation() {
 }
 
 #[test]
-fn rids_q_and_h_map_to_low_and_medium() {
+fn rids_q_and_h_map_to_low_and_medium_quality() {
     let mut fixture = Fixture::new(PeerRole::Publisher);
     let cid = "587f0e7e-9e0b-4c05-95f2-e027a321beca";
     let video = track("TR_VC", Kind::Video, cid, &[Quality::Low, Quality::Medium]);
@@ -488,7 +490,7 @@ fn track_without_matching_msid_is_bound_by_media_kind_after_a_delay() {
         fixture.negotiation.receive_sections()[0].track,
         "TR_V1".into()
     );
-    // A publication whose cid matches the msid replaces the fallback binding.
+    // A track whose cid equals the msid must replace the track that matched only by media kind.
     let named = track("TR_V2", Kind::Video, JS_VIDEO_CID, &[Quality::High]);
     fixture.negotiation.publish(fixture.now, named);
     assert_eq!(
@@ -501,7 +503,7 @@ fn track_without_matching_msid_is_bound_by_media_kind_after_a_delay() {
 const FALLBACK_FOR_TESTS: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_stopped_section_ends_its_track() {
+fn published_track_ends_when_its_media_section_is_stopped() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture
         .negotiation
@@ -514,7 +516,7 @@ fn a_stopped_section_ends_its_track() {
     assert_eq!(fixture.negotiation.take_ended(), ["TR_AM".into()]);
     assert!(fixture.negotiation.take_ended().is_empty());
     assert!(fixture.negotiation.receive_sections().is_empty());
-    // Offering the same cid again rebinds the track.
+    // An offer with the same client track id (cid) must match the track to its media section again.
     fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(fixture.negotiation.receive_sections().len(), 1);
     assert_eq!(fixture.negotiation.take_changed_encodings().len(), 1);
@@ -567,7 +569,7 @@ fn later_offer_may_change_the_ufrag_but_not_the_certificate() {
 }
 
 #[test]
-fn offer_with_too_many_spare_sections_is_rejected() {
+fn offer_with_too_many_unused_media_sections_is_rejected() {
     let fixture = Fixture::new(PeerRole::Single);
     let join = captures::JS_V1_JOIN;
     let audio = join.split("m=").find(|part| part.starts_with("audio"));
@@ -588,7 +590,7 @@ fn offer_with_too_many_spare_sections_is_rejected() {
 }
 
 #[test]
-fn unusable_offers_are_refused_with_a_reason() {
+fn invalid_offers_are_rejected_with_a_specific_error() {
     let fixture = Fixture::new(PeerRole::Single);
     let error = |sdp: &str| fixture.negotiation.read_offer(sdp).expect_err("a refusal");
     let join = captures::JS_V1_JOIN;
@@ -633,7 +635,7 @@ fn unusable_offers_are_refused_with_a_reason() {
 }
 
 #[test]
-fn only_the_section_without_a_supported_codec_is_rejected() {
+fn answer_rejects_only_the_media_section_without_a_supported_codec() {
     let mut fixture = Fixture::new(PeerRole::Publisher);
     let only_vp9 = captures::PY_V0_OFFER.replace("VP8/90000", "VP9/90000");
     let (answer, _) = fixture.offer(&only_vp9);
@@ -657,14 +659,14 @@ fn sendrecv_section_is_not_used_for_subscriptions() {
 }
 
 #[test]
-fn reordered_sections_are_matched_by_mid() {
+fn reordered_media_sections_are_matched_by_mid() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.subscribe("TR_AM1", Kind::Audio);
     fixture.subscribe("TR_VC1", Kind::Video);
     let (answer, written) = fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(written.mid_to_track.len(), 2);
     let sent = fixture.negotiation.send_sections();
-    // The same sections in another order, and one more in front of them.
+    // Offer the same media sections in a different order, preceded by a new section.
     let (head, sections) = split(captures::JS_V1_JOIN);
     let new = sections[0]
         .replace("a=mid:0\r\n", "a=mid:new\r\n")
@@ -725,7 +727,7 @@ fn paused_simulcast_layers_are_negotiated() {
     );
 }
 
-/// Builds a v0 client's answer that accepts every section. `change` can rewrite each line.
+/// Builds a client's SDP answer that accepts every media section. `change` can rewrite each line.
 fn client_answer(
     offer: &Description,
     written: &str,

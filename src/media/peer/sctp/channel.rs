@@ -8,7 +8,8 @@ use super::{DataLimits, SendError};
 use crate::backlog::Share;
 use crate::command::Channel;
 
-/// Bytes of overhead charged per queued message, so that empty messages also count.
+/// Bytes of overhead added to each queued message's size, so that empty messages also use queue
+/// capacity.
 const ENTRY_BYTES: usize = 64;
 
 /// Returns the channel's DCEP label.
@@ -37,8 +38,8 @@ pub(super) struct Outgoing {
     state: State,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// Guards that count the newest queued messages in their senders' backlogs, which applies
-    /// backpressure to those senders.
+    /// Backpressure guards for the newest queued messages. Until dropped, each guard adds its
+    /// message to the sender's count of undelivered bytes.
     shares: VecDeque<Option<Share>>,
     /// Total bytes dequeued.
     written: u64,
@@ -80,7 +81,8 @@ impl Outgoing {
                 self.dropped += 1;
                 return Err(SendError::Full);
             }
-            // A channel that is not open applies no backpressure.
+            // Keep the backpressure guard only if the channel is open, so that an unopened channel
+            // cannot block senders.
             if self.is_open() && (share.is_some() || !self.shares.is_empty()) {
                 self.shares.push_back(share);
             }
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn queued_message_counts_in_sender_backlog_until_released() {
+    fn queued_message_applies_backpressure_to_its_sender_until_released() {
         let backlog = crate::backlog::Backlog::default();
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         let push = |outgoing: &mut Outgoing, is_shared: bool| {
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lossy_channel_drops_the_oldest() {
+    fn full_lossy_queue_drops_the_oldest_message() {
         let mut outgoing = Outgoing::new(Channel::Lossy, &LIMITS);
         assert_eq!(
             outgoing.push(Bytes::from_static(b"x"), None),

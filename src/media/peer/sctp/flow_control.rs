@@ -18,10 +18,10 @@ use crate::backlog::{Backlog, Share};
 /// Maximum time that flow control delays a SACK. This delay plus the wait for replication
 /// (`SackHold`) must stay below the browsers' 400 ms retransmission timeout.
 const SACK_DELAY_MAX: Duration = Duration::from_millis(200);
-/// Interval of backlog checks while a SACK is delayed. A lower value unblocks the sender sooner but
-/// costs more wakeups.
+/// Interval at which the sender's undelivered bytes are rechecked while a SACK is delayed. A lower
+/// value unblocks the sender sooner but costs more wakeups.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Backlog in bytes below which a delayed SACK is sent.
+/// A delayed SACK is sent once the client has fewer undelivered message bytes than this.
 const RESUME_BELOW_BYTES: usize = Backlog::FULL / 4 * 3;
 /// Backlog in bytes above which incoming DATA is dropped. Only a client that ignores the advertised
 /// receive window reaches this limit.
@@ -165,7 +165,8 @@ impl FlowControl {
     }
 }
 
-/// Scales the receive window in the packet's SACK by the free fraction of the backlog.
+/// Shrinks the receive window in the packet's SACK linearly as `backlog`, the client's undelivered
+/// bytes, approaches its limit.
 fn shrink_window(packet: &[u8], backlog: usize) -> Option<Bytes> {
     let mut out = Packet::with_ports_of(packet, wire::tag(packet)?);
     for chunk in wire::chunks(packet) {
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn receive_window_shrinks_as_backlog_grows() {
+    fn receive_window_shrinks_as_undelivered_bytes_grow() {
         let now = crate::test_epoch();
         let mut flow_control = flow_control();
         assert_eq!(flow_control.pass(now, sack(1000)), Some(sack(1000)));
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_dropped_when_backlog_is_overrun() {
+    fn incoming_data_is_dropped_when_undelivered_bytes_exceed_the_limit() {
         let mut data = Packet::new(7);
         data.push(DATA, &[0; 13]);
         let data = data.finish().expect("it has a chunk");

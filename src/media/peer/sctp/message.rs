@@ -1,6 +1,6 @@
 //! Extracts `livekit.DataPacket.sequence` from a reliable data message.
 //!
-//! A restored association uses it to recognize messages that the previous home already forwarded.
+//! After a takeover, this number identifies the messages that the previous home already forwarded.
 
 /// Protobuf field number of `DataPacket.sequence`.
 const SEQUENCE: u64 = 16;

@@ -103,7 +103,8 @@ impl SlowConsumerDetector {
     /// Returns whether a message of `len` bytes may be sent while `buffered` bytes are unacknowledged.
     pub(super) fn has_room(&mut self, now: Instant, buffered: usize, len: usize) -> bool {
         let fits = buffered + len <= self.window as usize;
-        // A message larger than the client's receive buffer must still be sent.
+        // Also send if the client's receive buffer appears empty. Otherwise a message larger than
+        // that buffer would never be sent.
         let is_empty = buffered == 0 && self.window >= self.window_max / 2;
         if buffered > 0 || fits || is_empty {
             self.probe_at = None;
@@ -147,14 +148,15 @@ impl SlowConsumerDetector {
             let was_unresponsive = !self.is_full()
                 && now.saturating_duration_since(last_progress) > UNRESPONSIVE_TIMEOUT;
             if was_unresponsive {
-                // Exclude the outage from the rate measurement.
+                // Discard the samples, so that the time in which the client was unresponsive does
+                // not lower its measured rate.
                 self.samples.clear();
             }
             self.acked = acked;
             self.last_progress = Some(now);
         }
-        // Dropping messages empties the queue, so the client stays slow until rtc-sctp's buffer
-        // drains too.
+        // Clear the slow flag only once rtc-sctp's buffer is empty. An empty send queue proves
+        // nothing, because its messages may have been dropped.
         self.is_slow &= !is_drained;
         if !is_behind && !self.is_slow {
             self.samples.clear();
@@ -253,7 +255,8 @@ mod tests {
             acknowledge(&mut detector, &mut now, 900, 100),
             ConsumerState::Slow
         );
-        // The queue was dropped, but rtc-sctp still has unacknowledged data.
+        // Simulate a send queue that was emptied by dropping messages, while rtc-sctp still has
+        // unacknowledged data.
         detector.note(now, detector.acked, false, false);
         assert_eq!(detector.classify(now), ConsumerState::Slow);
         detector.note(now, detector.acked, false, true);
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn send_buffer_limit_is_one_second_at_the_receive_rate() {
+    fn send_buffer_is_limited_to_one_second_of_data_at_the_client_rate() {
         let mut now = crate::test_epoch();
         let mut detector = SlowConsumerDetector::new(BPS);
         assert_eq!(detector.buffer_limit(now), BUFFERED_MIN as usize);

@@ -15,7 +15,7 @@ use rtc_sctp::ClientConfig;
 
 use super::*;
 
-/// A client's data channels.
+/// The SCTP endpoint and data channels of a simulated client.
 pub(crate) struct Client {
     endpoint: Endpoint,
     association: Association,
@@ -401,7 +401,7 @@ fn message_is_acknowledged_after_replication_or_timeout() {
 }
 
 #[test]
-fn channels_opened_by_the_server_have_odd_ids() {
+fn channels_opened_by_the_server_have_odd_stream_ids() {
     let mut net = Net::new(ChannelPlan::Server, 0.0);
     net.client.answers_opens = false;
     net.run(|net| net.client.opened.len() == 2);
@@ -439,7 +439,7 @@ fn channels_opened_by_the_server_have_odd_ids() {
 }
 
 #[test]
-fn negotiated_channels_are_open_at_once() {
+fn pre_negotiated_channels_open_without_dcep() {
     let mut net = Net::new(ChannelPlan::Negotiated, 0.0);
     net.run(|net| net.client.connected && net.opened.len() == 3);
     for id in 100..103 {
@@ -461,7 +461,7 @@ fn negotiated_channels_are_open_at_once() {
 }
 
 #[test]
-fn ten_thousand_reliable_messages_arrive_in_order_once_each() {
+fn reliable_messages_arrive_exactly_once_and_in_order() {
     for loss in [0.0, 0.02] {
         let mut net = Net::opened_by_client(loss);
         let message = |index: u32| {
@@ -487,7 +487,7 @@ fn ten_thousand_reliable_messages_arrive_in_order_once_each() {
 }
 
 #[test]
-fn long_and_empty_messages_arrive_whole() {
+fn messages_from_empty_to_maximum_size_arrive_intact() {
     let mut net = Net::opened_by_client(0.01);
     let lengths = [
         0,
@@ -534,7 +534,7 @@ fn long_and_empty_messages_arrive_whole() {
 }
 
 #[test]
-fn lossy_messages_may_be_lost_but_not_repeated() {
+fn lossy_messages_arrive_at_most_once() {
     let mut net = Net::opened_by_client(0.0);
     net.loss = 0.2;
     for index in 0..1000_u32 {

@@ -1,11 +1,11 @@
-//! Reads and writes SCTP chunks in place (RFC 9260 §3), for flow control and takeover. `packet` has
-//! already validated all incoming packets.
+//! Reads and writes SCTP chunks in place (RFC 9260 §3), for flow control and takeover. The `packet`
+//! module has already validated all incoming packets.
 
 use bytes::{Bytes, BytesMut};
 
 use super::packet::{CHECKSUM, HEADER_LEN, checksum};
 
-/// Chunk types.
+/// SCTP chunk type values (RFC 9260 §3.2).
 pub(super) const DATA: u8 = 0;
 pub(super) const INIT: u8 = 1;
 pub(super) const INIT_ACK: u8 = 2;
@@ -187,7 +187,7 @@ pub(super) fn parameters(
     })
 }
 
-/// A packet being written.
+/// A builder for an SCTP packet.
 pub(super) struct Packet(BytesMut);
 
 impl Packet {

@@ -18,7 +18,7 @@ pub enum Format {
     Opus,
     /// Opus with redundancy (RED, RFC 2198).
     Red,
-    /// VP8.
+    /// VP8 video (RFC 7741).
     Vp8,
     /// H.264 in packetization mode 1.
     H264(Profile),
@@ -74,7 +74,7 @@ impl Format {
         }
     }
 
-    /// The format of a track, from its MIME type and parameters.
+    /// Returns the codec for a MIME type and its fmtp parameters, if recognized.
     #[must_use]
     pub fn from_mime(mime: &str, fmtp: &str) -> Option<Self> {
         let is = |name: &str| mime.eq_ignore_ascii_case(name);
@@ -106,7 +106,7 @@ pub struct Accepted {
     pub pt: u8,
     /// The associated RTX payload type.
     pub rtx_pt: Option<u8>,
-    /// The codec.
+    /// The codec that this payload type carries.
     pub format: Format,
     /// The encoding name, in the client's spelling.
     pub name: String,
@@ -137,7 +137,7 @@ impl Accepted {
     }
 }
 
-/// The payload types of a client's section that the engine can use, in the client's order.
+/// Returns the supported payload types of a client's SDP media section, in the client's order.
 #[must_use]
 pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
     let mut accepted = Vec::new();
@@ -252,7 +252,8 @@ pub fn select(accepted: &[Accepted], format: Format) -> Option<&Accepted> {
             _ => return None,
         };
         let capable: &[Profile] = match profile {
-            // Publishers that declare baseline send constrained baseline in practice.
+            // Treat both profiles alike, because publishers that declare Baseline send Constrained
+            // Baseline in practice.
             Profile::ConstrainedBaseline | Profile::Baseline => &[
                 Profile::ConstrainedBaseline,
                 Profile::Baseline,
@@ -299,8 +300,8 @@ pub fn narrow(offered: &[Accepted], mime: &str) -> Vec<Accepted> {
     codecs
 }
 
-/// Returns the MIME type and fmtp to store in the track record. RED is stored as Opus with the
-/// parameter [`track::RED`].
+/// Returns the MIME type and fmtp to store for a track in the replicated state. RED is stored as
+/// Opus with the parameter [`track::RED`].
 #[must_use]
 pub fn recorded(codecs: &[Accepted]) -> Option<(&'static str, String)> {
     let first = codecs.first()?;
@@ -340,10 +341,11 @@ fn h264(fmtp: &str) -> Option<Format> {
     let bits = u32::from_str_radix(id, 16).ok().filter(|_| id.len() == 6)?;
     let (profile, constraints) = (bits >> 16, (bits >> 8) & 0xff);
     Some(Format::H264(match profile {
-        // Constraint set 1 makes baseline constrained.
+        // Baseline with `constraint_set1_flag` is Constrained Baseline.
         0x42 if constraints & 0x40 != 0 => Profile::ConstrainedBaseline,
         0x42 => Profile::Baseline,
-        // Main with constraint set 0 and baseline-only tools is constrained baseline as well.
+        // Main with `constraint_set0_flag` uses only Baseline tools, so it is also Constrained
+        // Baseline.
         0x4d if constraints & 0x80 != 0 => Profile::ConstrainedBaseline,
         0x4d => Profile::Main,
         0x64 => Profile::High,

@@ -55,7 +55,7 @@ impl Extension {
         }
     }
 
-    /// The extension of a URI, if known.
+    /// Returns the header extension for an `a=extmap` URI, if supported.
     #[must_use]
     pub fn from_uri(uri: &str) -> Option<Self> {
         Self::ALL
@@ -97,8 +97,8 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     accepted
 }
 
-/// Returns the extensions and ids offered to v0 subscribers. They use REMB, which needs
-/// abs-send-time but not transport-cc.
+/// Returns the header extensions and ids to offer on a subscriber peer connection. Subscribers use
+/// REMB, which needs abs-send-time but not transport-cc.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<(Extension, u8)> {
     const OFFERED: [(Extension, u8); 5] = [

@@ -27,10 +27,10 @@ const CREDENTIAL_BYTES_MAX: usize = 256;
 /// An SDP parse error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ParseError {
-    /// More than [`BYTES_MAX`] bytes.
+    /// The SDP is longer than [`BYTES_MAX`] bytes.
     #[error("the description is longer than {BYTES_MAX} bytes")]
     TooLong,
-    /// More than [`SECTIONS_MAX`] sections.
+    /// The SDP has more than [`SECTIONS_MAX`] media sections.
     #[error("the description has more than {SECTIONS_MAX} media sections")]
     TooManySections,
     /// A per-section or per-line limit is exceeded.
@@ -41,10 +41,10 @@ pub enum ParseError {
         /// The items that exceed the limit.
         what: &'static str,
     },
-    /// Does not begin with `v=0`.
+    /// The SDP does not begin with `v=0`.
     #[error("the description does not begin with v=0")]
     Version,
-    /// Malformed line.
+    /// An SDP line has invalid syntax.
     #[error("line {line}: malformed {what}")]
     Malformed {
         /// The 1-based line number.
@@ -52,13 +52,13 @@ pub enum ParseError {
         /// The malformed element.
         what: &'static str,
     },
-    /// A section without `a=mid`.
+    /// A media section lacks `a=mid`.
     #[error("media section {index} has no mid")]
     NoMid {
         /// Zero-based index of the section.
         index: usize,
     },
-    /// Two sections with one mid.
+    /// Two media sections have the same mid.
     #[error("two media sections share a mid")]
     DuplicateMid,
 }
@@ -282,7 +282,7 @@ impl Parser {
                 let (hash, digest) = value
                     .split_once(' ')
                     .ok_or_else(|| malformed("fingerprint"))?;
-                // Ignore fingerprints with other hash functions.
+                // Ignore fingerprints that do not use SHA-256.
                 if hash.eq_ignore_ascii_case("sha-256") {
                     let digest = digest
                         .trim()

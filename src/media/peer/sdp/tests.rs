@@ -43,7 +43,7 @@ fn with(lines: &str) -> Result<Description, ParseError> {
 }
 
 #[test]
-fn every_captured_description_parses() {
+fn every_sdp_captured_from_livekit_sdks_parses() {
     for (name, sdp) in captures::ALL {
         let description = parse(sdp).unwrap_or_else(|error| panic!("{name}: {error}"));
         let transport = description.bundle_transport();
@@ -100,7 +100,7 @@ fn every_captured_description_parses() {
 }
 
 #[test]
-fn browser_publishing_sections_are_parsed() {
+fn media_sections_of_a_publishing_browser_are_parsed() {
     let description = parse(captures::JS_V1_BOTH).expect("a capture");
     assert_eq!(description.sections.len(), 9);
     for section in &description.sections[..6] {
@@ -193,7 +193,7 @@ fn fid_group_pairs_media_and_rtx_ssrcs() {
 }
 
 #[test]
-fn simulcast_parser_keeps_the_first_rid_of_each_stream_if_declared() {
+fn simulcast_parser_ignores_alternative_and_undeclared_rids() {
     let description = with(
         "m=video 9 UDP/TLS/RTP/SAVPF 96\na=mid:v\na=rid:a send pt=96\na=rid:b send\na=rid:c recv\n\
          a=simulcast:recv c send ~b,a;a;zzz\n",
@@ -205,7 +205,7 @@ fn simulcast_parser_keeps_the_first_rid_of_each_stream_if_declared() {
 }
 
 #[test]
-fn parse_errors_name_the_line_and_cause() {
+fn parse_errors_report_the_line_number_and_cause() {
     let cases: &[(&str, &str)] = &[
         (
             "m=audio x UDP/TLS/RTP/SAVPF 111\na=mid:0\n",
@@ -323,7 +323,8 @@ fn h264_selection_falls_back_to_another_profile() {
     assert_eq!(pt(&id("640c1f")), Some(108));
     assert_eq!(pt(""), Some(102));
     let baseline_only = &codecs[..2];
-    // Most decoders support more profiles than they advertise.
+    // Expect a fallback to another H.264 profile, because most decoders support more profiles than
+    // they advertise.
     let main = Format::H264(Profile::Main);
     assert_eq!(
         codec::select(baseline_only, main).map(|codec| codec.pt),
@@ -338,7 +339,7 @@ fn h264_selection_falls_back_to_another_profile() {
 }
 
 #[test]
-fn written_description_round_trips() {
+fn serialized_sdp_round_trips_through_the_parser() {
     let codecs = codec::offer(Kind::Video);
     let sections = vec![
         OutgoingSection {
@@ -432,7 +433,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_lines_never_panic(lines in proptest::collection::vec("[a-z]?=[ -~]{0,40}", 0..30)) {
+    fn arbitrary_sdp_lines_do_not_panic_the_parser(lines in proptest::collection::vec("[a-z]?=[ -~]{0,40}", 0..30)) {
         let _ = parse(&format!("{HEAD}{}", lines.join("\r\n")));
     }
 }

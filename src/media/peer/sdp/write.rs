@@ -1,6 +1,6 @@
-//! Writes the engine's SDP answers, and its offers to v0 subscribers.
+//! Serializes the server's SDP offers and answers.
 //!
-//! An ICE-lite agent knows all its candidates in advance. They are listed in the first bundled
+//! An ICE-lite agent has all its candidates in advance. They are listed in the first bundled media
 //! section, followed by `a=end-of-candidates`.
 
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use super::{Direction, Media, Msid, Setup};
 use crate::peer::dtls::Fingerprint;
 use crate::peer::ice::{Candidate, candidate};
 
-/// A description to be written.
+/// The contents of a local SDP offer or answer, before serialization.
 #[derive(Debug)]
 pub struct Outgoing<'a> {
     /// Session id of the `o=` line, constant per peer connection.
@@ -24,7 +24,7 @@ pub struct Outgoing<'a> {
     pub pwd: &'a str,
     /// SHA-256 of the cluster's certificate.
     pub fingerprint: Fingerprint,
-    /// DTLS role: the node's in answers, actpass in offers.
+    /// The `a=setup` value: the node's DTLS role in an answer, or `actpass` in an offer.
     pub setup: Setup,
     /// Whether to write `a=extmap-allow-mixed`. Set in offers, and in answers if it was offered.
     pub allows_mixed: bool,
@@ -55,21 +55,21 @@ pub enum Body {
         /// The first format of the offered `m=` line.
         format: String,
     },
-    /// Data channels.
+    /// An `m=application` section for data channels.
     Data {
         /// SCTP port.
         port: u16,
         /// Maximum accepted message size in bytes.
         message_bytes_max: u64,
     },
-    /// Audio or video.
+    /// An `m=audio` or `m=video` section.
     Media(Box<MediaBody>),
 }
 
 /// The content of an outgoing audio or video section.
 #[derive(Debug)]
 pub struct MediaBody {
-    /// Audio or video.
+    /// The media type of the `m=` line: audio or video.
     pub media: Media,
     /// The transport protocol of the `m=` line, as in the SDP offer.
     pub protocol: String,
@@ -77,7 +77,7 @@ pub struct MediaBody {
     pub direction: Direction,
     /// Payload types in order of preference.
     pub codecs: Vec<Accepted>,
-    /// Header extensions.
+    /// The RTP header extensions with their `a=extmap` ids.
     pub extensions: Vec<(Extension, u8)>,
     /// The accepted simulcast rids, in the offer's order.
     pub rids: Vec<String>,
@@ -94,7 +94,7 @@ pub struct Source {
     pub ssrc: u32,
     /// The RTX SSRC.
     pub repair: Option<u32>,
-    /// Canonical name; equal for all tracks that play in sync.
+    /// The RTCP CNAME, shared by all tracks that play in sync.
     pub cname: String,
 }
 

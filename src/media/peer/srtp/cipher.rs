@@ -61,7 +61,7 @@ impl SessionKeys {
     }
 }
 
-/// One output of the key derivation function for `label` (RFC 3711 §4.3).
+/// Derives the session key or salt that `label` selects (RFC 3711 §4.3).
 fn generate<const N: usize>(
     cipher: &EncryptingKey,
     mut block: [u8; 16],
@@ -295,7 +295,7 @@ fn gcm_rtcp_aad(header: &[u8], word: [u8; 4]) -> Option<[u8; 12]> {
     Some(aad)
 }
 
-/// AES-GCM with its salt.
+/// An AES-GCM session key and its salt.
 pub(super) struct GcmKey {
     key: LessSafeKey,
     /// The session salt, in the upper 96 bits.
@@ -348,7 +348,7 @@ impl CmKey {
         })
     }
 
-    /// Encrypts or decrypts (RFC 3711 §4.1.1).
+    /// XORs `bytes` with the AES-CM keystream, which both encrypts and decrypts (RFC 3711 §4.1.1).
     fn apply(&self, bytes: &mut [u8], ssrc: u32, index: u64) -> Option<()> {
         let plain = u128::from(ssrc) << 64 | u128::from(index & 0xffff_ffff_ffff) << 16;
         let mut block = plain.to_be_bytes();
@@ -392,7 +392,7 @@ mod tests {
         hex(text).try_into().expect("as many as asked for")
     }
 
-    /// RFC 3711 Appendix B.3.
+    /// Uses the test vector from RFC 3711 Appendix B.3.
     #[test]
     fn key_derivation_matches_rfc_3711_vector() {
         let keys = SessionKeys::derive(
@@ -409,7 +409,7 @@ mod tests {
         );
     }
 
-    /// RFC 3711 Appendix B.2.
+    /// Uses the test vector from RFC 3711 Appendix B.2.
     #[test]
     fn keystream_matches_rfc_3711_vector() {
         let key = CmKey::new(&Keys {
@@ -445,7 +445,7 @@ mod tests {
         Cipher::new(&keys).expect("lengths are right")
     }
 
-    /// RFC 7714 §16.1.
+    /// Uses the test vector from RFC 7714 §16.1.
     #[test]
     fn srtp_packet_matches_rfc_7714_vector() {
         let plain = hex(
@@ -467,7 +467,7 @@ mod tests {
         assert_eq!(buf[..plain.len()], plain);
     }
 
-    /// RFC 7714 §17.1.
+    /// Uses the test vector from RFC 7714 §17.1.
     #[test]
     fn srtcp_packet_matches_rfc_7714_vector() {
         let plain = hex(

@@ -21,7 +21,7 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Highest index seen.
+    /// Returns the highest packet index seen, if any.
     pub(super) fn highest(&self) -> Option<u64> {
         self.next.checked_sub(1)
     }
@@ -77,7 +77,8 @@ impl Window {
             self.bits = [u64::MAX; WORDS];
             self.next = index + 1;
         }
-        // The bits above `index` in its word belong to indices still to come.
+        // Leave the bits above `index` clear in its bitmap word, because those packets have not
+        // been seen.
         let in_word = self.next % 64;
         if in_word != 0 {
             self.bits[word(self.next)] &= (1 << in_word) - 1;
@@ -252,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_rejects_duplicate_and_too_old_indices() {
+    fn replay_window_rejects_duplicate_and_too_old_indices() {
         let mut window = Window::default();
         assert!(window.accept(5));
         assert!(!window.accept(5));
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn window_matches_a_hash_set_model() {
+    fn replay_window_matches_a_hash_set_model() {
         use rand::{Rng, SeedableRng};
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(7);
         let (mut window, mut seen) = (Window::default(), std::collections::HashSet::new());
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn window_accepts_only_higher_indices_after_advancing() {
+    fn replay_window_accepts_only_higher_indices_after_advancing() {
         for index in [0, 62, 63, 64, 70_000] {
             let mut window = Window::default();
             window.accept(0);

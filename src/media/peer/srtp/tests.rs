@@ -63,7 +63,7 @@ fn seal_rtcp(sender: &mut SrtpSender, packet: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn packets_survive_rollovers_loss_and_reordering() {
+fn packets_decrypt_despite_sequence_rollover_loss_and_reordering() {
     for profile in PROFILES {
         let (mut sender, mut receiver) = pair(profile);
         let mut held = None;
@@ -98,7 +98,7 @@ fn packets_survive_rollovers_loss_and_reordering() {
 }
 
 #[test]
-fn replays_and_forgeries_are_refused() {
+fn receiver_rejects_replayed_and_forged_packets() {
     for profile in PROFILES {
         let (mut sender, mut receiver) = pair(profile);
         let sealed = seal(&mut sender, &rtp(1, 10, b"payload"));
@@ -188,7 +188,7 @@ fn retransmission_has_the_same_ciphertext_as_the_original() {
 }
 
 #[test]
-fn imported_sender_rejects_ssrcs_of_the_previous_home() {
+fn srtp_sender_rejects_ssrcs_used_by_the_previous_home() {
     let (mut old, mut receiver) = pair(Profile::Aes128Gcm);
     for sequence in 65_000..65_500 {
         let mut sealed = seal(&mut old, &rtp(7, sequence, b"x"));
@@ -211,13 +211,13 @@ fn imported_sender_rejects_ssrcs_of_the_previous_home() {
 /// Across repeated takeovers and rollovers, no index is reused and the receiver decrypts every
 /// packet.
 #[test]
-fn restored_sender_never_reuses_an_index() {
+fn srtp_sender_never_reuses_a_packet_index_across_takeovers() {
     const SRTP_INDEX_SKIP: u64 = 1 << 13;
     for profile in PROFILES {
         let (mut sender, mut receiver) = pair(profile);
         let mut indices = std::collections::BTreeSet::new();
         let mut sequence = 30_000_u16;
-        // The index before the first packet.
+        // The initial takeover checkpoint stores the first packet's index minus one.
         let mut checkpointed = 29_999;
         for _hop in 0..12 {
             checkpointed = sender.index(42).unwrap_or(checkpointed);
@@ -244,7 +244,7 @@ fn restored_sender_never_reuses_an_index() {
                 assert_eq!(buf[..opened], packet);
                 sequence = sequence.wrapping_add(1);
             }
-            // The next sender knows only the checkpointed index.
+            // Simulate a takeover: restore a new sender from only the checkpointed packet index.
             let (mut next, _) = pair(profile);
             next.forbid(&[7, 42]);
             next.restore(42, checkpointed + SRTP_INDEX_SKIP);

@@ -65,7 +65,7 @@ struct Call {
 }
 
 impl Call {
-    /// Creates a call whose client has the DTLS role `setup`.
+    /// Creates a server transport and a simulated client with the DTLS role `setup`.
     fn new(setup: Setup, plan: ChannelPlan, loss: f64, seed: u64) -> Self {
         let now = crate::test_epoch();
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -284,7 +284,7 @@ fn transport_delivers_data_channel_messages_in_both_directions() {
 }
 
 #[test]
-fn passive_client_gets_client_hello_once_ice_has_a_path() {
+fn server_sends_client_hello_to_a_passive_client_once_ice_connects() {
     let mut call = Call::new(Setup::Passive, ChannelPlan::Server, 0.0, 1);
     assert_eq!(call.server.setup(), Setup::Active);
     assert!(call.server.poll_transmit().is_none(), "no path yet");
@@ -346,7 +346,7 @@ fn transport_connects_despite_packet_loss() {
         };
         let mut call = Call::new(theirs, ChannelPlan::Server, 0.2, seed);
         let start = call.now;
-        // rtc-sctp's retransmission timeout starts at 3 s and doubles.
+        // Allow a full minute, because rtc-sctp's retransmission timeout starts at 3 s and doubles.
         let done = call.run(Duration::from_secs(60), |call| call.opened.len() == 3);
         assert!(done, "seed {seed}");
         assert_eq!((call.connections(), call.failure()), (1, None));
@@ -372,7 +372,7 @@ fn srtp_keys_differ_per_direction() {
 }
 
 #[test]
-fn ice_restart_changes_path_without_a_dtls_handshake() {
+fn ice_restart_changes_the_candidate_pair_without_a_dtls_handshake() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let before = call.client.server.clone();
@@ -466,7 +466,7 @@ fn changed_remote_fingerprint_is_rejected() {
 }
 
 #[test]
-fn imported_transport_connects_without_reusing_ssrcs() {
+fn transport_connects_after_takeover_without_reusing_ssrcs() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let mut packet = [0x80, 96, 0, 9, 0, 0, 0, 1, 0, 0, 0, 77, 5, 5, 5, 5].to_vec();
@@ -550,7 +550,7 @@ proptest! {
 }
 
 #[test]
-fn two_homes_restoring_one_snapshot_use_different_record_numbers() {
+fn nodes_restoring_the_same_snapshot_use_different_dtls_sequence_numbers() {
     let mut call = Call::connected(ChannelPlan::Server);
     let checkpoint = call.server.export().expect("connected");
     for moves in [1, 2] {
@@ -570,7 +570,8 @@ fn two_homes_restoring_one_snapshot_use_different_record_numbers() {
         call.client.next_check = call.now;
         call.client.sctp = Some(sctp::tests::Client::new(call.now));
         call.opened.clear();
-        // The client's replay window would drop repeated record numbers.
+        // The channels open only if the DTLS sequence numbers are new, because the client drops
+        // replayed records.
         assert!(call.run(Duration::from_millis(500), |call| call.opened.len() == 3));
     }
 }

@@ -79,7 +79,7 @@ fn retransmission_of_a_missing_packet_yields_an_rtt_sample() {
 }
 
 #[test]
-fn sequence_number_discontinuity_restarts_the_stream() {
+fn sequence_number_discontinuity_resets_the_receive_state() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16| stream.receive(now, &arrival(now, sequence), &DELTA, true);
@@ -110,7 +110,7 @@ fn sequence_number_gap_after_an_intentional_pause_is_not_nacked() {
 }
 
 #[test]
-fn key_frame_clears_the_pending_request() {
+fn received_key_frame_clears_the_pending_key_frame_request() {
     let now = crate::test_epoch();
     let mut stream = stream();
     stream

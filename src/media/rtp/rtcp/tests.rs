@@ -82,7 +82,7 @@ fn pli_and_remb_round_trip() {
 }
 
 #[test]
-fn fir_yields_its_ssrcs() {
+fn ssrcs_are_parsed_from_an_rtcp_fir_packet() {
     let bytes = [
         0x84, 206, 0, 4, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 42, 7, 0, 0, 0,
     ];
@@ -93,7 +93,7 @@ fn fir_yields_its_ssrcs() {
 }
 
 #[test]
-fn truncated_packets_are_refused() {
+fn truncated_rtcp_packets_are_refused() {
     let bytes = written(|writer| {
         writer.receiver_report(1, &[ReportBlock::default()]);
     });
@@ -107,7 +107,7 @@ fn truncated_packets_are_refused() {
 
 proptest! {
     #[test]
-    fn any_nack_list_round_trips(start in any::<u16>(), steps in proptest::collection::vec(1_u16..40, 1..60)) {
+    fn rtcp_nack_round_trips_for_arbitrary_sequence_numbers(start in any::<u16>(), steps in proptest::collection::vec(1_u16..40, 1..60)) {
         let mut next = start;
         let mut sequences = vec![];
         for step in steps {
@@ -127,7 +127,9 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..120), kind in 200_u8..208) {
+    fn rtcp_parser_never_panics_on_arbitrary_bytes(
+        mut bytes in proptest::collection::vec(any::<u8>(), 0..120), kind in 200_u8..208
+    ) {
         for forced in [false, true] {
             if forced && bytes.len() >= 4 {
                 bytes[0] = 0x80 | (bytes[0] & 0x3f);

@@ -1,6 +1,7 @@
-//! The ICE and stream state of a connection snapshot.
+//! The ICE and RTP stream state of a connection snapshot.
 //!
-//! With it, a new home sends on the client's existing path and SSRCs, without an ICE restart.
+//! This state lets a new home keep the client's ICE candidate pair and SSRCs, without an ICE
+//! restart.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -12,16 +13,18 @@ use minicbor::{Decode, Decoder, Encode, decode};
 use crate::command::Settings;
 use crate::path::{Local, Path, PathKind};
 
-/// Maximum number of streams in a path snapshot. A client has at most 250 subscriptions.
+/// Maximum number of outgoing RTP streams in a `PathSnapshot`. A client has at most 250
+/// subscriptions.
 pub(crate) const STREAMS_MAX: usize = 512;
-/// Maximum number of ICE credential generations, as in [`crate::peer::ice`].
+/// Maximum number of local ICE ufrag/password pairs that are valid at once, as in
+/// [`crate::peer::ice`].
 const GENERATIONS_MAX: usize = 3;
 
 /// Number of SRTP packet indices that a new home skips on each restored SSRC.
 ///
-/// [Send credit](crate::takeover::credit) stops the previous home from using more indices than this
-/// after a checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), so three takeovers
-/// may occur between two received packets.
+/// An [index limit](crate::takeover::credit) stops the previous home from using more indices than
+/// this after a takeover checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), so
+/// three takeovers may occur between two received packets.
 pub const SRTP_INDEX_SKIP: u64 = 1 << 13;
 
 /// Number of SRTCP indices that a new home skips.
@@ -36,7 +39,7 @@ pub struct PathSnapshot {
     /// The client's ICE username fragment.
     #[n(1)]
     pub(crate) client_ufrag: Option<String>,
-    /// The client's address.
+    /// The client's address in the nominated ICE candidate pair.
     #[n(2)]
     pub(crate) client: SocketAddr,
     /// The transport and local address that the node uses for this client.
@@ -49,8 +52,8 @@ pub struct PathSnapshot {
     /// checkpoint.
     #[n(5)]
     pub floating_ip: Option<IpAddr>,
-    /// The only node that may restore this path from a checkpoint, with the liveness epoch in which
-    /// it may do so.
+    /// The only node that may restore this ICE and RTP state from a takeover checkpoint. The
+    /// permission is valid only in the given liveness epoch.
     #[n(6)]
     pub successor: Option<(NodeId, LivenessEpoch)>,
 }
@@ -92,13 +95,14 @@ pub struct SentStream {
 }
 
 impl PathSnapshot {
-    /// The client's path.
+    /// Returns the client's nominated ICE candidate pair.
     #[must_use]
     pub const fn path(&self) -> Path {
         Path::new(self.client, self.kind)
     }
 
-    /// Returns the index of the path's local address, or `None` if the path is proxied.
+    /// Returns the index of the local address that the client sends to, or `None` if its packets
+    /// arrive through another node.
     #[must_use]
     pub const fn local(&self) -> Option<Local> {
         self.kind.local()
@@ -144,7 +148,7 @@ impl std::fmt::Debug for PathSnapshot {
     }
 }
 
-/// Decodes an optional path, and checks the range of its values.
+/// Decodes an optional `PathSnapshot`, and rejects out-of-range values.
 pub(super) fn decode_valid<C>(
     decoder: &mut Decoder<'_>,
     _: &mut C,

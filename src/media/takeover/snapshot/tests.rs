@@ -1,4 +1,5 @@
-//! The encoding of snapshots. Expected bytes are written by hand, because later releases must read them.
+//! Tests of the connection snapshot encoding. The expected bytes are hard-coded, because later
+//! releases must still decode them.
 
 use std::net::SocketAddr;
 
@@ -79,7 +80,7 @@ fn assert_malformed(bytes: &[u8]) {
 }
 
 #[test]
-fn the_transport_encoding_is_stable() {
+fn transport_snapshot_encoding_is_stable() {
     let transport = snapshot().transport;
     assert_eq!(transport.sent(), [7, 128]);
     assert_eq!(transport.received(), [(9, 65_536)]);
@@ -118,7 +119,7 @@ fn sctp_association_encoding_is_stable() {
 }
 
 #[test]
-fn the_connection_encoding_is_stable() {
+fn connection_snapshot_encoding_is_stable() {
     let settings = record(&[TRUE, &[0x82, 2, 0x80], &[0]]);
     let stream = record(&[
         b"\x64TR_1",
@@ -164,7 +165,8 @@ fn decoding_tolerates_unknown_and_missing_optional_fields() {
         record
     };
     let transport = with_new_field(encoded_transport(Some(NULL)));
-    // The absent successor becomes an explicit null when a later field follows.
+    // Append a null for the omitted `successor` field, so that the unknown field gets the next
+    // array index.
     let mut path = encode(&snapshot().path);
     path[0] += 1;
     path.extend(NULL);
@@ -177,7 +179,7 @@ fn decoding_tolerates_unknown_and_missing_optional_fields() {
 }
 
 #[test]
-fn truncated_padded_and_oversized_encodings_are_refused() {
+fn decoder_rejects_truncated_padded_and_oversized_snapshots() {
     let valid = encode(&snapshot());
     (0..valid.len()).for_each(|len| assert_malformed(&valid[..len]));
     assert_malformed(&[valid, vec![0]].concat());
@@ -186,7 +188,7 @@ fn truncated_padded_and_oversized_encodings_are_refused() {
 }
 
 #[test]
-fn transport_values_out_of_range_are_refused() {
+fn transport_snapshot_with_out_of_range_values_is_rejected() {
     let changes: [fn(&mut Fields); 3] = [
         |fields| fields.sent = vec![1; STREAMS_MAX + 1],
         |fields| fields.rtcp_sent = 1 << 31,
@@ -200,7 +202,7 @@ fn transport_values_out_of_range_are_refused() {
 }
 
 #[test]
-fn path_with_no_credentials_or_exhausted_srtp_indices_is_rejected() {
+fn snapshot_with_no_ice_credentials_or_exhausted_srtp_indices_is_rejected() {
     let changes: [fn(&mut PathSnapshot); 2] = [
         |path| path.credentials.clear(),
         |path| path.streams[0].index = (1 << 48) - 2,

@@ -20,7 +20,7 @@ pub struct TransportSnapshot(Fields);
 /// The fields of a snapshot, before validation.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Fields {
-    /// The DTLS session.
+    /// The DTLS session's secrets and record sequence number.
     #[n(0)]
     pub(crate) dtls: DtlsSnapshot,
     /// SHA-256 fingerprint of the certificate presented to the client. A different one would
@@ -39,7 +39,7 @@ pub(crate) struct Fields {
     /// SSRC and highest SRTCP index received.
     #[n(5)]
     pub(crate) rtcp_received: Vec<(u32, u64)>,
-    /// The data channels' association.
+    /// The state of the data channels' SCTP association, if established.
     #[n(6)]
     pub(crate) sctp: Option<AssociationState>,
 }

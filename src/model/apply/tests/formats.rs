@@ -28,7 +28,8 @@ fn node_that_cannot_read_the_log_format_is_refused() {
     let refused = replica.refused(Command::PutNode(reading(2, 103)));
     let text = "this cluster's log has version 104, node 2 reads up to 103";
     assert_eq!(refused, Rejection::NotPermitted(text.to_owned()));
-    // A downgrade is refused too, because the log may already hold newer entries.
+    // Check that a node downgrade is refused too, because the Raft log may already contain entries
+    // in the newer format.
     let refused = replica.refused(Command::PutNode(reading(1, 103)));
     assert!(matches!(refused, Rejection::NotPermitted(_)));
 }
@@ -62,7 +63,7 @@ fn steps() -> impl Strategy<Value = Vec<Command>> {
 
 proptest! {
     #[test]
-    fn entries_and_snapshots_are_readable_by_every_node(steps in steps()) {
+    fn raft_entries_and_snapshots_are_readable_by_nodes_of_mixed_versions(steps in steps()) {
         let mut replica = Replica { state: State::default(), now: 0, request: 0 };
         replica.done(Command::PutNode(reading(1, VERSION)));
         for command in steps {

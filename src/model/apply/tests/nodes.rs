@@ -46,7 +46,7 @@ fn participants_of_a_lost_node_move_to_their_standby() {
     replica.done(join("r", "c", 1));
     assert_eq!(replica.participant("r", "a").home, standby);
 
-    // The standby is lost too.
+    // Declare the new home lost too, and check that the participant moves to the next standby.
     let before = replica.participant("r", "a").clone();
     let next = replica.state.standby(&before).expect("two others serve");
     let (_, events) = replica.done(lost(standby.0, 1));
@@ -60,7 +60,7 @@ fn epoch(replica: &Replica, id: u64) -> LivenessEpoch {
 }
 
 #[test]
-fn node_lost_command_with_a_stale_liveness_epoch_is_refused() {
+fn node_lost_command_is_refused_if_the_node_has_recovered_since() {
     let mut replica = Replica::new();
 
     replica.done(join("r", "a", 1));
@@ -84,14 +84,15 @@ fn node_lost_command_with_a_stale_liveness_epoch_is_refused() {
     assert_eq!(replica.refused(lost(first)), Rejection::StaleEpoch);
     assert_eq!(replica.participant("r", "a").home, NodeId(1));
 
-    // An unchanged `PutNode` keeps the liveness epoch.
+    // Check that registering an identical node record does not invalidate a pending `NodeLost`
+    // command.
     replica.done(Command::PutNode(node(1, 1)));
     assert_eq!(epoch(&replica, 1), second);
     replica.done(lost(second));
     assert_ne!(replica.participant("r", "a").home, NodeId(1));
     assert_eq!(replica.refused(returns(1)), Rejection::NodeNotFound);
 
-    // A lost node begins a new liveness epoch with `PutNode`.
+    // Register the lost node again, and check that the earlier `NodeLost` command is now stale.
     replica.done(Command::PutNode(node(1, 1)));
     assert!(epoch(&replica, 1) > second);
     assert_eq!(replica.refused(lost(second)), Rejection::StaleEpoch);
@@ -153,8 +154,8 @@ fn node_that_inherits_a_floating_ip_takes_over_all_participants() {
     assert_eq!(addresses(&replica, successor.0), [own, first]);
     assert!(addresses(&replica, 1).is_empty());
 
-    // Node 1 returns. Its floating IP is listed on both nodes until the node that took it over
-    // releases it.
+    // Node 1 recovers. Both nodes' records list its floating IP until the successor releases the
+    // address.
     replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     assert_eq!(addresses(&replica, 1), [first]);
     let release = |boot| Command::ReleaseAddresses {
@@ -322,7 +323,7 @@ proptest! {
     /// Each node is the standby of 1000 participants on average. The tolerance of 20% is more than
     /// six standard deviations.
     #[test]
-    fn standbys_are_spread_evenly(nodes in 3u64..9, seed in any::<u64>()) {
+    fn standby_assignments_are_spread_evenly_across_nodes(nodes in 3u64..9, seed in any::<u64>()) {
         let standbys = nodes - 1;
         let (state, population) = population(nodes, 1000 * standbys as u32, seed);
         let mut shares: BTreeMap<NodeId, i32> = BTreeMap::new();
@@ -340,7 +341,7 @@ proptest! {
     /// Losing a node affects only the participants that had it as standby. When the node returns,
     /// they get it as standby again.
     #[test]
-    fn standby_is_stable_when_other_nodes_change(nodes in 4u64..9, gone in 2u64..9, seed in any::<u64>()) {
+    fn participant_keeps_its_standby_when_an_unrelated_node_is_lost(nodes in 4u64..9, gone in 2u64..9, seed in any::<u64>()) {
         prop_assume!(gone <= nodes);
         let (mut state, population) = population(nodes, 300, seed);
         let standbys = |state: &State| -> Vec<_> {

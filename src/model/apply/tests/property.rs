@@ -433,7 +433,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 192, ..ProptestConfig::default() })]
 
     #[test]
-    fn replicas_agree_and_invariants_hold(entries in entries()) {
+    fn random_commands_keep_replicas_identical_and_preserve_invariants(entries in entries()) {
         let (mut one, mut other) = (start(), start());
         for entry in &entries {
             let before = one.clone();
@@ -465,7 +465,7 @@ proptest! {
     }
 
     #[test]
-    fn snapshot_plus_log_tail_equals_full_replay(entries in entries(), cut in any::<prop::sample::Index>()) {
+    fn raft_snapshot_plus_later_entries_yields_the_same_state_as_full_replay(entries in entries(), cut in any::<prop::sample::Index>()) {
         let cut = cut.index(entries.len());
         let mut whole = start();
         let mut snapshot = Vec::new();

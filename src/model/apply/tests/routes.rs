@@ -44,7 +44,7 @@ fn track_is_routed_once_to_each_node_with_a_subscriber() {
 }
 
 #[test]
-fn track_is_not_routed_until_announced() {
+fn track_is_not_relayed_until_it_is_visible_to_other_participants() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 2));
@@ -67,7 +67,7 @@ fn track_is_not_routed_until_announced() {
 }
 
 #[test]
-fn subscriptions_and_permissions_add_and_remove_routes() {
+fn relay_routes_follow_subscription_and_permission_changes() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));

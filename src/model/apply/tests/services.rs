@@ -62,7 +62,7 @@ fn disconnect(worker: &str) -> Command {
 }
 
 #[test]
-fn job_is_retried_only_when_both_worker_and_agent_are_gone() {
+fn agent_job_is_retried_only_after_both_worker_and_agent_disconnect() {
     let mut replica = Replica::with_agent();
     let first = replica.job();
     replica.done(disconnect("w1"));
@@ -102,14 +102,14 @@ fn agent_worker_keeps_its_job_by_reconnecting_after_a_node_loss() {
 }
 
 #[test]
-fn a_job_whose_agent_was_removed_does_not_run_again() {
+fn agent_job_is_not_retried_after_an_administrator_removes_the_agent() {
     let mut replica = Replica::with_agent();
     replica.all([disconnect("w1"), remove("r", "agent")]);
     assert_eq!(replica.job().phase, JobPhase::Succeeded);
 }
 
 #[test]
-fn job_that_never_starts_fails_after_six_attempts() {
+fn agent_job_that_never_starts_fails_after_six_attempts() {
     let mut replica = Replica::with_job();
     let mut waits = Vec::new();
     while !replica.job().has_ended() {
@@ -142,7 +142,7 @@ fn agent_job_fails_when_no_worker_accepts_it() {
 }
 
 #[test]
-fn jobs_go_to_the_least_loaded_worker_and_wait_if_all_are_full() {
+fn agent_job_is_offered_to_the_least_loaded_worker_that_is_not_full() {
     let mut replica = Replica::with_job();
     let load = |worker: &str, percent, is_full| {
         AgentCommand::SetLoad(
@@ -255,7 +255,7 @@ fn room_over_its_webhook_quota_drops_only_its_own_new_events() {
 }
 
 #[test]
-fn webhook_receiver_limit_evicts_per_room_receivers_but_not_configured_ones() {
+fn webhook_url_limit_evicts_per_room_urls_but_not_those_in_node_config() {
     let mut replica = Replica::new();
     replica.done(configure(NodeId(1), &["main"]));
     for room in 0..130 {
@@ -283,7 +283,7 @@ fn client_reconnect_does_not_restart_a_finished_agent_job() {
 }
 
 #[test]
-fn join_succeeds_when_the_room_is_at_its_dispatch_limit() {
+fn join_succeeds_when_the_room_is_at_its_agent_dispatch_limit() {
     let mut replica = Replica::new();
     for number in 0..70 {
         let mut setup = setup();
@@ -321,7 +321,7 @@ fn participant_update_cannot_change_the_agent_permission() {
 }
 
 #[test]
-fn job_assignment_timeout_excludes_time_without_workers() {
+fn agent_job_assignment_timeout_excludes_time_without_workers() {
     let mut replica = Replica::with_job();
     replica.all([disconnect("w1"), disconnect("w2")]);
     replica.wait();
@@ -332,7 +332,7 @@ fn job_assignment_timeout_excludes_time_without_workers() {
 }
 
 #[test]
-fn forwarded_copy_follows_changes_of_the_original_participant() {
+fn participant_forwarded_to_another_room_stays_in_sync_with_the_original() {
     let mut replica = Replica::new();
     replica.all([
         join("r", "a", 1),

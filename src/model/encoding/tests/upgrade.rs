@@ -24,7 +24,7 @@ impl Member {
     }
 }
 
-/// Three replicas that exchange only encoded frames.
+/// Three state machine replicas that exchange commands and Raft snapshots only in encoded form.
 struct Cluster([Member; 3]);
 
 impl Cluster {
@@ -85,7 +85,7 @@ const PENDING: Result<Vec<u8>, UpgradePending> = Err(UpgradePending {
 });
 
 #[test]
-fn new_field_is_accepted_only_after_all_nodes_are_upgraded() {
+fn command_with_a_new_field_is_refused_until_all_nodes_are_upgraded() {
     let mut cluster = Cluster::new();
     // Node 2 is downgraded once during the upgrade.
     for (id, reads) in [(1, NEW), (2, NEW), (2, VERSION), (2, NEW)] {
@@ -123,7 +123,7 @@ fn new_field_is_accepted_only_after_all_nodes_are_upgraded() {
 }
 
 #[test]
-fn an_absent_field_changes_neither_encoding_nor_hash() {
+fn unset_new_field_changes_neither_encoding_nor_hash() {
     let (old, mut new) = (OldClient::default(), Client::default());
     assert_eq!(encode(&new), encode(&old));
     assert_eq!(digest(&new), digest(&old));
@@ -133,7 +133,7 @@ fn an_absent_field_changes_neither_encoding_nor_hash() {
 }
 
 #[test]
-fn new_field_is_refused_until_other_regions_are_upgraded() {
+fn command_with_a_new_field_is_refused_until_other_regions_are_upgraded() {
     let mut cluster = Cluster::new();
     (1..=3).for_each(|id| cluster.restart(id, NEW));
     let far = Region::from("far");
@@ -170,7 +170,7 @@ fn new_field_is_refused_until_other_regions_are_upgraded() {
 }
 
 #[test]
-fn new_commands_and_command_fields_raise_the_frame_version() {
+fn new_commands_and_fields_raise_the_required_encoding_version() {
     #[derive(PartialEq, Encode, Decode, Debug)]
     enum NewCommand {
         #[n(4)]
@@ -197,9 +197,10 @@ fn new_commands_and_command_fields_raise_the_frame_version() {
     }
 }
 
-/// An untagged field would pass the version check, and old nodes would skip it.
+/// A new field needs a CBOR tag with its encoding version. Without the tag, old nodes would
+/// silently skip the field, and the replicas would diverge.
 #[test]
-fn every_new_field_has_a_version_tag() {
+fn every_new_cbor_field_is_tagged_with_its_encoding_version() {
     /// Number of fields and variants that exist in [`VERSION_MIN`], and so need no version tag.
     const UNTAGGED: usize = 657;
     let files = std::fs::read_dir(env!("CARGO_MANIFEST_DIR")).expect("the crate's folder exists");
@@ -219,7 +220,7 @@ fn every_new_field_has_a_version_tag() {
 
 proptest! {
     #[test]
-    fn field_contents_do_not_affect_the_frame_version(value: (String, u128, i64), bytes: Vec<u8>) {
+    fn field_contents_do_not_affect_the_required_encoding_version(value: (String, u128, i64), bytes: Vec<u8>) {
         let value = (value, minicbor::bytes::ByteVec::from(bytes));
         prop_assert_eq!(encode(&value)[0], VERSION_MIN);
         let client = Client { future_field: Some(1), ..Client::default() };

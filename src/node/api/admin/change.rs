@@ -52,7 +52,7 @@ impl AdminService {
         })
     }
 
-    /// Waits until the log position selected by `of` reaches `wanted`, and returns that position.
+    /// Waits until the Raft log index that `of` selects reaches `wanted`, and returns that index.
     async fn wait_for_position(
         &self,
         what: &str,
@@ -98,7 +98,7 @@ impl AdminService {
         let address = required("cluster_address", &request.cluster_address)?.to_owned();
         if request.incarnation == 0 {
             return Err(Status::invalid_argument(
-                "incarnation is needed: the file `incarnation` in the node's data folder holds it. \
+                "incarnation is needed: the file `incarnation` in the node's data directory holds it. \
                  A node that runs joins by itself (`flotilla cluster join`)",
             ));
         }

@@ -1,4 +1,4 @@
-//! Converts the model's records to admin protobuf messages.
+//! Converts nodes, rooms and events of the replicated state to admin protobuf messages.
 
 use flotilla_model::State;
 use flotilla_model::cluster::{Node, NodeState};
@@ -63,6 +63,7 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
             .iter()
             .map(ToString::to_string)
             .collect(),
+        floating_ips: node.floating_ips.iter().map(ToString::to_string).collect(),
         capacity: node.capacity,
         version: node.formats.label(&node.version),
         participants,
@@ -150,7 +151,7 @@ fn permission(permission: &Permission) -> proto::Permission {
     }
 }
 
-/// Converts a track, leaving its routes empty.
+/// Converts a track to its admin protobuf message, without its relay routes.
 pub(super) fn track(publisher: &Participant, track: &Track) -> proto::Track {
     let codec = |codec: &flotilla_model::track::TrackCodec| proto::Codec {
         mime: codec.mime_type().to_owned(),
@@ -190,7 +191,7 @@ pub(super) struct Counters<'a> {
     pub(super) live: &'a LiveRelayStats,
 }
 
-/// The routes of one track, with counters if given.
+/// Converts a track's relay routes to protobuf, including the relay counters if provided.
 pub(super) fn routes(
     state: &State,
     room: &Room,
@@ -223,8 +224,8 @@ pub(super) fn routes(
     relays
 }
 
-/// Converts an event, given the state after its change. Returns `None` if the same change removed
-/// the event's room or node.
+/// Converts an event to protobuf. `state` is the replicated state after the change that produced
+/// the event. Returns `None` if that change also removed the event's room or node.
 pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
     let (room, version, what) = match event {
         Event::NodeChanged(id) => {

@@ -28,9 +28,9 @@ pub const TOKEN: &str = "the admin token";
 
 /// A single-node cluster with an admin port.
 pub struct Port {
-    /// The Raft group.
+    /// The single-node Raft group behind the admin service.
     pub group: Group,
-    /// The takeover history.
+    /// The recent takeovers that the admin service lists.
     pub takeovers: History,
     /// The listening address.
     pub address: SocketAddr,
@@ -40,7 +40,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Bootstraps the group, registers nodes 1 and 2, and starts the service.
+    /// Bootstraps the Raft group, registers nodes 1 and 2, and starts the admin service.
     pub async fn open() -> Self {
         let data = tempfile::tempdir().expect("a folder");
         let channels = Channels::new(ChannelsConfig::new("a secret between nodes"));
@@ -95,14 +95,15 @@ impl Port {
         }
     }
 
-    /// Creates a room with `a` on node 1, publishing `TR_1`, and `b` on node 2.
+    /// Creates a room in which participant `a` publishes `TR_1` on node 1, and participant `b` is
+    /// on node 2.
     pub async fn call(&self) {
         propose(&self.group, join("call", "a", 1)).await;
         propose(&self.group, join("call", "b", 2)).await;
         propose(&self.group, publish("call", "a", "TR_1")).await;
     }
 
-    /// Declares node 1 lost, which moves `a` to node 2, and records the takeover.
+    /// Declares node 1 lost, which moves participant `a` to node 2, and records the takeover.
     pub async fn lose_node_1(&self) {
         let before = self.group.state();
         let lost = Command::node_lost(NodeId(1), node(1).boot, LossCause::Crashed);
@@ -113,7 +114,7 @@ impl Port {
             .decided(&before, &change.state, &change.events);
     }
 
-    /// Stops the service and the group.
+    /// Stops the admin service and the Raft group.
     pub async fn close(self) {
         let _ = self.stop.send(());
         let served = self.serving.await.expect("does not panic");

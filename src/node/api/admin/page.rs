@@ -13,8 +13,8 @@ const ENTRIES_DEFAULT: usize = 1000;
 const ENTRIES_MAX: usize = 10_000;
 /// Maximum page size: half of the 4 MiB that gRPC clients accept by default. Any single entry fits.
 pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Separator between the parts of the sort key in a page token. If a name contains this character,
-/// only the page boundary shifts.
+/// Separator between the parts of the sort key in a page token. Names are not escaped: a name that
+/// contains this character merely shifts the page boundary.
 const SEPARATOR: char = '\u{0}';
 
 /// The requested page of a list.
@@ -46,8 +46,8 @@ impl Pager {
             .is_gt()
     }
 
-    /// Collects a page lazily. Also returns the next page's token, which is empty after the last
-    /// page.
+    /// Collects entries until the page is full. Also returns the next page's token, which is empty
+    /// after the last page.
     pub(super) fn take<T: Message>(
         &self,
         entries: impl Iterator<Item = (Vec<String>, T)>,

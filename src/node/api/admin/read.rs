@@ -202,7 +202,8 @@ impl AdminService {
         })
     }
 
-    /// Returns the replicated state as of a log index, if the change feed still retains that index.
+    /// Returns the replicated state as of a Raft log index. Fails if that index is no longer
+    /// retained.
     fn applied_at(&self, index: u64) -> Result<Applied, Status> {
         let newest = self.context.group.applied();
         let newest_index = newest.log_index.unwrap_or(0);

@@ -95,7 +95,7 @@ impl AdminService {
     }
 }
 
-/// Builds a region's message from the replicated state.
+/// Builds a region's admin protobuf message from the replicated state.
 fn region(state: &State, name: &Region) -> proto::Region {
     let record = state.regions.records.get(name);
     let report = state.regions.reports.get(name).cloned().unwrap_or_default();

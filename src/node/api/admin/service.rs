@@ -8,7 +8,7 @@ use super::proto::admin_server::Admin;
 use super::stream::{Changes, Streams};
 use super::{AdminContext, error, proto};
 
-/// The service's full name.
+/// The fully qualified name of the gRPC service.
 pub(super) const NAME: &str = "flotilla.admin.v1.Admin";
 
 pub(super) struct AdminService {
@@ -48,7 +48,8 @@ impl AdminService {
         })
     }
 
-    /// Returns the current log position, which includes every completed local proposal.
+    /// Returns the applied Raft log position, which covers every proposal that has completed on
+    /// this node.
     pub(super) fn position_now(&self) -> Option<proto::Position> {
         self.position(&self.context.group.applied())
     }

@@ -1,8 +1,8 @@
-//! Watch streams: a snapshot, then every change in order.
+//! The admin `Watch` RPC: streams the current state, then every committed change in order.
 //!
-//! One task per stream copies the group's feed into a bounded queue. If a slow watcher falls behind
-//! the feed's retention, its stream ends with OUT_OF_RANGE. While a room is quiet, `Progress`
-//! advances the revision at which a stream can resume.
+//! One task per stream copies the changes into a bounded queue. If a slow client needs changes that
+//! are no longer retained, its stream ends with OUT_OF_RANGE. On an idle stream, `Progress`
+//! messages report the revision from which the client can resume.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ use super::proto::watch_response::Message;
 use super::service::AdminService;
 use super::{convert, error, proto};
 
-/// Maximum number of concurrent streams per node.
+/// Maximum number of concurrent `Watch` streams per node.
 const STREAMS_MAX: usize = 256;
 /// Capacity of a watch stream's send queue, in messages. A full queue blocks the stream's task.
 const QUEUE_MAX: usize = 64;
-/// Interval between `Progress` messages on a quiet stream.
+/// Interval between `Progress` messages on a `Watch` stream that has no changes to send.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for queueing a stream's final status.
 const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum attempts to read the state and open the change feed at the same revision.
+/// Maximum attempts to read the replicated state and subscribe to its changes at the same revision.
 const START_ATTEMPTS: usize = 5;
 
-/// The response stream of a watch.
+/// The response stream of the `Watch` RPC.
 pub(super) type Changes = ReceiverStream<Result<proto::WatchResponse, Status>>;
 
 /// The concurrency limit and shutdown signal of watch streams.
@@ -91,8 +91,8 @@ impl AdminService {
     }
 }
 
-/// Returns the applied state and a feed that starts there. Retries if a Raft snapshot is installed
-/// between the two reads.
+/// Returns the applied state and a subscription to all later changes. Retries if a Raft snapshot is
+/// installed between reading and subscribing.
 fn begin(group: &Group) -> Result<(Feed, Applied), Status> {
     for _ in 0..START_ATTEMPTS {
         let start = group.applied();
@@ -115,7 +115,7 @@ struct Watcher {
 struct Disconnected;
 
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
-    // An error means that the admin server has already stopped.
+    // Treat a closed channel as a shutdown too, because the admin server has then stopped.
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }
 
@@ -133,7 +133,8 @@ impl Watcher {
         }
     }
 
-    /// Sends the snapshot and then changes until the feed ends. Returns the final status.
+    /// Streams the initial state and then each committed change to the client. Returns the gRPC
+    /// status that ends the stream.
     async fn follow(
         &mut self,
         snapshot: VecDeque<proto::Snapshot>,
@@ -175,7 +176,8 @@ impl Watcher {
             .map_err(|_| Disconnected)
     }
 
-    /// Converts a change. Returns `None` if no event matches the watcher's filter.
+    /// Converts a committed change to protobuf. Returns `None` if none of its events matches the
+    /// stream's room filter.
     fn change(&self, change: &Change) -> Option<proto::Change> {
         let events: Vec<proto::Event> = change
             .events
@@ -207,7 +209,8 @@ impl Watcher {
     }
 }
 
-/// Splits the state into snapshot messages within the size limit. All but the last have `more` set.
+/// Splits the replicated state into `proto::Snapshot` messages within the size limit. All but the
+/// last have `more` set.
 fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot> {
     let mut parts = Parts::default();
     match room {

@@ -1,4 +1,4 @@
-//! Origin check for the demo API. It admits this cluster's pages and non-browser clients only.
+//! Origin check for the demo API. It allows only this cluster's demo pages and non-browser clients.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(super) async fn check(
     response
 }
 
-/// Where the demo page is served.
+/// The URLs and ports at which this cluster serves the demo page.
 struct Pages<'a> {
     /// URLs of the cluster's nodes.
     urls: Vec<&'a str>,
@@ -56,17 +56,18 @@ impl Pages<'_> {
                 Some(None) => return false,
                 None => String::new(),
             };
-        // An unknown host name may be a DNS rebinding attack.
+        // Reject unknown host names to prevent DNS rebinding attacks.
         if !request_host.is_empty() && !is_address(&request_host) && !self.is_known(&request_host) {
             return false;
         }
         match (text(header::ORIGIN), text(SEC_FETCH_SITE)) {
-            // `Origin` matches `Host`. This also holds if a container maps the port to another
-            // number.
+            // Allow same-origin requests. Comparing `Origin` with `Host` also works behind a
+            // container's port mapping.
             (Some(origin), _) if is_same(origin, text(header::HOST)) => true,
             (Some(origin), _) => self.is_own(origin, &request_host),
             (None, Some(site)) => matches!(site, "same-origin" | "none"),
-            // A non-browser client, or a same-origin request from an old browser.
+            // Allow requests with neither header: they come from non-browser clients, or are
+            // same-origin requests from old browsers.
             (None, None) => true,
         }
     }
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_origins_and_unknown_hosts_are_rejected() {
+    fn demo_api_rejects_foreign_origins_and_unknown_hosts() {
         let pages = Pages {
             urls: vec!["http://127.0.0.1:7884", "https://demo.example.com"],
             ports: [Some(7881), Some(7880)],

@@ -138,9 +138,9 @@ fn deflate_offers_are_accepted_only_with_supported_parameters() {
     assert!(!is_offered(&HeaderMap::new()));
 }
 
-/// Small messages that inflate to large ones are read no faster than [`RATE`].
+/// Checks that [`RATE`] limits the decompressed size of messages, not their size on the wire.
 #[tokio::test(start_paused = true)]
-async fn inflated_bytes_are_rate_limited() {
+async fn websocket_decompression_is_rate_limited_by_output_size() {
     let begun = Instant::now();
     let message = frame(FINAL | COMPRESSED | 2, &deflated(&vec![7; BYTES_MAX]));
     let count = 100;

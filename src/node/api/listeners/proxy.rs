@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn proxy_v1_and_v2_yield_the_client_address_without_consuming_payload() {
+    async fn proxy_protocol_parser_returns_client_address_and_leaves_payload_unread() {
         let binary = |rest: &[u8]| [v2::PROTOCOL_PREFIX, rest].concat();
         for (header, client) in [
             (

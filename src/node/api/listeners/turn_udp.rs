@@ -1,7 +1,7 @@
-//! TURN's UDP port. One task receives for all shards, and each shard sends directly.
+//! The TURN server's UDP port. One task receives for all shards, and each shard sends directly.
 //!
-//! A client without an allocation has no state here. Its first datagram for an engine moves the
-//! allocation to that engine's shard.
+//! No state is stored for a client without an allocation. An allocation moves to the shard that its
+//! first relayed datagram addresses.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -20,7 +20,7 @@ use crate::shard::ShardCommand;
 use crate::shard::connection::{Connection, Protocol, Transport};
 use crate::shard::turn::{Reservation, TurnClient, TurnServer, TurnStep};
 
-/// Maximum messages per second from one host's clients that have no TURN allocation. This limits
+/// Maximum messages per second and source host from clients without a TURN allocation. This limits
 /// reflection attacks with a forged source address.
 const UNALLOCATED_MESSAGES_MAX: u32 = 200;
 /// Maximum number of hosts that the rate limiter tracks per second. Further hosts get no response.
@@ -32,7 +32,7 @@ struct TurnPort {
     socket: Arc<UdpSocket>,
     /// TURN allocations that have relayed no datagram yet, and so have no shard.
     unused: HashMap<SocketAddr, (ConnectionId, Box<TurnClient>)>,
-    /// Allocations that have moved to a shard, with the shard's index.
+    /// TURN allocations that a shard now owns, with that shard's index.
     moved: HashMap<SocketAddr, (ConnectionId, usize, Weak<Reservation>)>,
     unallocated_messages: HashMap<IpAddr, u32>,
     /// Connection id for the next TURN allocation. It advances only when an allocation succeeds, so
@@ -63,7 +63,8 @@ pub async fn serve(
     loop {
         tokio::select! {
             received = receiver.recv_from(&mut buffer) => {
-                // Ignore receive errors: they report an earlier undelivered datagram.
+                // Ignore UDP receive errors, because they only report that an earlier outgoing
+                // datagram was not delivered.
                 if let Ok((len, from)) = received && let Err(error) = port.handle(from, &buffer[..len]) {
                     port.server.count(error);
                 }
@@ -99,7 +100,7 @@ impl TurnPort {
                     self.acceptor.shards[shard].offer(ShardCommand::Connection(connection));
                 return is_taken.then_some(()).ok_or(TurnError::NoCapacity);
             }
-            // The client retransmits if the response is lost.
+            // Ignore send errors, because the client retransmits its TURN request.
             TurnStep::Reply(reply) => _ = self.socket.send_to(&reply, from),
             TurnStep::Discard => {}
         }

@@ -129,7 +129,7 @@ fn short_timeouts() -> NodeLimits {
 const LAST: &str = "GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
 
 #[tokio::test]
-async fn idle_connections_do_not_lock_clients_out() {
+async fn idle_http_connections_are_evicted_to_admit_new_clients() {
     let server = Server::start(10, &NodeLimits::default()).await;
     let mut idle = Vec::new();
     for _ in 0..100 {
@@ -138,9 +138,9 @@ async fn idle_connections_do_not_lock_clients_out() {
     for _ in 0..20 {
         assert!(server.exchange(LAST).await.ends_with("here"));
     }
-    // Idle connections were evicted, and the metrics count them with the reason `made_room`.
+    // Idle connections were evicted, and the metrics count them with the reason `evicted`.
     server.until(|server| server.limiter.open() <= 10).await;
-    assert!(server.closed("made_room") >= 90);
+    assert!(server.closed("evicted") >= 90);
 }
 
 #[tokio::test]
@@ -213,7 +213,7 @@ async fn idle_websocket_outlives_the_http_timeouts() {
         .await
         .expect("upgrades");
     tokio::time::sleep(Duration::from_millis(700)).await;
-    // The WebSocket is not evicted for a new connection.
+    // Check that a new connection is refused instead of evicting the WebSocket.
     assert!(server.exchange(LAST).await.starts_with("HTTP/1.1 503 "));
     socket
         .send(Message::text("still here"))

@@ -1,4 +1,5 @@
-//! One attempt to deliver an event over HTTP. It follows no redirect, and reaches only permitted addresses.
+//! Sends one webhook event as an HTTP POST. Redirects are not followed, and forbidden IP addresses
+//! are blocked.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -46,7 +47,8 @@ type HttpClient = Client<HttpsConnector<HttpConnector<Resolver>>, Body>;
 pub struct Poster {
     sessions: Arc<Sessions>,
     resolver: Resolver,
-    /// Separate concurrency limits for healthy and failing receivers.
+    /// Concurrency limits for per-room webhook URLs: one for healthy receivers and one for failing
+    /// receivers.
     room_posts: [Semaphore; 2],
     /// The HTTP client. It is created on first use, because that loads the system's root
     /// certificates.
@@ -54,7 +56,7 @@ pub struct Poster {
 }
 
 impl Poster {
-    /// Creates a poster. `own` lists the node's public addresses.
+    /// Creates the webhook sender. `own` lists the node's public addresses.
     #[must_use]
     pub fn new(sessions: Arc<Sessions>, config: &Webhooks, own: &[IpAddr]) -> Arc<Self> {
         let resolver = Resolver {
@@ -69,7 +71,8 @@ impl Poster {
         })
     }
 
-    /// Waits for a concurrency permit. Receivers from the node's configuration need none.
+    /// Acquires a concurrency permit for a per-room webhook URL. URLs from the node's configuration
+    /// are not limited.
     pub(super) async fn acquire_permit(
         &self,
         receiver: &Receiver,

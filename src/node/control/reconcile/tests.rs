@@ -102,7 +102,7 @@ fn relay_links_are_updated_when_a_node_restarts_or_is_removed() {
 }
 
 #[test]
-fn both_ends_of_a_route_are_configured_once() {
+fn relay_is_configured_once_on_its_sending_and_receiving_nodes() {
     let (mut origin, mut receiver, mut other) = (Log::new(1), Log::new(2), Log::new(3));
     for log in [&mut origin, &mut receiver, &mut other] {
         assert_eq!(log.join("a", 1), NOTHING);
@@ -128,7 +128,7 @@ fn both_ends_of_a_route_are_configured_once() {
 }
 
 #[test]
-fn a_publisher_that_leaves_ends_its_relays() {
+fn relays_stop_when_their_publisher_leaves() {
     let (mut origin, mut receiver) = (Log::new(1), Log::new(2));
     for log in [&mut origin, &mut receiver] {
         log.join("a", 1);
@@ -140,7 +140,7 @@ fn a_publisher_that_leaves_ends_its_relays() {
 }
 
 #[test]
-fn restarted_engine_gets_all_links_and_relays_again() {
+fn links_and_relays_are_reconfigured_after_a_media_engine_restart() {
     let mut log = Log::new(2);
     log.join("a", 1);
     log.join("b", 2);
@@ -156,7 +156,7 @@ fn restarted_engine_gets_all_links_and_relays_again() {
 }
 
 #[test]
-fn relay_teardown_is_delayed_only_while_the_track_exists_unused() {
+fn relay_teardown_is_delayed_only_if_the_track_is_still_published() {
     let mut log = Log::new(1);
     log.join("alice", 2);
     log.publish("alice");
@@ -195,7 +195,7 @@ fn relay_teardown_is_delayed_only_while_the_track_exists_unused() {
     assert_eq!(describe(&again), ["TR_alice from 2"]);
     assert!(!Reconciler::may_delay(&again[0], &log.state));
     assert!(log.reconciler.is_wanted_again(&actions[0], &log.state));
-    // The relay of an ended track stops without delay.
+    // Check that the relay stops without delay once its track has ended.
     log.request += 1;
     let entry = LoggedCommand {
         at: UnixMillis(1_000_000),
@@ -217,7 +217,7 @@ fn relay_teardown_is_delayed_only_while_the_track_exists_unused() {
 }
 
 #[test]
-fn shard_links_use_the_current_boot_id_before_registration() {
+fn inter_shard_links_use_the_new_incarnation_before_the_node_registers() {
     let log = Log::new(1);
     let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); 2];
     let restarted = Reconciler::with_addresses(NodeId(1), BootId(2), addresses);

@@ -5,7 +5,7 @@
 //!       ▲                        │ high or low watermark crossed
 //!       └──── Backpressure ◄─────┘ the sender's window stays closed until a resume or a timeout
 //! ```
-//! Receivers on the sender's own node hold shares of its backlog directly.
+//! Receivers on the sender's own node apply backpressure directly, through `Share` guards.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,10 +21,11 @@ const HIGH_WATERMARK: usize = Backlog::FULL / 2;
 /// Low watermark: unread bytes at which a remote sender resumes. It is above 0 so that receivers
 /// stay busy while the resume is in flight.
 const LOW_WATERMARK: usize = Backlog::FULL / 8;
-/// Interval for refreshing a pause at the sender's node.
+/// Interval for repeating a pause request to the sending participant's node, so that the pause does
+/// not expire.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a pause that is not refreshed, because the receivers' node failed or its message was
-/// lost.
+/// Time after which a paused sender resumes unless the pause request is repeated. This covers a
+/// failed receiving node and a lost resume request.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Backpressure state for a sender on another node.
@@ -44,7 +45,7 @@ impl RemoteSender {
         }
     }
 
-    /// Adds a received message to the sender's backlog.
+    /// Counts a received message in the sender's unread bytes until the returned guard is dropped.
     pub(super) fn add(&mut self, home: NodeId, bytes: usize) -> Share {
         if std::mem::replace(&mut self.home, home) != home {
             self.paused = None;
@@ -52,7 +53,8 @@ impl RemoteSender {
         self.backlog.add(bytes)
     }
 
-    /// Returns the update due for the sender's node, if any: true to pause, false to resume.
+    /// Returns the backpressure request to send to the sender's node now, if any: true to pause,
+    /// false to resume.
     fn due_update(&mut self, now: Instant) -> Option<bool> {
         let bytes = self.backlog.bytes();
         match self.paused {
@@ -73,18 +75,18 @@ impl RemoteSender {
     }
 }
 
-/// The nodes that have paused a local sender.
+/// The nodes that apply backpressure to a local participant's data messages.
 #[derive(Default)]
 pub(super) struct PausedBy {
     backlog: Option<Backlog>,
-    /// For each pausing node, the time of its last pause request and a backlog reservation that
-    /// blocks the sender.
+    /// For each node that requested a pause: the time of its last request, and a guard that blocks
+    /// the sender until dropped.
     nodes: BTreeMap<NodeId, (Instant, Share)>,
 }
 
 impl PausedBy {
-    /// Stores a handle to the backlog that `share` belongs to, so that later pauses can block the
-    /// sender.
+    /// Stores a handle to the sender's `Backlog`, taken from `share`. Later pause requests block
+    /// the sender by filling that backlog.
     pub(super) fn note_backlog(&mut self, share: &Share) {
         self.backlog = Some(share.backlog().clone());
     }

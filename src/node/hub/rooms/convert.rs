@@ -1,4 +1,4 @@
-//! Converts data messages to and from their mesh protobuf form.
+//! Converts data messages to and from the protobuf form that is sent between nodes.
 
 use std::time::Instant;
 

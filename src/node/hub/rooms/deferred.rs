@@ -1,7 +1,7 @@
-//! Defers messages from nodes that have applied more of the log than this one.
+//! Defers messages from nodes that are ahead of this node in applying the Raft log.
 //!
-//! The recipients of a message are known only once this node reaches the sender's revision. Owned
-//! by [`super::Rooms`].
+//! This node can determine a message's recipients only after it reaches the sending node's state
+//! revision. [`super::Rooms`] owns the queues.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -22,7 +22,8 @@ pub(super) struct DeferredQueue {
 pub(super) enum Deferred {
     Data(proto::Data),
     ReplayRequest(proto::ReplayRequest),
-    /// The end of a replay. It needs no revision, but must not overtake the replayed messages.
+    /// Marks the end of a data message replay. It is queued only so that it cannot overtake the
+    /// replayed messages.
     ReplayEnd(BootId, proto::ReplayEnd),
 }
 
@@ -45,8 +46,8 @@ impl Deferred {
     }
 }
 
-/// Maximum deferred bytes per node. Above it, the oldest messages are handled with the current
-/// state.
+/// Maximum bytes of deferred messages per sending node. Above this limit, the oldest messages are
+/// handled without waiting for their state revision.
 const DEFERRED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum time to defer a message from another region. That region may fail before this node has
 /// imported the message's revision.
@@ -58,8 +59,8 @@ impl DeferredQueue {
         self.waiting.push_back((now, waiting));
     }
 
-    /// Pops the oldest message if `revision` covers it or the queue exceeds its limit. If `now` is
-    /// given, also pops a message older than [`IMPORT_TIMEOUT`].
+    /// Pops the oldest message if it was sent at or before `revision`, or if the queue exceeds its
+    /// limit. If `now` is given, also pops a message older than [`IMPORT_TIMEOUT`].
     pub(super) fn pop(&mut self, revision: u64, now: Option<Instant>) -> Option<Deferred> {
         let (since, first) = self.waiting.front()?;
         let is_due = first.revision() <= revision || now >= Some(*since + IMPORT_TIMEOUT);

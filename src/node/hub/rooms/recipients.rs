@@ -57,10 +57,10 @@ pub(super) fn nodes_for(
     })
 }
 
-/// Delivers a message to its local recipients and returns the drop counts.
+/// Delivers a data message to its local recipients and returns the drop counts.
 ///
-/// A session taken over after `sent_at` accepts a sequenced message only if the message is next in
-/// order. The sender's node replays the other messages later.
+/// A session that moved here after revision `sent_at` discards the message if it is out of
+/// sequence. The sending node later replays such messages in order.
 pub(super) fn deliver(
     (local, room): (&LocalRoom, Option<&Room>),
     message: &Arc<DataOut>,

@@ -23,16 +23,17 @@ use super::{LocalSession, Outgoing, Rooms, to_proto};
 use crate::inbox::Message;
 use crate::mesh::{Body, proto};
 
-/// Maximum number of sequence ranges per sender and cache in a replay request. Messages in omitted
-/// ranges are replayed as duplicates.
+/// Maximum number of already received sequence ranges that a replay request lists per sender and
+/// cache. Messages in omitted ranges are sent again as duplicates.
 const RANGES_PER_SENDER: usize = 16;
 /// Maximum total number of sequence ranges in a replay request.
 const RANGES_MAX: usize = 1024;
 
-/// The node and boot that a message came from. A restart empties that node's replay caches.
+/// The node and process incarnation that sent a data message. The incarnation matters because a
+/// restart empties the node's replay caches.
 pub(super) type Origin = (NodeId, BootId);
 
-/// The reason for sending replay requests.
+/// Why this node requests a replay of missed data messages from other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReplayCause {
     /// The participant moved here from the given node, and has already received this node's cached
@@ -88,7 +89,7 @@ impl Replayer<'_> {
 }
 
 impl Rooms {
-    /// Returns a replayer, which borrows all of `self`.
+    /// Returns a helper for sending cached data messages. It borrows all of `self`.
     fn replayer(&mut self, now: Instant) -> Replayer<'_> {
         Replayer {
             now,
@@ -99,11 +100,12 @@ impl Rooms {
         }
     }
 
-    /// Replays the local senders' messages since a participant's join, which was `age` ago.
+    /// Replays to a new participant the data messages that local participants have sent since its
+    /// join, `age` ago.
     ///
-    /// As in LiveKit, older messages are skipped: a rejoining client already received them.
-    /// Messages from senders that have left are skipped too, because the client would not know
-    /// those senders.
+    /// As in LiveKit, older messages are skipped, because a rejoining client already received them.
+    /// Messages from participants that have left are skipped too, because the client cannot
+    /// identify their senders.
     pub(super) fn replay(
         &mut self,
         now: Instant,
@@ -191,11 +193,12 @@ impl Rooms {
         }
     }
 
-    /// Replays the cached messages that a participant may have missed by leaving `former`.
+    /// Replays the cached data messages that a participant may have missed while moving away from
+    /// node `former`.
     ///
     /// The new home replays all its caches. So does the previous home, because a sender's home may
-    /// be unreachable but not yet declared lost. Other nodes replay messages of their local
-    /// senders, and messages whose originating node has restarted or no longer serves the sender.
+    /// be unreachable but not yet declared lost. Other nodes replay only messages that originated
+    /// locally, at `former`, or at a node that can no longer replay them.
     fn replay_cached(
         &mut self,
         now: Instant,
@@ -258,8 +261,8 @@ impl Rooms {
         }
     }
 
-    /// Requests a replay from other nodes for a local participant. The request lists the sequence
-    /// ranges that this node already has.
+    /// Requests from other nodes the data messages that a local participant may have missed. The
+    /// request lists the sequence ranges that this node already has.
     fn request_replay(&mut self, name: &RoomName, moved: &Participant, cause: ReplayCause) {
         let Some(local) = self.rooms.get_mut(name) else {
             return;
@@ -320,7 +323,8 @@ impl Rooms {
             let identity = Identity(request.identity.clone());
             room.participants.get(&identity)
         });
-        // If the participant has moved again, its next home sends its own request.
+        // Replay only if the requesting node is still the participant's home. A newer home sends
+        // its own request.
         if let Some(moved) = present.filter(|p| p.sid.0 == request.sid && p.home == from) {
             let has = SequenceRanges::of(&request.has);
             self.replay_cached(now, &name, moved, NodeId(request.former), Some(&has));
@@ -334,7 +338,8 @@ impl Rooms {
         self.outgoing.push(Outgoing::new(&state, from, end, true));
     }
 
-    /// Replays cached messages to participants whose join or move the change feed skipped.
+    /// Replays cached data messages to participants that joined or moved during the committed
+    /// changes that this node missed.
     pub(super) fn replay_missed(&mut self, now: Instant, wall: UnixMillis, before: &State) {
         let state = Arc::clone(&self.state);
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
@@ -410,7 +415,8 @@ impl Rooms {
         }
     }
 
-    /// Sends replay requests to a recovered node, which was skipped while it was lost.
+    /// Requests missed data messages from a recovered node, because no replay requests were sent to
+    /// it while it was lost.
     fn request_from_recovered(&mut self, now: Instant, node: NodeId) {
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
@@ -437,7 +443,7 @@ impl Rooms {
         found
     }
 
-    /// Replays the cached messages from one boot of a node to a participant.
+    /// Replays to a participant the cached data messages from one process incarnation of a node.
     fn replay_of(&mut self, now: Instant, name: &RoomName, moved: &Participant, origin: Origin) {
         let state = Arc::clone(&self.state);
         let Some(local) = self.rooms.get_mut(name) else {
@@ -487,7 +493,7 @@ impl Rooms {
         }
     }
 
-    /// Returns the cache key for messages from the current boot of `node`.
+    /// Returns the cache key for messages from the current process incarnation of `node`.
     pub(super) fn origin(&self, node: NodeId) -> Origin {
         (node, boot_of(&self.state, node))
     }
@@ -522,12 +528,12 @@ fn is_for(sent: &CachedMessage, to: &Participant, rejoined: Option<Instant>) -> 
         && rejoined.is_none_or(|at| at <= sent.at)
 }
 
-/// Returns the age of a log timestamp by this node's wall clock.
+/// Returns the age of a Raft log entry's timestamp, according to this node's wall clock.
 pub(super) fn age(wall: UnixMillis, at: UnixMillis) -> Duration {
     Duration::from_millis(wall.0.saturating_sub(at.0))
 }
 
-/// Returns the node's boot id in `state`, or the default for an unknown node.
+/// Returns the id of the node's process incarnation in `state`, or the default for an unknown node.
 pub(super) fn boot_of(state: &State, node: NodeId) -> BootId {
     let record = state.node(node);
     record.map(|record| record.boot).unwrap_or_default()

@@ -1,7 +1,8 @@
-//! Tracks outstanding replay requests ([`proto::ReplayRequest`]).
+//! Tracks outstanding requests to replay missed data messages ([`proto::ReplayRequest`]).
 //!
-//! While any is outstanding, a moved session buffers the messages that follow a sequence gap. A
-//! request completes with [`proto::ReplayEnd`], or is cancelled if its node is lost or restarts.
+//! While a request is outstanding, the taken-over session buffers the messages that follow a
+//! sequence gap. A request completes with [`proto::ReplayEnd`], or is cancelled if the queried node
+//! is lost or restarts.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,13 @@ use super::{LocalSession, Rooms};
 use crate::inbox::Message;
 use crate::mesh::proto;
 
-/// The boot id and request id of the latest outstanding request to each node.
+/// The latest outstanding replay request to each node: the process incarnation that it was sent to,
+/// and the request id.
 pub(super) type ReplayRequests = BTreeMap<NodeId, (BootId, u64)>;
 
 impl LocalSession {
-    /// Updates the outstanding requests. Notifies the session when the set becomes empty or
-    /// non-empty.
+    /// Updates the session's outstanding replay requests. Notifies the session when the set becomes
+    /// empty or non-empty.
     pub(super) fn update_replay_requests(&mut self, change: impl FnOnce(&mut ReplayRequests)) {
         let was_waiting = !self.replay_requests.is_empty();
         change(&mut self.replay_requests);
@@ -28,8 +30,9 @@ impl LocalSession {
 }
 
 impl Rooms {
-    /// Completes a replay request. A response from a later boot of the node is ignored, since its
-    /// caches are empty. That request stays outstanding until the log records the restart.
+    /// Completes a replay request. Ignores the response if the node has restarted since the
+    /// request, because its caches are then empty. The request then stays outstanding until the
+    /// restart is committed through Raft.
     pub(super) fn complete_replay_request(
         &mut self,
         from: NodeId,

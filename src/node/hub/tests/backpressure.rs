@@ -11,7 +11,7 @@ struct Pair {
     two: Rooms,
     _anna: InboxReceiver,
     ben: InboxReceiver,
-    /// Anna's send backlog.
+    /// Anna's undelivered bytes. She cannot send while this backlog is full.
     backlog: Backlog,
     sent: u32,
 }
@@ -92,7 +92,7 @@ async fn sender_is_paused_until_remote_receivers_catch_up() {
 }
 
 #[tokio::test]
-async fn sender_pause_expires_unless_refreshed() {
+async fn backpressure_expires_unless_the_receiving_node_refreshes_it() {
     let mut pair = Pair::new();
     pair.send_until_full();
     for _ in 0..10 {

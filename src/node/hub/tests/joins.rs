@@ -22,7 +22,7 @@ fn numbers(rooms: &mut Rooms) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn joining_client_is_replayed_only_messages_sent_since_its_join() {
+async fn joining_client_receives_only_cached_messages_sent_since_its_join() {
     for (late_ms, expected) in [(0, &[][..]), (1500, &[3]), (2500, &[2, 3])] {
         let mut world = World::new();
         let _anna = world.join("anna");
@@ -34,7 +34,7 @@ async fn joining_client_is_replayed_only_messages_sent_since_its_join() {
 }
 
 #[tokio::test]
-async fn rejoin_never_replays_the_previous_clients_messages() {
+async fn rejoining_client_receives_no_messages_from_before_its_rejoin() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));

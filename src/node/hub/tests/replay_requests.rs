@@ -32,7 +32,7 @@ fn respond(from: u64, sender: &mut Rooms, two: &mut Rooms) {
     deliver_outgoing(from, sender, &mut [(2, two)], |_| true);
 }
 
-/// Delivers node 1's outgoing messages to node 2 with the given boot id.
+/// Delivers node 1's outgoing messages to node 2, as if process incarnation `boot` had sent them.
 fn respond_as_boot(boot: u64, one: &mut Rooms, two: &mut Rooms) {
     for out in one.take_outgoing() {
         let mut inbound = inbound(1, out.body);
@@ -42,7 +42,7 @@ fn respond_as_boot(boot: u64, one: &mut Rooms, two: &mut Rooms) {
 }
 
 #[tokio::test]
-async fn replay_end_marker_from_a_restarted_node_is_ignored() {
+async fn replay_request_stays_pending_when_a_restarted_node_responds() {
     for (boot, waits) in [(1, false), (9, true)] {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
         let mut ben = adopt_ben(&mut two);
@@ -60,7 +60,7 @@ async fn replay_end_marker_from_a_restarted_node_is_ignored() {
 }
 
 #[tokio::test]
-async fn replay_end_marker_does_not_overtake_deferred_messages() {
+async fn replay_completes_only_after_its_deferred_messages_are_delivered() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3)]);
     send_data(&mut one, now, message("anna", 1, &[]));

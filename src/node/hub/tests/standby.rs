@@ -62,7 +62,7 @@ async fn standby_caches_messages_of_a_single_node_room() {
 /// Node 2 caches messages that node 3 replayed to bert. It replays them on his next move, after
 /// node 3 has restarted.
 #[tokio::test]
-async fn replayed_messages_are_cached_for_a_second_move() {
+async fn replayed_messages_are_replayed_again_after_a_second_takeover() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");

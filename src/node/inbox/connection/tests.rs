@@ -125,7 +125,7 @@ async fn leave_request_is_received_despite_a_connection_reset() {
             .send(tungstenite::Message::Binary(leave_request().into()))
             .await
             .expect("sent");
-        // Closing with unread data resets the connection.
+        // Drop the client with unread data, which causes a TCP reset.
         drop(client);
 
         let (inbox, mut receiver) = Inbox::new();
@@ -176,7 +176,7 @@ async fn leave_request_is_received_while_the_server_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn ping_bypasses_the_session_only_while_the_session_is_idle() {
+async fn connection_task_responds_to_pings_only_while_the_session_is_idle() {
     let (mut client, socket) = connect().await;
     let (inbox, mut receiver) = Inbox::new();
     let config = config(1 << 20, Budget::new(0));
@@ -189,7 +189,7 @@ async fn ping_bypasses_the_session_only_while_the_session_is_idle() {
     let mut next = async || tokio::time::timeout(TIMEOUT, receiver.receive()).await;
     let is_request = |message| matches!(message, Ok(Some(Message::Request { .. })));
 
-    // No pong may precede the join or resume response.
+    // Check that no pong is sent before the session's join or resume response.
     tokio::time::sleep(PING_BYPASS_DELAY).await;
     client.send(ping(1)).await.expect("sent");
     assert!(is_request(next().await));
@@ -218,7 +218,8 @@ async fn ping_bypasses_the_session_only_while_the_session_is_idle() {
     assert!(matches!(next().await, Ok(Some(Message::LeaseRenewed))));
     assert!(is_request(next().await));
 
-    // The inbox is empty, but the session may still be handling the previous request.
+    // Check that a ping right after a request reaches the session, which may still be handling that
+    // request.
     client.send(ping(4)).await.expect("sent");
     assert!(is_request(next().await));
 }

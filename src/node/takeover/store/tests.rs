@@ -1,4 +1,4 @@
-//! Merging, expiry and staleness of stored checkpoints and proxy offers.
+//! Tests of the takeover store: merging, expiry and staleness of checkpoints and `ProxyOffer`s.
 
 use flotilla_control::fixture::World;
 use flotilla_control::takeover::{Trigger, choose_mode};
@@ -27,7 +27,7 @@ fn reply(store: &Store) -> proto::ClaimReply {
     store.complete_reply(&sid(), proto::ClaimReply::default())
 }
 
-/// Three nodes, and one participant on node 1.
+/// Builds a replicated state with three nodes, and one participant on node 1.
 fn world() -> World {
     let mut world = World::new();
     world.apply(Command::PutNode(fixture::node(3)));
@@ -55,7 +55,7 @@ fn store_merges_partial_checkpoints_unless_their_epoch_is_older() {
 
 /// An old checkpoint can lag the client by over 2¹⁵ packets, which breaks SRTP index estimation (RFC 3711 §3.3.1).
 #[test]
-fn takeover_prefers_the_current_standbys_checkpoint_to_a_former_standbys() {
+fn takeover_uses_the_newest_checkpoint_when_the_standby_has_changed() {
     let now = Instant::now();
     let [home, standby, former] = [1, 2, 3].map(|id| Store::new(NodeId(id)));
     let first = home.put_local(now, checkpoint(5, "first", ""));
@@ -140,7 +140,7 @@ fn a_checkpoint_is_superseded_once_another_node_may_have_restored_it() {
 }
 
 #[test]
-fn a_proxy_offer_is_taken_once_and_only_by_its_new_home() {
+fn offered_connection_snapshots_are_returned_once_and_only_to_new_home() {
     let (now, store, sid) = (Instant::now(), Store::new(NodeId(1)), sid());
     let offer = || proto::ProxyOffer {
         epoch: 17,

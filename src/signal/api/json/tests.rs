@@ -17,7 +17,7 @@ fn parsed<T: Described>(value: &Value) -> Result<T, JsonError> {
 }
 
 #[test]
-fn default_values_are_written_with_snake_case_names() {
+fn json_output_includes_default_values_under_snake_case_names() {
     assert_eq!(
         written(&proto::Room::default()),
         json!({
@@ -332,7 +332,7 @@ fn missing_fields<T: DeserializeOwned>() -> Vec<&'static str> {
 
 /// Fails if a generated response type has a field that its descriptor lacks.
 #[test]
-fn descriptors_cover_every_response_field() {
+fn protobuf_descriptors_include_every_api_response_field() {
     let none: [&str; 0] = [];
     assert_eq!(missing_fields::<proto::Room>(), none);
     assert_eq!(missing_fields::<proto::Codec>(), none);
@@ -394,7 +394,7 @@ fn json_decoder_accepts_snake_case_camel_case_and_alternative_value_encodings() 
 }
 
 #[test]
-fn type_errors_name_the_field() {
+fn json_type_error_contains_the_field_name() {
     for (body, field) in [
         (json!({"name": 5}), "name"),
         (json!({"name": ["r"]}), "name"),
@@ -430,7 +430,7 @@ fn type_errors_name_the_field() {
 }
 
 #[test]
-fn nested_errors_name_the_innermost_field() {
+fn json_error_in_a_nested_message_contains_the_innermost_field_name() {
     let body = json!({"agents": [{"agentName": 5}]});
     let refused = parsed::<proto::CreateRoomRequest>(&body);
     assert_eq!(refused, Err(JsonError::Value("agent_name".into())));
@@ -444,7 +444,7 @@ fn unknown_fields_in_list_elements_are_ignored() {
 }
 
 #[test]
-fn absent_nested_messages_are_null_unless_optional() {
+fn unset_message_fields_encode_as_json_null_unless_optional() {
     let mut dispatch = proto::AgentDispatch::default();
     dispatch.state.get_or_insert_default().jobs = vec![proto::Job::default()];
     let job = &written(&dispatch)["state"]["jobs"][0];
@@ -453,7 +453,7 @@ fn absent_nested_messages_are_null_unless_optional() {
 }
 
 #[test]
-fn descriptors_come_from_the_pinned_protocol_version() {
+fn protobuf_descriptors_match_the_pinned_livekit_protocol_version() {
     let pin = format!(
         "livekit-protocol = \"={}\"",
         env!("LIVEKIT_PROTOCOL_VERSION")
@@ -464,7 +464,7 @@ fn descriptors_come_from_the_pinned_protocol_version() {
 
 proptest! {
     #[test]
-    fn decoding_arbitrary_text_never_panics(text in "\\PC{0,200}", field in "[a-z_]{0,12}") {
+    fn json_decoder_never_panics_on_arbitrary_text(text in "\\PC{0,200}", field in "[a-z_]{0,12}") {
         let _ = read::<proto::UpdateParticipantRequest>(text.as_bytes());
         let body = json!({ field: text });
         let _ = parsed::<proto::SendDataRequest>(&body);

@@ -1,15 +1,15 @@
 //! Takes over a session from another node and makes this node the participant's home.
 //!
 //! ```text
-//! client's resume ─ Rehome to here ─ the log ─ ParticipantMoved ─ Claim ─ other nodes
+//! client's resume ─ propose Rehome ─ commit ── ParticipantMoved ─ Claim ─ other nodes
 //!                                                                   │
 //!         reconnect, full room state ◄─ live ◄─ Claimed ◄───────────┘
-//!         sync_state or offer ─► peers, tracks, subscriptions ─► media
+//!         sync_state or offer ─► peer connections, tracks, subscriptions ─► media
 //! ```
 //!
-//! The log decides which node is the home. A proposal with a stale epoch is retried with the
-//! current epoch. The client keeps its peer connections, so the engine's peers are created only
-//! after the client reports its state. Other participants do not see the takeover.
+//! The change of home is committed through Raft. A proposal with a stale epoch is retried with the
+//! current epoch. The client keeps its peer connections, so the media engine restores them only
+//! after the client reports their state. Other participants do not see the takeover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,9 +45,9 @@ pub struct Adopting {
     pub config: Arc<SessionConfig>,
     /// The client's verified request. The caller has checked [`may_adopt`].
     pub resuming: Resuming,
-    /// The participant as last seen in the log.
+    /// The participant as last read from the replicated state.
     pub participant: Arc<Participant>,
-    /// Randomness for the session's ids.
+    /// Random seed for the sids and request ids that the session generates.
     pub seed: [u8; 32],
     /// The wall clock time at which the takeover starts.
     pub wall: UnixMillis,
@@ -86,8 +86,8 @@ pub fn may_adopt(
 #[derive(Debug)]
 pub(in crate::session) struct Adoption {
     resuming: Resuming,
-    /// The participant's epoch as given in the latest `Rehome` proposal. The proposal fails if this
-    /// epoch is stale.
+    /// The participant epoch that the latest `Rehome` (change of home) proposal expects. The
+    /// proposal fails if this epoch is stale.
     proposed_epoch: Epoch,
     /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
@@ -166,7 +166,8 @@ impl Session {
         }
     }
 
-    /// The participant's epoch at this node, while it is in the room.
+    /// Returns the epoch under which this node serves the participant, or `None` if the participant
+    /// is not in the room.
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
         match &self.phase {
@@ -199,7 +200,8 @@ impl Adoption {
         if self.until > now {
             return Flow::Stay;
         }
-        // The participant stays in the room, for whichever node the client reaches next.
+        // Abort the takeover but keep the participant in the room, so that its client can resume on
+        // any node.
         core.close_signal();
         Flow::End(LeaveReason::SignalClose)
     }
@@ -225,7 +227,8 @@ impl Adoption {
         result: Result<Reply, CommitError>,
     ) -> Flow {
         match result {
-            // Wait for the `ParticipantMoved` event, which is ordered with the other room events.
+            // Continue the takeover on the `ParticipantMoved` event instead of this result, because
+            // only the event is ordered with the other room events.
             Ok(_) => Flow::Stay,
             Err(CommitError::Rejected(Rejection::StaleEpoch)) => {
                 // Retry with the participant's current epoch. If this node does not know it yet,
@@ -291,8 +294,8 @@ impl Adoption {
         } = change
             && participant.sid == core.sid
         {
-            // The room state may already include a later move. Use the event's `replaced` epoch
-            // only if this event is the latest move.
+            // Use the event's previous epoch (`replaced`) only if this is the participant's latest
+            // change of home. The room state may already include a later change.
             let is_last = self
                 .present(core)
                 .is_some_and(|me| me.epoch == participant.epoch);
@@ -405,8 +408,8 @@ impl Live {
         }
     }
 
-    /// Creates the peers, tracks and subscriptions in the media engine after a takeover. Does
-    /// nothing if the peers exist.
+    /// Creates the peer connections, tracks and subscriptions in the media engine after a takeover.
+    /// Does nothing if the peer connections exist.
     pub(in crate::session) fn create_peers(
         &mut self,
         core: &mut Core,
@@ -445,7 +448,8 @@ impl Live {
         }
     }
 
-    /// Restores the data channels from a `sync_state` that arrived after the peers were created.
+    /// Restores the data channels from a `SyncState` that arrived after the peer connections were
+    /// created.
     pub(in crate::session) fn restore_channels(&self, core: &mut Core, state: &proto::SyncState) {
         let channels = channels(state);
         if !channels.is_empty() {
@@ -469,8 +473,8 @@ fn restore(state: Option<&proto::SyncState>, single: bool, sequence: u32) -> Res
     let descriptions = offer
         .zip(answer)
         .filter(|(offer, answer)| !offer.is_empty() && !answer.is_empty())
-        // With a single peer connection, LiveKit's Go SDK swaps offer and answer. Only the server's
-        // SDP contains `a=ice-lite`.
+        // Identify the server's SDP by `a=ice-lite`, because LiveKit's Go SDK swaps offer and
+        // answer in single peer connection mode.
         .map(|(offer, answer)| {
             if single && offer.contains("a=ice-lite") {
                 (answer, offer)

@@ -1,7 +1,7 @@
-//! Lets a new join reuse the sid of a session whose node was lost.
+//! Lets a new join reuse the participant sid of a session whose node was lost.
 //!
-//! SDKs on the Rust core try one resume and then do a full reconnect. To hide this from other
-//! participants, the new session and its republished tracks keep their sids.
+//! SDKs built on LiveKit's Rust SDK try one resume and then do a full reconnect. To hide the
+//! reconnect from other participants, the participant and its republished tracks keep their sids.
 
 use std::time::Duration;
 
@@ -37,8 +37,9 @@ pub(in crate::session) fn is_replaced(claims: &Claims, participant: &Participant
         || claims.rejoins.is_some_and(|own| own < rejoins)
 }
 
-/// Returns the offset added to a participant's reliable sequence numbers. Each rejoined client
-/// restarts at 1, and receivers would drop those numbers as duplicates.
+/// Returns the offset added to the sequence numbers of a participant's reliable data messages. A
+/// client that rejoins with the same sid restarts at 1, so receivers would otherwise drop its
+/// messages as duplicates.
 pub(in crate::session) fn sequence_offset(participant: &Participant) -> u32 {
     u32::from(participant.presence.rejoins.min(REJOINS_MAX)) << 26
 }

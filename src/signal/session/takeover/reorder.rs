@@ -22,8 +22,8 @@ use crate::session::live::Live;
 /// Minimum time after a takeover during which data messages are reordered. It applies even if no
 /// replay is pending, because a failed node's last messages can arrive unrequested.
 const REORDER_WINDOW_MIN: Duration = Duration::from_millis(700);
-/// Maximum time after a takeover during which data messages are reordered while a replay is
-/// pending. A higher value tolerates slower nodes, but delays delivery if a missing message never
+/// Maximum time after a takeover to buffer out-of-order data messages while other nodes replay the
+/// missing messages. A higher value tolerates slower nodes, but delays delivery if a message never
 /// arrives.
 const REORDER_WINDOW_MAX: Duration = Duration::from_secs(5);
 

@@ -183,7 +183,7 @@ fn takeover_without_sync_state_creates_new_peer_connections() {
 }
 
 #[test]
-fn late_sync_state_restores_data_channels_once() {
+fn late_sync_state_after_a_takeover_restores_data_channels_only_once() {
     let mut world = World::new();
     world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
@@ -207,7 +207,7 @@ fn takeover_restores_peer_connections_when_sync_state_follows_the_sdp_offer() {
     let next = world.adopt("alice", parameters(true));
     world.send_request(next, ClientMessage::Offer(offer(3)));
     let mut state = sync_state(&[]);
-    // LiveKit's Go SDK swaps offer and answer.
+    // Swap offer and answer in the `SyncState`, as LiveKit's Go SDK does.
     let ours = state.offer.as_mut().expect("present");
     ours.sdp = "v=0\r\na=ice-lite\r\n".into();
     world.send_request(next, ClientMessage::SyncState(state));
@@ -265,7 +265,7 @@ fn delivered(world: &mut World, client_id: usize) -> Vec<u8> {
     payloads.collect()
 }
 
-/// Starts a takeover of alice. Returns the world, the new session's index and bob's sid.
+/// Starts a takeover of alice. Returns the test fixture, the new session's index and bob's sid.
 fn begin_takeover_of_alice() -> (World, usize, ParticipantSid) {
     let mut world = World::new();
     world.join_default("alice");
@@ -280,7 +280,7 @@ fn begin_takeover_of_alice() -> (World, usize, ParticipantSid) {
 fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
     let (mut world, next, from) = begin_takeover_of_alice();
     let message = |sequence: u32| data_from(&from, sequence);
-    // A new message arrives before the replay from bob's node.
+    // Deliver message 3 first, and then messages 1 to 3 as replayed by bob's node.
     for sequence in [3, 1, 2, 3] {
         world.input(next, message(sequence));
     }
@@ -310,7 +310,7 @@ fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
 }
 
 #[test]
-fn out_of_order_data_is_buffered_while_replays_are_pending() {
+fn takeover_buffers_out_of_order_data_until_other_nodes_finish_replaying() {
     for answers in [true, false] {
         let (mut world, next, from) = begin_takeover_of_alice();
         world.input(next, Input::ReplaysPending(true));
@@ -331,7 +331,7 @@ fn out_of_order_data_is_buffered_while_replays_are_pending() {
 }
 
 #[test]
-fn replayed_data_of_a_departed_sender_is_deduplicated() {
+fn replayed_data_messages_are_deduplicated_after_their_sender_has_left() {
     let mut world = World::new();
     world.join_default("alice");
     let next = world.begin_adopt("alice", parameters(true));
@@ -351,7 +351,7 @@ fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
     world.join_default("alice");
     let before = world.room().participants[&Identity::from("alice")].clone();
     let next = world.begin_adopt("alice", parameters(true));
-    // A competing `Rehome` is applied first.
+    // Apply a competing `Rehome` first, which makes this takeover's epoch stale.
     world.command(Command::Rehome {
         moves: vec![Rehome {
             room: "room".into(),
@@ -369,7 +369,7 @@ fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
 }
 
 #[test]
-fn takeover_reports_the_previous_sessions_last_epoch_as_replaced() {
+fn takeover_claim_contains_the_epoch_of_the_previous_home() {
     let mut world = World::new();
     let former = world.join_default("alice");
     let served_at = world.clients[former].session.epoch();
@@ -414,7 +414,7 @@ fn tracks_are_republished_when_the_epoch_changes_on_the_same_home() {
 }
 
 #[test]
-fn tracks_are_republished_when_a_snapshot_shows_a_new_epoch() {
+fn tracks_are_republished_when_a_room_resync_shows_a_new_epoch() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let camera = world.publish(alice, camera());
@@ -530,7 +530,7 @@ fn drain_disconnects_rust_based_sdks_without_a_leave_request() {
 }
 
 #[test]
-fn drain_is_delayed_after_a_recent_resume() {
+fn draining_node_delays_moving_a_client_that_has_just_resumed() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.input(alice, Input::SignalClosed);
@@ -547,7 +547,7 @@ fn drain_is_delayed_after_a_recent_resume() {
 }
 
 #[test]
-fn drained_session_runs_until_another_node_takes_over() {
+fn draining_node_serves_a_session_until_another_node_takes_over() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -570,17 +570,17 @@ fn drained_session_runs_until_another_node_takes_over() {
 
 /// Returns the commands that suspended (true) or resumed (false) a client's media since the last
 /// call.
-fn quiet(world: &mut World, client_id: usize) -> Vec<bool> {
+fn suspended(world: &mut World, client_id: usize) -> Vec<bool> {
     let commands = world.clients[client_id].media.drain(..);
-    let quiet = commands.filter_map(|command| match command {
-        media::Command::SetQuiet { quiet } => Some(quiet),
+    let suspended = commands.filter_map(|command| match command {
+        media::Command::SetSuspended { suspended } => Some(suspended),
         _ => None,
     });
-    quiet.collect()
+    suspended.collect()
 }
 
 #[test]
-fn drain_with_an_expired_lease_suspends_media_until_resume() {
+fn draining_node_with_expired_lease_suspends_media_until_the_client_resumes() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -589,40 +589,47 @@ fn drain_with_an_expired_lease_suspends_media_until_resume() {
     world.input(alice, Input::Drain);
     let sent = leave(&world, alice).expect("told to resume");
     assert_eq!(sent.action, Action::Resume as i32);
-    // The client closes the connection itself, and the session is not notified.
+    // Check that the graceful close suspends media, although the session receives no
+    // `SignalClosed`.
     assert_eq!(world.clients[alice].closed, [Close::Graceful]);
-    assert_eq!(quiet(&mut world, alice), [true]);
-    // The client reached no other node and resumes here.
+    assert_eq!(suspended(&mut world, alice), [true]);
+    // Check that media continues when the client resumes on the draining node.
     world.resume(alice, parameters(true));
-    assert_eq!(quiet(&mut world, alice), [false]);
-    // Once disconnected, the client may resume on another node.
+    assert_eq!(suspended(&mut world, alice), [false]);
+    // Check that a disconnect suspends media again, because the client may now resume on another
+    // node.
     world.input(alice, Input::SignalClosed);
-    assert_eq!(quiet(&mut world, alice), [true]);
+    assert_eq!(suspended(&mut world, alice), [true]);
     world.adopt("alice", parameters(true));
     assert_eq!(home(&world, "alice"), NodeId(2));
     assert!(world.clients[bob].take().is_empty(), "bob gets no update");
 }
 
 #[test]
-fn expired_lease_suspends_media_to_disconnected_clients() {
+fn expired_node_lease_suspends_media_to_clients_without_signal_connection() {
     const NOTHING: [bool; 0] = [];
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.input(alice, Input::LeaseExpired);
-    assert_eq!(quiet(&mut world, alice), NOTHING, "still connected");
+    assert_eq!(suspended(&mut world, alice), NOTHING, "still connected");
     world.input(alice, Input::SignalClosed);
-    assert_eq!(quiet(&mut world, alice), [true]);
+    assert_eq!(suspended(&mut world, alice), [true]);
     world.resume(alice, parameters(true));
-    assert_eq!(quiet(&mut world, alice), [false], "resumed on this node");
+    assert_eq!(
+        suspended(&mut world, alice),
+        [false],
+        "resumed on this node"
+    );
     world.input(alice, Input::SignalClosed);
     world.input(alice, Input::LeaseExpired);
-    assert_eq!(quiet(&mut world, alice), [true], "once");
-    // With a valid lease, media is sent even while the client is disconnected.
+    assert_eq!(suspended(&mut world, alice), [true], "once");
+    // Check that media continues after the node's lease is renewed, even while the client is
+    // disconnected.
     world.input(alice, Input::LeaseRenewed);
-    assert_eq!(quiet(&mut world, alice), [false]);
+    assert_eq!(suspended(&mut world, alice), [false]);
     world.resume(alice, parameters(true));
     world.input(alice, Input::SignalClosed);
-    assert_eq!(quiet(&mut world, alice), NOTHING);
+    assert_eq!(suspended(&mut world, alice), NOTHING);
 }
 
 #[test]
@@ -644,9 +651,10 @@ fn takeover_requires_matching_identity_sid_and_room() {
     assert!(!may("alice", None, "another room"));
 }
 
-/// After a process pause, a session may not yet know that its participant has a new home.
+/// After a process pause, the previous home may still propose commands for a participant that
+/// another node has taken over.
 #[test]
-fn origin_check_rejects_commands_from_the_previous_home() {
+fn state_machine_rejects_commands_from_a_participants_previous_home() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let track = world.publish(alice, camera());

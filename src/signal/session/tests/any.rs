@@ -336,7 +336,7 @@ proptest! {
             }
             take(&mut world, &mut clients, step);
         }
-        // Once there is a quorum again, every session agrees with the room.
+        // Restore the quorum, then check that every session converges to the replicated room state.
         world.no_quorum = false;
         world.commits_paused = false;
         world.run();
@@ -352,7 +352,8 @@ proptest! {
                 continue;
             };
             if over {
-                // The participant stays in the room, so that its client can resume on any node.
+                // A session may end with its participant still in the room only if it asked the
+                // client to resume.
                 prop_assert!(handed_over.contains(&number), "session ended without a handover");
                 continue;
             }

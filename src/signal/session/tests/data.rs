@@ -63,7 +63,7 @@ fn three() -> (World, [usize; 3]) {
 }
 
 #[test]
-fn packets_carry_their_sender_and_reach_their_destinations() {
+fn data_packets_reach_their_destinations_with_the_sender_identity() {
     let (mut world, [alice, bob, carol]) = three();
     send(&mut world, alice, Channel::Reliable, packet(1, &[], "hi"));
     assert!(received(&mut world, alice).is_empty());
@@ -90,7 +90,7 @@ fn packets_carry_their_sender_and_reach_their_destinations() {
 }
 
 #[test]
-fn duplicate_and_older_sequence_numbers_are_dropped() {
+fn data_messages_with_duplicate_or_older_sequence_numbers_are_dropped() {
     let (mut world, [alice, bob, _]) = three();
     for (sequence, payload) in [(1, "a"), (2, "b"), (2, "b"), (1, "a"), (4, "d"), (3, "c")] {
         send(
@@ -102,7 +102,7 @@ fn duplicate_and_older_sequence_numbers_are_dropped() {
     }
     assert_eq!(payloads(&mut world, bob), ["a", "b", "d"]);
     assert_eq!(world.clients[alice].session.discards().duplicate_data, 3);
-    // A message that arrives over two paths is delivered once.
+    // Pass an already delivered message to bob's session again, and check that it is dropped.
     let again = std::sync::Arc::clone(&world.data[0]);
     world.input(bob, Input::Data(again));
     assert!(payloads(&mut world, bob).is_empty());
@@ -113,7 +113,7 @@ fn duplicate_and_older_sequence_numbers_are_dropped() {
 }
 
 #[test]
-fn ten_thousand_messages_arrive_in_order_once_each() {
+fn ten_thousand_data_messages_arrive_in_order_exactly_once() {
     let (mut world, [alice, bob, _]) = three();
     for number in 1..=10_000u32 {
         send(
@@ -133,7 +133,7 @@ fn ten_thousand_messages_arrive_in_order_once_each() {
 }
 
 #[test]
-fn forbidden_and_malformed_packets_are_dropped() {
+fn unauthorized_and_malformed_data_packets_are_dropped() {
     let mut world = World::new();
     let mut mute = claims("mute");
     mute.video.get_or_insert_default().can_publish_data = Some(false);
@@ -204,7 +204,7 @@ fn sender_identity_in_data_packets_depends_on_agent_and_hidden_permissions() {
 
 #[test]
 #[expect(deprecated, reason = "older clients address by sid")]
-fn data_packets_can_name_recipients_by_participant_sid() {
+fn data_packets_can_address_recipients_by_participant_sid() {
     let (mut world, [alice, bob, carol]) = three();
     let to = |sids: Vec<String>| -> bytes::Bytes {
         let packet = proto::DataPacket {
@@ -234,7 +234,7 @@ fn data_packets_can_name_recipients_by_participant_sid() {
 }
 
 #[test]
-fn messages_are_queued_up_to_a_limit_until_the_channel_opens() {
+fn data_messages_are_queued_up_to_a_limit_until_the_data_channel_opens() {
     let mut config = config();
     config.limits.data_queue_bytes_max = 1000;
     let mut world = World::with(config);
@@ -291,7 +291,7 @@ fn dual_connection_client_receives_data_on_the_subscriber_connection() {
 }
 
 #[test]
-fn data_received_during_the_join_is_delivered_after_it() {
+fn data_received_during_a_join_is_delivered_once_the_join_completes() {
     let (mut world, [alice, ..]) = three();
     send(
         &mut world,
@@ -312,9 +312,10 @@ fn data_received_during_the_join_is_delivered_after_it() {
     assert_eq!(payloads(&mut world, dave), ["before"]);
 }
 
-/// SCTP acknowledged a message that the session had not yet handled at the time of the takeover.
+/// The client does not retransmit a data message that SCTP has acknowledged. The previous home must
+/// therefore forward it even after a takeover.
 #[test]
-fn acknowledged_data_message_is_forwarded_after_takeover_but_not_after_participant_removal() {
+fn ended_session_forwards_acknowledged_data_unless_the_sender_was_removed() {
     let (mut world, [alice, bob, carol]) = three();
     world.adopt("alice", parameters(true));
     world.command(remove("carol"));
@@ -324,7 +325,7 @@ fn acknowledged_data_message_is_forwarded_after_takeover_but_not_after_participa
         world.clients[client_id]
             .session
             .forward_acknowledged_data(&payload);
-        // The duplicate is dropped.
+        // Forward the same message again, to check that the duplicate is dropped.
         world.clients[client_id]
             .session
             .forward_acknowledged_data(&payload);

@@ -76,7 +76,7 @@ fn dual_connection_join_makes_the_subscriber_connection_primary() {
 }
 
 #[test]
-fn client_with_the_no_h264_quirk_publishes_vp8() {
+fn client_publishes_vp8_when_h264_is_disabled_for_its_device() {
     let mut world = World::new();
     let mut parameters = parameters(true);
     parameters.client.browser = "Firefox".into();
@@ -351,7 +351,7 @@ fn join_rejected_by_the_state_machine_returns_an_http_error() {
 }
 
 #[test]
-fn a_join_without_quorum_is_refused_and_undone_later() {
+fn join_without_quorum_is_refused_and_later_rolled_back() {
     let mut world = World::new();
     world.no_quorum = true;
     let alice = world.join_default("alice");
@@ -369,7 +369,7 @@ fn a_join_without_quorum_is_refused_and_undone_later() {
 }
 
 #[test]
-fn join_is_rolled_back_if_the_client_disconnects_first() {
+fn join_is_rolled_back_if_the_client_disconnects_before_it_commits() {
     let mut world = World::new();
     let alice = world.begin_join(claims("alice"), parameters(true));
     let now = world.now;
@@ -458,7 +458,7 @@ fn shutdown_asks_clients_to_reconnect_and_refuses_joins() {
 }
 
 #[test]
-fn leave_is_retried_until_there_is_a_quorum() {
+fn leave_proposal_is_retried_until_raft_has_a_quorum() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.no_quorum = true;
@@ -623,7 +623,7 @@ fn simulated_speaker_update_ends_after_its_duration() {
 }
 
 #[test]
-fn pending_leave_completes_when_a_snapshot_lacks_the_participant() {
+fn leaving_session_ends_when_a_room_resync_shows_the_participant_has_left() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.join_default("bob");
@@ -648,7 +648,7 @@ fn pending_leave_completes_when_a_snapshot_lacks_the_participant() {
 }
 
 #[test]
-fn unconfirmed_join_is_rolled_back_even_if_the_room_snapshot_lacks_the_participant() {
+fn room_resync_does_not_cancel_the_rollback_of_a_join_with_unknown_outcome() {
     let mut world = World::new();
     world.join_default("bob");
     world.no_quorum = true;

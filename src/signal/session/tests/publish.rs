@@ -21,7 +21,7 @@ fn refusals(world: &mut World, client_id: usize) -> Vec<Reason> {
 }
 
 #[test]
-fn track_is_announced_once_its_codecs_are_negotiated() {
+fn track_becomes_visible_to_other_clients_once_its_codecs_are_negotiated() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -62,12 +62,13 @@ fn track_is_announced_once_its_codecs_are_negotiated() {
     let media = world.clients[bob].take_media();
     let stream = format!("{}|{track}", world.clients[alice].session.sid());
     assert!(matches!(&media[..], [media::Command::Subscribe { stream: s, .. }] if *s == stream));
-    // The publisher is notified of its first subscriber.
+    // Check that the publisher is notified of its first subscriber.
     let sent = world.clients[alice].take();
     assert!(sent.iter().any(
         |reply| matches!(reply, Message::TrackSubscribed(t) if t.track_sid == track.as_str())
     ));
-    // The SSRCs are replicated, because a takeover needs them.
+    // Check that the SSRCs are in the replicated state, because a new home needs them after a
+    // takeover.
     let (_, replicated) = world.room().track(&track).expect("in the room");
     assert_eq!(replicated.codecs[0].layers[2].ssrc, 3);
 }
@@ -166,7 +167,7 @@ fn publish_that_failed_without_quorum_is_rolled_back_if_it_commits_later() {
 }
 
 #[test]
-fn mute_reaches_the_engine_and_the_clients() {
+fn track_mute_is_sent_to_the_media_engine_and_other_clients() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -432,7 +433,7 @@ fn rapid_participant_updates_are_coalesced() {
         "{} updates, {bytes} bytes",
         updates.len()
     );
-    // The final state is still delivered.
+    // Check that coalescing still delivers the participant's final state.
     let last = updates.last().expect("an update");
     let muted = last.tracks.iter().filter(|track| track.muted);
     let muted: Vec<&str> = muted.map(|track| track.sid.as_str()).collect();
@@ -455,7 +456,8 @@ fn participant_update_rate_limit_delays_new_tracks_but_not_departures() {
     }
     let sent = world.clients[bob].take_updates();
     assert!((1..5).contains(&sent.len()), "{} updates", sent.len());
-    // The subscription to the camera waits for the delayed update that announces it.
+    // Check that bob's camera subscription starts only after the rate-limited participant update
+    // that contains the track.
     world.clients[bob].take_media();
     let camera = world.publish(alice, camera());
     let subscribed = |world: &mut World| {
@@ -485,7 +487,7 @@ fn participant_update_rate_limit_delays_new_tracks_but_not_departures() {
 }
 
 #[test]
-fn api_mute_committed_right_after_a_client_unmute_reaches_the_engine() {
+fn media_engine_applies_an_api_mute_committed_right_after_a_client_unmute() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let track = world.publish(alice, camera());

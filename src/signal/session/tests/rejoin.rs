@@ -15,7 +15,7 @@ const CONNECTED: media::Event = media::Event::Connected {
     target: Target::Publisher,
 };
 
-/// Returns a world in which alice is active on node 1, and her session's index.
+/// Returns a test fixture in which alice is active on node 1, and her session's index.
 fn world_with_alice() -> (World, usize) {
     let mut world = World::new();
     for id in [1, 2] {
@@ -69,7 +69,7 @@ fn client_replaced_by_a_rejoin_with_the_same_token_cannot_resume() {
 }
 
 #[test]
-fn rejoined_participant_expires_unless_its_media_connects() {
+fn rejoined_participant_times_out_unless_its_peer_connection_connects() {
     for connects in [false, true] {
         let (mut world, first) = world_with_alice();
         let second = world.rejoin(first);
@@ -109,7 +109,7 @@ fn rejoin_inherits_neither_track_settings_nor_subscription_restrictions() {
 }
 
 #[test]
-fn takeover_after_a_rejoin_requests_data_retransmission() {
+fn takeover_after_a_rejoin_makes_the_client_retransmit_data_messages() {
     let (mut world, first) = world_with_alice();
     world.rejoin(first);
     let next = world.begin_adopt("alice", parameters(true));
@@ -130,7 +130,7 @@ fn takeover_after_a_rejoin_requests_data_retransmission() {
 }
 
 #[test]
-fn resume_during_node_loss_clears_the_awaits_client_flag() {
+fn takeover_marks_the_client_present_if_its_old_home_is_lost_meanwhile() {
     let (mut world, _) = world_with_alice();
     let next = world.begin_adopt("alice", parameters(true));
     world.command(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));

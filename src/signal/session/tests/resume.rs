@@ -60,7 +60,7 @@ fn resume_sends_the_reconnect_response_and_then_the_full_state() {
         [("alice", 1), ("bob", 1), ("carol", 3), ("dave", 1)]
     );
     assert!(matches!(replies[2], Message::RoomUpdate(_)));
-    // The resume cancels the timeout, so the session and the track remain.
+    // Advance past the resume timeout, to check that the resume cancelled it and the track remains.
     world.advance(Duration::from_secs(60));
     assert!(world.clients[alice].closed.is_empty());
     assert!(world.room().track(&track).is_some());
@@ -319,7 +319,7 @@ fn media_engine_restart_makes_the_client_resume_without_leaving_the_room() {
         world.clients[alice].closed.last(),
         Some(Close::Session { .. })
     ));
-    // The client resumes through a takeover.
+    // Resume the client through a takeover by node 2.
     let again = world.adopt("alice", parameters(true));
     let replies = world.clients[again].take();
     assert!(matches!(replies.first(), Some(Message::Reconnect(_))));

@@ -66,7 +66,7 @@ fn client_without_auto_subscribe_receives_only_requested_tracks() {
 }
 
 #[test]
-fn tracks_in_one_log_entry_are_all_announced() {
+fn clients_are_notified_of_all_tracks_published_in_one_raft_entry() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let mut selective = parameters(true);
@@ -100,7 +100,7 @@ fn tracks_in_one_log_entry_are_all_announced() {
 }
 
 #[test]
-fn track_is_announced_before_its_publisher_connects() {
+fn clients_are_notified_of_a_track_before_its_publishers_media_connects() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -118,7 +118,7 @@ fn track_is_announced_before_its_publisher_connects() {
 }
 
 #[test]
-fn subscription_permission_controls_subscribers() {
+fn publishers_subscription_permission_restricts_access_to_its_tracks() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -243,7 +243,7 @@ fn subscriptions_follow_changes_of_the_subscribe_permission() {
 }
 
 #[test]
-fn requested_video_size_selects_the_layer() {
+fn requested_video_size_selects_the_simulcast_layer() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -285,7 +285,7 @@ fn requested_video_size_selects_the_layer() {
 }
 
 #[test]
-fn adaptive_subscribers_begin_with_the_lowest_layer() {
+fn adaptive_stream_subscribers_start_at_the_lowest_simulcast_layer() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let mut adaptive = parameters(true);
@@ -323,7 +323,7 @@ fn subscriptions_end_when_the_publisher_leaves() {
 }
 
 #[test]
-fn missing_media_sections_are_requested_from_the_client() {
+fn session_requests_missing_sdp_media_sections_from_the_client() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.clients[alice].take();
@@ -378,7 +378,7 @@ fn speaker_levels_are_quantized_and_sent_to_speaker_and_subscribers() {
 }
 
 #[test]
-fn snapshot_resynchronizes_a_session_that_missed_events() {
+fn full_room_state_resynchronizes_a_session_that_missed_room_events() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -387,7 +387,7 @@ fn snapshot_resynchronizes_a_session_that_missed_events() {
         world.clients[client_id].take();
         world.clients[client_id].take_media();
     }
-    // Alice's session misses the following events.
+    // Detach alice's session, so that it misses the following room events.
     let mut clients = std::mem::take(&mut world.clients);
     world.command(remove("bob"));
     let carol = world.join(claims("carol"), parameters(true));

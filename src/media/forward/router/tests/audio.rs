@@ -1,4 +1,4 @@
-//! RED audio, and tracks that are muted before their first packet.
+//! Tests of RED audio, and of tracks that are muted before their first packet.
 
 use flotilla_model::track::Kind;
 
@@ -34,8 +34,8 @@ fn subscribers_get_red_only_if_negotiated() {
         let (packets, repeated) = (subscriber.packets(), subscriber.repeated);
         assert!(packets > 90, "{peer}: {packets}");
         if peer % 2 == 0 {
-            // Only every other packet has a redundant block. Each test frame has two packets with
-            // the same timestamp, and a timestamp offset of zero is not encoded as RED.
+            // Expect a redundant block in at most half the packets. Both packets of a test frame
+            // share a timestamp, and RED blocks with a zero timestamp offset are omitted.
             let most = packets / 2;
             assert!(repeated + 2 > most, "{peer}: {repeated} of {packets}");
         } else {
@@ -46,7 +46,8 @@ fn subscribers_get_red_only_if_negotiated() {
 
 #[test]
 fn retransmitted_red_packet_is_identical_to_the_original() {
-    // Subscribers assert that no sequence number carries two different packets.
+    // The check is in the simulated subscribers, which panic if two different packets share a
+    // sequence number.
     let mut world = call(2);
     world.client_network = Network {
         loss: 0.1,
@@ -66,7 +67,7 @@ fn retransmitted_red_packet_is_identical_to_the_original() {
 }
 
 #[test]
-fn lost_packet_is_recovered_from_red() {
+fn lost_audio_packet_is_recovered_from_a_redundant_red_block() {
     let mut world = World::new(1, 3);
     let mut publisher = Publisher::red(1, "TR_a");
     publisher.is_stopped = true;
@@ -88,7 +89,8 @@ fn lost_packet_is_recovered_from_red() {
         world.run_ms(20);
     };
     send(100, &[111, b'a']);
-    // Of the two redundant blocks, packet 100 has arrived and packet 101 has not.
+    // Build a RED payload with redundant copies of packet 100, which has arrived, and packet 101,
+    // which was lost.
     let blocks = [0xef, 0x1e, 0, 1, 0xef, 0x0f, 0, 1, 111, b'a', b'b', b'c'];
     send(102, &blocks);
     send(101, &[111, b'b']);

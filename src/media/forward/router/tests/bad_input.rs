@@ -24,7 +24,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn arbitrary_bytes_never_panic(
+    fn router_never_panics_on_arbitrary_bytes(
         packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..200), 1..60),
         ssrc in prop::sample::select(vec![1_001_u32, 1_002, 1_011, 1_021, 2_007, 5]),
         pt in prop::sample::select(vec![96_u8, 97, 0x80 | 96, 200, 201, 205, 206]),
@@ -51,7 +51,7 @@ proptest! {
             }
             world.now += std::time::Duration::from_millis(3);
         }
-        // The router must still forward media.
+        // Check that the router still forwards media after the invalid input.
         let before = world.subscriber(3).arrived.len();
         world.run_ms(3_000);
         prop_assert!(world.subscriber(3).arrived.len() > before);

@@ -500,7 +500,7 @@ pub(super) struct Subscriber {
     highest: Option<u64>,
     missing: BTreeMap<u64, (Instant, u32)>,
     pub(super) uses_nack: bool,
-    /// Interval between PLIs.
+    /// Interval at which this subscriber sends PLIs, or `None` for no periodic PLIs.
     pub(super) pli_every: Option<Duration>,
     next_pli: Option<Instant>,
     next_report: Option<Instant>,
@@ -694,7 +694,8 @@ impl Subscriber {
         got as f64 / (end - first) as f64
     }
 
-    /// Requests a retransmission of the newest packets, although they arrived.
+    /// Sends a NACK for the newest received packets, to trigger retransmissions without packet
+    /// loss.
     pub(super) fn nack_newest(&mut self, now: Instant) {
         let newest = self.packets.keys().rev().take(20);
         self.missing

@@ -1,4 +1,4 @@
-//! Detours through a third node while the link between two nodes is down.
+//! Tests of detours through a third node while the link between two nodes is down.
 
 use flotilla_model::id::BootId;
 use flotilla_model::track::Kind;
@@ -61,7 +61,8 @@ fn relay_uses_a_detour_until_the_direct_link_recovers() {
     assert!(packets_per_second(&mut world) > usual / 2, "directly");
     assert_eq!(transit_packets(&world, 2), transit_before);
 
-    // A recreated detour must not trigger the transit node's replay protection.
+    // Recreate the detour several times. The intermediate node must not reject its packets as
+    // replays.
     for _ in 0..4 {
         world.cut.insert((0, 1));
         detour(&mut world, Some(2));
@@ -79,7 +80,7 @@ fn relay_uses_a_detour_until_the_direct_link_recovers() {
 }
 
 #[test]
-fn detour_survives_a_restart_of_the_transit_node() {
+fn detour_survives_a_restart_of_the_intermediate_node() {
     let mut world = world();
     world.cut.insert((0, 1));
     detour(&mut world, Some(2));
@@ -90,7 +91,7 @@ fn detour_survives_a_restart_of_the_transit_node() {
 }
 
 #[test]
-fn transit_node_refuses_chained_detours_and_unauthenticated_packets() {
+fn intermediate_node_refuses_chained_detours_and_unauthenticated_packets() {
     let mut world = world();
     let now = world.now;
     world.nodes[2]
@@ -103,7 +104,7 @@ fn transit_node_refuses_chained_detours_and_unauthenticated_packets() {
     assert_eq!(packets_per_second(&mut world), 0);
     assert_eq!(transit_packets(&world, 2), 0);
 
-    // Seal a transit packet with the wrong cluster secret.
+    // Build a detour packet that is authenticated with the wrong cluster secret.
     let end = |node, boot| LinkEnd {
         node: node_id(node),
         boot: BootId(boot),

@@ -1,4 +1,4 @@
-//! Fan-out under backpressure from a full transmit queue.
+//! Tests of forwarding to many subscribers while the transmit queue is full.
 
 use flotilla_model::track::Kind;
 
@@ -22,7 +22,8 @@ fn world(capacity: Option<usize>) -> World {
 
 #[test]
 fn fan_out_under_backpressure_loses_and_duplicates_no_packet() {
-    // Fan-out serves one subscriber per millisecond, so the next frame arrives before it completes.
+    // Limit the transmit queue to one subscriber per millisecond, so that the next frame arrives
+    // before fan-out completes.
     let mut world = world(Some(1));
     world.run_ms(2_000);
     let mut unlimited = self::world(None);

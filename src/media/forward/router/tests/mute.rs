@@ -1,4 +1,4 @@
-//! Mute enforcement against a publisher that keeps sending.
+//! Tests that a muted track is not forwarded, even if its publisher keeps sending.
 
 use flotilla_model::id::Epoch;
 use flotilla_model::track::{Encryption, Kind};
@@ -71,7 +71,7 @@ fn muted_opus_resumes_without_a_sequence_number_gap() {
 }
 
 #[test]
-fn muted_audio_does_not_leak_through_red() {
+fn muted_audio_does_not_leak_through_redundant_red_blocks() {
     assert_mute_and_resume(Publisher::red(1, TRACK), |peer| {
         Subscriber::red(peer, TRACK)
     });
@@ -102,7 +102,7 @@ fn mute_sends_silence_frames_unless_the_track_is_encrypted() {
 }
 
 #[test]
-fn republishing_as_muted_stops_media_and_speaker_levels() {
+fn republishing_a_track_as_muted_stops_its_media_and_audio_levels() {
     let mut publisher = Publisher::audio(1, TRACK);
     publisher.audio_level = Some(10);
     let mut info = publisher.info.clone();

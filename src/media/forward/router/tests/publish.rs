@@ -1,4 +1,4 @@
-//! Publishing: stream identification, RTCP feedback, audio levels, events and command order.
+//! Tests of publishing: SSRC identification, RTCP feedback, audio levels, events and command order.
 
 use flotilla_model::id::Epoch;
 use flotilla_model::track::Kind;
@@ -9,7 +9,7 @@ use crate::command::{PeerId, Settings};
 use crate::event::Event;
 
 #[test]
-fn ssrc_bindings_survive_renegotiation() {
+fn ssrc_to_layer_mapping_survives_sdp_renegotiation() {
     let mut world = World::new(1, 20);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -19,8 +19,8 @@ fn ssrc_bindings_survive_renegotiation() {
     let now = world.now;
     let router = &mut world.nodes[0].router;
     router.set_receive(now, PeerId(1), vec![section.clone()]);
-    // A second track reorders the sections, after the client has stopped sending rid and mid
-    // extensions.
+    // Add a second track that reorders the SDP media sections, after the client has stopped sending
+    // RID and MID extensions.
     let mut other = section.clone();
     other.mid = "0".to_owned();
     other.track = "TR_other".into();
@@ -42,7 +42,8 @@ fn rtx_without_repaired_rid_is_matched_to_its_layer() {
     };
     let mut publisher = Publisher::video(1, "TR_v", true);
     publisher.sends_repaired_rid = false;
-    // The payload type identifies the only section, but the router must infer the layer.
+    // The RTX payload type identifies the only SDP media section, but the router must infer the
+    // simulcast layer.
     world.publish(0, publisher);
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
     world.run_ms(6_000);
@@ -134,7 +135,7 @@ fn audio_subscription_starts_immediately_with_continuous_rtp_stream() {
 }
 
 #[test]
-fn subscribe_before_publish_delivers_media() {
+fn subscription_created_before_the_track_is_published_receives_media() {
     let mut world = World::new(1, 26);
     let publisher = Publisher::single(1, "TR_v");
     let subscriber = Subscriber::new(2, "TR_v", Kind::Video, true);

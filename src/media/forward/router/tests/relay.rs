@@ -1,4 +1,5 @@
-//! Relays across two and three nodes: layer requests, per-hop retransmission, epochs and restarts.
+//! Tests of relays across two and three nodes: layer requests, per-hop retransmission, epochs and
+//! restarts.
 
 use flotilla_model::id::Epoch;
 use flotilla_model::track::{Kind, Quality};
@@ -71,7 +72,8 @@ fn relay_sends_only_requested_layers() {
     );
     world.run_ms(3_000);
     let relays = world.nodes[0].router.stats(world.now).relays;
-    // The low layer has one packet per frame, relayed once for both subscribers.
+    // Expect about one packet per frame, because the low layer is relayed only once for both
+    // subscribers.
     assert!((80..130).contains(&relays[0].packets), "{relays:?}");
     assert_eq!(relays[0].wanted, Quality::Low);
     assert_eq!(world.subscriber(2).layers(), [0]);
@@ -121,7 +123,7 @@ fn relay_pauses_while_the_downstream_node_is_unreachable() {
 }
 
 #[test]
-fn resumed_subscriber_gets_an_urgent_key_frame_through_a_relay() {
+fn key_frame_of_a_relayed_track_is_requested_sooner_for_a_resumed_subscriber() {
     for has_resumed in [false, true] {
         let mut world = World::new(2, 36);
         let publisher = Publisher::single(1, "TR_v");
@@ -144,7 +146,7 @@ fn resumed_subscriber_gets_an_urgent_key_frame_through_a_relay() {
 }
 
 #[test]
-fn relay_with_a_stale_epoch_is_refused() {
+fn relay_packets_with_a_stale_publisher_epoch_are_refused() {
     let mut world = World::new(3, 35);
     let old = Publisher::audio(1, "TR_a");
     let info = old.info.clone();
@@ -153,7 +155,8 @@ fn relay_with_a_stale_epoch_is_refused() {
     world.route(&info, 0, 1, 1);
     world.run_ms(500);
     assert!(world.subscriber(2).packets() > 10);
-    // The publisher's session moves to node 2 with a higher epoch; node 0 does not know yet.
+    // Move the publisher to node 2 with a higher epoch, without notifying its previous home, node
+    // 0.
     let mut new = Publisher::audio(9, "TR_a");
     new.info = info.clone();
     let now = world.now;
@@ -196,7 +199,7 @@ fn relay_resumes_after_the_downstream_node_restarts() {
     world.run_ms(1_500);
     assert!(world.subscriber(3).packets() > 100);
     world.subscriber(3).assert_decodable();
-    // Packets sealed for the previous boot id are refused.
+    // Check that packets encrypted with the keys from before the restart are refused.
     for mut bytes in old {
         let refused = world.inject_relay(1, &mut bytes);
         assert_eq!(refused, Err(Discard::UnknownLink));
@@ -242,7 +245,7 @@ fn relay_starts_when_the_upstream_node_learns_the_route_late() {
     world.publish(0, publisher);
     world.subscribe(1, Subscriber::new(2, "TR_v", Kind::Video, true));
     let now = world.now;
-    // The downstream node learns the route before the upstream node does.
+    // Configure the route on the downstream node first, and on the upstream node only later.
     world.nodes[1]
         .router
         .relay_from(now, &info, node_id(0), Epoch(1));
@@ -329,9 +332,10 @@ fn relay_packets_of_an_unknown_track_create_no_state() {
     assert_eq!(world.nodes[1].router.stats(now).tracks.len(), 1);
 }
 
-/// A router that replaces a panicked one has the same boot id, and therefore the same relay keys.
+/// A router that is recreated after a panic derives the same relay keys, so it must not reuse
+/// packet counters.
 #[test]
-fn replaced_router_does_not_trigger_replay_protection() {
+fn relay_packets_of_a_recreated_router_are_not_rejected_as_replays() {
     for seed in 0..8 {
         let mut world = World::new(2, 80 + seed);
         let publisher = Publisher::video(1, "TR_v", true);

@@ -1,4 +1,4 @@
-//! Simulcast: layer selection, layer switches, loss recovery and pauses.
+//! Tests of simulcast: layer selection, layer switches, loss recovery and pauses.
 
 use std::time::Duration;
 
@@ -151,7 +151,7 @@ fn subscriber_keeps_its_layer_when_the_publisher_pauses_all_layers() {
 }
 
 #[test]
-fn padding_is_dropped_without_sequence_gaps() {
+fn publisher_padding_is_dropped_without_sequence_number_gaps() {
     let mut world = World::new(1, 10);
     let mut publisher = Publisher::video(1, "TR_v", false);
     publisher.padding = 2;

@@ -39,7 +39,7 @@ enum To {
 #[derive(Default)]
 pub(super) struct Recorder {
     packets: Vec<(Out, Vec<u8>)>,
-    /// Capacity in packets, or `None` for unlimited.
+    /// Capacity of the simulated transmit queue in packets, or `None` for unlimited.
     pub(super) capacity: Option<usize>,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct World {
     pub(super) relayed: (u64, u64),
     /// Partitioned node pairs, lower index first.
     pub(super) cut: BTreeSet<(usize, usize)>,
-    /// Captures relay datagrams if set.
+    /// If `Some`, collects a copy of each datagram sent between nodes.
     pub(super) tap: Option<Vec<Vec<u8>>>,
 }
 
@@ -161,7 +161,8 @@ impl World {
         world
     }
 
-    /// Gives all other nodes a link to `node` with this boot id.
+    /// Creates a relay link to `node` on every other node. `boot` identifies the process
+    /// incarnation of `node`.
     fn link_to_all(&mut self, node: usize, boot: u64) {
         let now = self.now;
         for other in 0..self.nodes.len() {

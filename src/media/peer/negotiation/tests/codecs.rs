@@ -53,7 +53,7 @@ fn described_mime(fixture: &mut Fixture) -> Vec<(String, String)> {
 }
 
 #[test]
-fn announced_codec_is_selected_regardless_of_offer_order() {
+fn codec_from_add_track_request_is_selected_regardless_of_offer_order() {
     let offers = [
         (PeerRole::Publisher, captures::JS_V0_VIDEO, JS_V0_CID, 0),
         (PeerRole::Single, captures::JS_V1_BOTH, JS_VIDEO_CID, 7),
@@ -86,7 +86,7 @@ fn announced_codec_is_selected_regardless_of_offer_order() {
 }
 
 #[test]
-fn answer_lists_unselected_codecs_last_for_clients_that_forget_codecs() {
+fn answer_keeps_unselected_codecs_if_client_would_not_offer_them_again() {
     for (mime, order) in [
         ("video/h264", ["H264", "VP8"]),
         ("video/vp8", ["VP8", "H264"]),
@@ -137,7 +137,7 @@ fn first_offered_codec_is_selected_without_a_preference() {
 }
 
 #[test]
-fn unoffered_codec_preference_falls_back_to_an_offered_codec() {
+fn answer_uses_an_offered_codec_if_the_requested_codec_is_not_offered() {
     let mut fixture = Fixture::new(PeerRole::Publisher);
     fixture
         .negotiation
@@ -162,7 +162,7 @@ fn answer_lists_constrained_baseline_before_high_profile() {
 }
 
 #[test]
-fn late_codec_preference_triggers_renegotiation() {
+fn codec_requested_after_the_answer_triggers_renegotiation() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let (answer, _) = fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(names(&answer.sections[7]), ["VP8"]);
@@ -182,7 +182,7 @@ fn late_codec_preference_triggers_renegotiation() {
 }
 
 #[test]
-fn each_track_has_its_own_codec() {
+fn codec_is_selected_separately_for_each_published_track() {
     // Append a section for a second camera.
     let (_, camera_section) = captures::JS_V0_VIDEO
         .split_once("m=video")
@@ -204,7 +204,7 @@ fn each_track_has_its_own_codec() {
 }
 
 #[test]
-fn restore_keeps_the_negotiated_codec() {
+fn takeover_keeps_the_negotiated_codec() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture
         .negotiation
@@ -244,7 +244,7 @@ fn microphone(change: impl Fn(&mut Track), offer: &str) -> (Vec<String>, Vec<Str
 }
 
 #[test]
-fn answer_follows_announced_stereo_dtx_and_red_settings() {
+fn answer_applies_stereo_dtx_and_red_settings_from_add_track_request() {
     let has = |parameters: &[String], expected: &str| parameters.iter().any(|p| p == expected);
     let (codecs, speech, recorded) = microphone(|_| {}, captures::JS_V0_AUDIO);
     assert_eq!(codecs, ["red", "opus"]);
@@ -360,7 +360,7 @@ fn subscribe_h264(fixture: &mut Fixture, sid: &str) {
 }
 
 #[test]
-fn codec_unsupported_by_v0_subscriber_is_reported_once() {
+fn codec_missing_from_subscriber_answer_is_reported_as_unsupported_once() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     subscribe_h264(&mut fixture, "TR_V1");
     let answer = |fixture: &mut Fixture| {
@@ -390,14 +390,14 @@ fn codec_unsupported_by_v0_subscriber_is_reported_once() {
     subscribe_h264(&mut fixture, "TR_V1");
     assert_eq!(fixture.negotiation.poll_due(fixture.now), refused("TR_V3"));
     assert_eq!(fixture.negotiation.poll_due(fixture.now), None);
-    // Resubscribing reports the track again.
+    // After resubscribing, the track's unsupported codec must be reported again.
     fixture.unsubscribe("TR_V1");
     subscribe_h264(&mut fixture, "TR_V1");
     assert_eq!(fixture.negotiation.poll_due(fixture.now), refused("TR_V1"));
 }
 
 #[test]
-fn section_is_released_when_the_track_codec_turns_out_unsupported() {
+fn media_section_is_released_when_subscriber_lacks_the_track_codec() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let without = captures::JS_V1_JOIN.replace("H264/", "X/");
     let sid = TrackSid::from("TR_V1");
@@ -415,7 +415,7 @@ fn section_is_released_when_the_track_codec_turns_out_unsupported() {
             .is_some_and(|at| at <= fixture.now)
     );
     assert_eq!(fixture.due(), Some(Due::CodecUnsupported(sid.clone())));
-    // The track's section is released.
+    // Check that the track's media section is released.
     assert_eq!(
         fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 0 })
@@ -435,7 +435,7 @@ fn section_is_released_when_the_track_codec_turns_out_unsupported() {
 }
 
 #[test]
-fn published_codec_does_not_restrict_subscriptions() {
+fn client_can_receive_other_codecs_than_it_publishes() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture
         .negotiation

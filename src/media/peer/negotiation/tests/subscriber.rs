@@ -1,9 +1,10 @@
-//! Tests of the v0 subscriber connection, on which the engine offers and the client answers.
+//! Tests of the subscriber connection in dual peer connection mode, on which the server offers and
+//! the client answers.
 
 use super::*;
 
 #[test]
-fn v0_subscriber_is_offered_the_data_section_before_tracks() {
+fn subscriber_connection_negotiates_data_channels_before_tracks() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     assert_eq!(fixture.negotiation.poll_due(fixture.now), None);
     assert_eq!(fixture.due(), Some(Due::Offer));
@@ -64,7 +65,7 @@ fn negotiate(fixture: &mut Fixture) -> (Description, LocalDescription) {
 }
 
 #[test]
-fn v0_section_is_reused_after_a_delay_with_a_new_ssrc() {
+fn freed_media_section_is_reused_after_a_delay_with_a_new_ssrc() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.subscribe("TR_VC1", Kind::Video);
     let (offer, _) = negotiate(&mut fixture);
@@ -88,7 +89,7 @@ fn v0_section_is_reused_after_a_delay_with_a_new_ssrc() {
 }
 
 #[test]
-fn pion_client_gets_a_new_section_for_each_track() {
+fn pion_client_gets_a_new_media_section_for_each_track() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.negotiation.set_quirks(Quirks {
         forgets_codecs: true,
@@ -105,7 +106,7 @@ fn pion_client_gets_a_new_section_for_each_track() {
 }
 
 #[test]
-fn v0_section_is_reused_immediately_at_the_section_limit() {
+fn freed_media_section_is_reused_immediately_at_the_section_limit() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.negotiation.limits.sections_max = 2;
     fixture.subscribe("TR_VC1", Kind::Video);
@@ -118,7 +119,7 @@ fn v0_section_is_reused_immediately_at_the_section_limit() {
 }
 
 #[test]
-fn v0_offers_are_debounced_and_rate_limited() {
+fn server_offers_are_debounced_and_rate_limited() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     let wait = |fixture: &mut Fixture| {
         let before = fixture.now;
@@ -143,7 +144,7 @@ fn v0_offers_are_debounced_and_rate_limited() {
 }
 
 #[test]
-fn a_v0_client_chooses_its_dtls_role() {
+fn client_chooses_its_dtls_role_in_the_sdp_answer() {
     for (setup, error) in [
         ("a=setup:active", None),
         ("a=setup:passive", None),
@@ -160,7 +161,7 @@ fn a_v0_client_chooses_its_dtls_role() {
 }
 
 #[test]
-fn a_v0_answer_may_have_its_sections_in_any_order() {
+fn answer_with_reordered_media_sections_is_accepted() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.subscribe("TR_VC1", Kind::Video);
     fixture.subscribe("TR_AM1", Kind::Audio);
@@ -181,7 +182,7 @@ fn a_v0_answer_may_have_its_sections_in_any_order() {
 }
 
 #[test]
-fn no_media_is_sent_on_a_section_that_the_v0_client_rejected() {
+fn track_is_not_sent_on_a_media_section_that_the_client_rejected() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.subscribe("TR_VC1", Kind::Video);
     fixture.subscribe("TR_AM1", Kind::Audio);
@@ -206,7 +207,7 @@ fn no_media_is_sent_on_a_section_that_the_v0_client_rejected() {
 }
 
 #[test]
-fn offer_replaced_by_an_ice_restart_is_no_longer_outstanding() {
+fn ice_restart_discards_the_unanswered_offer() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     assert_eq!(fixture.due(), Some(Due::Offer));
     let (first, ..) = fixture.write_offer();
@@ -232,7 +233,7 @@ proptest! {
     /// For any interleaving of subscriptions, offers and answers, each subscribed track ends up in
     /// exactly one section.
     #[test]
-    fn sections_converge_to_the_final_subscriptions(
+    fn each_subscribed_track_eventually_has_exactly_one_media_section(
         steps in proptest::collection::vec((0_usize..4, 0_u8..4, 0_u64..200), 1..40),
     ) {
         let mut fixture = Fixture::new(PeerRole::Subscriber);

@@ -1,11 +1,12 @@
-//! Holds SACKs until the messages that they acknowledge are replicated to other nodes.
+//! Delays SACKs until the messages that they acknowledge are replicated to other nodes.
 //!
 //! A client retransmits unacknowledged data, also to a new home (`takeover::restore`). Acknowledged
 //! data that no other node has is lost in a crash. So each reliable message gets a number, and a
-//! SACK waits until all earlier numbers are marked safe. `Sctp` owns this state.
+//! SACK is delayed until all earlier messages are replicated. `Sctp` owns this state.
 //!
-//! The wait has a timeout, because a recipient node may have failed. The timeout is suspended while
-//! this node may be isolated, and extended afterwards so that TCP can retransmit.
+//! The delay has a timeout, because a recipient node may have failed. The timeout is suspended
+//! while this node may be partitioned from the cluster. Afterwards it is extended, so that the
+//! inter-node TCP connections can retransmit.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,21 +14,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::peer::sctp::wire::{self, SACK};
-use crate::reach::Reachability;
+use crate::reachability::Reachability;
 
-/// Interval of reachability checks while this node is isolated.
+/// Interval at which cluster reachability is rechecked while this node is partitioned.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum extra time to hold a SACK after this node's isolation ends. TCP backoff can delay
-/// replication by the length of the outage. After an outage longer than this, nodes reconnect
-/// instead.
+/// Maximum extra SACK delay after a network partition heals. TCP backoff can delay replication by
+/// the length of the partition. After a longer partition, nodes reconnect instead.
 const EXTENSION_MAX: Duration = Duration::from_secs(3);
 
 /// Outgoing SACK packets that wait for earlier messages to be replicated.
 pub(crate) struct SackHold {
     /// Maximum time that a SACK waits for replication. Zero disables the wait.
     max: Duration,
-    /// Reports this node's contact with the cluster. A held SACK times out only if contact was
-    /// confirmed after the SACK was queued.
+    /// Reports whether this node can reach the cluster. A delayed SACK times out only if the
+    /// cluster was reachable after the SACK was queued.
     reachability: Option<Reachability>,
     /// The number that `register` assigned to the most recently received message.
     last_number: u64,
@@ -41,7 +41,7 @@ struct HeldSack {
     after: u64,
     since: Instant,
     deadline: Instant,
-    /// Whether this node was isolated at the last check.
+    /// Whether this node was partitioned from the cluster at the last reachability check.
     isolated: bool,
     packet: Bytes,
 }
@@ -57,8 +57,8 @@ impl SackHold {
         }
     }
 
-    /// Registers a received message as not yet replicated. Returns a message number, counted from
-    /// 1, or 0 if SACKs are never held.
+    /// Registers a received message as not yet replicated. Returns its message number, starting at
+    /// 1, or 0 if delaying SACKs is disabled.
     pub(crate) fn register(&mut self) -> u64 {
         if self.max.is_zero() {
             return 0;
@@ -93,7 +93,7 @@ impl SackHold {
         None
     }
 
-    /// Returns the next held packet that is ready to be sent.
+    /// Returns the next delayed SACK packet that may now be sent.
     pub(crate) fn poll(&mut self) -> Option<Bytes> {
         let after = self.waiting.front()?.after;
         if self
@@ -144,7 +144,7 @@ impl SackHold {
         }
     }
 
-    /// Drops all held packets when the association ends.
+    /// Drops all delayed SACK packets. Called when the SCTP association closes.
     pub(crate) fn clear(&mut self) {
         self.waiting.clear();
     }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn sack_is_held_until_earlier_messages_are_replicated() {
+    fn sack_is_delayed_until_earlier_messages_are_replicated() {
         let now = crate::test_epoch();
         let mut hold = SackHold::new(MAX, None);
         let sacks = [packet(SACK, 1), packet(SACK, 2)];
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn held_sack_is_released_on_timeout() {
+    fn delayed_sack_is_sent_when_replication_times_out() {
         let now = crate::test_epoch();
         let mut hold = SackHold::new(MAX, None);
         let sack = packet(SACK, 1);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn held_sack_does_not_time_out_while_the_node_is_isolated() {
+    fn delayed_sack_does_not_time_out_while_the_node_is_partitioned() {
         let now = crate::test_epoch();
         let reachability = Reachability::new(now);
         let mut hold = SackHold::new(MAX, Some(reachability.clone()));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn held_sack_timeout_is_extended_by_the_duration_of_isolation() {
+    fn delayed_sack_timeout_is_extended_by_the_partition_duration() {
         let now = crate::test_epoch();
         let reachability = Reachability::new(now);
         let mut hold = SackHold::new(MAX, Some(reachability.clone()));
@@ -260,8 +260,8 @@ mod tests {
         assert_eq!(polled(&mut hold), std::slice::from_ref(&sack));
         assert!(!hold.may_lose(back + MAX * 10, true));
 
-        // After isolation, the SACK is held for at most three more seconds, or until the message is
-        // replicated.
+        // After the partition heals, the SACK must be sent once the message is replicated, or
+        // within three more seconds.
         let sent = back + MAX * 20;
         assert_eq!((hold.register(), hold.pass(sent, sack.clone())), (2, None));
         hold.handle_timeout(sent + MAX);

@@ -24,8 +24,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a missing TSN to arrive. LiveKit's SDKs retransmit within 3 s. A chunk still missing
 /// after this timeout was acknowledged by the previous home and will never be resent.
 const GAP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Period in which a new TSN gap is attributed to the takeover. It starts when the client's base
-/// TSN is found.
+/// Period in which a new TSN gap is attributed to the takeover. It starts when the first client TSN
+/// to pass to rtc-sctp is determined.
 const TAKEOVER_GAP_PERIOD: Duration = Duration::from_secs(10);
 /// Receive window in bytes that is advertised until rtc-sctp generates the SACKs.
 const WINDOW: u32 = 128 * 1024;
@@ -41,7 +41,7 @@ enum BaseTsn {
     Aligned(u32),
 }
 
-/// Translation state for chunks from the client.
+/// Maps the client's TSNs and SSNs to rtc-sctp's numbering after a takeover.
 pub(super) struct Inbound {
     base: BaseTsn,
     /// The reliable stream's id, and the last `DataPacket.sequence` already forwarded.
@@ -51,16 +51,19 @@ pub(super) struct Inbound {
     streams: Vec<(u16, u16)>,
     /// The client's next expected TSN. Valid once the base is `Aligned`.
     next: u32,
-    /// The time since which chunks have been buffered.
+    /// When the current period of buffering DATA chunks began.
     buffered_since: Option<Instant>,
     aligned_at: Option<Instant>,
-    /// Fills TSN gaps caused by the path change. Dropped after [`TAKEOVER_GAP_PERIOD`].
+    /// Rebuilds chunks lost during the takeover from messages that the client replays. Dropped
+    /// after [`TAKEOVER_GAP_PERIOD`].
     refill: Option<Refill>,
     /// The cumulative TSN before the current gap, and the time when the gap appeared.
     gap: Option<(u32, Instant)>,
-    /// Cumulative TSN to acknowledge for chunks that never reach rtc-sctp.
+    /// Cumulative TSN of a pending SACK for chunks that are not passed to rtc-sctp, which therefore
+    /// cannot acknowledge them.
     acknowledge: Option<u32>,
-    /// Number of messages lost because their first fragments went to the previous home.
+    /// Number of messages lost in the takeover, because only the previous home received their first
+    /// fragments.
     truncated: u64,
 }
 
@@ -113,7 +116,8 @@ impl Inbound {
         let is_new = match &self.base {
             BaseTsn::Searching(search) if !search.is_plausible(data.tsn) => return,
             BaseTsn::Unaligned(next) if is_before(data.tsn, *next) => {
-                // This chunk was discarded earlier, and the client missed the SACK.
+                // Repeat the SACK, because the client retransmitted a chunk that was already
+                // acknowledged and discarded.
                 self.acknowledge = Some(next.wrapping_sub(1));
                 return;
             }
@@ -263,7 +267,8 @@ impl Inbound {
         if is_before(self.next, next) {
             self.next = next;
         }
-        // Chunks lost during the path change have been retransmitted by now.
+        // Stop filling TSN gaps from replayed messages, because the client has by now retransmitted
+        // the chunks lost in the takeover.
         if self
             .aligned_at
             .is_some_and(|at| now >= at + TAKEOVER_GAP_PERIOD)
@@ -339,8 +344,8 @@ impl Inbound {
         (since < until).then_some(since)
     }
 
-    /// Advances the base TSN to the next message boundary. The fragments before it cannot be
-    /// reassembled, so they are acknowledged and discarded.
+    /// Advances the first TSN that is passed to rtc-sctp to the start of a message. Earlier
+    /// fragments cannot be reassembled, so they are acknowledged and discarded.
     fn align(&mut self, now: Instant) {
         let BaseTsn::Unaligned(mut next) = self.base else {
             return;
@@ -423,7 +428,7 @@ impl Inbound {
         let ssn = match self.stream(data.stream) {
             _ if !data.is_ordered() => data.ssn,
             Some(offset) => data.ssn.wrapping_sub(offset),
-            // The chunk is a duplicate by its TSN, so its SSN is irrelevant.
+            // Leave the SSN untranslated, because rtc-sctp discards this chunk as a duplicate TSN.
             None if is_old => data.ssn,
             None if is_next => {
                 self.add_stream(data.stream, data.ssn);

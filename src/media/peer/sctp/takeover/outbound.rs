@@ -12,7 +12,8 @@ const TSN_SKIP: u32 = 1 << 16;
 /// Number of SSNs skipped per stream. It must stay below half of the 16-bit range.
 const SSN_SKIP: u16 = 1 << 14;
 
-/// Translation state for chunks to the client.
+/// Maps rtc-sctp's outgoing TSNs and SSNs to the numbering that the client expects after a
+/// takeover.
 pub(super) struct Outbound {
     /// The first TSN that this node sends after the takeover.
     start: u32,
@@ -57,9 +58,10 @@ impl Outbound {
     /// Writes FORWARD TSN chunks that advance the client to this node's first TSN.
     ///
     /// The first chunk advances to the last DATA sent, because the client may be a whole window
-    /// behind. One chunk per unacknowledged takeover follows, because a jump of twice [`TSN_SKIP`]
-    /// or [`SSN_SKIP`] is too large for the client. The last chunk is duplicated, because the
-    /// client acknowledges an outdated FORWARD TSN without delay (RFC 3758 §3.6).
+    /// behind. One chunk follows for each takeover whose FORWARD TSN is unacknowledged. These
+    /// cannot be merged, because a jump of twice [`TSN_SKIP`] or [`SSN_SKIP`] is too large for the
+    /// client. The last chunk is duplicated, because the client acknowledges an outdated FORWARD
+    /// TSN without delay (RFC 3758 §3.6).
     pub(super) fn write_skip(&self, packet: &mut Packet) {
         let last_data = self.skipped_to(self.pending_skips + 1);
         packet.push(wire::FORWARD_TSN, &last_data.to_be_bytes());
@@ -82,7 +84,8 @@ impl Outbound {
         self.start.wrapping_sub(1).wrapping_sub(skipped)
     }
 
-    /// Compares the client's cumulative TSN ack with the last skipped TSN.
+    /// Compares the client's cumulative TSN ack with the last TSN that this node's FORWARD TSN
+    /// skips.
     pub(super) fn compare_to_skip(&self, cumulative: u32) -> Ordering {
         let skipped = self.skipped_to(0);
         if cumulative == skipped {

@@ -21,8 +21,8 @@ use crate::peer::sctp::wire::{self, Chunk, Data};
 /// fill the gap.
 const AFTER_GAP_MAX: usize = 512;
 
-/// Fills TSN gaps on the reliable stream from replayed messages. All positions are offsets from the
-/// client's base TSN.
+/// Fills TSN gaps on the reliable stream from messages that the client's SDK resends on resume. All
+/// positions are relative to the first client TSN passed to rtc-sctp.
 pub(super) struct Refill {
     stream: u16,
     /// Highest `DataPacket.sequence` received before the first TSN gap. `None` after a fragmented
@@ -129,8 +129,8 @@ impl Refill {
             .filter_map(|seen| seen.message.as_ref());
         let copies: BTreeMap<u32, &Bytes> =
             copies.map(|(number, chunk)| (*number, chunk)).collect();
-        // Assume that the missing messages have the next consecutive sequence numbers. If some were
-        // really replays, the assumption causes duplicates but loses no message.
+        // Assume that the missing messages have consecutive `DataPacket.sequence` numbers. If some
+        // were replays of older messages, this causes duplicates but no loss.
         let chunks = missing.iter().zip(0_u16..).zip(number.checked_add(1)?..);
         let chunks = chunks.map(|((position, at), number)| {
             let mut chunk = copies.get(&number)?.to_vec();
@@ -212,7 +212,7 @@ mod tests {
         wire.receive_message(5, 33);
         assert_eq!(wire.filled, [(1, 1, 32), (2, 2, 33)]);
         assert_eq!(wire.next, 6);
-        // A second gap, followed by a chunk of another stream.
+        // Create a second TSN gap, followed by a chunk of another stream.
         wire.receive(8, 7, 0, WHOLE | wire::UNORDERED, 99);
         wire.receive(9, STREAM, 8, WHOLE, 37);
         wire.receive(10, STREAM, 9, WHOLE, 35);
@@ -235,12 +235,12 @@ mod tests {
 
     #[test]
     fn tsn_gap_with_ambiguous_contents_is_not_filled() {
-        // A chunk of another stream is missing.
+        // Case: the TSN gap includes a chunk of another stream.
         let mut wire = Harness::new(0);
         wire.receive_message(0, 1);
         wire.receive(2, STREAM, 1, WHOLE, 2);
         wire.receive(3, STREAM, 2, WHOLE, 2);
-        // A fragmented message is incomplete.
+        // Case: the TSN gap includes part of a fragmented message.
         for (came, flags) in [(1, wire::BEGIN), (1, 0), (2, wire::END)] {
             let mut wire = Harness::new(0);
             wire.receive_message(0, 1);

@@ -23,7 +23,7 @@ const RTO_MAX: Duration = Duration::from_secs(1);
 
 /// An association restart that is planned or in progress.
 pub(crate) struct AssociationRestart {
-    /// Stream of each channel that is open at the client.
+    /// SCTP stream id of each data channel that the client has open.
     streams: [Option<u16>; CHANNELS.len()],
     /// Handle of the new association, once its handshake has started.
     handle: Option<AssociationHandle>,
@@ -36,7 +36,7 @@ impl AssociationRestart {
     pub(crate) fn new(channels: &[(Channel, u16)]) -> Self {
         let mut streams = [None; CHANNELS.len()];
         for (channel, id) in channels {
-            // The ids come from the client, so ignore reserved and duplicate ones.
+            // Ignore reserved and duplicate stream ids, because the client's list is untrusted.
             if *id != NO_STREAM && !streams.contains(&Some(*id)) {
                 streams[*channel as usize].get_or_insert(*id);
             }

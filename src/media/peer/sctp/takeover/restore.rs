@@ -54,7 +54,7 @@ pub(crate) enum Outcome {
 /// The data needed to restore the previous home's association.
 #[derive(Clone, Debug)]
 pub(crate) struct PreviousAssociation {
-    /// The association state at the last checkpoint.
+    /// The SCTP association state in the last takeover checkpoint.
     pub(crate) state: AssociationState,
     /// The `DataPacket.sequence` up to which all nodes have the client's reliable messages.
     pub(crate) sequence: u32,
@@ -143,17 +143,18 @@ impl RestoredAssociation {
         &self.channels
     }
 
-    /// Takes the rtc-sctp association when the restore completes or fails.
+    /// Moves the rtc-sctp association out. Called when restoring completes or fails.
     pub(crate) fn take_session(&mut self) -> Option<Session> {
         self.pending.take().map(|pending| pending.session)
     }
 
-    /// Returns the number of messages lost because their first fragments went to the previous home.
+    /// Returns the number of messages lost in the takeover, because only the previous home received
+    /// their first fragments.
     pub(crate) const fn truncated(&self) -> u64 {
         self.inbound.truncated()
     }
 
-    /// Whether a packet of the client belongs to this association.
+    /// Returns whether a packet from the client belongs to this SCTP association.
     pub(crate) fn is_for(&self, packet: &[u8]) -> bool {
         wire::tag(packet) == Some(self.our_tag)
     }
@@ -185,7 +186,8 @@ impl RestoredAssociation {
                     match (self.outbound.compare_to_skip(cumulative), &self.pending) {
                         (Ordering::Less, _) => continue,
                         (Ordering::Equal, Some(_)) => outcome = Outcome::Accepted,
-                        // Another node used TSNs beyond the range that we skipped.
+                        // The client acknowledged a TSN beyond our FORWARD TSN, so another node
+                        // already used our TSNs. Restart the association.
                         (Ordering::Greater, Some(_)) => {
                             return Outcome::Restart("the client is ahead of the checkpoint");
                         }
@@ -210,7 +212,8 @@ impl RestoredAssociation {
                     let ids = translate_reset(out.copy(chunk.bytes), 0, requests, offset);
                     ids.iter().for_each(|ids| inbound.reset(ids));
                 }
-                // The previous home accepted the cookie, but its COOKIE ACK was lost.
+                // Resend the COOKIE ACK, because the previous home accepted this cookie but its
+                // response was lost.
                 wire::COOKIE_ECHO => {
                     let mut answer = Packet::new(self.client_tag);
                     answer.push(wire::COOKIE_ACK, &[]);
@@ -233,7 +236,8 @@ impl RestoredAssociation {
         outcome
     }
 
-    /// Translates a packet from rtc-sctp for the client.
+    /// Translates an outgoing packet from rtc-sctp's numbering to the numbering that the client
+    /// expects.
     pub(crate) fn translate(&mut self, now: Instant, packet: &Bytes) -> Option<Bytes> {
         let mut out = Packet::with_ports_of(packet, self.client_tag);
         for chunk in wire::chunks(packet) {
@@ -307,7 +311,8 @@ impl RestoredAssociation {
         self.outbox.extend(packet.finish());
     }
 
-    /// Queues a SACK for chunks that never reach rtc-sctp.
+    /// Queues a SACK for chunks that are not passed to rtc-sctp, which therefore cannot acknowledge
+    /// them.
     fn acknowledge(&mut self) {
         if let Some(sack) = self.inbound.take_acknowledgement() {
             let mut packet = Packet::new(self.client_tag);

@@ -17,7 +17,8 @@ const BUFFERED_MAX: usize = 256;
 /// Maximum delay attributed to reordering. A chunk that arrives this long after a higher TSN counts
 /// as a retransmission. A lower value misclassifies reordering; a higher value delays recovery.
 const REORDER_WINDOW: Duration = Duration::from_millis(50);
-/// Maximum amount by which a client's TSN can plausibly exceed the checkpoint's acknowledged TSN.
+/// Maximum plausible distance between a client's TSN and the last acknowledged TSN in the takeover
+/// checkpoint.
 const AHEAD_MAX: u32 = 1 << 24;
 
 /// Buffered DATA chunks, sorted by TSN.
@@ -88,7 +89,8 @@ pub(super) struct TsnSearch {
     floor: u32,
     /// The highest TSN received, and its arrival time.
     highest: Option<(u32, Instant)>,
-    /// End of the reordering window that an out-of-order chunk started.
+    /// Deadline for TSN gaps to close after an out-of-order chunk. If a gap remains, that chunk is
+    /// treated as a retransmission.
     reorder_deadline: Option<Instant>,
 }
 
@@ -101,7 +103,8 @@ impl TsnSearch {
         }
     }
 
-    /// Returns whether `tsn` is after the checkpoint and within [`AHEAD_MAX`] of it.
+    /// Returns whether `tsn` follows the takeover checkpoint's acknowledged TSN by no more than
+    /// [`AHEAD_MAX`].
     pub(super) const fn is_plausible(&self, tsn: u32) -> bool {
         is_before(self.floor, tsn) && tsn.wrapping_sub(self.floor) <= AHEAD_MAX
     }

@@ -56,7 +56,7 @@ pub(crate) struct AssociationState {
     /// Stream id and next SSN of each outgoing stream.
     #[n(8)]
     pub(crate) streams: Vec<(u16, u16)>,
-    /// Number of consecutive homes whose FORWARD TSN the client has not acknowledged.
+    /// Number of consecutive takeovers whose FORWARD TSN the client has not acknowledged.
     #[cbor(n(9), default, skip_if = "is_zero")]
     pub(crate) pending_skips: u16,
 }
@@ -71,7 +71,8 @@ impl AssociationState {
         self.our_tag != 0 && self.client_tag != 0 && self.streams.len() <= STREAMS_MAX
     }
 
-    /// Whether another node can continue the association. If not, that node restarts it.
+    /// Returns whether a new home can restore the SCTP association. Otherwise the new home must
+    /// restart it.
     pub(crate) fn is_restorable(&self) -> bool {
         self.supports_forward_tsn && self.pending_skips <= PENDING_SKIPS_MAX
     }
@@ -196,7 +197,8 @@ impl AssociationTracker {
         }
     }
 
-    /// Makes the handshake with the client's verification tag `tag` the established association.
+    /// Records the association as established, using the handshake in which the client's
+    /// verification tag is `tag`.
     fn establish(&mut self, tag: u32) {
         if self.state.as_ref().is_some_and(|s| s.client_tag == tag) {
             return;

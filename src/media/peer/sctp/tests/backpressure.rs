@@ -109,7 +109,8 @@ fn slow_consumer_loses_messages_instead_of_blocking_senders() {
         }
     }
     assert!(link.server.counts().reliable_skipped > 1000);
-    // The sender was blocked only until the client's rate was measured.
+    // Expect high throughput, because the sender is blocked only until the client is detected as
+    // slow.
     assert!(sent > 10_000, "{sent}");
     let received: Vec<u32> = link
         .browser

@@ -1,5 +1,5 @@
-//! Tests of association restart by a server without a snapshot. The clients are dcsctp, as in
-//! Chromium and the native SDKs, and rtc-sctp.
+//! Tests of SCTP association restart by a new home that lacks the previous association state. The
+//! clients are rtc-sctp and dcsctp, which Chromium and the native SDKs use.
 
 use dcsctp::api::{
     DcSctpSocket, Message as DcMessage, Options, PpId, SendOptions, Socket, SocketEvent,
@@ -61,7 +61,7 @@ impl Browser {
         self.wake = Some(at);
     }
 
-    /// Closes a channel.
+    /// Closes a data channel by resetting its SCTP stream.
     pub(super) fn reset(&mut self, stream: u16) {
         self.socket.reset_streams(&[StreamId(stream)]).expect("can");
     }
@@ -192,7 +192,7 @@ impl Link {
         self.now - start
     }
 
-    /// Returns a connected link with the reliable channel open on stream 2.
+    /// Returns a connected client and server, with the reliable channel open on stream 2.
     pub(super) fn opened() -> Self {
         let mut link = Self::new();
         link.open(2);
@@ -200,7 +200,7 @@ impl Link {
         link
     }
 
-    /// The client opens the reliable channel on a stream.
+    /// Makes the client open the reliable data channel on `stream`.
     pub(super) fn open(&mut self, stream: u16) {
         let open = Message::DataChannelOpen(DataChannelOpen {
             channel_type: ChannelType::Reliable,
@@ -307,7 +307,8 @@ fn lost_restart_handshake_packets_are_retransmitted_quickly() {
 
 #[test]
 fn init_collision_establishes_the_association() {
-    // The client had no association yet when its session moved.
+    // Simulate a takeover before the client has an SCTP association, so that both sides send an
+    // INIT.
     let mut link = Link::new();
     link.server
         .restore_channels(&[(Channel::Reliable, 2)], None);

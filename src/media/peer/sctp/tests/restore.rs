@@ -12,14 +12,15 @@ use crate::peer::sctp::wire;
 
 const STREAM: u16 = 2;
 const LOSSY: u16 = 3;
-/// Payload of the probe message sent at the end of a test. It exceeds all other payload values.
+/// Payload of a test's final message, which checks that the channel still works. It exceeds all
+/// other payload values.
 const PROBE: u8 = 200;
 const CHANNELS: [(Channel, u16); 2] = [(Channel::Reliable, STREAM), (Channel::Lossy, LOSSY)];
 /// Timeout for each wait in these tests, long enough for the client's fourth retransmission.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Link {
-    /// Returns an idle link with the reliable channel open.
+    /// Returns an idle, connected client and server with the reliable channel open.
     fn ready() -> Self {
         let mut link = Self::opened();
         link.settle();
@@ -30,8 +31,8 @@ impl Link {
         self.server.state().cloned().expect("established")
     }
 
-    /// Replaces the server with one that will restore `state`. Drops packets in flight, but keeps
-    /// `received`.
+    /// Simulates a crash: replaces the server with a new server that will restore `state`. Drops
+    /// packets in flight, but keeps `received`.
     fn kill(&mut self, state: AssociationState, sequence: u32) {
         self.flush();
         self.wire.clear();
@@ -53,7 +54,7 @@ impl Link {
         self.wire.clear();
     }
 
-    /// Starts the restore, and asserts that it completes within one RTT.
+    /// Starts restoring the SCTP association, and asserts that this completes within one RTT.
     fn accept(&mut self) {
         self.server.begin(self.now);
         let took = self.run(TIMEOUT, |link| link.opened.len() == 2);
@@ -127,7 +128,7 @@ impl Link {
 }
 
 #[test]
-fn in_flight_messages_arrive_once_and_in_order_after_restore() {
+fn in_flight_messages_arrive_once_and_in_order_after_takeover() {
     let mut link = Link::ready();
     link.client_sends(0..3);
     link.settle();
@@ -142,7 +143,7 @@ fn in_flight_messages_arrive_once_and_in_order_after_restore() {
 }
 
 #[test]
-fn restore_from_a_lagging_checkpoint_loses_no_message() {
+fn takeover_from_a_stale_checkpoint_loses_no_message() {
     let mut link = Link::ready();
     let state = link.state();
     link.client_sends(0..40);
@@ -170,7 +171,7 @@ fn restore_from_a_lagging_checkpoint_loses_no_message() {
 }
 
 #[test]
-fn idle_client_sends_without_delay_after_restore() {
+fn idle_client_sends_without_delay_after_takeover() {
     let mut link = Link::ready();
     link.exchange_messages();
     link.settle();
@@ -210,7 +211,7 @@ fn association_survives_consecutive_takeovers() {
 }
 
 #[test]
-fn restore_tolerates_a_lost_retransmission() {
+fn association_is_restored_despite_a_lost_retransmission() {
     let mut link = Link::ready();
     let state = link.state();
     link.client_sends(0..5);
@@ -221,7 +222,7 @@ fn restore_tolerates_a_lost_retransmission() {
 }
 
 #[test]
-fn restore_completes_an_unfinished_client_handshake() {
+fn new_home_completes_an_sctp_handshake_interrupted_by_takeover() {
     let mut link = Link::opened();
     let state = link.state();
     link.client_sends(0..3);
@@ -274,7 +275,7 @@ fn after_unacknowledged_skips(servers: u16, delivered: u16) -> Link {
 }
 
 #[test]
-fn unacknowledged_forward_tsns_of_previous_homes_are_repeated() {
+fn new_home_resends_unacknowledged_forward_tsns_of_previous_homes() {
     for servers in 0..=PENDING_SKIPS_MAX {
         for delivered in 0..=servers {
             let mut link = after_unacknowledged_skips(servers, delivered);
@@ -312,7 +313,7 @@ fn restore_succeeds_if_checkpoint_overcounts_unacknowledged_forward_tsns() {
 }
 
 #[test]
-fn fragmented_messages_arrive_intact_after_restore() {
+fn fragmented_messages_arrive_intact_after_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.browser.send(STREAM, BINARY, &[0; 20_000]);
@@ -368,7 +369,7 @@ fn abandoned_lossy_messages_do_not_block_reliable_ones() {
 }
 
 #[test]
-fn restore_succeeds_with_only_a_lossy_message_outstanding() {
+fn association_is_restored_when_only_a_lossy_message_is_unacknowledged() {
     let mut link = Link::ready();
     let state = link.state();
     link.browser.send_lossy(LOSSY, &[1]);
@@ -386,7 +387,8 @@ fn numbered(number: u8) -> [u8; 3] {
 #[test]
 fn data_packet_sequence_number_identifies_the_lowest_outstanding_tsn() {
     let mut link = Link::taken_over_after_three(4..6);
-    // The first retransmission ends the TSN search, although no duplicate TSN has arrived.
+    // Expect delivery at the first retransmission, because `DataPacket.sequence` identifies the
+    // client's lowest outstanding TSN without a duplicate chunk.
     link.run(Duration::from_millis(700), |link| link.received.len() == 2);
     assert_eq!(link.received[1].1, numbered(5)[..]);
     assert_eq!(link.browser.restarts, 0);
@@ -465,7 +467,7 @@ fn association_restarts_if_previous_home_selectively_acknowledged_a_chunk() {
 }
 
 #[test]
-fn association_restarts_if_client_lacks_forward_tsn() {
+fn association_restarts_if_client_does_not_support_forward_tsn() {
     let mut link = Link::ready();
     let mut state = link.state();
     state.supports_forward_tsn = false;
@@ -492,7 +494,7 @@ fn association_restarts_if_verification_tag_is_wrong() {
 }
 
 #[test]
-fn association_restarts_if_checkpoint_predates_the_previous_home() {
+fn association_restarts_if_checkpoint_is_older_than_the_last_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.kill(state.clone(), 0);
@@ -523,7 +525,7 @@ fn new_client_association_replaces_the_restored_one() {
 }
 
 #[test]
-fn abort_during_restore_causes_restart() {
+fn association_restarts_if_client_sends_abort_during_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.kill(state.clone(), 0);
@@ -542,7 +544,7 @@ fn abort_during_restore_causes_restart() {
 }
 
 #[test]
-fn malformed_packets_do_not_disturb_the_restore() {
+fn association_is_restored_despite_malformed_packets() {
     let mut link = Link::ready();
     let state = link.state();
     link.client_sends(0..3);
@@ -603,7 +605,8 @@ proptest! {
                 link.run_until(until);
             }
             next += messages;
-            // A short-lived server may have made only its initial checkpoint.
+            // With `behind`, keep the stale state of a short-lived server, as if it crashed before
+            // its next takeover checkpoint.
             if !behind || link.now - begun > Duration::from_millis(500) {
                 state = link.state();
             }
@@ -671,7 +674,8 @@ proptest! {
         for chunks in packets {
             let mut packet = wire::Packet::new(state.our_tag);
             for (kind, flags, mut value, is_near) in chunks {
-                // TSNs near the acknowledged one pass the plausibility check and reach more code.
+                // Use a TSN near the last acknowledged TSN, so that the chunk passes validation and
+                // exercises more code.
                 if is_near {
                     wire::add_u32(&mut value, 0, state.acknowledged);
                     if let Some(first) = value.get_mut(..2) {

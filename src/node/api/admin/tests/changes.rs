@@ -45,7 +45,7 @@ async fn admin_api_closes_rooms_and_removes_participants() {
 }
 
 #[tokio::test]
-async fn snapshot_rpc_returns_after_the_snapshot_is_built() {
+async fn snapshot_rpc_returns_after_the_raft_snapshot_is_built() {
     let port = Port::open().await;
     let applied = port.group.status().applied;
     let mut client = port.client().await;

@@ -31,7 +31,7 @@ async fn admin_rpcs_need_the_token_but_health_checks_do_not() {
 }
 
 #[tokio::test]
-async fn non_loopback_port_needs_a_token_or_client_certificates() {
+async fn non_loopback_admin_port_requires_a_token_or_client_certificates() {
     let open: SocketAddr = ([0, 0, 0, 0], 7891).into();
     let loopback: SocketAddr = ([127, 0, 0, 1], 7891).into();
     let nothing = AdminAccess::default();
@@ -195,7 +195,7 @@ async fn missing_room_and_invalid_arguments_return_descriptive_errors() {
 }
 
 #[tokio::test]
-async fn state_hash_is_available_for_current_and_earlier_indexes() {
+async fn admin_api_returns_state_hash_at_current_and_earlier_raft_indexes() {
     let port = Port::open().await;
     let before = port.group.applied();
     port.call().await;

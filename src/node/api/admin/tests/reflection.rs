@@ -69,7 +69,7 @@ async fn reflect(port: &Port, request: MessageRequest) -> MessageResponse {
 }
 
 #[tokio::test]
-async fn a_client_without_generated_code_lists_rooms() {
+async fn grpc_client_lists_rooms_using_only_server_reflection() {
     let port = Port::open().await;
     port.call().await;
     let listed = reflect(&port, MessageRequest::ListServices(String::new())).await;

@@ -50,7 +50,7 @@ fn watch(room: &str, after_revision: Option<u64>) -> proto::WatchRequest {
 }
 
 #[tokio::test]
-async fn room_watch_sends_a_snapshot_then_changes_in_order() {
+async fn watch_rpc_streams_the_room_state_then_its_changes_in_order() {
     let port = Port::open().await;
     propose(&port.group, join("call", "a", 1)).await;
     let mut client = port.client().await;

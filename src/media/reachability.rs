@@ -31,7 +31,8 @@ impl Reachability {
         self.confirmed.store(self.nanos(sent), Ordering::Relaxed);
     }
 
-    /// Marks this node as always reachable, because no other node needs to acknowledge it.
+    /// Marks this node as always reachable. Use it when there is no other node to acknowledge
+    /// messages.
     pub fn set_standalone(&self) {
         self.confirmed.store(u64::MAX, Ordering::Relaxed);
     }
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reachability_is_confirmed_up_to_the_last_acknowledgement() {
+    fn node_is_reachable_as_of_the_send_time_of_its_last_acknowledged_message() {
         let start = crate::test_epoch();
         let reach = Reachability::new(start);
         let at = |ms: u64| start + Duration::from_millis(ms);

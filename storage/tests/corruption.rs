@@ -137,7 +137,8 @@ async fn opening_a_log_detects_missing_or_incomplete_entries() {
         copy_folder(folder.path(), copy.path());
         tamper(copy.path(), &key, |_| None);
         if key == run(5, 0) {
-            // A missing log tail is indistinguishable from entries that were never written.
+            // Opening must succeed here, because a missing log tail is indistinguishable from
+            // entries that were never written.
             drop(open_probe(copy.path()));
             continue;
         }
@@ -205,7 +206,7 @@ async fn store_rejects_all_operations_after_a_failed_fdatasync() {
 }
 
 #[tokio::test]
-async fn snapshot_file_is_kept_when_syncing_its_database_record_fails() {
+async fn raft_snapshot_file_is_kept_when_syncing_its_database_pointer_fails() {
     let mut failures = 0;
     for sync in 0..6 {
         let folder = tempfile::tempdir().expect("a temporary folder");
@@ -237,7 +238,7 @@ async fn snapshot_file_is_kept_when_syncing_its_database_record_fails() {
 }
 
 #[tokio::test]
-async fn opening_a_data_folder_requires_its_lock_and_a_matching_identity() {
+async fn open_rejects_a_data_directory_in_use_or_of_another_node_or_cluster() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let open = |cluster: Option<&str>, node| {
         Storage::open(
@@ -289,7 +290,7 @@ async fn opening_a_data_folder_requires_its_lock_and_a_matching_identity() {
 }
 
 #[tokio::test]
-async fn group_reopens_only_after_its_last_handle_is_dropped() {
+async fn raft_group_storage_reopens_only_after_its_last_handle_is_dropped() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe) = open_probe(folder.path());
     assert!(matches!(
@@ -365,7 +366,7 @@ async fn invalid_appends_are_rejected_and_leave_the_log_unchanged() {
 }
 
 #[tokio::test]
-async fn opening_a_group_reports_its_corrupt_snapshot() {
+async fn opening_a_raft_group_fails_when_its_snapshot_is_corrupt() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     let data: Vec<u8> = (0..600_000u32).map(|byte| (byte % 251) as u8).collect();
@@ -383,7 +384,7 @@ async fn opening_a_group_reports_its_corrupt_snapshot() {
     std::mem::forget(unfinished);
     drop(probe);
     storage.close();
-    // Use a copy of the folder, because the leaked writer still references the store.
+    // Use a copy of the data directory, because the leaked writer still references the store.
     let copy = tempfile::tempdir().expect("a temporary folder");
     copy_folder(folder.path(), copy.path());
     let files = || -> Vec<_> {

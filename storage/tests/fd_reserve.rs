@@ -1,4 +1,4 @@
-//! Tests of snapshot retries when file descriptors are exhausted or the folder is missing.
+//! Tests of snapshot retries when file descriptors are exhausted or the directory is missing.
 
 use std::fs::File;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::support::open_probe;
 use crate::Storage;
-use crate::handles::with_fd_reserve;
+use crate::fd_reserve::with_fd_reserve;
 
 /// Environment variable that marks the child process with the low descriptor limit.
 const IS_CHILD: &str = "FLOTILLA_FEW_HANDLES";
@@ -26,7 +26,7 @@ fn snapshots_survive_a_lack_of_file_descriptors() {
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(program)
         .args(["--exact", "--test-threads", "1"])
-        .arg("tests::handles::snapshots_survive_a_lack_of_file_descriptors")
+        .arg("tests::fd_reserve::snapshots_survive_a_lack_of_file_descriptors")
         .env(IS_CHILD, "1")
         .output()
         .expect("it runs");
@@ -64,7 +64,7 @@ fn save_without_descriptors() {
     assert_eq!(storage.health().failure, None);
 }
 
-/// Waits until a snapshot save has failed at least once.
+/// Waits until a Raft snapshot save has failed at least once.
 fn until_retried(storage: &Storage) {
     while storage.health().retries == 0 {
         std::thread::sleep(Duration::from_millis(5));

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Number of reserved descriptors. A snapshot needs two at once, for its file and its folder.
+/// Number of reserved descriptors. A snapshot needs two at once, for its file and its directory.
 const RESERVED: usize = 8;
 
 /// The errno values on Linux and BSD for the system-wide and per-process descriptor limits.
