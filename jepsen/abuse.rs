@@ -57,7 +57,8 @@ pub(crate) struct Options {
 
 /// Maximum media gap without an attack. Longer gaps mean that the machine is too busy to test on.
 const IDLE_SILENCE_MAX_MS: f64 = 50.0;
-/// Maximum number of attempts to measure a baseline (no attack) without long media gaps.
+/// Maximum number of attempts to measure the baseline, a run with no attack. An attempt is repeated
+/// if it has long media gaps.
 const BASELINE_ATTEMPTS: u32 = 5;
 
 /// Runs the scenarios, all of them by default.
@@ -165,7 +166,7 @@ fn node_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// Returns the IP address of a well-behaved participant in the call under attack.
+/// Returns the IP address of a legitimate (non-attacking) participant.
 fn caller_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 1, u8::try_from(id).unwrap_or(u8::MAX))
 }

@@ -20,7 +20,7 @@ pub(crate) enum CallOutcome {
     Unknown(String),
 }
 
-/// Twirp error codes that guarantee that the request had no effect.
+/// Twirp error codes after which the request definitely had no effect.
 const REFUSALS: [&str; 7] = [
     "not_found",
     "failed_precondition",

@@ -137,13 +137,14 @@ impl LoadBalancer {
         self.shared.preferred.lock().expect("lock is not poisoned")[client] = node;
     }
 
-    /// Simulates a power loss or its end. Existing connections are reset when the power returns.
+    /// Turns the load balancer's simulated power on or off. Existing connections are reset when the
+    /// power returns.
     pub(crate) fn set_power(&self, on: bool) {
         self.shared.power.send_replace(on);
     }
 
-    /// Sets whether a node is expected to hang. If not, health checks use a longer timeout, so that
-    /// a busy machine causes no connection resets.
+    /// Sets whether the test expects a node to stop responding. While `expected` is false, health
+    /// checks use a longer timeout, so that a slow node keeps its connections.
     pub(crate) fn expect_silence(&self, expected: bool) {
         self.shared
             .expects_silence
@@ -351,8 +352,8 @@ async fn attempt(shared: &Shared, client: usize) -> Option<(u64, TcpStream)> {
     None
 }
 
-/// Classifies an HTTP request as join, resume or other. `/rtc` marks a resume with a query
-/// parameter, and `/rtc/v1` inside the encoded join request.
+/// Classifies an HTTP request as join, resume or other. On `/rtc`, the resume flag is a query
+/// parameter. On `/rtc/v1`, it is inside the encoded join request.
 fn classify(head: &[u8]) -> RequestKind {
     let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);

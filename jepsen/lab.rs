@@ -16,7 +16,7 @@ use crate::Validity;
 /// Number of nodes in the cluster.
 pub(crate) const NODES: u64 = 3;
 
-/// Niceness steps by which nodes are prioritized over SDK clients and other processes.
+/// How much lower the nice value of nodes is than that of SDK clients and other processes.
 pub(crate) const PRIORITY_BOOST: i8 = 5;
 
 /// Namespace names, derived from an ID that the parent and child processes share.
@@ -180,7 +180,8 @@ pub(crate) async fn reexec_bridged(clients: usize) -> Result<Validity> {
     Lab::new(clients)?.reexec(-PRIORITY_BOOST, &[], &[]).await
 }
 
-/// Creates unconnected namespaces and re-executes this program in them at a low priority.
+/// Creates network namespaces with no links between them, and re-executes this program there at a
+/// low priority.
 pub(crate) async fn reexec_bare(nodes: u64, extra_args: &[String]) -> Result<Validity> {
     reexec_bare_with(nodes, extra_args, &[]).await
 }
@@ -263,8 +264,8 @@ fn pids(namespace: &str) -> Vec<String> {
     listed.split_whitespace().map(str::to_owned).collect()
 }
 
-/// nftables rules that drop the traffic of isolated ports (`down`) and of directed port pairs
-/// (`cut`).
+/// nftables rules for partitions. The set `down` lists isolated bridge ports. The set `cut` lists
+/// blocked pairs of source and destination port.
 const FAULTS: &str = "
 table bridge chaos {
     set down { type ifname; }
@@ -306,7 +307,7 @@ impl Network {
         )
     }
 
-    /// Cuts the link between two nodes, both ways; clients reach both.
+    /// Cuts the link between two nodes in both directions. Clients can still reach both nodes.
     pub(crate) fn cut_link(&self, a: u64, b: u64) -> Result<()> {
         load(
             &self.switch,

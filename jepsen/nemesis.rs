@@ -156,7 +156,7 @@ pub(crate) enum Undo {
     Rejoin(u64),
     /// Restart a node, whether or not it is running.
     Restart(u64),
-    /// Start a node, or replace it if it rejects its corrupted data.
+    /// Start a node. Replace the node if corrupted data prevents it from starting.
     StartOrReplace(u64),
 }
 

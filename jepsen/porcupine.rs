@@ -1,6 +1,8 @@
-//! Runs Porcupine, an independent linearizability checker in Go, on a sample of a run's keys.
+//! Checks a sample of a run's keys with Porcupine, an independent linearizability checker written
+//! in Go.
 //!
-//! It is built before the run enters its namespaces, which cannot reach a module proxy.
+//! Porcupine is built before the run enters its network namespaces, because they cannot reach the
+//! Go module proxy.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

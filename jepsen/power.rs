@@ -73,7 +73,8 @@ pub(crate) struct Options {
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/power-loss.json")]
     json: PathBuf,
-    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
+    /// Internal: ID of the run's network namespaces. `chaos` passes this option to the copy of
+    /// itself that runs inside them.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -313,8 +314,8 @@ struct Writers {
 }
 
 impl Writers {
-    /// Starts workers on every node that will lose power, to test each node's last acknowledged
-    /// writes.
+    /// Starts writing through every node that will lose power. Each of those nodes then
+    /// acknowledges writes until just before the power cut.
     fn start(testbed: &mut Testbed, hit: &[u64], number: u32, history: &History) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let room = format!("power-{number}");

@@ -1,7 +1,7 @@
-//! Measures media gaps with an RTP packet every 5 ms between clients of two nodes.
+//! Measures media gaps. A client sends an RTP packet every 5 ms to a client on another node.
 //!
-//! The probe has its own thread, so other clients in the process cannot delay it. Its own send
-//! delays are subtracted.
+//! The probe has its own thread, so other clients in the process cannot delay it. If the probe
+//! sends a packet late, that delay does not count as a gap.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -151,8 +151,8 @@ impl Record {
             let sent = |arrival: &Arrival| self.sent.get(arrival.number).copied();
             let paused = match (sent(&pair[0]), sent(&pair[1])) {
                 (Some(one), Some(other)) => {
-                    // Lost packets were still sent, so their send intervals must not count as a
-                    // pause of the sender.
+                    // The sender's pause is the time between both sends, minus one regular interval
+                    // per packet. Lost packets count too.
                     let missing = pair[1].number.saturating_sub(pair[0].number + 1);
                     let regular = INTERVAL * u32::try_from(missing + 1).unwrap_or(u32::MAX);
                     other.saturating_duration_since(one).saturating_sub(regular)
@@ -172,7 +172,8 @@ impl Record {
 mod tests {
     use super::*;
 
-    /// Builds a record from (send, arrival) times in milliseconds. `None` marks a lost packet.
+    /// Builds a `Record` from each packet's send time and arrival time, in milliseconds. A lost
+    /// packet has no arrival time.
     fn record(packets: &[(u64, Option<u64>)]) -> (Record, Instant) {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);

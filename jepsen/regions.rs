@@ -50,8 +50,8 @@ const CLIENTS: ClientMix = ClientMix {
 };
 /// The initial home node of each client.
 const HOMES: [u64; 4] = [1, 4, 5, 6];
-/// Alternating homes of the client outside the failing region: a node in the unaffected region, and
-/// a node in the region that takes over.
+/// One client stays outside the failing region, and alternates between these two homes. Node 1 is
+/// in the unaffected region, and node 8 is in the region that takes over.
 const OBSERVER_HOMES: [u64; 2] = [1, 8];
 /// Time for which DNS still points to the dead region in [`Fault::KillLate`].
 const DNS_LATE: Duration = Duration::from_secs(2);
@@ -71,7 +71,8 @@ enum Fault {
     Cut,
     /// An operator runs `fail-region` on the target region while it is still healthy.
     Fail,
-    /// The region is partitioned from the other regions only, until they declare it lost.
+    /// The region is partitioned from the other regions until they declare it lost. Its clients can
+    /// still reach it.
     Isolated,
     /// The region is partitioned from one other region.
     Link,
@@ -288,8 +289,8 @@ impl Run {
         })
     }
 
-    /// Checks the clients' observations. `at_home` is true if the target region should serve its
-    /// clients at the end.
+    /// Checks the clients' observations. `at_home` says whether the clients of the region hit by
+    /// the fault should end up in that region.
     async fn observe(&mut self, fault: Fault, at: Ms, at_home: bool) -> Result<()> {
         let movers = HOMES
             .iter()
@@ -319,7 +320,8 @@ impl Run {
         Ok(())
     }
 
-    /// Records a violation if `node` lacks the last write acknowledged before `by`.
+    /// Checks that `node` has the last counter write that was acknowledged before the time `by`.
+    /// Records a violation if it does not.
     fn check_counter(&mut self, acknowledged: &counter::Acknowledged, by: Ms, node: u64) {
         let url = &self.testbed.cluster.node(node).url;
         if let (Err(lost), Some(round)) = (

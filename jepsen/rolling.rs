@@ -36,7 +36,7 @@ pub(crate) struct Options {
     /// Number of clients on the Python SDK. Clients of each SDK are spread over the nodes.
     #[arg(long, default_value_t = 4)]
     python: usize,
-    /// Number of clients on rtc-node.
+    /// Number of clients on the Node.js SDK (rtc-node).
     #[arg(long, default_value_t = 4)]
     node: usize,
     /// Number of clients in Chromium.
@@ -61,7 +61,8 @@ pub(crate) struct Options {
     /// Skip the packet capture and its checks.
     #[arg(long)]
     no_capture: bool,
-    /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
+    /// Internal: ID of the run's network namespaces. `chaos` passes this option to the copy of
+    /// itself that runs inside them.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -127,8 +128,8 @@ async fn run_plan(
     let all: Vec<u64> = (1..=NODES).collect();
     let mut phases = vec![(forward, new, all.clone())];
     if options.back {
-        // Roll back before the last node is upgraded. Afterwards, the Raft log may contain entries
-        // that the previous version cannot read.
+        // Leave the last node on the old version, so that a rollback is possible. Once all nodes
+        // are upgraded, the Raft log may contain entries that the old version cannot read.
         let some: Vec<u64> = (1..NODES).collect();
         let back = some.iter().rev().copied().collect();
         phases = vec![

@@ -36,8 +36,8 @@ pub(crate) struct Options {
     /// Number of phases in the fault schedule. Each phase injects faults and waits for recovery.
     #[arg(long, default_value_t = 8)]
     parts: u32,
-    /// Inject only these faults, one at a time and `parts` times each. By default, faults of all
-    /// kinds overlap.
+    /// Inject only these faults, one at a time. `--parts` sets how often each is injected. By
+    /// default, the run uses all faults and lets them overlap.
     #[arg(long, value_delimiter = ',')]
     faults: Vec<FaultClass>,
     /// Run the fault schedule in this JSON file instead of generating a schedule.

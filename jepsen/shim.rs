@@ -10,8 +10,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// A field of the shared memory page that controls the shim. Discriminants are indices and must
-/// match `shim.c`.
+/// A fault setting in the memory page shared with `shim.c`. Each discriminant is an index into that
+/// page and must match the C code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Field {
     /// Offset of the wall clock, in nanoseconds.

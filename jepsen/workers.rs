@@ -1,8 +1,8 @@
-//! The workers of a run: clients that invoke operations through the public API and record them in
-//! the history.
+//! Workers are the clients of a test run. They call the public API and record each operation in the
+//! history.
 //!
-//! A worker runs one operation at a time against one node. An operation without a response stays
-//! indeterminate, and the worker continues as a new process.
+//! A worker runs one operation at a time against one node. If no response arrives, the operation's
+//! outcome is unknown, and the worker continues under a new Jepsen process id.
 
 pub(crate) mod churn;
 pub(crate) mod registers;
@@ -48,7 +48,8 @@ impl WorkerContext {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Registers a workload client that must finish before the final cluster state is read.
+    /// Registers a workload client. The run waits for all registered clients before it reads the
+    /// final cluster state.
     pub(crate) fn register_worker(&self) {
         self.busy.fetch_add(1, Ordering::AcqRel);
     }
@@ -58,7 +59,7 @@ impl WorkerContext {
         self.busy.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Returns true if every `register_worker` call has been matched by `finish_worker`.
+    /// Returns true once all registered workload clients have made their last change.
     pub(crate) fn is_quiet(&self) -> bool {
         self.busy.load(Ordering::Acquire) == 0
     }

@@ -87,7 +87,8 @@ impl Worker {
 
     /// Writes an increasing counter to a participant's metadata.
     pub(crate) fn count_up(&self, room: &str, identity: &str) {
-        /// Delay between updates, because each is broadcast to the whole room.
+        /// Delay between updates. It limits the load, because each update is broadcast to the whole
+        /// room.
         const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
         let mut count = 0;
         while self.is_running() {

@@ -1,13 +1,10 @@
 //! Authenticates every RPC between nodes with the cluster secret.
 //!
-//! ```text
-//! caller ── challenge request, unless cached ───────────────────────► node: sends its challenge
-//! caller ── call: challenge, caller, number, proof; body in records ─► node: verifies, then serves
-//! ```
-//! A node picks a random challenge at startup. The proof is an HMAC-SHA-256 keyed with the secret.
-//! It covers the method path and all `flotilla-` metadata, including the challenge and RPC number.
-//! Each body record has a tag whose key derives from the proof ([`body`]). A captured RPC
-//! therefore fails at another node, with another body, or when replayed ([`replay`]).
+//! Each node picks a random challenge at startup, which callers fetch and cache. Every RPC carries
+//! the challenge, an RPC number and a proof. The proof is an HMAC-SHA-256 of the method path and
+//! all `flotilla-` metadata, keyed with the secret. The body is authenticated with a key derived
+//! from the proof ([`body`]). A captured RPC therefore fails at another node, with another body, or
+//! when replayed ([`replay`]).
 //!
 //! The secret is never sent. Timestamps are not used, because consensus must not depend on clocks.
 //! Traffic is not encrypted: untrusted networks need TLS ([`crate::channels::Tls`]).
@@ -37,7 +34,7 @@ use self::replay::{CallId, ReplayFilter};
 /// Prefix of the gRPC metadata keys that the request's HMAC covers.
 const SIGNED_PREFIX: &str = "flotilla-";
 const PROOF: &str = "flotilla-proof";
-/// gRPC metadata key of the RPC id, which consists of the server's authentication challenge, the
+/// gRPC metadata key for the RPC id. The id consists of the server's authentication challenge, the
 /// caller id and a sequence number.
 const CALL: &str = "flotilla-call";
 /// Metadata key under which a node returns its authentication challenge. Its value in a request is
@@ -144,7 +141,7 @@ impl<S> Authenticated<S> {
 #[derive(Debug)]
 struct Caller {
     secret: Secret,
-    /// Random id that selects this caller's replay window on the server.
+    /// Random id of this caller. The server keeps one anti-replay window per id.
     id: u128,
     next: AtomicU64,
     /// The authentication challenge from the server's last response, and its arrival time. Locked

@@ -1,5 +1,5 @@
-//! Compiles `proto/raft.proto` into the messages and services of [`crate::proto`]; `protox` parses
-//! it in Rust, so that no `protoc` has to be installed.
+//! Compiles `proto/raft.proto` into the messages and services of [`crate::proto`]. The build uses
+//! `protox`, so it does not need `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto/raft.proto");

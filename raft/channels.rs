@@ -33,8 +33,9 @@ use crate::auth::{Authenticated, Guard, Guarded, Secret};
 pub use crate::connector::Tunnel;
 use crate::connector::{Connector, RouteTable};
 
-/// Idle time before an HTTP/2 ping. Lower values detect dead nodes sooner but add idle traffic. It
-/// exceeds one second, so inter-node links with a heartbeat every second need no pings.
+/// Idle time before an HTTP/2 ping. Lower values detect dead nodes sooner but add idle traffic. The
+/// value is just above one second, so a connection with one heartbeat per second never needs a
+/// ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1100);
 /// Timeout for the acknowledgement of an HTTP/2 ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_model::id::UnixMillis;
 
-/// Limits how fast timestamps follow a wall clock jump: by at most one second per this many
-/// seconds. Higher values limit the harm of a wrong clock but delay corrections.
+/// After a wall clock jump, timestamps are corrected by at most one second every `SLEW_DIVISOR`
+/// seconds. A higher value limits the harm of a wrong clock but slows the correction.
 const SLEW_DIVISOR: u32 = 20;
 
 /// The machine's wall clock, shifted by an offset that is zero outside tests.
@@ -98,8 +98,8 @@ mod tests {
         assert_eq!(clock.now(), UnixMillis(0));
     }
 
-    /// Offsets the wall clock by `jump` seconds during seconds 1 and 2. Returns the slewed clock's
-    /// error in milliseconds at each second.
+    /// Simulates a wall clock that is off by `jump` seconds for two seconds. Returns the slewed
+    /// clock's error in milliseconds, sampled once per second.
     fn errors_ms(jump: i64) -> Vec<i64> {
         let (start, epoch) = (Instant::now(), 1_000_000_000);
         let mut steady = SlewedClock {

@@ -42,8 +42,10 @@ pub struct GroupConfig {
     /// Data directory for the Raft log and snapshots.
     pub data: PathBuf,
     /// Leader heartbeat interval, 50 ms by default. Lower values detect a dead leader sooner but
-    /// add idle traffic. The interval doubles while all members acknowledge in time. That requires
-    /// a maximum [`GroupConfig::election`] timeout of at least six intervals.
+    /// add idle traffic.
+    ///
+    /// The leader sends half as often while all members acknowledge in time. It does so only if the
+    /// upper bound of [`GroupConfig::election`] is at least six intervals.
     pub heartbeat: Duration,
     /// Range of the randomized election timeout, 150–300 ms by default. It must be well above the
     /// heartbeat interval and the RTT, or leaders change under load.
@@ -71,8 +73,8 @@ pub struct GroupConfig {
     /// Number of log entries to keep although a Raft snapshot covers them. A briefly absent node
     /// can then catch up from the log.
     pub retained_entries: u64,
-    /// Bytes of commands to retain in the log. Older entries that a Raft snapshot covers are purged
-    /// regardless of [`GroupConfig::retained_entries`].
+    /// Size limit in bytes for the log entries kept after a Raft snapshot. Takes precedence over
+    /// [`GroupConfig::retained_entries`].
     pub retained_bytes: u64,
     /// Maximum size of a Raft snapshot accepted from a leader, in bytes.
     pub snapshot_bytes_max: u64,
@@ -166,7 +168,7 @@ impl GroupConfig {
             // `follow_members` enables them once the membership lists this node with its current
             // data directory.
             enable_elect: false,
-            // Make a restarted leader win a new election. Its stored commit index may be stale,
+            // A restarted leader must be elected again. Its stored commit index may be stale,
             // because that index is persisted lazily.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()

@@ -127,7 +127,8 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// An inter-node connection that fails when the tunnel to the remote node is set or cleared.
+/// A connection to another node. Its I/O fails when the path to that node switches between direct
+/// and tunnelled.
 pub(crate) struct RoutedStream {
     stream: Box<dyn Stream>,
     route_changed: Pin<Box<dyn Future<Output = ()> + Send>>,

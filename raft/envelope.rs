@@ -87,7 +87,8 @@ impl Local {
         request
     }
 
-    /// Builds a request without receiver metadata, for a node known only by its address.
+    /// Builds a request that does not name the receiving node. Use it when only that node's address
+    /// is known.
     pub(crate) fn unaddressed_request<T>(&self, body: T) -> Request<T> {
         let mut request = Request::new(body);
         insert(request.metadata_mut(), GROUP, &self.group);

@@ -243,8 +243,9 @@ impl Feed {
         Ok(feed)
     }
 
-    /// Returns the state that was current when this reader was created or restarted. If the reader
-    /// resumed from an older revision, this state is ahead of the first changes delivered.
+    /// Returns the state at the time that this reader was created or restarted. If the reader
+    /// resumes from an older revision, this state already includes the first changes that it
+    /// delivers.
     #[must_use]
     pub fn start(&self) -> &Arc<State> {
         &self.start

@@ -474,8 +474,8 @@ impl Group {
         Feed::resume(Arc::clone(&self.core.history), stop, after)
     }
 
-    /// Returns the last retained change at or before `log_index`. Its `state` is the state at that
-    /// index.
+    /// Returns the newest change at or before `log_index` that is still in the history. Its `state`
+    /// field holds the replicated state at `log_index`.
     #[must_use]
     pub fn change_at(&self, log_index: u64) -> Option<Arc<Change>> {
         self.core.history.at(log_index)
@@ -534,8 +534,8 @@ impl Group {
     /// Waits until the Raft group stops and returns the reason: a storage failure, an unreadable
     /// log entry, or [`Group::shutdown`].
     pub async fn stopped(&self) -> String {
-        // Detect openraft's exit by the closing of its server metrics channel. The full metrics
-        // channel would wake this task on every message.
+        // The server metrics channel closes when openraft exits. Unlike the full metrics channel,
+        // it does not wake this task on every message.
         let mut roles = self.core.raft.server_metrics();
         while roles.changed().await.is_ok() {}
         match self.core.metrics().running_state {
@@ -690,11 +690,12 @@ pub(crate) fn has_incarnation(members: &StoredMembership, node: NodeId, incarnat
     known.is_some_and(|known| known.incarnation == incarnation)
 }
 
-/// Tracks member addresses, and enables elections only while the membership lists this node's
-/// incarnation (data directory id).
+/// Watches the Raft membership and updates the members' addresses. Lets this node start elections
+/// only while the membership lists its current incarnation (data directory id).
 ///
-/// A wiped node that rejoins under its id replays old memberships, where it may be the only voter.
-/// It could then elect itself and overwrite committed entries.
+/// This rule matters when a node rejoins with a wiped disk and replays the log. An old membership
+/// may list that node as the only voter. The node could then elect itself and overwrite committed
+/// entries.
 async fn follow_members(
     raft: Raft,
     (node, incarnation): (NodeId, u64),

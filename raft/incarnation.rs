@@ -1,7 +1,8 @@
 //! The incarnation: a random number that identifies a data directory.
 //!
-//! The Raft membership stores each node's incarnation, and Raft RPCs carry the receiver's. A wiped
-//! node has a new incarnation, so it cannot vote or acknowledge entries as the old member.
+//! The Raft membership stores each node's incarnation. Each Raft RPC names the incarnation that it
+//! is meant for. A wiped node has a new incarnation, so it cannot vote or acknowledge entries as
+//! the old member.
 
 use std::io::ErrorKind;
 

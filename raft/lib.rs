@@ -1,12 +1,9 @@
 //! Consensus: Raft groups that store their log in `flotilla-storage` and apply it to
 //! `flotilla-model`.
 //!
-//! ```text
-//!   propose ─► proposer ─► openraft ─► storage            network ═══ service of other nodes
-//!      ▲          │ (follower: forward stream to the leader)  │
-//!      │          ▼                                           ▼
-//!   pending ◄── machine (applies, in log order) ─► feed ─► sessions, reconciler, watch streams
-//! ```
+//! Any node can propose a command, and followers forward it to the leader. Every node applies
+//! committed commands in log order and publishes the changes on a change feed.
+//!
 //! A node runs the [`Group`] of its region. The group calls peers through [`Channels`] and serves
 //! them through [`Groups::routes`]. Crates above this one do not use openraft directly.
 

@@ -51,11 +51,12 @@ pub(crate) struct Progress {
     sizes: Mutex<Sizes>,
 }
 
-/// A sparse index of cumulative command bytes by log index.
+/// Samples the running total of command bytes, to estimate the size of a range of Raft log entries.
 #[derive(Default)]
 struct Sizes {
     total: u64,
-    /// Pairs of log index and cumulative bytes, about [`Sizes::STEP`] bytes apart.
+    /// Pairs of a log index and the total bytes up to that index. A pair is added about every
+    /// [`Sizes::STEP`] bytes.
     marks: VecDeque<(u64, u64)>,
 }
 
@@ -74,7 +75,8 @@ impl Sizes {
         }
     }
 
-    /// Returns the highest log index in `marks` that is followed by at least `bytes` of commands.
+    /// Returns the highest index in `marks` up to which the log can be purged while at least
+    /// `bytes` of commands remain.
     fn purge_index(&self, bytes: u64) -> Option<u64> {
         let is_behind = |(_, total): &(u64, u64)| self.total - total >= bytes;
         let marks = self.marks.partition_point(is_behind);
@@ -108,7 +110,7 @@ pub(crate) struct Machine {
     stored: Option<SnapshotMeta>,
 }
 
-/// Results of applied commands that are not yet published.
+/// Changes and results of applied commands that readers and proposers cannot see yet.
 #[derive(Default)]
 struct Unpublished {
     changes: Vec<SizedChange>,
@@ -168,8 +170,8 @@ impl Machine {
             unpublished.results.push((entry.request, applied.result));
         }
         let before = unpublished.state(&self.history);
-        // Clone the state once per log entry, not per command. After each clone, its copy-on-write
-        // maps must copy on the next update.
+        // Clone the state once per log entry, not per command. Each clone makes the next update of
+        // a copy-on-write map more expensive.
         let state = Arc::new(published_state(&self.state));
         unpublished
             .changes
@@ -196,7 +198,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Publishes the state before replying, so that callers can read their own writes.
+    /// Makes the new state visible to readers, and then replies to the proposers. This order lets
+    /// proposers read their own writes.
     fn publish(&self, unpublished: &mut Unpublished) {
         let state = unpublished.state(&self.history);
         let applied = Applied {
@@ -347,8 +350,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Clones the state for readers, without the request deduplication table. Every command modifies
-/// that table, so sharing it would force copies.
+/// Clones the state for readers, without the request deduplication table. If readers shared that
+/// table, every command would trigger a copy-on-write.
 fn published_state(state: &State) -> State {
     let mut published_state = state.clone();
     published_state.requests = Requests::default();

@@ -1,8 +1,8 @@
-//! Background maintenance of a Raft group: expiry, voter promotion and replacement, and snapshots.
+//! Background maintenance of a Raft group.
 //!
-//! Every node builds its own snapshots. Only the leader expires state and changes voters, and both
-//! are committed through Raft. `Command::Expire` uses its log entry's timestamp, so a deposed
-//! leader that resumes after a pause cannot evict participants.
+//! Every node builds its own snapshots. The leader also promotes and replaces voters, and proposes
+//! `Command::Expire` when a deadline passes. Expiry goes through the Raft log, so a deposed leader
+//! cannot evict participants.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -26,8 +26,8 @@ use crate::types::Metrics;
 const EXPIRE_TICK: Duration = Duration::from_millis(100);
 /// Interval between checks of the voter set.
 const VOTERS_TICK: Duration = Duration::from_millis(200);
-/// Gap between timer ticks that indicates that this process was suspended. Time spent suspended is
-/// excluded when measuring how long a voter has been unreachable.
+/// A longer gap between timer ticks means that this process was suspended. That time does not count
+/// towards how long a voter has been unreachable.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 
 pub(crate) struct Maintenance {

@@ -59,7 +59,8 @@ impl Group {
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let mut last = "none".to_owned();
         while Instant::now() < deadline {
-            // Require a committed membership: an uncommitted one can be lost with its leader.
+            // The join is complete only when the membership change is committed. An uncommitted
+            // change may be lost if the leader fails.
             if core.is_member() {
                 return Ok(());
             }
@@ -131,15 +132,17 @@ impl Group {
         }
     }
 
-    /// Adds a node as a learner. Nodes that [`Group::join`] do this themselves.
+    /// Adds a node as a learner. A node that calls [`Group::join`] is added automatically.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), ChangeError> {
         self.change(Change::AddLearner(proto::Member::new(node, &member)))
             .await
     }
 
-    /// Removes a node from the Raft group. A live learner replaces a removed voter, and a leader
-    /// first transfers leadership. A new incarnation may safely reuse the id. The node's record in
-    /// the replicated state is removed separately, by `Command::RemoveNode`.
+    /// Removes a node from the Raft group. If the node is the leader, it first transfers
+    /// leadership. If it is a voter, a live learner is promoted to replace it. The node id can
+    /// safely be reused.
+    ///
+    /// The node's record stays in the replicated state until `Command::RemoveNode` is applied.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), ChangeError> {
         self.change(Change::RemoveNode(node.0)).await
     }
@@ -301,8 +304,9 @@ impl Core {
         }
     }
 
-    /// Fails if the peer's timestamp lies outside `sent..=received`, the local times of the RPC, by
-    /// more than the allowed clock skew.
+    /// Fails if the peer's clock is too far from the local clock. `sent` and `received` are the
+    /// RPC's local start and end times. The skew is how far the timestamp `peer` lies outside that
+    /// interval.
     fn check_skew(&self, seed: &str, sent: u64, received: u64, peer: u64) -> Result<(), JoinError> {
         let (skew_ms, direction) = if peer < sent {
             (sent - peer, "ahead of")
@@ -437,9 +441,9 @@ impl Core {
                     Some(known) if known.incarnation != member.incarnation => {
                         ChangeOutcome::Refused(format!("node {node} is a member already"))
                     }
-                    // Update the member's address. openraft warns that RPCs could then reach the
-                    // wrong node, but receivers reject RPCs meant for another node or data
-                    // directory.
+                    // Update the member's address. openraft's documentation warns that RPCs could
+                    // then reach the wrong node. That is harmless here, because a node rejects RPCs
+                    // that are not addressed to it.
                     Some(_) => {
                         let nodes = BTreeMap::from([(node, member)]);
                         self.commit(ChangeMembers::SetNodes(nodes), true).await

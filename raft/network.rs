@@ -38,7 +38,7 @@ use crate::types::{LogId, Member, Snapshot, TypeConfig, Vote};
 
 /// Maximum number of unacknowledged appends per peer.
 const APPENDS_IN_FLIGHT_MAX: usize = 32;
-/// Unacknowledged command bytes per peer at which replication pauses.
+/// Maximum bytes of commands in flight to one peer. Replication to that peer pauses at this limit.
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 /// Size of the chunks in which a Raft snapshot is sent, in bytes.
 const SNAPSHOT_CHUNK: usize = 256 << 10;
@@ -71,8 +71,8 @@ pub(crate) struct Network {
     pub(crate) addresses: Addresses,
 }
 
-/// Current member addresses, written by the membership watcher and read by RPCs. openraft does not
-/// recreate a connection when a member's address changes.
+/// The current address of each member, updated by the membership watcher. RPCs look addresses up
+/// here, because openraft does not recreate a connection when an address changes.
 #[derive(Clone, Default)]
 pub(crate) struct Addresses {
     members: Arc<RwLock<BTreeMap<NodeId, Member>>>,
@@ -89,8 +89,8 @@ impl Addresses {
     fn of(&self, member: NodeId, known: &Member) -> String {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         let current = members.get(&member);
-        // Ignore the new address if it belongs to another incarnation (data directory) of this node
-        // id.
+        // Ignore the new address if the node id now belongs to a node with a different data
+        // directory.
         let current = current.filter(|current| current.incarnation == known.incarnation);
         current.unwrap_or(known).address.clone()
     }
@@ -244,10 +244,11 @@ impl Connection {
         Ok(result)
     }
 
-    /// Opens the replication stream on the first request and yields its responses in order.
+    /// Waits for the first request, then opens the replication stream. Yields the responses in
+    /// order.
     ///
-    /// openraft backs off by delaying requests. Connecting before the first request would bypass
-    /// that backoff.
+    /// After a failure, openraft backs off by delaying its next request. Connecting earlier would
+    /// bypass that backoff.
     async fn pipeline<S>(
         &mut self,
         mut requests: S,
@@ -292,8 +293,8 @@ impl Connection {
     }
 }
 
-/// A replication stream to one peer. It takes append requests from openraft only while polled. A
-/// dropped stream therefore cannot consume requests and lose them.
+/// A replication stream to one peer. It pulls append requests from openraft only when polled. No
+/// background task can therefore consume requests after the stream is dropped.
 struct Pipeline<S> {
     requests: Option<S>,
     outgoing: Option<mpsc::Sender<proto::AppendRequest>>,

@@ -21,8 +21,8 @@ use crate::error::ProposeError;
 pub(crate) const PENDING_MAX: usize = 16_384;
 /// Maximum total size of pending commands in bytes. The largest command fits several times.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// Extra time that a timed-out proposal waits to learn whether the leader refused its last send
-/// attempt.
+/// Extra time that a timed-out proposal waits for the leader's response. The response may show that
+/// the leader refused the command.
 const RETRY_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) type CommandResult = Result<Reply, Rejection>;
@@ -58,7 +58,8 @@ impl Table {
 struct Proposal {
     callers: Vec<oneshot::Sender<ProposeResult>>,
     command: Bytes,
-    /// Number of attempts to send the command that may have appended it to the leader's log.
+    /// Number of send attempts with an unknown outcome. Each may have appended the command to the
+    /// leader's log.
     uncertain: u32,
     /// Whether the command was sent before, and all earlier attempts were refused.
     was_refused: bool,
@@ -169,7 +170,7 @@ impl Pending {
         });
     }
 
-    /// Records that the last attempt to send these commands did not append them to the log.
+    /// Records that the last send attempt failed without appending these commands to the log.
     pub(crate) fn refused(&self, items: &[EncodedCommand]) {
         let mut waiting = self.lock();
         for item in items {
@@ -191,8 +192,10 @@ impl Pending {
     }
 
     /// Returns commands that the leader applied more than `age` ago but that are still pending
-    /// here. This node may have received their effects in a Raft snapshot, which yields no replies.
-    /// Resending a command gets its reply from the deduplication table.
+    /// here.
+    ///
+    /// A node that catches up from a Raft snapshot skips log entries, so it never produces their
+    /// replies. The caller resends these commands to get the replies from the deduplication table.
     pub(crate) fn overdue(&self, now: Instant, age: Duration) -> Vec<EncodedCommand> {
         let mut waiting = self.lock();
         waiting
@@ -347,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn command_applied_on_the_leader_but_not_locally_is_due_for_one_resend() {
+    fn acknowledged_command_is_resent_once_if_not_applied_locally_in_time() {
         let pending = Arc::new(Pending::default());
         let _ticket = pending.register(&item(1)).expect("not full");
         let now = Instant::now();

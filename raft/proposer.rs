@@ -1,12 +1,10 @@
 //! Batches proposals for the leader's log, and retries until they are applied locally or time out.
 //!
-//! ```text
-//! propose ─► queue ─► Driver ─► leads: one log entry per batch ─► openraft
-//!    ▲                   └────► follows: forward stream ─► leader's service ─► openraft there
-//!    └──────── pending ◄──────────────── machine (applied on this node)
-//! ```
-//! One driver per group preserves the order of this node's commands, unless the leader changes.
-//! Only a few batches are in flight, so batches grow with load.
+//! Each Raft group has one driver task. On the leader, it appends each batch as one log entry. On a
+//! follower, it forwards the batch to the leader.
+//!
+//! This node's commands keep their order, unless the leader changes. Only a few batches are in
+//! flight, so batches grow with load.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -48,7 +46,8 @@ pub(crate) const COMMAND_MAX: usize = 6 << 20;
 const WINDOW: usize = 3;
 /// Delay before retrying a batch that was refused or has an unknown outcome.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Interval between checks for commands that the leader applied but that are still pending locally.
+/// Interval between checks for overdue commands. A command is overdue if the leader has applied it
+/// and this node still has not.
 const OVERDUE_TICK: Duration = Duration::from_millis(500);
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 

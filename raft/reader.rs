@@ -109,8 +109,7 @@ impl Reader {
 
 /// Confirms leadership with a quorum and returns the read index. Fails if this node is not leader.
 pub(crate) async fn confirmed_index(raft: &Raft, deadline: Duration) -> Result<u64, Status> {
-    // Disable lease reads with a maximum age of zero, so that only new heartbeats can confirm
-    // leadership.
+    // A maximum age of zero disables lease reads. Only new heartbeats can then confirm leadership.
     let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(deadline);
     raft.get_read_linearizer(option)
         .await

@@ -115,8 +115,8 @@ pub struct StateHash {
 }
 
 impl Group {
-    /// Returns the later of the wall clock and the last applied timestamp. Use it for cutoffs such
-    /// as token revocation, which a slow local clock would set too early.
+    /// Returns the wall clock time, but never a time before the last applied log entry. Use it for
+    /// token revocation, where a slow local clock would leave recent tokens valid.
     #[must_use]
     pub fn time(&self) -> UnixMillis {
         let applied = self.core.history.applied().at;

@@ -23,11 +23,11 @@ use crate::interval::next_aligned_tick;
 /// silent leader takes up to two checks. This delays no election, because openraft waits at least
 /// that long anyway.
 const HEARTBEATS_PER_CHECK: u32 = 2;
-/// The leader doubles its heartbeat interval only if this many doubled intervals fit in the maximum
-/// election timeout.
+/// Minimum number of heartbeats per maximum election timeout. The leader does not slow its
+/// heartbeats below this rate.
 const STEADY_HEARTBEATS_PER_LEASE: u32 = 3;
-/// How long all members must acknowledge heartbeats on time before the leader doubles the heartbeat
-/// interval. It spans many heartbeats, because delays occur in bursts.
+/// The leader doubles its heartbeat interval after all members have responded on time for this
+/// long. The period covers many heartbeats, because delays occur in bursts.
 const STEADY_AFTER: Duration = Duration::from_secs(3);
 
 /// Whether this node has accepted an append or heartbeat since the last check.
@@ -47,8 +47,8 @@ impl LeaderContact {
 /// The time between a leader's heartbeats.
 struct Interval {
     configured: Duration,
-    /// The heartbeat interval while all members acknowledge on time: twice `configured`, if the
-    /// election timeout allows it.
+    /// The heartbeat interval while all members acknowledge on time. It is twice `configured`,
+    /// unless that is too close to the election timeout.
     steady: Duration,
     current: Duration,
     /// When a member's heartbeat acknowledgement was last found to be overdue.
@@ -67,8 +67,9 @@ impl Interval {
         }
     }
 
-    /// Returns the next heartbeat interval. `silence` is the age of the latest message that all
-    /// members acknowledged ([`longest_silence`]). A high value restores the configured interval.
+    /// Returns the next heartbeat interval. The interval is lengthened only while all members
+    /// acknowledge in time. `silence` is the age of the latest message that all members
+    /// acknowledged ([`longest_silence`]).
     fn next(&mut self, now: Instant, silence: Duration) -> Duration {
         if silence > self.current + self.configured / 2 {
             self.late = now;
@@ -83,7 +84,8 @@ impl Interval {
     }
 }
 
-/// Returns the age of the latest message that all other members have acknowledged.
+/// Returns how long the least responsive member has been silent. Silence counts from the send time
+/// of the last message that the member acknowledged.
 fn longest_silence(core: &Core) -> Duration {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();

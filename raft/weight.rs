@@ -21,7 +21,8 @@ pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usiz
         Event::Room { change, .. } => record_of(change),
         _ => None,
     });
-    // These commands can modify a participant record without emitting an event that contains it.
+    // These commands can modify a participant record that appears in no event, so look the record
+    // up in the state.
     let unseen = match command {
         Command::UpdateSubscriptions { room, identity, .. }
         | Command::SetSubscriptionPermission { room, identity, .. }

@@ -1,13 +1,9 @@
-//! Checkpoints, which copy journaled writes into the database on a background thread.
+//! Checkpoints copy journaled writes into the database (sled) on a background thread.
 //!
-//! ```text
-//! writer ──► active ──(a journal file is full)──► frozen ──► checkpoint thread ──► sled, fdatasync
-//!               └─────(memtable size limit)───────┘
-//! ```
-//! The writer thread owns a [`Backlog`], whose active memtable holds the latest durable write per
-//! key. When a journal file is full, the writer freezes the memtable and sends it to the checkpoint
-//! thread. Once the checkpoint completes, the journal may reuse that file. The database thus stays
-//! off the commit path, and never receives records that were already replaced or purged.
+//! The writer thread collects the latest durable write per key in the memtable of a [`Backlog`].
+//! When the memtable or a journal file is full, the writer sends the memtable to the checkpoint
+//! thread. After the checkpoint, the journal may reuse the full file. This keeps the database off
+//! the commit path.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,12 +18,12 @@ use crate::fault::{HealthCell, StoreError};
 use crate::keys::GroupId;
 use crate::tree::Tree;
 
-/// Exclusive upper bound on the duration of a simulated journal checkpoint, measured in commits.
+/// A simulated journal checkpoint completes after fewer than this many commits.
 #[cfg(feature = "simulation")]
 const SIMULATED_DELAY_MAX: u64 = 12;
 
-/// Memtable size in bytes that triggers an early flush to the database. With small commits, the
-/// journal file fills first, so early flushes rarely delay journal rotation.
+/// Memtable size in bytes that triggers a flush to the database, even if the journal file is not
+/// full yet.
 const ACTIVE_BYTES: usize = 8 << 20;
 
 /// The latest write for each database key. A `None` value deletes the key.
@@ -67,8 +63,7 @@ struct Frozen {
     mark: CheckpointMark,
 }
 
-/// The journal and Raft log positions that are durable in the database once a memtable flush
-/// completes.
+/// Records how much of the journal and of each Raft log a memtable flush makes durable.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointMark {
     /// Sequence number of the first journal record that the flushed memtable does not include.
@@ -168,8 +163,8 @@ impl Backlog {
         self.frozen = Some(Frozen { writes, mark });
     }
 
-    /// Records that a Raft log was truncated at index `from`. A running memtable flush may still
-    /// write the removed entries, so they must not be marked as readable.
+    /// Records that a Raft log was truncated at index `from`. A flush in progress may still write
+    /// the removed entries to the database. This call keeps those entries from becoming readable.
     pub(crate) fn truncated(&mut self, group: GroupId, from: u64) {
         if let Some(frozen) = &mut self.frozen
             && let Some(next) = frozen.mark.next.get_mut(&group)

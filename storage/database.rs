@@ -34,8 +34,8 @@ pub(crate) const VALUE_MAX: usize = 24 * 1024;
 /// Size of sled's page cache, in bytes. `LogStore` caches recent entries separately.
 const CACHE: u64 = 16 * 1024 * 1024;
 
-/// Maximum number of bytes, and of writes, between two fdatasyncs of the database. Larger limits
-/// need fewer syncs, but let sled reuse more space that unsynced writes have freed.
+/// The database calls fdatasync after at most this many bytes, or after `BATCH_WRITES` writes. This
+/// limits how much freed space sled can overwrite before the writes that freed it are durable.
 const BATCH_BYTES: usize = 1024 * 1024;
 const BATCH_WRITES: usize = 1024;
 
@@ -286,9 +286,9 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     let tree = loop {
         match open() {
             Ok(tree) => break tree,
-            // This process holds the data directory's lock, so sled's file lock must belong to a
-            // recently closed sled instance. Retry until that instance's threads, or a forked child
-            // process, have closed the file.
+            // This process has locked the data directory, so only a recently closed sled instance
+            // can hold sled's lock. Its threads or a forked child may still have the file open, so
+            // retry.
             Err(reason) if reason.contains("could not acquire lock") => {
                 if began.elapsed() > UNLOCK_TIMEOUT {
                     return Err(refused(reason));

@@ -286,8 +286,8 @@ pub(crate) struct HealthCell {
     last_us: AtomicU64,
     mean_us: AtomicU64,
     max_us: AtomicU64,
-    /// Start time of the commit in progress, as microseconds since `opened` plus one. Zero means
-    /// that no commit is in progress.
+    /// Start time of the commit in progress, in microseconds since `opened`. The value is offset by
+    /// one, so that zero can mean "no commit".
     began_us: AtomicU64,
     retries: AtomicU64,
 }

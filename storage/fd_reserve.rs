@@ -7,7 +7,8 @@ use std::fs::File;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Number of reserved descriptors. A snapshot needs two at once, for its file and its directory.
+/// Number of reserved file descriptors. Saving a Raft snapshot needs two at once: one for the file
+/// and one for its directory.
 const RESERVED: usize = 8;
 
 /// The errno values on Linux and BSD for the system-wide and per-process descriptor limits.

@@ -1,16 +1,12 @@
 //! The write-ahead journal, which makes a commit durable with one write and one fdatasync.
 //!
-//! ```text
-//! writer ──► record: number, checkpoint position, writes ──► pwrite ──► fdatasync ──► acknowledgement
-//! recovery ──► records since the checkpoint ──► database
-//! ```
 //! The writer thread fills two preallocated files alternately, so a commit changes no file
-//! metadata. Each record holds one batch of database writes, a consecutive number, and the
-//! checkpoint position. All records below that position are durable in the database.
+//! metadata. Each record holds one batch of database writes, a sequence number, and the checkpoint
+//! position. All records below that position are durable in the database.
 //!
-//! The newest intact record therefore determines which records must exist. A torn last record was
-//! never acknowledged and is ignored. A missing record before an intact one is corruption. A file
-//! is reused only after a durable record marks all its contents as checkpointed.
+//! Recovery reads the checkpoint position from the newest intact record and replays from there. A
+//! torn last record was never acknowledged and is ignored. A missing record before an intact one is
+//! corruption. A file is reused only after a durable record marks all its contents as checkpointed.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -278,8 +274,8 @@ impl Journal {
         Ok(())
     }
 
-    /// If all journaled writes are in the database, records that fact durably, so that the next
-    /// open replays nothing.
+    /// Durably marks the journal as fully copied to the database, so that the next open replays
+    /// nothing. Does so only if no write remains to be copied.
     pub(crate) fn close(&mut self) -> Result<(), StoreError> {
         if self.checkpointed == self.next && self.recorded != self.next {
             self.checkpointed += 1;
@@ -288,8 +284,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends and syncs one journal record, which contains `writes` and the current value of
-    /// `checkpointed`.
+    /// Appends `writes` as one journal record and syncs it. The record also notes how much of the
+    /// journal is already in the database.
     pub(crate) fn append(&mut self, writes: &[Write]) -> Result<(), StoreError> {
         let mut buffer = std::mem::take(&mut self.buffer);
         encode(self.next, self.checkpointed, writes, &mut buffer);

@@ -1,13 +1,11 @@
 //! Durable storage for the Raft log, vote, committed index and snapshots of a node's groups.
 //!
-//! ```text
-//! raft ──► LogStore ──► writer thread ──► journal, fdatasync ──► acknowledgement
-//!     │                        └──► periodically: checkpoint thread ──► sled, fdatasync
-//!     └──► SnapshotStore ──► file, fsync ──► writer thread (snapshot pointer)
-//! ```
+//! A writer thread appends each write to a journal, and acknowledges the write after fdatasync. A
+//! checkpoint thread periodically copies the writes to a sled database. Snapshots are separate
+//! files. Every read verifies a checksum.
+//!
 //! `flotilla-raft` opens one [`Storage`] per node, and one [`LogStore`] and [`SnapshotStore`] per
-//! group. All groups share one journal, one database and their threads. Writes are acknowledged
-//! only once durable, and every read verifies a checksum. Entry payloads are opaque to this crate.
+//! group. All groups share the journal, the database and both threads.
 
 mod checkpoint;
 mod database;

@@ -116,8 +116,8 @@ fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> 
     encode(&next, &mut record)?;
     record::finish(&mut record, &key);
     inner.run(Op::Put { key, record })?;
-    // Write the new Raft group id to the database now, because the next call scans the database to
-    // find a free id.
+    // Flush the new Raft group id to the database now. Otherwise the next call would not see the id
+    // and would assign it again.
     inner.run(Op::Checkpoint)?;
     Ok(GroupId(next))
 }
@@ -167,8 +167,8 @@ fn scan<C: RaftTypeConfig>(
             && part > 0
             && first < live
         {
-            // Schedule this leftover for deletion. It belongs to a purged, oversized log entry
-            // whose first part is already deleted.
+            // An oversized log entry is stored in several parts. This part remains from a purged
+            // entry, so schedule it for deletion.
             scan.garbage.push(bytes);
             continue;
         }

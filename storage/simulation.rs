@@ -1,14 +1,13 @@
 //! An in-memory disk that simulates power loss, for simulated nodes.
 //!
-//! ```text
-//! store ──► writes ──► page cache (current)
-//!                  └──► sync ──► disk (durable)
-//! power lost: current = durable + any sectors of unsynced writes + a prefix of unsynced directory changes
-//! ```
-//! All randomness comes from the seed, so runs are reproducible. Power fails immediately
-//! ([`SimulatedDisk::cut`]) or during a chosen operation ([`SimulatedDisk::cut_after`]). The model
-//! is stricter than ext4: only a sync of the folder makes a directory entry durable. An in-memory
-//! map replaces sled.
+//! Writes go to a page cache, and a sync makes them durable. A power loss keeps the durable data,
+//! random sectors of unsynced writes, and a prefix of the unsynced directory changes. Power fails
+//! immediately ([`SimulatedDisk::cut`]) or during a chosen operation
+//! ([`SimulatedDisk::cut_after`]).
+//!
+//! All randomness comes from the seed, so runs are reproducible. The model is stricter than ext4: a
+//! directory entry becomes durable only when its directory is synced. An in-memory map replaces
+//! sled.
 
 use std::collections::BTreeMap;
 use std::io;

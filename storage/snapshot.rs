@@ -346,8 +346,8 @@ impl SnapshotWriter {
         record::finish(&mut record, &key);
 
         let mut state = self.store.state();
-        // Keep the snapshot file from here on. The database record that points to it may become
-        // durable even if the write reports an error.
+        // Do not delete the snapshot file after this point. Even a failed database write may leave
+        // a durable reference to the file.
         self.committed = true;
         inner.run(Op::Put { key, record })?;
         let previous = state.current.replace(pointer);

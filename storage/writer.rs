@@ -1,13 +1,9 @@
-//! The writer thread. It batches the queued jobs of all groups into one journal record, syncs it,
-//! and then acknowledges them.
+//! The writer thread. It batches the queued jobs of all Raft groups into one journal record, syncs
+//! that record, and acknowledges the jobs. A later checkpoint copies the writes to the database.
 //!
-//! ```text
-//! log handles ──► queue (bounded by bytes) ──► stage ──► journal ──► fdatasync ──► done
-//!                                                           └──► backlog ──► database, later
-//! ```
-//! The thread owns the journal, the checkpoint backlog and each group's index of runs. A run stores
-//! consecutive entries under one key. Deletions of purged runs bypass the journal, because opening
-//! a group repeats them. The committed index is written at most once per [`FLUSH_DELAY`].
+//! Consecutive log entries are stored under one key, called a run. Purged runs are deleted without
+//! a journal record, because opening a group deletes any that remain. The committed index is
+//! written at most once per [`FLUSH_DELAY`].
 //!
 //! If both journal files are full, commits wait for the checkpoint and the queue applies
 //! backpressure. After the first failure, the writer rejects all jobs.
@@ -47,7 +43,8 @@ struct GroupLog {
     open_run: Option<OpenRun>,
     /// Log index after the last entry that was prepared for the journal.
     next: u64,
-    /// Log index after the last entry that is durable in the journal and has not been truncated.
+    /// Exclusive end index of the log entries that are durable in the journal. Truncating the log
+    /// lowers it.
     logged: u64,
 }
 
@@ -70,7 +67,8 @@ pub(crate) struct Writer {
     /// Database keys of purged log entries, waiting for deletion. These keys are never written
     /// again.
     garbage: Vec<IVec>,
-    /// Deadline for persisting the committed index and purges, or `None` if neither is pending.
+    /// Deadline for writing a new commit index or a log purge to disk. `None` if neither is
+    /// pending.
     flush_deadline: Option<Instant>,
 }
 
@@ -247,8 +245,8 @@ impl Writer {
     fn checkpoint(&mut self) -> Result<(), StoreError> {
         self.freeze()?;
         self.poll_checkpoint(true)?;
-        // Mark the whole journal as copied to the database. This also covers the empty records from
-        // `Journal::release_other`, which are in no memtable.
+        // Mark the whole journal as copied to the database. A memtable flush alone would not cover
+        // the empty records that `Journal::release_other` writes.
         self.journal.mark_checkpointed(self.journal.next());
         self.journal.close()
     }
@@ -263,8 +261,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Advances the journal and log positions if a checkpoint has completed. With `wait`, blocks
-    /// until it completes.
+    /// If a checkpoint has completed, records how much of the journal and of each Raft log is now
+    /// in the database. With `wait`, blocks until the checkpoint completes.
     fn poll_checkpoint(&mut self, wait: bool) -> Result<(), StoreError> {
         if let Some(mark) = self.backlog.poll_checkpoint(wait)? {
             self.journal.mark_checkpointed(mark.journal);

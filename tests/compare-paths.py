@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""Compares media outages during failover on other transports with UDP. Fails if an outage is over 300 ms longer
-than on UDP.
+"""Checks that failover interrupts media at most 300 ms longer on other transports than on UDP.
 
 usage: compare-paths.py UDP.json OTHER.json... (reports of `chaos failover` with the same clients)"""
 

@@ -148,9 +148,10 @@ impl Drop for Disk {
     }
 }
 
-/// Disks under a shared mount, for processes that `ip netns exec` starts in their own mount
-/// namespaces. Without mount propagation, those namespaces would keep the old mount after a
-/// [`Disk::remount`].
+/// Disks whose remounts are visible in other mount namespaces.
+///
+/// `ip netns exec` gives each process its own mount namespace. Without mount propagation, the
+/// process would still see the old mount after a [`Disk::remount`].
 #[derive(Debug)]
 pub struct DiskSet {
     disks: Vec<Disk>,
@@ -158,7 +159,8 @@ pub struct DiskSet {
 }
 
 impl DiskSet {
-    /// Creates and mounts `count` disks. Start the processes that use them afterwards.
+    /// Creates and mounts `count` disks. Call this before starting the processes that use the
+    /// disks.
     ///
     /// # Errors
     /// Fails if a disk cannot be created or mounted. Mounting requires root.

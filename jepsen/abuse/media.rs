@@ -1,5 +1,5 @@
-//! Measures media gaps from a capture of the call's RTP packets. Kernel timestamps keep a busy
-//! participant from being mistaken for a stalled node.
+//! Measures media gaps from a capture of the call's RTP packets. The capture uses kernel
+//! timestamps, so a slow test client does not look like a stalled node.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -83,8 +83,8 @@ impl MediaCapture {
         Ok(Self { tcpdump, arrivals })
     }
 
-    /// Returns the longest pause in `from..to` of each subscribed stream that was active before
-    /// `from`. `publisher` maps a stream to its publisher's address.
+    /// Returns each subscribed stream's longest pause in `from..to`. Skips streams that were not
+    /// active just before `from`. `publisher` maps a stream to its publisher's address.
     pub(super) fn silences(
         &self,
         from: UnixSeconds,

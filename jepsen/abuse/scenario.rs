@@ -36,7 +36,7 @@ pub(crate) enum Scenario {
     FastSender,
     /// A flood of large subscription permissions, metadata and attributes.
     LargeWrites,
-    /// A flood of mute requests from a client with large metadata.
+    /// A client sets large metadata and sends a flood of mute requests.
     MuteFlood,
     /// Accidentally insecure settings, and access to the demo API.
     OpenSettings,

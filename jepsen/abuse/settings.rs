@@ -41,7 +41,8 @@ fn insecure_settings() -> Vec<(Value, &'static str)> {
     ]
 }
 
-/// Runs the settings and demo API checks.
+/// Checks that a node refuses to start with insecure settings, then checks the demo API. Returns
+/// the violations.
 pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     let settings = insecure_settings();
     let mut violations = Vec::new();
@@ -110,8 +111,8 @@ fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
     if let Some(mut output) = node.stderr.take() {
         output.read_to_string(&mut error_output)?;
     }
-    // Discard the stderr of a node that kept running, so that a warning is not mistaken for a
-    // rejection.
+    // A node that kept running accepted the configuration. Ignore its stderr, where a warning could
+    // look like a configuration error.
     Ok(if runs {
         "it starts".to_owned()
     } else {

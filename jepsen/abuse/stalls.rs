@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use super::{UnixSeconds, now};
 
-/// Sleep interval of the threads that detect machine stalls by waking up late.
+/// Sleep interval of the stall detection threads. A late wakeup indicates a machine stall.
 const SLEEP: Duration = Duration::from_millis(2);
 /// A thread that wakes up more than this many seconds late indicates a machine stall.
 const TOLERANCE: f64 = 0.004;
 
 type Stalls = Arc<Mutex<Vec<(UnixSeconds, UnixSeconds)>>>;
 
-/// Records the periods in which a CPU of the test machine was unavailable, until dropped.
+/// Records when a CPU of the test machine stalls. Dropping the probe stops the recording.
 pub(super) struct StallProbe {
     stop: Arc<AtomicBool>,
     /// The stalls detected on each CPU. That CPU's measuring thread appends them, and the testbed

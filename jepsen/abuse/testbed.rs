@@ -47,8 +47,8 @@ const COOLDOWN: Duration = Duration::from_millis(1500);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a node to report three voters and a leader.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A Raft election during an attack is a violation, unless the test machine stalled for this many
-/// seconds.
+/// Length in seconds of a test machine stall that can explain a Raft election. Without such a
+/// stall, an election during an attack is a violation.
 const LEADER_STALL_MAX: f64 = 0.3;
 /// Time by which the attacker may exceed its configured duration.
 const ATTACKER_GRACE: Duration = Duration::from_secs(20);
@@ -341,8 +341,8 @@ impl Testbed {
         (worst, found)
     }
 
-    /// Checks that all reliable messages numbered after `since` arrive in order. Returns the
-    /// violations.
+    /// Checks that reliable messages arrive completely and in order, and returns the violations.
+    /// `since` holds each sender's message count at the start of the checked period.
     fn check_messages(&self, since: &[u32]) -> Vec<String> {
         let sent: Vec<u32> = self
             .callers

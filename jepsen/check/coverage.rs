@@ -11,7 +11,7 @@ pub(crate) struct Requirement {
     pub(crate) seen: u64,
 }
 
-/// Reports the run as undecided for each minimum count that it did not reach.
+/// Checks that each required event occurred often enough. If not, the run is inconclusive.
 pub(crate) fn check(requirements: &[Requirement]) -> CheckResult {
     let mut result = CheckResult::new("coverage");
     let counts: Vec<String> = requirements

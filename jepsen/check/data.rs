@@ -78,9 +78,10 @@ fn missing(received: &Received) -> Vec<u64> {
     expected.filter(|number| !seen.contains(number)).collect()
 }
 
-/// Checks all message streams. `power` holds the start and recovery time of each power loss, around
-/// which lost messages are allowed. `unread` lists streams that never resumed, which is always a
-/// violation.
+/// Checks all message streams.
+///
+/// `power` holds the start and recovery time of each power loss. Messages may be lost around these
+/// intervals. `unread` lists the streams that never resumed, and each of them is a violation.
 pub(crate) fn check(all: &[Received], power: &[(u64, u64)], unread: &[String]) -> CheckResult {
     let may_be_lost = |at: u64| {
         let within = |(from, to): &(u64, u64)| {

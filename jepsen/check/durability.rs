@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use crate::history::{Kind, Operation};
 
-/// Reports each value that an acknowledged operation named `f` wrote, but that `present` lacks.
+/// Reports acknowledged writes whose values are missing from `present`. Only operations named `f`
+/// count as writes.
 pub(crate) fn lost(history: &[Operation], f: &str, present: &BTreeSet<String>) -> Vec<String> {
     history
         .iter()
@@ -37,8 +38,8 @@ pub(crate) fn phantoms(history: &[Operation], f: &str, present: &BTreeSet<String
         .collect()
 }
 
-/// Returns the nanoseconds from time `fault` until a later-invoked operation named `f` is first
-/// acknowledged.
+/// Returns the recovery time in nanoseconds: from `fault` to the first successful operation named
+/// `f`. Operations invoked before the fault do not count.
 pub(crate) fn recovery_ns(history: &[Operation], f: &str, fault: u64) -> Option<u64> {
     let begun: BTreeSet<(&str, &str)> = history
         .iter()

@@ -20,8 +20,7 @@ pub(crate) struct FeedMessage {
 pub(crate) enum FeedContent {
     /// A snapshot of the full watched state. Later changes build on it.
     Snapshot,
-    /// The events caused by one committed command, as text, without their position in the watch
-    /// stream.
+    /// The events of one committed command, as text. The text omits the stream position.
     Change(String),
     /// No watched change occurred up to this revision.
     Progress,
@@ -98,8 +97,8 @@ fn split(feed: &Feed, result: &mut CheckResult) -> Vec<Segment> {
                     feed.node
                 ));
             }
-            // Start a segment only at a state snapshot's first message. Its further messages repeat
-            // the revision.
+            // A state snapshot spans several messages with the same revision. Only the first one
+            // starts a segment.
             if segments.last().is_none_or(|last| last.until != *revision) {
                 segments.push(Segment {
                     after: *revision,

@@ -2,8 +2,8 @@
 
 use super::CheckResult;
 
-/// Time by which a media gap may exceed the longest overlapping fault, in nanoseconds. It covers a
-/// client's ten seconds of resume attempts plus a rejoin.
+/// A media gap may last this many nanoseconds longer than the longest fault that overlaps it. This
+/// gives a client time for ten seconds of resume attempts and a rejoin.
 const SILENT_MAX: u64 = 15_000_000_000;
 
 /// An RTP packet that a test subscriber received. Times are nanoseconds since the run began.

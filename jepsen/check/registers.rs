@@ -54,8 +54,8 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
     keys
 }
 
-/// Checks linearizability in two ways: from the reported versions for all keys, and by search for
-/// about `searched` keys.
+/// Runs two linearizability checks. The first orders each key's operations by the versions that the
+/// server reported. The second searches for a valid order, on a sample of about `searched` keys.
 pub(crate) fn check(operations: &[Operation], searched: usize) -> [CheckResult; 2] {
     let keys = accesses(operations);
     let mut by_version = CheckResult::new("registers by version");

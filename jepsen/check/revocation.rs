@@ -11,11 +11,11 @@ use std::collections::HashMap;
 use super::{CheckResult, seconds};
 use crate::history::{Kind, Operation, spans};
 
-/// Maximum time for which messages are still forwarded after an acknowledged removal, in
+/// How long a participant's messages may still be forwarded after the API confirms its removal, in
 /// nanoseconds. Time during a partition does not count.
 pub(crate) const FORWARDED_MAX: u64 = 2_000_000_000;
 
-/// The last message from a removed participant that still reached a receiver.
+/// The last message that a receiver got from a removed participant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LastDelivered {
     pub(crate) identity: String,
@@ -38,8 +38,9 @@ fn cut_between(cuts: &[(u64, u64)], from: u64, to: u64) -> u64 {
     total
 }
 
-/// Checks that a removed participant cannot rejoin or send messages, and that publishing fails once
-/// its permission is revoked. `cuts` holds the start and recovery time of each partition.
+/// Checks that a removed participant cannot rejoin or send messages. Also checks that a participant
+/// cannot publish after losing that permission. `cuts` holds the start and recovery time of each
+/// partition.
 pub(crate) fn check(
     operations: &[Operation],
     forwarded: &[LastDelivered],

@@ -80,8 +80,8 @@ pub(crate) fn check(accesses: &[Access], versions: Versions) -> Vec<String> {
 
 type Writes<'a> = BTreeMap<u64, &'a Access>;
 
-/// Maps each version to its write. A write of unknown outcome takes its version from reads of its
-/// value.
+/// Maps each version to its write. If a write's outcome is unknown, a read that returned its value
+/// supplies the version.
 fn by_version<'a>(
     accesses: &'a [Access],
     versions: Versions,
@@ -138,7 +138,8 @@ fn by_version<'a>(
     writes
 }
 
-/// Checks that each read returns the value at its version, and does not precede that value's write.
+/// Checks that each read returns the value that the register had at the reported version. A read
+/// must not finish before the write of its value starts.
 fn values(accesses: &[Access], writes: &Writes<'_>, violations: &mut Vec<String>) {
     let mut by_value: HashMap<&str, &Access> = HashMap::new();
     for write in accesses.iter().filter(|access| access.write) {
@@ -210,7 +211,8 @@ fn real_time(accesses: &[Access], violations: &mut Vec<String>) {
     }
 }
 
-/// Checks that each skipped version number can be attributed to a write whose version is unknown.
+/// Checks the gaps in the observed version numbers. Each missing version needs a write that could
+/// have produced it: one whose version is unknown.
 fn gaps(accesses: &[Access], writes: &Writes<'_>, violations: &mut Vec<String>) {
     let (Some((first, _)), Some(last)) = (
         writes.first_key_value(),

@@ -1,8 +1,9 @@
-//! Linearizability checker that does not rely on the server's versions: Wing and Gong's search with
-//! Lowe's memoization.
+//! Checks linearizability without relying on the server's version numbers. It uses Wing and Gong's
+//! search with Lowe's memoization.
 //!
-//! The search is exponential in the number of concurrent operations, so it gets keys with a few
-//! hundred operations. If it reaches its step limit, the result is undecided, which does not pass.
+//! The search time is exponential in the number of concurrent operations, so each key has only a
+//! few hundred operations. If the search reaches its step limit, the check is inconclusive and does
+//! not pass.
 
 use std::collections::HashSet;
 
@@ -149,8 +150,8 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Validity {
             }
             continue;
         }
-        // Backtrack: this is the list's end, or the return of an operation that is not yet
-        // linearized.
+        // No further operation can be linearized, so backtrack. The search has reached the end of
+        // the list, or the return event of a pending operation.
         if stack.len() >= furthest.0 {
             furthest = (stack.len(), entry.operation);
         }

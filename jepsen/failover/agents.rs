@@ -64,8 +64,7 @@ pub(crate) enum Media {
 impl Media {
     pub(crate) const ALL: [Self; 2] = [Self::Audio, Self::Video];
 
-    /// Returns the normal interval between the arrival times that a test client reports for this
-    /// media kind.
+    /// Returns the expected time between two reported arrivals of this media kind.
     pub(crate) fn interval_ms(self) -> Ms {
         match self {
             Self::Audio => 20.0,
@@ -130,7 +129,8 @@ pub(crate) struct Observations {
     pub(crate) unsent: Vec<u64>,
 }
 
-/// A client process. The stdout reader task and the checker share its observations through a lock.
+/// A client process. One task collects the observations that the process prints, and the checker
+/// reads them under a lock.
 pub(crate) struct Agent {
     pub(crate) index: usize,
     pub(crate) kind: Kind,
@@ -160,8 +160,8 @@ impl Agent {
             .join("hosts")
             .exists()
             .then_some([Path::new(wrapper), folder]);
-        // Reset clients to niceness 0. Chromium sets a page's main thread to 0, and higher-priority
-        // threads would starve it.
+        // Run clients at niceness 0. Chromium always runs a page's main thread at niceness 0, so
+        // its other threads must not have a higher priority.
         let mut child = Command::new("nice")
             .args(["-n", &PRIORITY_BOOST.to_string()])
             .args(["ip", "netns", "exec", &names.client(index)])

@@ -203,11 +203,11 @@ pub(crate) struct LostMessage {
 
 /// A track is reported as lost if it has been stalled this long when the measurement ends.
 const OPEN_AFTER: Ms = 2000.0;
-/// A media gap this long between two partitioned nodes means that the detour failed. It must be
-/// shorter than the 4 s partition.
+/// A media gap this long between two partitioned nodes means that the detour failed. Keep this
+/// threshold below the partition's duration of 4 s.
 const STALLED_AFTER: Ms = 3000.0;
-/// Final period of a measurement whose messages are not checked for loss, because they may still be
-/// in flight.
+/// Messages sent this close to the end of a measurement are not checked for loss, because they may
+/// still be in flight.
 const IN_FLIGHT_MARGIN: Ms = 1500.0;
 
 /// Derives the media gaps, reconnections and lost messages of one fault from the clients'
@@ -294,8 +294,8 @@ struct Silence {
     open: bool,
 }
 
-/// Returns the longest interval between timestamps that ends after `fault`. A stream without
-/// timestamps counts as stalled since the fault.
+/// Returns the longest gap in `progress_times`, ignoring gaps that ended before `fault`. A stream
+/// that never made progress counts as stalled since the fault.
 fn longest_silence(progress_times: &[Ms], fault: Ms, end: Ms) -> Silence {
     let mut last = progress_times
         .iter()

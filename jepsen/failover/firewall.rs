@@ -17,7 +17,7 @@ pub(crate) enum MediaPath {
     Tcp,
     /// TURN over TCP.
     TurnTcp,
-    /// TURN over TLS. Only Chromium trusts the certificate.
+    /// TURN over TLS. Of the test clients, only Chromium trusts the test certificate.
     TurnTls,
 }
 
@@ -45,7 +45,8 @@ impl MediaPath {
         Ok(json!({ "turn": turn }))
     }
 
-    /// Installs firewall rules that drop the media transports which ICE would prefer to this one.
+    /// Forces clients onto this transport. Firewall rules block every transport with a higher ICE
+    /// priority.
     pub(super) fn enforce(self, testbed: &Testbed) -> Result<()> {
         let tcp = if self == Self::Tcp { "accept" } else { "drop" };
         let rule = "add rule bridge chaos between iifname \"c*\"";

@@ -89,7 +89,8 @@ struct Section {
     reconnected_ms: Vec<(Kind, Option<Percentiles>, usize)>,
     /// Longest media gaps, grouped by the receiver's SDK.
     down: Vec<Row>,
-    /// Longest gaps of streams published at the target node, by the publisher's SDK.
+    /// Longest media gaps in the streams published on the faulty node, grouped by the publisher's
+    /// SDK.
     up: Vec<Row>,
     counts: Counts,
     wire: Option<Findings>,

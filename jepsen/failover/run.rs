@@ -134,8 +134,8 @@ impl Testbed {
         Ok(round)
     }
 
-    /// Assigns a home to each browser client. For two of every three faults, the first browser is
-    /// on the failing node. The other browsers use the following node IDs.
+    /// Assigns the browser clients to consecutive nodes. The first browser is on the failing node,
+    /// except in every third round.
     fn place_browsers(&mut self, scope: FaultScope, round: u32) {
         let first = match scope {
             FaultScope::Node(id) | FaultScope::Link(id, _) => id,

@@ -47,7 +47,7 @@ const REPORT_DELAY: Duration = Duration::from_millis(600);
 pub(crate) struct ClientMix {
     /// Clients on the Python SDK.
     pub(crate) python: usize,
-    /// Clients on rtc-node.
+    /// Number of clients on the Node.js SDK (rtc-node).
     pub(crate) node: usize,
     /// Clients in Chromium.
     pub(crate) chromium: usize,
@@ -321,8 +321,9 @@ impl Testbed {
         join_all(joining).await.into_iter().collect()
     }
 
-    /// Returns the publishers that client `index` subscribes to, or `None` for all. Each client
-    /// subscribes to the next clients by index, so every publisher has a subscriber.
+    /// Returns the publishers that client `index` subscribes to, or `None` for all. These are
+    /// clients `index + 1`, `index + 2` and so on, wrapping around. Every publisher thus has a
+    /// subscriber.
     fn publishers(&self, index: usize) -> Option<Vec<String>> {
         let count = self.agents.len();
         (self.client_mix.subscriptions > 0 && self.client_mix.subscriptions < count - 1).then(

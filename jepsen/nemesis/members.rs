@@ -14,8 +14,8 @@ use crate::run::world::{RECOVERY_TIMEOUT, World};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of writes attempted while a node is down, so that its log falls far behind.
 const ENTRIES: usize = 480;
-/// Minimum number of log entries that the stopped node must miss and that the other nodes must
-/// purge.
+/// The stopped node must miss at least this many log entries. The other nodes must also purge those
+/// entries.
 const MISSING_MIN: u64 = 100;
 /// Number of concurrent writers that grow the Raft log while a node is down.
 const WRITERS: usize = 24;
@@ -59,7 +59,8 @@ fn rejoin(world: &mut World, id: u64) -> Result<()> {
     world.start(id)
 }
 
-/// Kills a node and removes it from the cluster. Healing rejoins it with an empty disk.
+/// Kills a node and removes it from the cluster. When the fault is healed, the node rejoins with an
+/// empty disk.
 pub(super) fn replace(world: &mut World, target: u64) -> Result<Injected> {
     world.kill(target)?;
     let removed = world.admin_elsewhere(target, &["remove-node", &target.to_string()]);

@@ -70,7 +70,7 @@ fn impairment(class: FaultClass, rng: &mut Rng) -> Impairment {
     }
 }
 
-/// Returns the directed links and the nodes that a fault affects, and a description.
+/// Returns a fault's affected links (one per direction), its affected nodes and its description.
 fn affected_links(
     class: FaultClass,
     world: &World,

@@ -1,4 +1,5 @@
-//! Counter workload: writes increasing numbers to a room's metadata through the failing region.
+//! Counter workload: writes increasing numbers to a room's metadata. The requests go to the region
+//! that the test makes fail.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,7 +13,8 @@ use crate::failover::agents::{Kind, Media};
 use crate::failover::checker::{Analysis, Path as Route, Percentiles};
 use crate::print_line;
 
-/// Data messages sent within this time before their region fails may be lost.
+/// A data message may be lost if the sender's region fails within this time after the message was
+/// sent.
 const LOSS_WINDOW: Ms = 300.0;
 
 /// Results of one region fault.

@@ -22,7 +22,7 @@ pub(crate) enum PlantedBug {
     NoFsync,
     /// A node keeps sending media after its participants were taken over.
     NoFence,
-    /// A removed participant can join again.
+    /// A token revocation is lost, so a removed participant can join again.
     LostRevocation,
 }
 
@@ -49,7 +49,7 @@ impl PlantedBug {
         }
     }
 
-    /// Returns the checkers of which at least one must detect this bug.
+    /// Returns the checkers that can detect this bug. At least one of them must report it.
     fn checkers(self) -> &'static [&'static str] {
         match self {
             Self::NoFsync => &[

@@ -36,7 +36,7 @@ const PART_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of registers that get a full linearizability search, in addition to the version-based
 /// check.
 const SEARCHED: usize = 40;
-/// Media gap above which the node logs are saved.
+/// The node logs are saved if a media gap is longer than this.
 const SILENCE_MS: f64 = 10_000.0;
 
 /// Results of a run.
@@ -72,8 +72,7 @@ impl Outcome {
     pub(crate) fn forget_details(&mut self) {
         self.probes.clear();
         self.history = History::new();
-        // Keep the acknowledged writes, from which the `chaos matrix` table computes
-        // unavailability.
+        // Keep the acknowledged writes. The summary table uses them to compute downtime.
         self.operations
             .retain(|one| one.kind == Kind::Ok && one.f == "write");
     }
@@ -159,7 +158,8 @@ pub(crate) fn execute(
         .map(|fault| seen.gaps_ms(fault))
         .collect();
     let is_silent = gaps_ms.iter().flatten().any(|gap| *gap > SILENCE_MS);
-    // Save the logs even for permitted message losses, such as after a power loss.
+    // Save the logs whenever data messages were lost, even if the fault (such as a power cut)
+    // permits the loss.
     let mut streams = seen.probes.iter().flat_map(|probe| &probe.data);
     let has_losses = streams.any(data::has_losses);
     if is_silent || has_losses || results.iter().any(|one| one.count > 0) {
@@ -398,7 +398,8 @@ impl Executor {
         results
     }
 
-    /// Checks that writes resumed in time during each single fault that left a healthy majority.
+    /// Checks that writes resumed in time during each fault that leaves a healthy majority. Skips
+    /// faults that were combined with others.
     fn check_availability(&mut self, operations: &[Operation]) {
         let mut found = Vec::new();
         for fault in &self.faults {

@@ -1,8 +1,8 @@
-//! `chaos matrix`: injects each fault class often enough for percentiles, then overlapping faults,
-//! on three and five nodes.
+//! `chaos matrix`: tests all fault classes on clusters of three and five nodes. It repeats each
+//! fault often enough to compute percentiles, and then injects overlapping faults.
 //!
-//! Related classes run in sequence on one cluster, so each also meets the state left by earlier
-//! ones. Each run has its own report, and one table summarizes all runs.
+//! Related classes run in sequence on one cluster, so each class starts from the state that the
+//! earlier ones left. Each run has its own report, and one table summarizes all runs.
 
 use std::path::{Path, PathBuf};
 
@@ -116,9 +116,9 @@ const FAMILIES: [(&str, &[FaultClass]); 8] = [
 const COMBINED_PARTS: u32 = 6;
 
 impl Options {
-    /// Returns how many of `all` injections run on clusters of `size` nodes. They are split evenly
-    /// among the sizes that support `class`. Rolling restarts take 30 s on five nodes, so the first
-    /// listed size runs more of them.
+    /// Divides `all` fault injections among the cluster sizes, and returns the share for `size`.
+    /// Sizes that support `class` get equal shares. Rolling restarts are slow on large clusters, so
+    /// the first listed size gets more of those.
     fn share(&self, all: u32, size: u64, class: Option<FaultClass>) -> u32 {
         let eligible: Vec<u64> = self
             .sizes

@@ -32,7 +32,8 @@ use crate::workers::{WorkerContext, churn, revoke, watch};
 
 /// Number of API clients per node that read and write room and participant metadata.
 const REGISTERS_PER_NODE: u64 = 2;
-/// Timeout for the rooms to empty. Participants may remain for LiveKit's departure timeout.
+/// Maximum wait for all participants to leave their rooms. It allows for LiveKit's departure
+/// timeout.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for the test clients to finish their last join or leave when the workload stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -29,8 +29,8 @@ impl Capture {
     /// Starts capturing the clients' UDP traffic on the bridge. Returns once tcpdump is running.
     pub(crate) fn start(names: Names, file: &Path) -> Result<Self> {
         let snaplen = SNAPLEN.to_string();
-        // Capture outgoing packets only, or each would appear once per port. Exclude relay traffic
-        // between nodes, which uses separate keys.
+        // Capture packets only as they leave the bridge, to avoid recording them twice. Exclude
+        // relay traffic between nodes, which uses separate keys.
         let filter = "udp and not (src net 10.79.0.0/29 and dst net 10.79.0.0/29)";
         let mut process = Command::new("ip")
             .args(["netns", "exec", &names.switch(), "tcpdump"])

@@ -1,25 +1,19 @@
 //! Checks two takeover invariants on captured packets, in capture order.
 //!
-//! **No SRTP index reuse.** Within a key generation, an SSRC must not have two different packets
-//! with one index (RFC 3711 §9.1). RTP indices are estimated as by a receiver (§3.3.1).
+//! **No SRTP index reuse.** Two different packets must not share the same keys, SSRC and index (RFC
+//! 3711 §9.1). The checker estimates RTP indices as a receiver does (§3.3.1).
 //!
-//! A DTLS handshake starts a generation. A client address without a handshake inherits the
-//! generation in which one of its RTP streams was last seen. RTCP is not used for this, because a
-//! server may send all its reports under one SSRC. If all streams are new, the generation is
-//! unknown. RTP is then checked per client, and RTCP per address.
+//! Each DTLS handshake starts a new key generation. A client may also change its address without a
+//! handshake. The checker then finds the generation from the RTP streams that continue at the new
+//! address. If no stream continues, it checks RTP per client and RTCP per address.
 //!
-//! **No previous home after a new home.** A node that sends protected packets to a client is its
-//! home until another node does so. It may send again only after responding in an ICE session that
-//! the client began later. A request alone is not enough, because an ICE restart also sends checks
-//! to the previous home.
+//! **A previous home stops sending.** The checker treats the node that sends SRTP to a client as
+//! that client's home. Once another node starts sending, the previous home must stop. It may send
+//! again after it has answered a connectivity check in a newer ICE session.
 //!
-//! A previous home may proxy the new home's packets. They are recognized by an index jump
-//! ([`INDEX_JUMP`]) and attributed to the new home. The proxy also forwards ICE checks, so both
-//! nodes respond in one session. Only the first responder becomes the home.
-//!
-//! A floating IP can return a client to a previous home within one ICE session. That node becomes
-//! the home if its index jumps beyond all earlier packets. Its RTCP may arrive first under a new
-//! SSRC, so such RTCP does not change the home.
+//! There are two exceptions, both recognized by a jump in the SRTP index ([`INDEX_JUMP`]). First, a
+//! previous home may proxy packets for the new home. These count as packets of the new home.
+//! Second, a floating IP may move the client back to a previous home without a new ICE session.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -39,8 +33,8 @@ const TRACE_LENGTH: usize = 12;
 /// 2^13 indices. This threshold is half of that, and exceeds any burst of lost packets.
 const INDEX_JUMP: u64 = 1 << 12;
 
-/// Minimum jump in the DTLS sequence number that indicates a takeover: half of the 2^24 that a new
-/// home skips.
+/// A DTLS sequence number jump of at least this size indicates a takeover. A new home skips 2^24
+/// numbers, which is twice as many.
 const RECORD_JUMP: u64 = 1 << 23;
 
 /// Packet counts and takeover safety violations found in a packet capture.
@@ -50,10 +44,10 @@ pub(crate) struct Findings {
     pub(crate) packets: u64,
     /// Number of DTLS handshakes. Each creates a new set of SRTP keys, called a generation.
     pub(crate) generations: u64,
-    /// Number of new client addresses that continued with existing SRTP keys, without a DTLS
+    /// Number of times that a client changed its address and kept its SRTP keys, without a new DTLS
     /// handshake.
     pub(crate) continued: u64,
-    /// Descriptions of the first client addresses that continued with existing SRTP keys.
+    /// Descriptions of the first few cases that `continued` counts.
     pub(crate) inherited_keys: Vec<String>,
     /// Number of packets whose SRTP keys cannot be attributed to a captured DTLS handshake.
     pub(crate) unattributed: u64,
@@ -90,7 +84,7 @@ enum Stream {
 /// A client's current home node.
 struct Home {
     node: MacAddress,
-    /// Position in the capture of the datagram with which the node became the home.
+    /// Position in the packet capture at which the node became the home.
     since: u64,
 }
 
@@ -114,13 +108,15 @@ pub(crate) struct WireChecker {
     /// Per client, a placeholder ID for SRTP keys whose DTLS handshake is unknown.
     unknown: HashMap<Ipv4Addr, Generation>,
     unknown_reports: HashMap<SocketAddrV4, Generation>,
-    /// Number of SRTP key generations so far, including placeholders for unknown keys.
+    /// Number of IDs assigned to sets of SRTP keys so far. Keys whose DTLS handshake was not
+    /// captured also get an ID.
     count: usize,
-    /// ID of the SRTP keys that each stream to a client last used.
+    /// ID of the most recently used SRTP keys, per client and stream.
     last_seen: HashMap<(Ipv4Addr, Stream), Generation>,
     /// Highest SRTP or SRTCP index, per set of SRTP keys and stream.
     highest: HashMap<(Generation, Stream), u64>,
-    /// Hash of the packet sent with each SRTP index, to tell retransmissions from index reuse.
+    /// Hash of the packet sent with each SRTP index. A repeated index with the same hash is a
+    /// retransmission; a different hash means nonce reuse.
     digests: HashMap<(Generation, Stream, u64), u64>,
     /// Unanswered ICE checks, each with its ufrag and its position in the capture.
     unanswered: HashMap<(SocketAddrV4, [u8; 12]), (String, u64)>,
@@ -129,15 +125,15 @@ pub(crate) struct WireChecker {
     /// The nodes that responded in each ICE session, in order.
     answered: HashMap<(Ipv4Addr, String), Vec<MacAddress>>,
     homes: HashMap<Ipv4Addr, (Home, Vec<MacAddress>)>,
-    /// Per node and stream: the highest SRTP index sent as the home, and the first index forwarded
-    /// for a new home.
+    /// The SRTP indices that each node used on each stream. Separates the node's own packets from
+    /// those that it forwarded for a new home.
     sent: HashMap<(MacAddress, Generation, Stream), SentRange>,
     /// Highest DTLS sequence number sent to each client address.
     records: HashMap<SocketAddrV4, u64>,
     /// RTCP streams, each with the node that first sent it.
     first_reporters: HashSet<(MacAddress, Generation, Stream)>,
-    /// Per node and client, the position in the capture at which the node began forwarding for the
-    /// client's new home.
+    /// When each previous home began to forward a client's packets, as a position in the capture.
+    /// Keyed by node and client.
     proxies: HashMap<(MacAddress, Ipv4Addr), u64>,
     /// Each client's recent ICE and takeover events, and whether a violation report already
     /// includes them.
@@ -318,7 +314,8 @@ impl WireChecker {
             };
             self.sent.retain(|known, _| of_client(known));
         }
-        // If the node already forwards for the new home, attribute any new SSRC to that home too.
+        // If this node already proxies the new home's packets, treat a packet with a new SSRC as
+        // proxied too.
         let is_new_at_proxy = !self.sent.contains_key(&key) && self.is_proxy(datagram);
         let is_proxied = match self.sent.get_mut(&key) {
             None if is_new_at_proxy => true,
@@ -418,8 +415,8 @@ impl WireChecker {
         }
     }
 
-    /// Treats a jump in the packet index as a takeover. If the sender is not the current home,
-    /// makes it the home and returns true.
+    /// Called when the packet index jumps, which indicates a takeover. Records the sender as the
+    /// client's new home. Returns true if the home changed.
     fn takes_over(&mut self, datagram: &Datagram) -> bool {
         let home = self.homes.get(datagram.to.ip());
         let takes_over = home.is_some_and(|(home, _)| home.node != datagram.mac);
@@ -429,7 +426,7 @@ impl WireChecker {
         takes_over
     }
 
-    /// Makes the sender the client's home.
+    /// Records the node that sent `datagram` as the home of the receiving client.
     fn set_home(&mut self, datagram: &Datagram) {
         let (client, node) = (*datagram.to.ip(), datagram.mac);
         let since = self.datagrams;
@@ -466,15 +463,15 @@ impl WireChecker {
         *reported = false;
     }
 
-    /// Returns true if the client reconnected to the sending node after capture position `since`.
-    /// That requires a new ICE session in which the current home did not respond first.
+    /// Returns true if the client began a new ICE session with the datagram's sender after capture
+    /// position `since`. The session does not count if the client's current home answered it first.
     fn has_returned(&self, datagram: &Datagram, since: u64) -> bool {
         let session = self.sessions.get(&(datagram.to, datagram.from));
         session.is_some_and(|session| session.begun > since) && !self.answered_later(datagram)
     }
 
-    /// Returns true if the sending node answered the client's newest ICE session later than the
-    /// current home.
+    /// Returns true if the sending node answered a connectivity check after the current home did.
+    /// Only the client's newest ICE session counts.
     fn answered_later(&self, datagram: &Datagram) -> bool {
         let client = *datagram.to.ip();
         let later = || {
@@ -487,8 +484,8 @@ impl WireChecker {
         later().unwrap_or(false)
     }
 
-    /// Returns true if the sending node forwards packets for the client's home. This is inferred
-    /// when it answers ICE checks after the home, in the same ICE session.
+    /// Returns true if the sending node is a proxy for the client's home. If two nodes answer
+    /// checks in the same ICE session, the checker treats the later node as a proxy.
     fn is_proxy(&mut self, datagram: &Datagram) -> bool {
         let path = (datagram.mac, *datagram.to.ip());
         if self.proxies.contains_key(&path) {
@@ -502,8 +499,8 @@ impl WireChecker {
         is_proxy
     }
 
-    /// Records a violation if the sender is a previous home and the client has not reconnected to
-    /// it. Otherwise records the sender as the client's home.
+    /// Records the sending node as the client's home. A packet from a previous home is a violation
+    /// instead, unless the client has reconnected to that node.
     fn check_sender(&mut self, datagram: &Datagram) {
         let client = *datagram.to.ip();
         if let Some((home, earlier)) = self.homes.get(&client) {
@@ -518,7 +515,8 @@ impl WireChecker {
         self.set_home(datagram);
     }
 
-    /// Records a violation: a previous home sent after the new home.
+    /// Records a violation: a previous home sent the client a packet after the new home had started
+    /// sending.
     fn report_stale_home(&mut self, datagram: &Datagram) {
         self.findings.older_after_newer += 1;
         if let Some((trace, reported)) = self.traces.get_mut(datagram.to.ip())

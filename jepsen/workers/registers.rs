@@ -26,8 +26,8 @@ const KEYS: usize = 4;
 /// Mean time between two metadata operations of one API client.
 const OPERATION_INTERVAL_MS: u64 = 45;
 
-/// The rooms and participants whose metadata currently serves as a register. All workers share this
-/// set, and replace rooms that reach `OPERATIONS_PER_KEY`.
+/// The rooms and participants whose metadata the workload reads and writes as registers. All
+/// workers share this set. A room is replaced after `OPERATIONS_PER_KEY` operations.
 pub(crate) struct Registers {
     prefix: String,
     rooms: Mutex<Vec<Arc<RoomKey>>>,
@@ -64,7 +64,8 @@ impl Registers {
         }
     }
 
-    /// Starts using a participant's metadata as a register. The identity must never be reused.
+    /// Uses a participant's metadata as a register for the linearizability check. The identity must
+    /// never be reused.
     pub(crate) fn add_participant(&self, identity: &str, room: &str) {
         let mut participants = self.participants.lock().expect("lock is not poisoned");
         let participant = ParticipantKey {
@@ -353,7 +354,8 @@ impl Worker {
             .end(action, Kind::Ok, version.filter(|_| is_own), None);
     }
 
-    /// Records a `not_found` response as a failed write and a read of an absent key.
+    /// Records a `not_found` response as two operations: a failed write, and a read that found no
+    /// value.
     fn record_missing(&mut self, action: &crate::history::Action, name: &str) {
         let failed = Some("not_found".to_owned());
         self.process.end(action, Kind::Fail, None, failed);

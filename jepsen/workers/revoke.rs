@@ -116,8 +116,8 @@ impl Worker {
         let Some(client) = self.enter(identity, &token).await else {
             return;
         };
-        // The client sends until it is disconnected, and resumes at any node. Each message carries
-        // its send time.
+        // Keep sending messages until the client is disconnected. Each message carries its send
+        // time.
         let history = self.context.history.clone();
         let sending = tokio::spawn(async move {
             while client.is_connected() {
@@ -138,8 +138,8 @@ impl Worker {
                 client.leave().await;
             }
         }
-        // If the server fails to disconnect the client, it keeps sending and the listener task
-        // records its messages.
+        // The send task ends when the server disconnects the client. If the server does not, the
+        // listener records the messages that still arrive.
         if let Ok(Ok(client)) = tokio::time::timeout(Duration::from_secs(5), sending).await {
             client.leave().await;
         }

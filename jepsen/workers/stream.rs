@@ -1,9 +1,9 @@
-//! Media and data probes: one client publishes at a node, and others receive at the next node. Like
-//! SDKs, they resume after a fault and rejoin if that fails.
+//! Media and data probes: one client publishes on one node, and other clients receive on a second
+//! node. Like SDKs, the clients resume after a fault and rejoin if that fails.
 //!
-//! Each packet carries its stream ID, number, send time and a digest. The packet rate sets the
-//! resolution of gap measurements. Two CPUs sustain 200 packets per second beside the other
-//! workers.
+//! Each packet carries its stream ID, number, send time and a digest. A higher packet rate measures
+//! media gaps more precisely. A machine with two CPUs sustains 200 packets per second while the
+//! other workers run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -59,8 +59,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Marks all data messages sent so far as required to arrive. The publisher keeps sending, so
-    /// that a receiver that rejoins later also receives messages.
+    /// Requires delivery of all data messages sent so far. Sending continues, so a receiver that
+    /// rejoins later still gets new messages.
     pub(crate) fn close(&self) {
         self.due
             .store(self.sent.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -71,8 +71,7 @@ impl Progress {
         self.arrived.load(Ordering::Relaxed) > time
     }
 
-    /// Returns true once the receiver has a data message newer than the last required message
-    /// (`due`).
+    /// Returns true once the receiver has read a data message that was sent after the faults ended.
     pub(crate) fn is_all_read(&self) -> bool {
         self.read.load(Ordering::Relaxed) > self.due.load(Ordering::Relaxed)
     }
@@ -123,7 +122,7 @@ pub(crate) struct ProbeConfig {
     pub(crate) progress: Arc<Progress>,
 }
 
-/// Returns the node of the receivers for a publisher at node `from`.
+/// Returns the node that subscribers connect to when their publisher is on node `from`.
 pub(crate) fn reader_of(from: u64, nodes: u64) -> u64 {
     from % nodes + 1
 }
@@ -442,9 +441,10 @@ async fn read(config: Arc<ProbeConfig>) -> Vec<ReaderSession> {
 /// A newly joined receiver may miss this many data messages (10 s at the default 20 per second).
 const FIRST_MESSAGE_GRACE: u64 = 200;
 
-/// Computes the messages that each reader session must have received from each publisher session.
-/// The range spans the first to the last received message. For the final sessions, it ends at
-/// `Progress::due`.
+/// Computes which messages each reader session must have received from each publisher session.
+///
+/// No message may be missing between the first and the last that arrived. The final reader session
+/// must also have the final publisher session's messages up to `Progress::due`.
 fn expected_deliveries(
     config: &ProbeConfig,
     sessions: &[ReaderSession],
@@ -466,8 +466,8 @@ fn expected_deliveries(
             let last = numbers.iter().copied().max().unwrap_or(0);
             let until = if is_last { due } else { last };
             let to = until.min(*to);
-            // Expect delivery from the first received message, or after a grace period if none
-            // arrived.
+            // The expected range starts at the first message that arrived. If none arrived, the
+            // range starts a grace period after the session began.
             let arrived = numbers.iter().copied().min();
             let from = (*first).max(arrived.unwrap_or(session.begun + FIRST_MESSAGE_GRACE));
             all.push(Received {

@@ -39,7 +39,8 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Run a node of a cluster.
     Start(ConfigArgs),
-    /// Run a single-node cluster. This is the default for `livekit-server` style arguments.
+    /// Run a single-node cluster. This is the default when the arguments are those of
+    /// `livekit-server`.
     Single(ConfigArgs),
     /// Check configuration files.
     #[command(subcommand)]

@@ -43,7 +43,8 @@ pub(crate) struct DemoArgs {
     /// Data directory for the nodes. Defaults to a temporary directory.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
-    /// Number of regions, with one node each and 80 ms RTT. A single region has three nodes.
+    /// Number of regions. With 1, the region has three nodes. With more, each has one node and the
+    /// RTT between them is 80 ms.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=REGIONS.len() as i64))]
     regions: u16,
     /// Log level of the nodes.
@@ -302,7 +303,7 @@ fn announce(args: &DemoArgs, ports: &Ports) {
     print(&text);
 }
 
-/// Per-node ports, chosen from the free ports above the shared port.
+/// The ports of the demo nodes. Each list has one entry per node.
 struct Ports {
     /// The load balancer's port for each node.
     frontend: Vec<u16>,

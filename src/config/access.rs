@@ -13,8 +13,8 @@ use super::{ApiKey, Config, ConfigError, Demo, Secret, Tls, TlsFiles, read};
 /// Minimum length of API secrets outside development mode. LiveKit's examples use secrets this
 /// short.
 const API_SECRET_MIN: usize = 6;
-/// Minimum length of API secrets on a node with a public address. Any participant can brute-force
-/// the secret offline from its token.
+/// Minimum length of API secrets on a node with a public address. Any token holder could
+/// brute-force a short secret offline.
 const PUBLIC_API_SECRET_MIN: usize = 16;
 /// Minimum length of the cluster secret, from which encryption keys are derived.
 const CLUSTER_SECRET_MIN: usize = 16;

@@ -62,7 +62,8 @@ pub struct NodeLimits {
     pub max_connections_per_address: usize,
     /// Proxy addresses, which are exempt from the per-address limit.
     pub proxy_addresses: Vec<Network>,
-    /// Timeout for receiving an HTTP request's headers, and for each gap in its body.
+    /// Timeout for receiving an HTTP request's headers. Also the maximum idle time while receiving
+    /// the body.
     #[serde(deserialize_with = "period")]
     pub request_timeout: Duration,
     /// Time after which a client that does not read pending output is disconnected.

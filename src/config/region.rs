@@ -11,7 +11,7 @@ use super::ConfigError;
 /// nearest-region lookup.
 const NETWORKS_MAX: usize = 4096;
 
-/// A region's advertised URL and client networks, and its failure timeout for other regions.
+/// This region's settings for a multi-region cluster.
 #[derive(Clone, Debug)]
 pub struct RegionConfig {
     /// URL at which clients reach the region.

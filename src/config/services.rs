@@ -140,16 +140,16 @@ impl Webhooks {
         url.host()?.trim_matches(['[', ']']).parse().ok()
     }
 
-    /// Checks whether webhooks may be sent to `ip`. `own` lists further addresses of this node,
-    /// which no local interface has (for example behind NAT).
+    /// Checks whether webhooks may be sent to `ip`. `own` lists this node's external addresses,
+    /// such as a NAT address.
     ///
     /// # Errors
-    /// Returns a message that names the configuration key that blocks the address.
+    /// Fails if the address is blocked. The message names the responsible configuration key.
     pub fn check(&self, ip: IpAddr, own: &[IpAddr]) -> Result<(), String> {
         let ip = ip.to_canonical();
         let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
-        // Restrict link-local addresses like this node's own addresses, because cloud metadata
-        // services expose credentials there.
+        // Cloud metadata services expose credentials on link-local addresses. Such addresses
+        // therefore get the same restrictions as this node's own addresses.
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),

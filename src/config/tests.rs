@@ -285,7 +285,7 @@ fn documented_defaults_equal_real_defaults() {
         let base = (path != "turn.enabled").then_some(base);
         let config = Config::load(None, base, &overrides, |_| None).expect(path);
         let net = &config.connectivity;
-        // Some defaults are applied on use instead of during parsing.
+        // Some defaults are not stored in `Config`. For those keys, compute the effective value.
         match path {
             "rtc.tcp_port" => net.tcp_port.unwrap_or(crate::ICE_TCP_PORT).to_string(),
             "turn.public_tls_port" => net.ice_servers(&[])[0].urls.concat(),

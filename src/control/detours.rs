@@ -1,13 +1,11 @@
 //! Routes traffic through a third node when the direct link between two nodes fails.
 //!
-//! ```text
-//! missed pings ─ indirect ping ─ a node reaches the target ─┬─ relayed media packets
-//!                                                           └─ inter-node connections
-//! ```
+//! An indirect ping finds a third node that reaches the target. Each end of the link reroutes its
+//! own outbound traffic.
 //!
-//! Each end of a link routes its own outbound traffic. Packets are detoured after a few missed
-//! pings, which is cheap even if the pings were only late. Connections must be reopened, so they
-//! move only once the node is unreachable. Both return when the direct link is stable again.
+//! Media packets take the detour after a few missed pings, because rerouting them is cheap.
+//! Connections must be reopened, so they take it only once the target is unreachable. All traffic
+//! returns to the direct link when that link is stable again.
 
 use flotilla_model::id::NodeId;
 use std::collections::BTreeMap;
@@ -74,8 +72,8 @@ impl Detours {
         }
     }
 
-    /// Returns the time without a message after which a link's media packets are routed through a
-    /// third node. This equals two or three missed pings.
+    /// Returns how long a link must be silent before its media takes a detour. This equals two or
+    /// three missed pings.
     fn detour_after(&self) -> Duration {
         self.failure_timeout * 3 / 5
     }

@@ -1,8 +1,8 @@
 //! Drains this node by moving its participants to other nodes at a limited rate.
 //!
-//! A drain starts with `flotilla node drain` or on shutdown. [`Plan`] picks the next participants,
-//! and `node/control/drain.rs` drives it. Each client is asked to resume, and the node that it
-//! reaches becomes its new home.
+//! A drain starts with `flotilla node drain` or on shutdown. `node/control/drain.rs` calls [`Plan`]
+//! to pick the next participants. Their clients are asked to resume. The node where a client
+//! resumes becomes its new home.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -32,8 +32,7 @@ pub struct Plan {
     /// Number of moves that the rate limit currently allows: the level of a token bucket.
     tokens: f64,
     picked_at: Option<Instant>,
-    /// For each participant that was asked to move, its epoch at that point and the time of the
-    /// request.
+    /// The participants that were asked to move, with the epoch and time of each request.
     requested: BTreeMap<(RoomName, ParticipantSid), (Epoch, Instant)>,
 }
 
@@ -59,10 +58,10 @@ impl Plan {
         self.since.map_or(POLL_INTERVAL, |_| STEP)
     }
 
-    /// Returns the next participant moves, if this node is draining and another node or region can
-    /// accept them.
+    /// Returns the next participants to move away during a drain. Returns none if no other node or
+    /// region can accept them.
     ///
-    /// If the client should resume in another region, the move's `home` is this node itself.
+    /// A move with this node as its `home` means that the client should resume in another region.
     pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Rehome> {
         let is_draining = state
             .nodes
@@ -137,7 +136,7 @@ pub fn has_successor(state: &State, node: NodeId) -> bool {
     })
 }
 
-/// Returns true if the node is the home of no participant.
+/// Returns true if no participant has `node` as its home.
 #[must_use]
 pub fn is_empty(state: &State, node: NodeId) -> bool {
     let mut rooms = state.rooms.values();
@@ -221,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn participants_move_only_while_draining_and_another_node_serves() {
+    fn drain_moves_no_participant_from_a_serving_node_or_the_last_node() {
         let mut world = loaded_node();
         let mut plan = Plan::new(NodeId(1), 1000, Duration::ZERO);
         let start = Instant::now();

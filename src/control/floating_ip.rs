@@ -1,13 +1,12 @@
-//! Decides which floating IPs this node holds.
+//! Decides which floating IPs this node holds. `node/control/floating_ip.rs` applies the decisions
+//! of [`Plan`].
 //!
-//! A node's record lists its own floating IP and those of lost nodes that it took over. [`Plan`]
-//! selects the addresses to hold, and `node/control/floating_ip.rs` drives it.
+//! A registered node holds its own floating IP, unless the replicated state also lists that IP for
+//! another node. A node that has no lease or is declared lost holds no floating IP.
 //!
-//! - A node holds its own address once it is registered and no other node's record lists the
-//!   address.
-//! - It acquires a lost node's address once Raft commits the takeover, after that node's lease
-//!   expired. When the owner returns, the address is released once no local client depends on it.
-//! - A node that has no lease or is declared lost holds no address.
+//! This node acquires a lost node's IP when Raft commits the takeover. By then, the lost node's
+//! lease has expired. If the owner returns, this node releases the IP once no local client depends
+//! on it.
 
 use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};

@@ -1,12 +1,9 @@
-//! The leader's copy of another region's exported state, and the imports that apply it to the local
-//! state.
+//! The Raft leader's copy of another region's exported state.
 //!
-//! ```text
-//! other region ─ batches ─► Mirror ─ changed records ─► Import command ─► local Raft log
-//! ```
+//! The other region streams its records in batches. The mirror compares them with the local state
+//! and builds `Import` commands for the differences.
 //!
-//! The copy is in memory only. A new leader requests the full export and proposes only the
-//! differences.
+//! The copy is in memory only, so a new leader requests the full export again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,8 +17,8 @@ use thiserror::Error;
 
 /// Size in bytes at which an `Import` command is full. Larger log entries delay joins.
 const IMPORT_BYTES: usize = 256 * 1024;
-/// Interval for retrying the import of another region's records that lost a merge conflict. The
-/// winning record may have been removed since.
+/// Retry interval for imported records that lost a merge conflict. A retry succeeds once the
+/// conflicting record is gone.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a batch of another region's exported records was rejected.
@@ -89,7 +86,7 @@ impl Mirror {
         self.revision
     }
 
-    /// Applies the next batch of the cross-region replication stream to this copy of the export.
+    /// Applies a batch of changes from another region to the local copy of that region's export.
     ///
     /// # Errors
     ///
@@ -129,8 +126,8 @@ impl Mirror {
             self.pending.insert(record.key());
             self.records.insert(record.key(), record);
         }
-        // Retry the records that lost a merge conflict. Do so only after a batch arrives, because
-        // an outdated copy of the export would restore participants that have left.
+        // Retry the records that lost a merge conflict. Retry only after a batch has refreshed
+        // them, because stale records would restore participants that have left.
         if self.retry_at.is_none_or(|at| at <= now) {
             self.retry_at = Some(now + RETRY_INTERVAL);
             let lost = self
@@ -142,8 +139,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Marks all of the other region's records for comparison with the local state. Call it when it
-    /// is unknown whether an `Import` command was committed.
+    /// Marks all of the other region's records for comparison with the local state. Call this after
+    /// an `Import` proposal with an unknown outcome.
     pub fn compare_all(&mut self, state: &State) {
         let nodes = state.nodes_in(&self.region).map(|node| Key::Node(node.id));
         let participants = state.imported_from(&self.region);

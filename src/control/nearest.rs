@@ -17,9 +17,10 @@ pub struct Choice<'a> {
     pub distance_ms: u32,
 }
 
-/// Returns the regions that accept clients, sorted by RTT from the client's region. The client's
-/// region is found by longest prefix match on `address`. Without a match it is the local region,
-/// which DNS chose for the client.
+/// Returns the regions that accept clients, sorted by RTT from the client's region.
+///
+/// A longest prefix match on `address` finds the client's region. If no network matches, the local
+/// region is assumed, because DNS sent the client here.
 #[must_use]
 pub fn nearest(regions: &Regions, address: Option<IpAddr>) -> Vec<Choice<'_>> {
     let address = address.map(|address| address.to_canonical());

@@ -126,7 +126,7 @@ mod tests {
         let due = tick(TIMEOUT, false);
         assert_eq!(due.len(), 1);
         assert!(due[0].is_unchanged(&world.state, NodeId(1)));
-        // The timeout restarts if the participant has a session in between, however briefly.
+        // One tick in which the participant has a session is enough to reset the timeout.
         assert_eq!(tick(TIMEOUT, true), []);
         assert_eq!(tick(TIMEOUT, false), []);
         assert_eq!(tick(TIMEOUT * 2, false).len(), 1);
@@ -147,8 +147,8 @@ mod tests {
             []
         );
         assert_eq!(orphans.count(), 0);
-        // Move the participant back to node 1. Its new epoch must restart the resume timeout, and
-        // the `Orphan` reported earlier must stay invalid.
+        // Move the participant back to node 1, which gives the participant a new epoch. The resume
+        // timeout must restart, and `due[0]` must stay outdated.
         world.rehome(1);
         assert!(!due[0].is_unchanged(&world.state, NodeId(1)));
         assert_eq!(

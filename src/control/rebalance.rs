@@ -1,9 +1,8 @@
 //! Balances participants across the nodes of a region.
 //!
 //! A node that stays well above the average load asks some clients to resume. A least-connections
-//! load balancer then routes them to less loaded nodes. Each client is served until another node
-//! takes over, and stays if it is routed back. [`Plan`] picks the clients, and
-//! `node/control/rebalance.rs` drives it.
+//! load balancer then routes them to less loaded nodes. This node keeps serving each client until
+//! another node takes over. `node/control/rebalance.rs` calls [`Plan`] to pick the clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,8 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// excess of `TOLERANCE_MIN` participants is always tolerated.
 const TOLERANCE: f64 = 0.2;
 const TOLERANCE_MIN: f64 = 2.0;
-/// Number of trial moves that test whether the load balancer routes clients to other nodes. Further
-/// moves wait for the result.
+/// Number of participants that are moved first, as a trial. Rebalancing then waits to see whether
+/// the load balancer sent them to other nodes.
 const TRIALS: u32 = 8;
 
 /// A participant selected to move to another node.
@@ -54,8 +53,8 @@ pub struct Plan {
     moving: BTreeMap<SelectedParticipant, Instant>,
     moved: u32,
     stayed: u32,
-    /// Whether the load balancer routed at least half of the last sample of moved clients to
-    /// another node.
+    /// Whether at least half of the clients in the last trial reached another node. The load
+    /// balancer may route a moved client back here.
     trials_succeeded: bool,
     paused_until: Option<Instant>,
 }
@@ -159,8 +158,8 @@ impl Plan {
         (self.moved, self.stayed) = (0, 0);
     }
 
-    /// Returns the number of participants above the regional average, if the load exceeds the
-    /// tolerance.
+    /// Returns how many more participants this node serves than the average node of its region.
+    /// Returns `None` if the excess is within the tolerance.
     fn surplus(&self, state: &State, has_begun: bool) -> Option<usize> {
         let own = state.nodes.get(&self.node)?;
         let nodes: BTreeSet<NodeId> = state

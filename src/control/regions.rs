@@ -14,13 +14,14 @@ use flotilla_model::region::{RegionCommand, RegionStatus, Regions, Report};
 /// Time for an unreachable region's participants to resume in another region before they are
 /// removed from their rooms.
 pub const EVICTION_GRACE: Duration = Duration::from_secs(60);
-/// Maximum normal time between two ticks. A longer time means that this process was paused, and
-/// does not count toward any region's failure timeout.
+/// A longer gap between two ticks means that this process was paused. Such a gap does not count
+/// toward any region's failure timeout.
 const TICK_GAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between updates of the reported RTTs.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A leader's measurements of the other regions.
+/// The last contact time and the RTT of each other region, as measured by this region's Raft
+/// leader.
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
     /// When this leader last received a batch of exported records from each region.
@@ -33,10 +34,10 @@ pub struct Observations {
 #[derive(Debug)]
 pub struct RegionDetector {
     detection: Duration,
-    /// The fixed part of this region's status report: its client URL and the client networks
-    /// nearest to it.
+    /// The fixed part of this region's status report: the URL for clients, and the client networks
+    /// closest to this region.
     profile: Report,
-    /// Start of this leader's uninterrupted monitoring of each region.
+    /// When this leader started, or last restarted, monitoring each region.
     monitored_since: BTreeMap<Region, Instant>,
     last_tick: Instant,
     round_trips_at: Instant,
@@ -153,7 +154,8 @@ impl RegionDetector {
         changes.collect()
     }
 
-    /// Returns the RTTs to report, updating only new or significantly changed values.
+    /// Returns the RTTs to report. A region keeps its previously reported RTT unless the
+    /// measurement has changed significantly.
     fn round_trips(
         &mut self,
         now: Instant,

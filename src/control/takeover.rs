@@ -50,12 +50,12 @@ pub enum Trigger {
         /// The participant's epoch immediately before the move. `None` if the session missed the
         /// `ParticipantMoved` event.
         replaced: Option<Epoch>,
-        /// If a previous home offers to forward the client's packets, the epoch of the connection
-        /// snapshot that it sent.
+        /// Epoch of the connection snapshot in the previous home's `ProxyOffer`. `None` if no node
+        /// offered to forward the client's packets.
         proxied: Option<Epoch>,
     },
-    /// A floating IP moved to the new home, which stores a takeover checkpoint of a client
-    /// connection to that address.
+    /// The client is connected to a floating IP that moved to the new home. The new home has a
+    /// checkpoint of that connection.
     FloatingIp {
         /// The last epoch at which another node may have become the participant's home. Takeover
         /// checkpoints from earlier epochs are stale.
@@ -83,8 +83,8 @@ pub struct CheckpointInfo {
 pub struct Decision {
     /// The fastest takeover mode that is safe.
     pub mode: Mode,
-    /// Index of the takeover checkpoint whose encryption keys the new home may use. It refers to
-    /// the slice passed to [`choose_mode`].
+    /// Index into the checkpoints passed to [`choose_mode`]. The new home may reuse that
+    /// checkpoint's encryption keys.
     pub checkpoint: Option<usize>,
 }
 
@@ -108,15 +108,15 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
                 Trigger::Rejoin => false,
             }
     });
-    // Only the participant's most recent home may forward the client's packets, so this move must
-    // have replaced that home's epoch. Also check that no takeover checkpoint reveals a home in
-    // between, because state imported from another region can be stale.
+    // Only the participant's most recent home may forward the client's packets. The proxy's epoch
+    // must therefore equal the epoch that this move replaced. State from another region can be
+    // stale, so also check that no checkpoint has an epoch between the proxy's and ours.
     let is_current = |proxied: Epoch, replaced| {
         let is_between = |other: &CheckpointInfo| proxied < other.epoch && other.epoch < epoch;
         replaced == Some(proxied) && !checkpoints.iter().any(is_between)
     };
-    // To avoid SRTP nonce reuse, reject a takeover checkpoint whose next packet indices may already
-    // be used. A later home, or this node at its current epoch, may have sent with them.
+    // Reject a checkpoint if any node may have continued its SRTP streams, because restoring it
+    // would reuse nonces. That node could be a later home, or this node in its current epoch.
     let is_superseded = |made: Epoch, moved_elsewhere| made < moved_elsewhere || made >= epoch;
     let mode = match (trigger, usable) {
         (Trigger::Rejoin, _) => Mode::Rejoin,

@@ -1,13 +1,10 @@
-//! Counts the data-channel bytes that a client has sent and that are still queued for receivers.
+//! Counts the data channel bytes that a client has sent and that are still queued for receivers.
 //!
-//! ```text
-//! sender ─ Event::Data with a Share ─► sessions, hub, links ─► Command::SendData with it ─► readers
-//!    ▲                                                                                  │
-//!    └─ SCTP window, reduced by the Backlog ◄─ a message counts until its last Share is dropped ┘
-//! ```
+//! Each queued copy of a message holds a `Share` guard. The message counts towards the sender's
+//! `Backlog` until its last guard is dropped.
 //!
-//! The sender's SCTP receive window shrinks as its backlog grows. This backpressure slows a client
-//! that sends faster than others read, and bounds every queue in between.
+//! The sender's SCTP receive window shrinks as its backlog grows. This slows a client that sends
+//! faster than others read, and bounds every queue in between.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -36,8 +33,8 @@ impl Backlog {
         }))
     }
 
-    /// Fills the backlog, which closes the client's SCTP receive window until the returned guard is
-    /// dropped.
+    /// Marks the backlog as full until the returned guard is dropped. A full backlog closes the
+    /// SCTP receive window, so the client stops sending.
     #[must_use]
     pub fn stop(&self) -> Share {
         self.add(Self::FULL)

@@ -1,5 +1,5 @@
-//! Inspects RTP payloads for frame starts, key frames and the VP8 counters that forwarding
-//! rewrites.
+//! Inspects RTP payloads for frame starts and key frames. Also reads the VP8 counters, which the
+//! SFU rewrites when it forwards a packet.
 //!
 //! The `receive` module inspects each new packet once, and stores the result in the packet ring
 //! buffer.

@@ -48,7 +48,7 @@ pub struct Restore {
     /// Data channels that are open at the client, with their SCTP stream ids.
     pub channels: Vec<(Channel, u16)>,
     /// LiveKit sequence number of the last reliable data message forwarded from this client. The
-    /// engine uses it to recognize the following message, and so to resynchronize the SCTP stream.
+    /// engine resynchronizes the SCTP stream when it sees the next number.
     pub sequence: u32,
 }
 
@@ -67,15 +67,16 @@ pub enum Command {
         negotiated_channels: bool,
         /// The client's codec limitations.
         quirks: Quirks,
-        /// The connection's state at the previous home, if this is a takeover. A restored
-        /// subscriber-only connection receives no SDP offer before [`Command::RestartIce`].
+        /// The connection's state at the previous home, if this is a takeover. On a restored
+        /// subscriber-only connection, the engine sends no SDP offer until it gets
+        /// [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
     /// Restores a peer connection with its existing ICE candidate pair and SSRCs. The previous home
-    /// must no longer be able to send its own packets on them.
+    /// must have stopped sending its own packets to the client for good.
     ///
-    /// Subscriptions are restored, but published tracks still need [`Command::Publish`]. Data
-    /// channels are restored by a later [`Command::CreatePeer`] with the same id. That command
+    /// This restores subscriptions only. Send [`Command::Publish`] to restore each published track,
+    /// and [`Command::CreatePeer`] with the same id to restore the data channels. `CreatePeer`
     /// reuses this connection if the SDP media sections match.
     RestorePeer {
         /// The id of the restored peer connection.
@@ -129,7 +130,8 @@ pub enum Command {
         /// The peer connection on which to restart ICE.
         peer: PeerId,
     },
-    /// Restores data channels that the client reported only after its connection was taken over.
+    /// Restores data channels late, if the client's list of channels arrives after the takeover of
+    /// its connection.
     RestoreChannels {
         /// The peer connection that owns the data channels.
         peer: PeerId,
@@ -157,9 +159,9 @@ pub enum Command {
         /// The candidate in SDP syntax (`candidate:...`).
         candidate: String,
     },
-    /// Registers a track that the client is about to publish. The track is assigned the SDP media
-    /// section whose msid track id equals a `track.codecs[].cid`. Without a match, the first unused
-    /// section of its kind is used.
+    /// Registers a track that the client is about to publish. The engine finds the track's SDP
+    /// media section by matching `track.codecs[].cid` against the msid track ids. Without a match,
+    /// it takes the first unused section of the same media kind.
     Publish {
         /// The publisher's peer connection.
         peer: PeerId,
@@ -216,8 +218,9 @@ pub enum Command {
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// Flow control guard from [`crate::event::Event::Data`], if a client sent the message. The
-        /// engine drops the guard on delivery, which reopens that client's SCTP receive window.
+        /// Counts the message against the sending client's SCTP receive window until the engine
+        /// delivers the message. Comes from [`crate::event::Event::Data`]. `None` if the sender is
+        /// not a client.
         share: Option<Share>,
     },
     /// Confirms that a received data message ([`crate::event::Event::Data`]) is replicated, so that
@@ -229,13 +232,15 @@ pub enum Command {
         /// The `number` field of the message's `Event::Data`.
         number: u64,
     },
-    /// Raises the limits on the SRTP packet indices sent to a client. The limits prevent index
-    /// reuse after a takeover. Send this command for a takeover checkpoint once no node can restore
-    /// an older checkpoint.
+    /// Allows a peer connection to send with the SRTP packet indices that a checkpoint reserved.
+    ///
+    /// Send this only once no node can restore an older checkpoint. A new home that restored an
+    /// older one could reuse those indices.
     GrantCredit {
         /// The peer connection that the checkpoint belongs to.
         peer: PeerId,
-        /// The new SRTP index limits, as emitted with the checkpoint.
+        /// The highest SRTP packet indices that the connection may now use. The engine emitted them
+        /// with the checkpoint.
         credit: SendCredit,
     },
     /// Creates or replaces the relay link to another node.
@@ -244,7 +249,8 @@ pub enum Command {
         node: NodeId,
         /// The remote node's boot id, which changes at each process restart.
         boot: BootId,
-        /// The address of the remote shard that serves the same rooms.
+        /// The address of this shard's counterpart on the remote node. Both shards serve the same
+        /// rooms.
         address: SocketAddr,
     },
     /// Sets or clears the detour for packets to a node.
@@ -279,9 +285,9 @@ pub enum Command {
         /// The destination node.
         node: NodeId,
     },
-    /// Accepts a track relayed from another node, and makes it available for `Subscribe`. Has no
-    /// effect on the source if the publisher's epoch is stale. Repeat the command with another node
-    /// or epoch to change the source.
+    /// Accepts a track relayed from another node, and makes it available for `Subscribe`. Repeat
+    /// the command to change the sending node or the epoch. A command with a stale epoch changes
+    /// neither.
     RelayFrom {
         /// The track's record in the replicated state, with its codecs, layers and resolutions.
         track: Box<Track>,

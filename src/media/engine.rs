@@ -1,13 +1,7 @@
 //! The sans-IO engine, which owns one shard's peers, tracks and relays.
 //!
-//! ```text
-//! datagram ─► demux ┬─ STUN  ─► ufrag table  ─► peer/transport ─► events, datagrams
-//!                   ├─ DTLS  ─► address table ─► peer/transport ─► events, datagrams
-//!                   ├─ (S)RTP, (S)RTCP ─► address table ─► unprotect ─► router ─► Wire ─► transmits
-//!                   └─ relay ─► router
-//! command ─► negotiation, router, transport          (engine/commands.rs)
-//! time    ─► expired timers                          (engine/schedule.rs)
-//! ```
+//! The engine passes STUN and DTLS datagrams to the peer's transport. It decrypts SRTP and SRTCP
+//! and passes them to the router. Relay packets go directly to the router.
 //!
 //! The shard calls one `handle_*` method, sends and clears [`Engine::transmits`], and drains the
 //! events. It then waits for input or [`Engine::deadline`]. A misbehaving client fails only its own
@@ -61,8 +55,9 @@ use wire::PeerWire;
 /// dropped and counted.
 const EVENTS_MAX: usize = 1 << 16;
 
-/// Number of pending datagrams at which [`Engine::forward`] must be called. It is enough to send
-/// one large frame to a large room. Sending this many delays input by only a few milliseconds.
+/// The caller must call [`Engine::forward`] once this many datagrams are pending. One large frame
+/// for a large room fits within the limit. Sending a full batch blocks packet reception for only a
+/// few milliseconds.
 const OUTGOING_MAX: usize = 12_288;
 
 /// Configuration of an [`Engine`].
@@ -85,8 +80,9 @@ pub struct EngineConfig {
     pub fresh_certificate: Arc<Certificate>,
     /// The shard's local ICE candidates, highest priority first.
     pub candidates: Vec<Candidate>,
-    /// Initial value of the nonce counters for relay encryption. It must exceed all counters used
-    /// by this shard's earlier engines in this process. The uptime in nanoseconds satisfies this.
+    /// Initial value of the nonce counters for relay encryption. When a shard replaces its engine,
+    /// the new engine must start above all counters used so far. The process uptime in nanoseconds
+    /// is a suitable value.
     pub counters_from: u64,
     /// Seed of the engine's random number generator. It must come from the operating system.
     pub seed: [u8; 32],
@@ -157,8 +153,8 @@ pub struct EngineStats {
     pub data_refused: u64,
     /// Counters of dropped data messages and throttled senders.
     pub data: DataCounts,
-    /// Number of client connections whose packets this engine forwards to their new home after a
-    /// takeover.
+    /// Number of client connections that moved to a new home, but whose packets this engine still
+    /// forwards.
     pub paths_proxied: usize,
     /// Number of events dropped because the event queue was full.
     pub events_dropped: u64,
@@ -254,11 +250,10 @@ impl Engine {
         }
     }
 
-    /// Handles a datagram, usually an RTCP receiver report, that has been in a socket buffer since
-    /// `arrived`.
+    /// Handles a datagram that has waited in a socket buffer since `arrived`. It is usually an RTCP
+    /// receiver report.
     ///
-    /// Returns true if a client's datagram was latency-sensitive, meaning a NACK, PLI, FIR or
-    /// non-RTCP packet.
+    /// Returns true if a client sent something urgent: a NACK, a PLI, a FIR or a non-RTCP packet.
     pub fn handle_report(
         &mut self,
         now: Instant,
@@ -397,8 +392,8 @@ impl Engine {
         }
         let tick = self.router.next_tick().max(now);
         for _ in 0..self.schedule.len() {
-            // Pop only timers whose deadline is exactly the next tick. Takeover checkpoints are
-            // scheduled there, and no other timer may run early.
+            // Only takeover checkpoints may run early. Their deadlines fall exactly on a tick, so
+            // pop only the timers with that deadline.
             self.drop_stale_entries();
             let Some(id) = self.schedule.pop_at(tick) else {
                 break;

@@ -1,5 +1,4 @@
-//! Events from the media engine. They are handled by client sessions, or by the reconciler that
-//! applies the replicated state to this node.
+//! Events that the media engine emits to client sessions and to the node's reconciler.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +18,7 @@ pub enum Event {
     Answer {
         /// The peer connection being negotiated.
         peer: PeerId,
-        /// The id of the answered offer.
+        /// The id of the SDP offer that this answers.
         id: u32,
         /// The SDP answer.
         sdp: String,
@@ -128,8 +127,9 @@ pub enum Event {
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// The number to pass to [`crate::command::Command::DataReplicated`] once the message is
-        /// replicated or needs no replication. 0 if the engine does not expect that command.
+        /// Identifies the message in [`crate::command::Command::DataReplicated`]. Send that command
+        /// once the message is replicated, or at once if it needs no replication. If the number is
+        /// 0, no command is needed.
         number: u64,
         /// Flow control guard. Keep it until the message is delivered to all recipients
         /// ([`crate::command::Command::SendData`]). The sender is throttled while too many of its
@@ -141,8 +141,8 @@ pub enum Event {
         /// The level of each track, from 0 (became silent) to 1 (loudest).
         levels: Vec<(TrackSid, f32)>,
     },
-    /// The highest quality that subscribers on any node request for a locally published video track
-    /// has changed (dynacast).
+    /// Subscribers now need a different maximum quality of a locally published video track
+    /// (dynacast). Subscribers on all nodes count.
     QualityWanted {
         /// The publisher's peer connection.
         peer: PeerId,

@@ -1,12 +1,10 @@
 //! Forwards received RTP packets to subscribers and to other nodes.
 //!
-//! ```text
-//! receive/ → router ┬→ per subscription: select → rewrite → Wire::send_rtp   (this shard's peers)
-//!                   └→ per relay: Wire::send_relay                            (other nodes)
-//! ```
+//! The [`Router`] owns the publications, subscriptions and relays of one shard. For each
+//! subscription, it selects a simulcast layer and rewrites the RTP headers.
 //!
-//! The [`Router`] owns the publications, subscriptions and relays of one shard. The engine feeds it
-//! decrypted packets and commands, and implements [`Wire`] to transmit its output.
+//! The engine feeds the router decrypted packets and commands, and implements [`Wire`] to transmit
+//! the output.
 
 use std::net::SocketAddr;
 

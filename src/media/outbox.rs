@@ -1,24 +1,22 @@
 //! The send queue of a TCP connection, with a drop policy for slow clients.
 //!
-//! ```text
-//! push ─┬─ the socket keeps up ────────────┬─► ready ─► socket
-//!       └─ it does not ─► audio, video ────┘   audio first
-//! ```
-//! The caller keeps the kernel's send buffer short, so that stale packets can still be dropped
-//! here.
+//! When the socket cannot keep up, audio and video wait in separate queues, and audio is sent
+//! first. The caller keeps the kernel's send buffer short, so that stale packets can still be
+//! dropped here.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Target size in bytes of one socket write. Packets in the write buffer can no longer be dropped.
+/// Target size of one socket write, in bytes. It is small, because stale packets cannot be dropped
+/// once they are in the write buffer.
 const WRITE_BYTES: usize = 8 * 1024;
 /// Queueing delay of video above which the TCP connection is considered congested. A lower value
 /// would trigger on a single key frame over a slow link.
 const VIDEO_WAIT_MAX: Duration = Duration::from_millis(700);
 /// Queueing delay after which a packet of any kind is dropped.
 const WAIT_MAX: Duration = Duration::from_millis(1200);
-/// How long new video packets are dropped after congestion is detected. It leaves time to notify
-/// the sending engine, which may run on another node.
+/// How long to drop new video packets after detecting congestion. The pause gives the congestion
+/// notice time to reach the sending engine, which may run on another node.
 const VIDEO_PAUSE: Duration = Duration::from_millis(400);
 /// Maximum number of packets per queue. A full queue drops packets as if they had exceeded their
 /// queueing delay.

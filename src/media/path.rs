@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 /// nodes identify a client's network path by this index and the client's address.
 pub type Local = u16;
 
-/// The `Local` indexes reserved for UDP sockets bound to floating IPs.
+/// The local socket indices that are reserved for floating IPs.
 pub const FLOATING: RangeInclusive<Local> = 1..=191;
 /// The `Local` indexes reserved for UDP sockets bound to the host's additional addresses.
 pub const FIXED: RangeInclusive<Local> = 192..=223;
@@ -54,7 +54,8 @@ pub enum PathKind {
     Proxied {
         /// Index of the forwarding node in this engine's list of proxies.
         proxy: u8,
-        /// The [`Local`] index of the forwarding node's socket that the client sends to.
+        /// The socket on which the forwarding node receives the client's packets, as a [`Local`]
+        /// index.
         local: u8,
     },
 }
@@ -99,8 +100,8 @@ impl PathKind {
         }
     }
 
-    /// Returns whether the client uses TCP or TURN, either to this node or to a node that forwards
-    /// its packets.
+    /// Returns whether the client connects over TCP or TURN. On a proxied path, this refers to the
+    /// client's connection to the forwarding node.
     #[must_use]
     pub const fn is_connection(self) -> bool {
         match self {
@@ -111,8 +112,8 @@ impl PathKind {
     }
 }
 
-/// A network path: the client's address and this node's endpoint. It is smaller than a
-/// `SocketAddr`, so tables and queues hold it by value.
+/// A network path: the client's address and this node's endpoint. A `Path` is smaller than a
+/// `SocketAddr`, so tables and queues store copies of it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Path {
     port: u16,
@@ -134,7 +135,7 @@ impl Path {
         }
     }
 
-    /// The client's address, as ICE reports it to the client.
+    /// The client's address, as reported in STUN binding responses.
     #[must_use]
     pub const fn remote(self) -> SocketAddr {
         SocketAddr::new(self.ip, self.port)

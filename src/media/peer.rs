@@ -1,11 +1,7 @@
-//! One peer connection: from datagrams to media packets and data-channel messages, and back.
+//! The protocol stack of one peer connection.
 //!
-//! ```text
-//! datagram -> demux -> stun -> ice ----.
-//!                   -> dtls -> dtls ---+-> transport -> engine
-//!                        '-> sctp -----'
-//!                   -> rtp, rtcp -> srtp -> router
-//! ```
+//! `demux` classifies each datagram as STUN, DTLS, RTP or RTCP. `transport` combines ICE, DTLS and
+//! SCTP, and reports their events to the engine. `srtp` decrypts RTP and RTCP for the router.
 
 mod contain;
 pub mod demux;

@@ -1,7 +1,7 @@
-//! The cost of RTCP feedback, which the engine charges to a per-client rate limiter.
+//! Computes the cost of an RTCP packet for the per-client rate limiter.
 //!
-//! All clients of a shard share one media thread, and one feedback packet can request much work.
-//! The engine therefore counts the items in a packet, and drops packets beyond the rate.
+//! One RTCP packet can contain many requests, and all clients of a shard share one thread. The
+//! limiter therefore counts the requests and reports inside each packet.
 
 use crate::rtp::rtcp::{self, Packet};
 

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_is_reachable_as_of_the_send_time_of_its_last_acknowledged_message() {
+    fn reachability_is_confirmed_only_up_to_the_last_recorded_time() {
         let start = crate::test_epoch();
         let reach = Reachability::new(start);
         let at = |ms: u64| start + Duration::from_millis(ms);

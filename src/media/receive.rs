@@ -1,9 +1,8 @@
-//! The RTP receive path: deduplicates and stores packets, and generates feedback for their sender.
+//! The RTP receive path.
 //!
-//! ```text
-//! router → demux (ssrc, mid, rid → layer) → stream → ring → forward
-//!                                              └→ nack, keyframe, report → RTCP or relay feedback
-//! ```
+//! `demux` finds each packet's track and simulcast layer. `stream` drops duplicates and stores the
+//! packet in a ring buffer for forwarding. `nack`, `keyframe` and `report` generate feedback for
+//! the sender.
 
 pub mod audio_level;
 pub mod demux;

@@ -1,9 +1,8 @@
 //! Relays tracks between nodes in authenticated, encrypted datagrams, on the sockets that clients
 //! use.
 //!
-//! ```text
-//! router ─ message (encoding) ─ link (keys, counters, replay window) ─ Wire::send_relay
-//! ```
+//! The `message` module encodes the router's messages. The `link` module encrypts them and rejects
+//! replays.
 //!
 //! The receiving node requests the layers that its subscribers need, asks for retransmissions and
 //! key frames, and measures the link. Both nodes follow the routes in the replicated state, and

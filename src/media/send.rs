@@ -1,10 +1,8 @@
 //! Per-subscriber send state: sequence number mapping, retransmissions, RTCP reports and congestion
 //! control.
 //!
-//! ```text
-//! forward::subscription ─ segment (numbers) ─ history ← NACK → retransmit
-//!                       └ report (SR, RR, round trip)    REMB → congestion
-//! ```
+//! `segment` maps the publisher's sequence numbers to the subscriber's. `history` keeps earlier
+//! mappings to answer NACKs. `report` handles RTCP reports and measures the RTT.
 
 pub mod congestion;
 pub mod report;

@@ -1,9 +1,8 @@
 //! Moves peer connections between engines. See `docs/takeover.md`.
 //!
-//! ```text
-//! previous home: checkpoint ─► snapshot ─► (node encrypts and sends it) ─► new home: restore
-//!                proxy ◄────── the client's datagrams, until its ICE restart ──────► proxy
-//! ```
+//! The previous home takes a snapshot of each connection and sends it encrypted. The new home
+//! restores the connection from the snapshot. If the previous home is still running, it can proxy
+//! the client's datagrams until the ICE restart.
 //!
 //! The engine owns all state. Data channels are restored in `peer/sctp/takeover`.
 

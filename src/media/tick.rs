@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 /// Tick interval. Each tick sends TWCC feedback, which publishers need every 20–100 ms.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
 
-/// Maximum time by which a tick may run early if the shard is already awake: about one frame at 30
-/// fps. Ticks are therefore [`TICK`] apart, plus or minus this value.
+/// A shard that is already awake may run a tick this much early: about one frame at 30 fps. Ticks
+/// are therefore [`TICK`] apart, plus or minus this value.
 pub(crate) const TICK_ADVANCE_MAX: Duration = Duration::from_millis(35);
 
 /// Returns the time of the last tick at or before `now`. Ticks are counted from `started_at`.

@@ -33,7 +33,7 @@ pub struct TransmitQueue {
 }
 
 impl TransmitQueue {
-    /// Creates a queue with a capacity of `datagrams_max` datagrams, or 16 if that is larger.
+    /// Creates a queue for `datagrams_max` datagrams. The minimum capacity is 16.
     #[must_use]
     pub fn new(datagrams_max: usize) -> Self {
         let datagrams_max = datagrams_max.max(16);
@@ -84,8 +84,8 @@ impl TransmitQueue {
         self.dropped
     }
 
-    /// Removes each datagram for whose destination `keep` returns false. Returns the number
-    /// removed.
+    /// Calls `keep` with each datagram's destination, and removes the datagram if the result is
+    /// false. Returns the number removed.
     pub fn retain(&mut self, mut keep: impl FnMut(Path) -> bool) -> usize {
         let before = self.datagrams.len();
         self.datagrams.retain(|datagram| keep(datagram.to));
@@ -99,8 +99,8 @@ impl TransmitQueue {
     }
 
     /// Queues a datagram that `write` builds in place, and returns whether it was queued. `write`
-    /// gets [`DATAGRAM_LEN_MAX`] bytes of arbitrary content. It returns the length used, or 0 to
-    /// cancel.
+    /// gets a buffer of [`DATAGRAM_LEN_MAX`] bytes, which is not zeroed. It returns the length
+    /// used, or 0 to cancel.
     pub fn push_with(&mut self, to: Path, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
         if self.datagrams.len() >= self.datagrams_max {
             self.dropped += 1;

@@ -1,12 +1,11 @@
 //! The TURN server state of one client (RFC 8656). Only this cluster's media addresses are valid
 //! peers.
 //!
-//! ```text
-//! message ─► TurnSession ─┬─ Reply ─► client
-//!                         └─ Data ──► a media engine, as a datagram from the relayed address
-//! ```
-//! The relayed address is virtual: no socket is bound to it. The node owns the session and provides
-//! credentials and policy through [`TurnPolicy`].
+//! The session answers TURN requests and unwraps the client's data for a media engine. The engine
+//! sees that data as datagrams from the relayed address, although no socket is bound to that
+//! address.
+//!
+//! The node owns the session and provides credentials and policy through [`TurnPolicy`].
 
 mod message;
 #[cfg(test)]
@@ -63,10 +62,11 @@ pub struct User {
 pub trait TurnPolicy {
     /// Returns the credentials of a username, or `None` if this cluster did not issue it.
     fn user(&self, name: &str) -> Option<User>;
-    /// Allocates a relayed address, in the requested address family if there is one.
+    /// Allocates a relayed address. `is_ipv6` is the address family that the client requested, if
+    /// any.
     ///
     /// # Errors
-    /// A quota is reached, or the node has no address in that family.
+    /// Fails if a quota is reached, or if the node has no address in that family.
     fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError>;
     /// Returns whether clients may relay to `ip`, and to `port` if it is given.
     fn permits(&self, ip: IpAddr, port: Option<u16>) -> bool;
@@ -75,7 +75,7 @@ pub trait TurnPolicy {
 /// The result of handling a client's message.
 #[derive(PartialEq, Eq, Debug)]
 pub enum TurnOutput {
-    /// An encoded response, with its error if it is an error response.
+    /// An encoded response. The second field is set for error responses.
     Reply(Vec<u8>, Option<TurnError>),
     /// A datagram from the client, to be delivered to a media engine.
     Data {
@@ -146,8 +146,7 @@ impl TurnSession {
         self.allocation.as_ref().map(|allocation| allocation.until)
     }
 
-    /// Returns the `Path` values by which media engines address this client, one per TURN peer
-    /// address.
+    /// Returns this client's network paths, one per TURN peer address.
     pub fn paths(&self) -> impl Iterator<Item = Path> {
         self.allocation.iter().flat_map(move |allocation| {
             (0..allocation.peers.len()).map(move |peer| {
@@ -381,8 +380,8 @@ impl TurnSession {
 }
 
 impl Allocation {
-    /// Handles a Refresh request (RFC 8656 §8.2). With expired credentials, it succeeds only if an
-    /// engine recently sent to the allocation.
+    /// Handles a Refresh request (RFC 8656 §8.2). Expired credentials are accepted only if the
+    /// allocation recently relayed a datagram to the client.
     fn refresh(
         &mut self,
         now: Instant,

@@ -152,7 +152,7 @@ pub enum JobPhase {
     /// This worker has accepted the job.
     #[n(2)]
     Running(#[n(0)] WorkerId),
-    /// This worker's connection has ended. The agent may still be in the room.
+    /// The worker that ran the job has disconnected. The job's agent may still be in the room.
     #[n(3)]
     Detached(#[n(0)] WorkerId),
     /// The job has ended successfully.
@@ -187,8 +187,8 @@ pub struct Job {
     /// The agent's identity in this attempt; empty until a worker accepts.
     #[n(6)]
     pub identity: Identity,
-    /// When a worker accepted this attempt. Until then, when the attempt was first offered to a
-    /// worker.
+    /// Start time of this attempt. It is set when the job is first offered, and updated when a
+    /// worker accepts.
     #[n(7)]
     pub started_at: UnixMillis,
     /// When the job entered its current phase.
@@ -258,8 +258,8 @@ pub struct JobView<'a> {
 }
 
 impl State {
-    /// Looks up an agent job attempt that is offered or assigned to a worker, even a disconnected
-    /// worker. Scans all workers that have jobs.
+    /// Looks up an agent job by scanning the jobs offered or assigned to each worker. Disconnected
+    /// workers are included.
     #[must_use]
     pub fn job(&self, id: &JobId) -> Option<JobView<'_>> {
         self.job_at(
@@ -293,8 +293,8 @@ pub enum JobUpdate {
     /// The worker declines the offered job.
     #[n(1)]
     Declined,
-    /// The worker runs the job. A report from a new connection reassigns the job to that
-    /// connection.
+    /// The worker is running the job. If the worker sends this after a reconnect, the job moves to
+    /// its new connection.
     #[n(2)]
     Running,
     /// The job is done, or needs no agent.

@@ -91,8 +91,8 @@ pub struct Applied {
 struct Context<'a> {
     at: UnixMillis,
     events: &'a mut Vec<Event>,
-    /// Changed participants that `ForwardParticipant` involves, as the original or as the copy in
-    /// another room.
+    /// Forwarded participants (`ForwardParticipant`) that this command changed. Includes both the
+    /// originals and their copies in other rooms.
     forwarded: Vec<(RoomName, Arc<Participant>)>,
     /// Participants that left before their media transport connected.
     aborted: BTreeSet<ParticipantSid>,
@@ -121,8 +121,9 @@ impl<'a> Context<'a> {
 impl State {
     /// Applies one committed command.
     ///
-    /// A retry with a known request id is not applied again, and only increments the revision. Its
-    /// reply has the original version and outcome, but the current room, participant or track.
+    /// A retry with a known request id is not applied again, and only increments the revision. The
+    /// reply repeats the original version and outcome. Any room, participant or track in the reply
+    /// is in its current state.
     pub fn apply(&mut self, entry: &LoggedCommand) -> Applied {
         self.revision.0 += 1;
         if let Some(cached) = self.requests.cached(entry.request) {
@@ -144,8 +145,8 @@ impl State {
         if result.is_ok() {
             self.sync_forwards(&mut context);
             self.schedule(&mut context, &entry.command);
-            // Synchronize the copies of forwarded participants again, because job scheduling may
-            // have removed an agent that was forwarded to other rooms.
+            // Job scheduling may have removed an agent that was forwarded to other rooms.
+            // Synchronize again to remove its copies there.
             self.sync_forwards(&mut context);
             self.queue_webhooks(&context, &entry.command);
             self.record_for_export(entry.at, &entry.command, &events);
@@ -178,8 +179,9 @@ impl State {
         self.deadlines.next()
     }
 
-    /// Returns the newest encoding version that every node reads. The version never decreases,
-    /// because nodes that cannot read it are refused. Scans all nodes.
+    /// Returns the newest encoding version that all nodes support. It never decreases, because the
+    /// cluster refuses nodes that support only older versions. Takes time linear in the number of
+    /// nodes.
     #[must_use]
     pub fn log_version(&self) -> u8 {
         let read = self.nodes.values().map(|node| node.formats.log);
@@ -189,8 +191,8 @@ impl State {
     /// Returns the newest encoding version in which `command` may be proposed.
     ///
     /// Nodes of other regions must support that version too, because they import the command's
-    /// effects. An `Import` command is exempt, because this region learns of those nodes' upgrades
-    /// only through imports.
+    /// effects. `Import` commands ignore those nodes. Otherwise the import that announces their
+    /// upgrade could itself be refused.
     pub(crate) fn version_for(&self, command: &Command) -> u8 {
         let is_import = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Import(_)));
         let remote = self.regions.nodes.values().filter(|_| !is_import);

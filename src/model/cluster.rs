@@ -1,4 +1,4 @@
-//! The replicated node table.
+//! The cluster's nodes and their states, as replicated through Raft.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -132,8 +132,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the id of the node's current period of service, which changes at each restart or
-    /// recovery.
+    /// Returns the liveness epoch, an id that changes whenever the node restarts or recovers from
+    /// being lost.
     #[must_use]
     pub const fn liveness_epoch(&self) -> LivenessEpoch {
         LivenessEpoch {
@@ -143,7 +143,8 @@ impl Node {
     }
 }
 
-/// The newest format versions that a Flotilla binary can read.
+/// The newest versions of the Raft log and inter-node message formats that a Flotilla binary can
+/// read.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Formats {
     /// Encoding version of Raft log entries, Raft snapshots and cross-region replication
@@ -156,7 +157,8 @@ pub struct Formats {
 }
 
 impl Formats {
-    /// Appends the formats to a software version as build metadata: `0.1.0+log10.mesh7`.
+    /// Appends the format versions to a software version as SemVer build metadata:
+    /// `0.1.0+log10.mesh7`.
     #[must_use]
     pub fn label(self, version: &str) -> String {
         let separator = if version.contains('+') { '.' } else { '+' };

@@ -43,8 +43,8 @@ pub struct LoggedCommand {
     pub origin: Option<Origin>,
 }
 
-/// Identifies the session that proposed a command. The command is refused if another session or
-/// node serves the participant when it is applied ([`crate::State::check_origin`]).
+/// Identifies the session that proposed a command. [`crate::State::check_origin`] refuses the
+/// command if the participant has since changed its session or home.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Origin {
     /// The session's sid.
@@ -142,7 +142,7 @@ pub struct ParticipantUpdate {
 /// A change to the replicated state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Command {
-    /// Registers a node or updates its record.
+    /// Registers a node, or updates a registered node.
     #[n(0)]
     PutNode(#[n(0)] Node),
     /// Starts or stops draining a node.
@@ -165,8 +165,8 @@ pub enum Command {
         /// The node's expected boot id. The command is refused if the node has restarted.
         #[n(1)]
         boot: BootId,
-        /// Expected value of [`Node::returns`], if any. The command is refused if the node has
-        /// returned to service since.
+        /// The value of [`Node::returns`] that the proposer saw, if any. A different current value
+        /// means that the node has recovered, so the command is refused.
         #[n(2)]
         returns: Option<u32>,
         /// Why the node is declared lost.
@@ -177,8 +177,8 @@ pub enum Command {
         #[n(4)]
         successor: Option<NodeId>,
     },
-    /// Records that a node has recovered from an expired lease, which invalidates pending
-    /// `NodeLost` commands. Refused if the node is already declared lost.
+    /// Records that a node has recovered from an expired lease. Pending `NodeLost` commands for
+    /// that node then fail. Refused if the node is already declared lost.
     #[n(3)]
     NodeReturns {
         /// The node that has recovered.
@@ -196,14 +196,15 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
     },
-    /// Releases floating IPs that a node took over, so that their recovered owners can use them
-    /// again.
+    /// Releases the floating IPs that a node took over. Their original nodes have recovered and can
+    /// then use them again.
     #[n(5)]
     ReleaseAddresses {
         /// Node that holds the addresses.
         #[n(0)]
         node: NodeId,
-        /// The node's process incarnation. The command is refused if the node has restarted since.
+        /// Identifies the node's current process. The command is refused if the node has restarted
+        /// since it was proposed.
         #[n(1)]
         boot: BootId,
         /// Floating IPs to release.
@@ -298,8 +299,8 @@ pub enum Command {
         #[n(3)]
         track: Box<Track>,
     },
-    /// Updates a track's negotiated codecs, mids and SSRCs, and its visibility to other
-    /// participants.
+    /// Updates a track's negotiated codecs, mids and SSRCs, and sets whether other participants can
+    /// see the track.
     #[n(14)]
     UpdateTrack {
         /// Name of the publisher's room.
@@ -492,8 +493,8 @@ impl From<RegionCommand> for Command {
 }
 
 impl Command {
-    /// Builds a [`Self::NodeLost`] that specifies no successor node, and applies even if the
-    /// process `boot` has recovered in the meantime.
+    /// Builds a [`Self::NodeLost`] without a successor node. The command takes effect even if the
+    /// node has since recovered, as long as its boot id is still `boot`.
     #[must_use]
     pub const fn node_lost(node: NodeId, boot: BootId, cause: LossCause) -> Self {
         Self::NodeLost {

@@ -8,7 +8,7 @@ use crate::id::{DispatchId, Identity, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::Subject;
 
-/// The object that a deadline belongs to.
+/// Identifies what expires at a deadline.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Due {
     /// The timeout for a joining participant's media transport to connect.

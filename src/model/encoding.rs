@@ -68,7 +68,7 @@ pub enum DecodeError {
     },
 }
 
-/// Error for a command with a field or variant that some node cannot decode until it is upgraded.
+/// The command uses a new field or variant, and at least one node is too old to decode it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UpgradePending {
     /// Encoding version that the command needs.
@@ -186,8 +186,11 @@ fn write<W: Write<Error: std::fmt::Debug>>(value: &impl Encode<()>, mut writer: 
     writer
 }
 
-/// Returns the encoding version needed to read `cbor`: its highest CBOR tag, or [`VERSION_MIN`].
-/// The input must come from this encoder, because only item heads are read (RFC 8949 §3).
+/// Returns the encoding version needed to read `cbor`. That is its highest CBOR tag, and at least
+/// [`VERSION_MIN`].
+///
+/// Pass only this module's own output: the scan reads CBOR item heads (RFC 8949 §3) without
+/// validating them.
 fn required_version(mut cbor: &[u8]) -> u8 {
     const BYTES: u8 = 2;
     const TEXT: u8 = 3;

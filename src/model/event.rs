@@ -54,7 +54,7 @@ pub enum RoomEvent {
     },
     /// A participant left. Its tracks and subscriptions end too, without `TrackUnpublished` events.
     ParticipantLeft {
-        /// Last record, with state `Disconnected`.
+        /// The participant's final record, with state `Disconnected`.
         participant: Arc<Participant>,
         /// Why the participant left.
         reason: LeaveReason,
@@ -87,7 +87,7 @@ pub enum RoomEvent {
     TrackUnpublished {
         /// The publisher after the change.
         publisher: Arc<Participant>,
-        /// The last record of the unpublished track.
+        /// The track's state just before it was unpublished.
         track: Arc<Track>,
     },
     /// A participant's subscriptions may have changed, by its own request or by a permission

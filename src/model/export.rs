@@ -63,7 +63,7 @@ pub enum Key {
 /// One item of state that a region replicates to the other regions.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Record {
-    /// The record of a region, which need not be the exporting region.
+    /// The identity and status of a region. A region exports these records for other regions too.
     #[n(0)]
     Region(#[n(0)] Region, #[n(1)] RegionRecord),
     /// The exporting region's report of its URL, RTTs and unreachable regions.
@@ -140,7 +140,7 @@ pub struct RoomHeader {
     /// Application metadata.
     #[n(4)]
     pub metadata: String,
-    /// Write timestamps of `options` and `metadata`.
+    /// When `options` and `metadata` were last written.
     #[n(5)]
     pub stamps: Stamps,
     /// Closing deadline, if the room is empty.

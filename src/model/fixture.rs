@@ -101,7 +101,7 @@ pub fn join(room: &str, identity: &str, home: u64) -> Command {
     Command::Join(Box::new(join_of(room, identity, home)))
 }
 
-/// Returns a client-initiated leave.
+/// Returns the `Leave` command for a participant that leaves voluntarily.
 #[must_use]
 pub fn leave(room: &str, identity: &str) -> Command {
     Command::Leave {

@@ -165,9 +165,9 @@ impl Epoch {
     /// hold [`Self::term`], a Unix time in milliseconds. Until 2039, epochs thus stay below 2^53,
     /// so JSON numbers represent them exactly.
     const MOVE_BITS: u32 = 12;
-    /// Smallest value of an epoch's upper bits that [`Self::term`] interprets as a timestamp.
-    /// Before any rejoin or region change, epochs derive from the count of applied commands, which
-    /// stays far below this value.
+    /// [`Self::term`] treats an epoch's upper bits as a timestamp only from this value up. Until a
+    /// participant rejoins or changes region, its epoch is based on a command count, which is far
+    /// smaller.
     const TERM_MIN: u64 = 1 << 38;
 
     /// Returns the epoch's timestamp part, which is unrelated to Raft terms. It is the Unix time in

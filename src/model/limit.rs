@@ -44,7 +44,7 @@ pub const SUBSCRIPTION_PERMISSIONS_MAX: usize = 16_384;
 pub const MOVES_MAX: usize = 65_536;
 /// Maximum number of token revocations. At the limit, the revocation that expires first is dropped.
 pub const REVOCATIONS_MAX: usize = 65_536;
-/// Maximum number of deadlines that one `Expire` handles.
+/// Maximum number of expired deadlines that one `Expire` command processes.
 pub const EXPIRED_MAX: usize = 10_000;
 /// Maximum number of requests in the deduplication cache.
 pub const REQUESTS_MAX: usize = 65_536;
@@ -52,8 +52,8 @@ pub const REQUESTS_MAX: usize = 65_536;
 pub const REQUEST_AGE_MAX_MS: u64 = 5 * 60 * 1000;
 /// Timeout for a participant to become active; LiveKit's join timeout.
 pub const ACTIVATION_MS: u64 = 60_000;
-/// Lifetime of a token revocation. A revoked token that has not expired by then is valid again, but
-/// 30 days far exceeds usual token lifetimes.
+/// How long a token revocation is stored. A token that outlives its revocation becomes valid again,
+/// but 30 days far exceeds usual token lifetimes.
 pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// Maximum number of regions. Each region imports from all others.
@@ -69,7 +69,7 @@ pub const SESSION_TOMBSTONE_MS: u64 = 10 * 60 * 1000;
 pub const ROOM_TOMBSTONE_MS: u64 = 24 * 60 * 60 * 1000;
 /// Maximum number of cross-region write conflicts kept for operators.
 pub const CONFLICTS_MAX: usize = 100;
-/// Maximum stored size of the overwritten value in a conflict.
+/// Maximum number of bytes kept of a value that lost a cross-region write conflict.
 pub const CONFLICT_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of full reconnects for which a participant keeps its sid.
 pub const REJOINS_MAX: u8 = 63;
@@ -101,7 +101,7 @@ pub fn check_agent(request: &AgentRequest) -> Result<(), Rejection> {
     check_attributes(&request.attributes)
 }
 
-/// Refuses too many or too long webhooks.
+/// Refuses a set of webhooks that has too many entries or an oversized entry.
 pub fn check_webhooks(webhooks: &BTreeSet<Webhook>) -> Result<(), Rejection> {
     check("webhooks", webhooks.len(), WEBHOOKS_MAX)?;
     webhooks
@@ -124,12 +124,12 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
     check(what, name.len(), NAME_BYTES_MAX)
 }
 
-/// Refuses long metadata.
+/// Rejects metadata that exceeds the size limit.
 pub fn check_metadata(metadata: &str) -> Result<(), Rejection> {
     check("bytes of metadata", metadata.len(), METADATA_BYTES_MAX)
 }
 
-/// Refuses long attributes or tags.
+/// Refuses attributes or tags whose total size exceeds `ATTRIBUTES_BYTES_MAX`.
 pub fn check_attributes(attributes: &BTreeMap<String, String>) -> Result<(), Rejection> {
     let bytes = attributes
         .iter()

@@ -1,6 +1,7 @@
-//! The ordered map of the replicated state.
+//! The ordered map type that the replicated state uses.
 //!
-//! [`crate::State`] is cloned once per applied entry, so that readers keep a consistent snapshot.
+//! Cloning must be cheap: [`crate::State`] is cloned for every applied entry to give readers a
+//! consistent snapshot.
 
 use imbl::ordmap::DiffItem;
 

@@ -111,11 +111,11 @@ pub struct Participant {
     /// Connection state.
     #[n(7)]
     pub state: ParticipantState,
-    /// Deadline to become active, after which the participant leaves with
+    /// Deadline to become active. If it passes, the participant leaves with
     /// [`LeaveReason::JoinFailure`]. `None` once active.
     ///
-    /// For an imported participant that no region exports any more, this is the time of its
-    /// removal.
+    /// This field also schedules the removal of a remote participant that has disappeared from
+    /// every region's export.
     #[n(8)]
     pub activate_by: Option<UnixMillis>,
     /// Time of the join.
@@ -162,7 +162,8 @@ pub struct Participant {
     /// Data tracks that the participant has explicitly subscribed to or unsubscribed from.
     #[n(22)]
     pub data_subscriptions: BTreeMap<TrackSid, DataSubscription>,
-    /// The session subscribes to every data track that is not in `data_subscriptions`.
+    /// Whether the participant subscribes to data tracks by default. Entries in
+    /// `data_subscriptions` override this.
     #[n(23)]
     pub wants_all_data: bool,
     /// The last data track handle assigned to a subscription. Handles are assigned round-robin, so
@@ -187,7 +188,7 @@ pub struct Participant {
 /// The region that serves a participant, and the reconnection state of its client.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Presence {
-    /// The serving region, or `None` for the local region.
+    /// The region that serves this participant, or `None` if the local region does.
     #[n(0)]
     pub imported_from: Option<Region>,
     /// The participant's home was lost or restarted, and the client has not resumed yet.
@@ -203,11 +204,11 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Returns whether this record was replicated from another region before the client's latest
-    /// rejoin. `rejoins` is the client's own count.
+    /// Returns whether this is an outdated copy from another region: the client has rejoined since
+    /// the copy was made. `rejoins` is the client's own count.
     ///
-    /// A `Leave` command based on the stale record would not remove the newer record, so the
-    /// participant would reappear without a client.
+    /// A `Leave` command based on an outdated copy would not end the rejoined session. The
+    /// participant would then reappear without a client.
     #[must_use]
     pub fn is_stale_import(&self, rejoins: u8) -> bool {
         self.imported_from.is_some() && rejoins > self.rejoins

@@ -52,8 +52,7 @@ pub fn routes(room: &Room) -> Map<TrackSid, BTreeSet<Route>> {
         .collect()
 }
 
-/// Computes the routes of one track. The scan of participants stops once every node has a route,
-/// which happens early if they auto-subscribe.
+/// Computes the routes of one track: one for each other node that has a subscriber.
 #[must_use]
 pub fn track_routes(room: &Room, publisher: &Participant, track: &Track) -> BTreeSet<Route> {
     let mut routes = BTreeSet::new();
@@ -134,8 +133,9 @@ impl State {
         Cow::Owned(relays)
     }
 
-    /// Returns the other rooms in which a track has subscribers through `ForwardParticipant`, with
-    /// the subscribers' nodes. [`Self::relays`] includes these nodes for the track's original room.
+    /// Returns the room and node of subscribers that receive the track through
+    /// `ForwardParticipant`. [`Self::relays`] adds these nodes to the relays of the publisher's own
+    /// room.
     pub fn forwarded_to<'a>(
         &'a self,
         publisher: &'a Participant,
@@ -189,9 +189,10 @@ impl State {
         first.into_iter().chain(second).chain(remote)
     }
 
-    /// Returns a standby outside the home's region, by rendezvous hashing among the nodes of the
-    /// other serving regions. Its checkpoints preserve the SCTP association after a region failure,
-    /// so that data messages buffered in the client are not lost.
+    /// Returns a standby in another serving region, chosen by rendezvous hashing.
+    ///
+    /// If the home's region fails, this standby's checkpoints restore the SCTP association. The
+    /// client then loses none of its buffered data messages.
     #[must_use]
     pub fn remote_standby(&self, sid: &ParticipantSid, home: NodeId) -> Option<NodeId> {
         let own = &self.node(home)?.region;
@@ -234,9 +235,11 @@ impl State {
         others.map(|other| other.id)
     }
 
-    /// Returns the node that takes over a participant if its home is lost, or `None` if no other
-    /// node of the region serves. Rendezvous hashing spreads participants evenly, and keeps
-    /// assignments stable when nodes change. Scans all nodes.
+    /// Returns the node that takes over a participant if its home is lost. Returns `None` if the
+    /// region has no other serving node.
+    ///
+    /// Rendezvous hashing over all nodes spreads participants evenly, and keeps assignments stable
+    /// when nodes change.
     #[must_use]
     pub fn standby(&self, participant: &Participant) -> Option<NodeId> {
         let home = self.nodes.get(&participant.home)?;
@@ -245,8 +248,8 @@ impl State {
     }
 }
 
-/// Minimum number of serving nodes, besides the home, for a second standby. Only with five nodes in
-/// total can a quorum survive two failures.
+/// A participant gets a second standby if at least this many nodes are serving besides its home. A
+/// cluster of fewer than five nodes loses its quorum after two failures anyway.
 const SECOND_STANDBY_PEERS_MIN: usize = 4;
 
 /// Returns a node's rendezvous hashing weight for a participant. The highest weight wins.

@@ -20,12 +20,14 @@ pub const fn cost(amount: usize, per_second: u32) -> Duration {
     }
 }
 
-/// A GCRA rate limiter. It measures requests in time: at 10 per second, each has a [`cost`] of 100 ms.
+/// A GCRA rate limiter. Each request has a [`cost`], expressed as a duration. At 10 requests per
+/// second, one request costs 100 ms.
 #[derive(Clone, Copy, Debug)]
 pub struct RateLimiter {
     /// The burst tolerance: how far requests may run ahead of the rate.
     burst: Duration,
-    /// The theoretical arrival time, at which the whole burst is available again.
+    /// The time at which the whole burst is available again. GCRA calls it the theoretical arrival
+    /// time.
     full_at: Option<Instant>,
 }
 

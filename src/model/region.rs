@@ -1,8 +1,8 @@
 //! Region membership, and the state imported from other regions.
 //!
-//! Each region has its own log. It exports its own records ([`crate::export`]) and imports those of
-//! all other regions. Values with several writers are totally ordered, and the greatest value wins
-//! everywhere. See `docs/adr/2026-12-25-region-replication.md`.
+//! Each region has its own Raft log. A region exports its own records ([`crate::export`]) and
+//! imports those of all other regions. If several regions write the same record, a total order
+//! picks the same winner everywhere. See `docs/adr/2026-12-25-region-replication.md`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,14 +71,14 @@ pub struct RegionRecord {
     /// Version of this record, unrelated to Raft terms. Increases with each status change.
     #[n(1)]
     pub term: u32,
-    /// Current status.
+    /// The region's current status, such as lost.
     #[n(2)]
     pub status: RegionStatus,
 }
 
 impl RegionRecord {
-    /// Returns the sort key for merging two records of a region: the greater key wins. A removal is
-    /// final, unless the region is bootstrapped again.
+    /// Returns the priority of this record. When two records of a region conflict, the higher
+    /// priority wins. A removal overrides everything except a later bootstrap.
     pub(crate) fn rank(&self) -> impl Ord + '_ {
         let is_removed = self.status == RegionStatus::Removed;
         (&self.bootstrap, is_removed, self.term, self.status)
@@ -102,8 +102,7 @@ pub struct Report {
     pub silent: BTreeSet<Region>,
 }
 
-/// How much of another region's state this region has replicated, measured in the other region's
-/// revisions.
+/// Progress of the import from another region, as revision numbers of that region.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Cursor {
     /// Newest revision that is at least partly imported. Older imports are refused.
@@ -133,8 +132,10 @@ pub enum Subject {
         #[n(2)]
         sid: ParticipantSid,
         /// If set, the tombstone applies only to participant records with this
-        /// [`crate::id::Epoch::term`]. Timeouts set it, because the client may have resumed in
-        /// another region, whose newer record must survive.
+        /// [`crate::id::Epoch::term`].
+        ///
+        /// It is set when a session times out. The client may have resumed in another region, and
+        /// that newer record must survive.
         #[n(3)]
         term: Option<u64>,
     },
@@ -150,8 +151,9 @@ pub struct Tombstone {
     /// When the room or session was created.
     #[n(0)]
     pub created_at: UnixMillis,
-    /// Highest rejoin count ([`crate::participant::Presence::rejoins`]) that the tombstone applies
-    /// to. This keeps an old client's leave from removing a client that has rejoined since.
+    /// The tombstone applies only up to this rejoin count
+    /// ([`crate::participant::Presence::rejoins`]). A client that has rejoined since has a higher
+    /// count, and stays in the room.
     #[n(1)]
     pub rejoins: u8,
     /// Why the room or session ended.
@@ -181,8 +183,8 @@ impl Stamp {
         self.writes.values().max().copied()
     }
 
-    /// Returns the sort key for merging a setting: the later write wins. If neither value was
-    /// written, the older room's value wins.
+    /// Returns the key that decides between two regions' values of a room setting. The later write
+    /// wins. If neither region changed the setting, the older room wins.
     pub(crate) fn rank(&self) -> impl Ord + '_ {
         (self.written_at(), Reverse(self.created_at), &self.writes)
     }
@@ -194,7 +196,8 @@ impl Stamp {
     }
 }
 
-/// Write timestamps of a room's settings, for last-writer-wins merging between regions.
+/// The times at which a room's settings were last written. When regions disagree, the latest write
+/// wins.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Stamps {
     /// Write timestamps of the room's options.
@@ -247,11 +250,11 @@ pub struct Regions {
     /// Rooms and sessions that have ended.
     #[cbor(n(6), with = "adapter")]
     pub tombstones: Map<Subject, Tombstone>,
-    /// Reservations against `max_participants` for joins in progress, each with its expiry.
+    /// Joins in progress that already count toward `max_participants`, each with its expiry time.
     #[cbor(n(7), with = "adapter")]
     pub seats: Map<(RoomName, Identity), UnixMillis>,
-    /// The latest room settings that were overwritten by concurrent writes in other regions, oldest
-    /// first.
+    /// Recent write conflicts, oldest first. In each, a concurrent write in another region
+    /// overwrote a room setting.
     #[cbor(n(8), with = "adapter")]
     pub conflicts: Arc<Vec<Conflict>>,
 }
@@ -281,7 +284,7 @@ impl Regions {
         all.filter_map(|(name, record)| (record.status == RegionStatus::Serving).then_some(name))
     }
 
-    /// Whether the local region's report lists `region` as unreachable.
+    /// Whether this region has reported `region` as unreachable.
     #[must_use]
     pub fn is_silent(&self, region: &Region) -> bool {
         let own = self.own_name().and_then(|own| self.reports.get(own));
@@ -340,8 +343,8 @@ impl State {
         inside.map(|(_, count)| count).sum()
     }
 
-    /// Builds the command that initializes the state of the newly added region `own` with the
-    /// cluster's existing regions and nodes.
+    /// Builds the command that initializes the new region `own`. The command lists the cluster's
+    /// existing regions and nodes.
     #[must_use]
     pub fn introduction(&self, own: Region) -> RegionCommand {
         let records = self.regions.records.iter();
@@ -354,9 +357,11 @@ impl State {
         }
     }
 
-    /// Returns the nodes to query for a participant's buffered data messages and takeover
-    /// checkpoints. These are the nodes of this region, those in the region of the previous home
-    /// `former`, and the other participants' homes.
+    /// Returns the nodes that may hold a participant's buffered data messages or takeover
+    /// checkpoints.
+    ///
+    /// The result has all nodes of this region and of the region of `former`, the previous home. It
+    /// also has every node that serves the room.
     pub fn takeover_sources(
         &self,
         room: &RoomName,
@@ -392,7 +397,8 @@ pub enum RegionCommand {
         #[n(2)]
         address: String,
     },
-    /// Initializes a new region with the existing regions. Proposed in the new region.
+    /// Tells a new region which regions and nodes already exist. The new region commits this
+    /// command in its own Raft group.
     #[n(1)]
     Enter {
         /// The new region.
@@ -418,7 +424,8 @@ pub enum RegionCommand {
         #[n(2)]
         status: RegionStatus,
     },
-    /// Replaces this region's report of its URL, RTTs and unreachable regions.
+    /// Updates what this region reports to the others: its URL, its RTTs and the regions that it
+    /// cannot reach.
     #[n(3)]
     Report(#[n(0)] Report),
     /// Imports records from another region.
@@ -444,7 +451,8 @@ pub enum RegionCommand {
     },
 }
 
-/// Records of another region that differ from this region's state.
+/// Changes to import from another region. Contains only the records that differ from the local
+/// state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Import {
     /// The exporting region.

@@ -1,8 +1,9 @@
 //! The request deduplication cache, which makes each command apply at most once.
 //!
-//! A proposer retries a command with an unknown outcome under the same id. [`crate::apply`] checks
-//! this cache first. A cached reply omits the room, participant or track. A retry reads that record
-//! from the current state, so it may be newer than in the first reply.
+//! If a command's outcome is unknown, the proposer retries it with the same request id.
+//! [`crate::apply`] answers the retry from this cache. The cache does not store the room,
+//! participant or track of a reply. That record is read from the current state, and may have
+//! changed since the first reply.
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 

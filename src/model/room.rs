@@ -19,7 +19,7 @@ use crate::webhook::Webhook;
 /// Options of a room (`CreateRoomRequest`, `RoomConfiguration`).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct RoomOptions {
-    /// Timeout for the first join, after which the room closes.
+    /// The room closes if no participant joins within this time after its creation.
     #[n(0)]
     pub empty_timeout_ms: u64,
     /// Timeout for closing the room after the last participant has left.
@@ -94,8 +94,9 @@ pub struct Room {
     /// defines. Between regions, packets pass through a gateway: see [`crate::State::relays`].
     #[cbor(n(10), with = "adapter")]
     pub routes: Map<TrackSid, BTreeSet<Route>>,
-    /// Highest participant epoch assigned in the room. Starts at the `State::revision` of the
-    /// room's creation, to exceed all epochs of earlier rooms with this name.
+    /// Highest participant epoch assigned in the room. Its initial value is the `State::revision`
+    /// at which the room was created. It therefore exceeds all epochs of earlier rooms with this
+    /// name.
     #[n(11)]
     pub epoch_max: Epoch,
     /// Write timestamps of the options and metadata. Read them with [`Room::stamps`].
@@ -123,8 +124,8 @@ pub struct RoomSetup {
     /// Agents to dispatch.
     #[cbor(n(0), with = "adapter")]
     pub agents: Vec<Arc<AgentRequest>>,
-    /// The client has requested these agents before, so they are dispatched only if the room is
-    /// new.
+    /// Whether the client has requested these agents before. If so, they are dispatched only if the
+    /// room is new.
     #[n(1)]
     pub is_repeated: bool,
     /// Webhooks to add.
@@ -146,7 +147,7 @@ pub struct RoomSummary {
     pub details: Option<RoomDetails>,
 }
 
-/// The optional part of a [`RoomSummary`].
+/// A room's options, metadata and counts, which a [`RoomSummary`] may omit.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomDetails {
     /// Room options, without tags.
@@ -272,7 +273,7 @@ impl Room {
         }
     }
 
-    /// Whether the agent of a job's current attempt is in the room.
+    /// Whether the room contains the agent participant started by the job's current attempt.
     #[must_use]
     pub fn has_agent_of(&self, job: &Job) -> bool {
         self.participants

@@ -61,7 +61,7 @@ pub struct JobNotice {
     /// Id of the job's dispatch.
     #[n(0)]
     pub dispatch: DispatchId,
-    /// Agent request of the job's dispatch.
+    /// The request that specifies which agent the job runs.
     #[cbor(n(1), with = "adapter")]
     pub request: Arc<AgentRequest>,
     /// The job after the change.
@@ -314,7 +314,7 @@ pub enum WebhookCommand {
     /// Sets the webhooks from a node's configuration.
     #[n(0)]
     Configure(#[n(0)] NodeId, #[n(1)] BTreeSet<Webhook>),
-    /// Removes delivered or abandoned events by sequence number.
+    /// Removes events by sequence number, once they are delivered or will not be retried.
     #[n(1)]
     Confirm(#[n(0)] Receiver, #[n(1)] Vec<u64>),
 }

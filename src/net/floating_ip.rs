@@ -16,8 +16,8 @@ use tokio::process::Command;
 #[cfg(target_os = "linux")]
 mod interface;
 
-/// Lifetime of a floating IP on its interface unless it is renewed, in whole seconds. It bounds how
-/// long the address outlives a crashed process.
+/// Time after which the kernel removes a floating IP that is not renewed, in whole seconds. This
+/// frees the address after a process crash.
 pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(3);
 /// Timeout for the external command that assigns or releases a floating IP.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -100,8 +100,10 @@ pub struct FloatingIpMethod {
 }
 
 impl FloatingIpMethod {
-    /// Assigns an address to this host or renews its lifetime. If `announce` is set, also sends
-    /// gratuitous ARP, or runs the external command if one is configured.
+    /// Assigns an address to this host or renews its lifetime. With `announce`, also sends
+    /// gratuitous ARP.
+    ///
+    /// A configured external command replaces both steps, and runs only with `announce`.
     ///
     /// # Errors
     /// Fails if the command fails, no interface matches, or the kernel refuses the change.

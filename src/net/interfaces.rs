@@ -1,4 +1,5 @@
-//! The host's addresses, for ICE candidates, and the interface lookup for floating IPs.
+//! Lists the host's addresses for ICE candidates, and finds the network interface for a floating
+//! IP.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -45,7 +46,8 @@ pub(crate) struct Link {
     pub(crate) hardware: Option<[u8; 6]>,
 }
 
-/// Returns the interface called `name` or, without a name, one whose subnet contains `address`.
+/// Returns the interface called `name`. If `name` is `None`, returns an interface whose subnet
+/// contains `address`.
 #[cfg(target_os = "linux")]
 pub(crate) fn link_for(address: Ipv4Addr, name: Option<&str>) -> Option<Link> {
     let matching = all().into_iter().filter(|one| match (name, &one.addr) {

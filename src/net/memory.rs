@@ -20,7 +20,7 @@ impl Budget {
         }
     }
 
-    /// Creates an empty reservation.
+    /// Creates a reservation of 0 bytes against this memory budget.
     #[must_use]
     pub fn share(&self) -> Share {
         Share {

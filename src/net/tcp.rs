@@ -1,10 +1,8 @@
 //! TCP listeners with connection limits, for the HTTP, metrics, admin and cluster ports.
 //!
-//! ```text
-//! accept ─► ConnectionLimiter ─► Stream (inactivity timeouts) ─► hyper, tonic
-//! ```
 //! A connection flood must not exhaust the file descriptors that storage and media need.
-//! [`PortQuotas`] divides the descriptor limit, and [`Port::accept`] never fails.
+//! [`PortQuotas`] therefore gives each port a share of the descriptor limit. Accepted connections
+//! also have inactivity timeouts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,8 +43,7 @@ const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// File descriptors reserved for storage, media, outgoing connections and closing connections.
 const RESERVED: usize = 512;
 
-/// gRPC middleware that exempts a connection from eviction at the connection limit, after its first
-/// successful RPC.
+/// gRPC middleware that protects a connection from eviction once an RPC on it has succeeded.
 ///
 /// Use it as the outermost layer. Unauthenticated RPCs fail with a `grpc-status` header, so their
 /// connections stay evictable.
@@ -75,8 +72,8 @@ pub struct PortQuotas {
 }
 
 impl PortQuotas {
-    /// Divides `descriptors` file descriptors among the ports. HTTP gets the remainder, limited to
-    /// `http_max` unless `http_max` is 0.
+    /// Divides the available file descriptors among the ports. HTTP gets what the other ports
+    /// leave, up to `http_max`. An `http_max` of 0 means no limit.
     #[must_use]
     pub fn of(descriptors: usize, http_max: usize) -> Self {
         let (cluster, admin, metrics) = (

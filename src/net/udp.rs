@@ -97,7 +97,7 @@ pub struct Sent {
 }
 
 impl Waker {
-    /// Wakes the waiting thread; cheap when it has been woken already.
+    /// Wakes the waiting thread. Skips the system call if a wakeup is already pending.
     pub fn wake(&self) {
         if !self.pending.swap(true, Ordering::AcqRel) {
             // A failed write is harmless, because a full pipe already wakes the thread.
@@ -125,9 +125,9 @@ impl Socket {
         socket2::SockRef::from(&self.socket).set_reuse_address(true)
     }
 
-    /// Binds an additional UDP socket for a shard, identified by the number `local`. It sends only
-    /// the datagrams queued for that socket number. To share a wildcard socket's port, first call
-    /// [`Self::allow_secondary`] on that socket.
+    /// Binds an additional UDP socket for a shard. `local` is the new socket's number, and the
+    /// socket sends only the datagrams queued for that number. To share a wildcard socket's port,
+    /// first call [`Self::allow_secondary`] on the wildcard socket.
     ///
     /// # Errors
     /// Returns the OS error.
@@ -140,13 +140,12 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Opens a second socket on the same address, with arrival timestamps. The kernel steers RTCP
-    /// receiver reports without a NACK, PLI or FIR to that socket. Another node on this host still
-    /// cannot bind the port.
+    /// Opens a second socket on the same address for RTCP receiver reports. It records arrival
+    /// timestamps. Reports that come with a NACK, PLI or FIR still arrive on `self`. Other nodes on
+    /// this host cannot bind the port.
     ///
     /// # Errors
-    /// Fails if the OS cannot steer datagrams. This socket then continues to receive all
-    /// of them.
+    /// Fails if the OS cannot steer datagrams. `self` then continues to receive all datagrams.
     pub fn divert_reports(&self) -> io::Result<Self> {
         #[cfg(not(target_os = "linux"))]
         return Err(io::ErrorKind::Unsupported.into());
@@ -272,7 +271,7 @@ impl Socket {
         self.poll_fds[REPORTS_INDEX].revents != 0
     }
 
-    /// Returns whether the TCP connection poller was ready in the last wait.
+    /// Returns whether the last `wait` reported activity on a TCP connection.
     #[must_use]
     pub fn saw_connections(&self) -> bool {
         self.poll_fds[CONNECTIONS_INDEX].revents != 0
@@ -334,9 +333,8 @@ impl Socket {
         self.send_while(queue, &|| true)
     }
 
-    /// Like [`Self::send`], but drops the remaining datagrams once `may_send` returns false.
-    /// `may_send` is checked right before each batch, because an earlier result is stale if the
-    /// process was suspended meanwhile.
+    /// Like [`Self::send`], but drops the remaining datagrams once `may_send` returns false. Calls
+    /// `may_send` before every batch, because the process can be suspended between batches.
     pub fn send_while(&mut self, queue: &TransmitQueue, may_send: &dyn Fn() -> bool) -> Sent {
         let own = PathKind::Udp(self.local);
         if !queue

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::command::Command;
 use flotilla_model::rate::{RateLimiter, cost};
 
-/// Burst allowance of the change and byte rate limits, as a duration at the full rate.
+/// Burst size of both write rate limits. One burst may use the budget of this much time.
 const BURST: Duration = Duration::from_secs(10);
 /// Initial burst allowance of the byte rate limit. It is small, so that a client cannot gain a full
 /// burst by rejoining.

@@ -27,8 +27,8 @@ fn main() -> Outcome {
 /// Writes a table of the files in `src/console/dist`; an empty one if the page has not been built.
 fn embed_page(out: &Path) -> Outcome {
     let dist = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../console/dist");
-    // Create and backdate `dist`, because Cargo reruns this script while a watched path is missing
-    // or new. Errors are ignored: in a read-only source tree, they only cause reruns.
+    // Cargo reruns this script if a watched path is missing or recently modified. So create `dist`
+    // with an old modification time. A failure only causes extra reruns.
     if std::fs::create_dir(&dist).is_ok() {
         let _ = std::fs::File::open(&dist)
             .and_then(|folder| folder.set_modified(std::time::UNIX_EPOCH));

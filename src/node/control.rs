@@ -1,11 +1,9 @@
 //! The node's control loops: registration, dispatch of committed changes, relay reconciliation,
 //! failure detection and orphan removal.
 //!
-//! ```text
-//! group.feed ─ change ─┬─ reconcile ─ commands ─ shards   (first: engines know of relayed tracks
-//!                      ├─ mesh: links to the nodes          before sessions subscribe to them)
-//!                      └─ hub ─ sessions
-//! ```
+//! Each committed change updates the shards' relays, the links to other nodes and the sessions.
+//! Relays come first, so that a media engine knows a relayed track before a session subscribes to
+//! it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,8 +43,8 @@ use reconcile::{ReconcileAction, Reconciler};
 /// participants.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a relay stays up after its last subscriber is gone. A subscriber that is moving to
-/// another node needs the track until its connection snapshot is taken.
+/// How long a relay stays up after its last subscriber is gone. A subscriber may be moving to
+/// another node, and this node must serve it until the handover.
 const RELAY_LINGER: Duration = Duration::from_secs(1);
 
 /// The task that propagates committed state changes to the shards, the inter-node links and the

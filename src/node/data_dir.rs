@@ -70,7 +70,7 @@ pub enum DataDirError {
     OtherRegion {
         /// Path of the data directory.
         path: PathBuf,
-        /// The stored region.
+        /// The region name found in the data directory.
         found: String,
         /// The configured region.
         wanted: String,
@@ -219,7 +219,8 @@ impl DataDir {
         }
     }
 
-    /// Stores the encoded Raft command that [`Self::introduction`] returns.
+    /// Stores the encoded Raft command that lists the cluster's existing regions. See
+    /// [`Self::introduction`].
     ///
     /// # Errors
     /// The file cannot be written.

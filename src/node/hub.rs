@@ -1,9 +1,9 @@
 //! Routes room events, data messages and speaker levels to local sessions and to other nodes.
 //!
 //! Inputs come from committed changes ([`crate::control`]), sessions, the server API, shards and
-//! other nodes. Routing uses the state as of the last change dispatched to sessions, so each
-//! message is either before or after a given join. If this node applies a join late, it replays the
-//! missed messages from a cache. The sans-IO routing logic is in [`rooms::Rooms`].
+//! other nodes. Routing uses the same state revision that the sessions were last sent. This gives
+//! messages and joins a single order. If this node applies a join late, it replays the missed
+//! messages from a cache. The sans-IO routing logic is in [`rooms::Rooms`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -174,7 +174,8 @@ impl Hub {
         self.lock().session_count()
     }
 
-    /// Returns whether a local session's participant has another home in `state`, or has left.
+    /// Returns whether any local session is stale: according to `state`, its participant has moved
+    /// or left.
     #[must_use]
     pub fn has_stale_sessions(&self, state: &State) -> bool {
         self.lock().has_stale_sessions(state)
@@ -250,8 +251,8 @@ impl Hub {
         }
     }
 
-    /// Builds a partial reply to a takeover claim. It has the highest sequence numbers of the
-    /// reliable data messages received here from the participant.
+    /// Starts the reply to a takeover claim. Fills in the highest sequence numbers of the
+    /// participant's reliable data messages that this node has received.
     #[must_use]
     pub fn claim_reply(&self, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
         self.lock().claim_reply(Instant::now(), name, sid)

@@ -58,11 +58,11 @@ pub enum Message {
     /// A data message for this client. Holding the [`Share`] guard applies backpressure to the
     /// sender.
     Data(Arc<DataOut>, Option<Share>),
-    /// A data message that may be out of order, because the sending node had not yet applied this
-    /// session's takeover.
+    /// A data message from a node that did not yet know of this session's takeover. It may arrive
+    /// out of order.
     EarlyData(Arc<DataOut>),
-    /// Whether other nodes have yet to replay data messages that this session may have missed in a
-    /// takeover.
+    /// Whether this session is still waiting for other nodes to replay the data messages that it
+    /// missed during a takeover.
     ReplaysPending(bool),
     /// Audio levels by track.
     Speakers(Arc<[(TrackSid, f32)]>),
@@ -137,15 +137,16 @@ impl Inbox {
         (inbox, receiver)
     }
 
-    /// Queues a message that must not be lost. If the queue is full, marks the session as overrun,
-    /// which ends it.
+    /// Queues a message that must not be lost. If the queue is full, sets the `overrun` flag, which
+    /// ends the session.
     pub fn deliver(&self, message: Message) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(message) {
             self.overrun.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Queues a lossy message. Drops it and returns false if the queue is half full.
+    /// Queues a message that may be dropped. Drops it and returns false if the queue is at least
+    /// half full.
     pub fn offer(&self, message: Message) -> bool {
         self.queue.capacity() > RESERVED_LOSSY && self.queue.try_send(message).is_ok()
     }

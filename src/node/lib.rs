@@ -1,14 +1,11 @@
 //! The running server: sockets, tasks, clocks and files around the sans-IO state machines.
 //!
-//! ```text
-//! client ═ api ─ session ─┬─ signal (core)
-//!                         ├─ group (flotilla-raft) ─ control ─ hub ─ sessions
-//!                         └─ shard ─ media (core) ═ UDP
-//! node ═ mesh ─ hub                        node ═ raft, admin
-//! ```
+//! `api` accepts clients, and `session` runs their signalling. `shard` runs the media engine. `hub`
+//! delivers committed changes and data messages to the sessions. `mesh` connects this node to the
+//! others.
 //!
-//! This crate passes inputs to the state machines and executes their outputs. [`run`] assembles a
-//! node. Each module imports only lower modules; `docs/architecture.md` gives the order.
+//! [`run`] assembles a node. Each module imports only lower modules; `docs/architecture.md` gives
+//! the order.
 
 pub mod api;
 pub mod budget;

@@ -1,11 +1,7 @@
 //! The mesh: gRPC streams for all traffic between nodes except Raft and media.
 //!
-//! ```text
-//! hub ─ send(node, body) ─ link task ══ ordered stream, acknowledged ══ service ─ inbound ─ hub
-//! ```
-//!
-//! Each pair of nodes has one link per direction. Reliable frames have sequence numbers, are
-//! buffered until acknowledged, and are retransmitted after a reconnect. The mesh also collects
+//! Each pair of nodes has one ordered link per direction. Reliable frames have sequence numbers,
+//! are buffered until acknowledged, and are retransmitted after a reconnect. The mesh also collects
 //! liveness data for the failure detector.
 
 use std::collections::BTreeMap;
@@ -59,7 +55,7 @@ pub const FORMATS: Formats = Formats {
     mesh: VERSION,
 };
 
-/// Returns this program's version, labelled with [`FORMATS`].
+/// Returns a version string with the package version and the format versions in [`FORMATS`].
 #[must_use]
 pub fn software_version() -> String {
     FORMATS.label(env!("CARGO_PKG_VERSION"))
@@ -68,8 +64,8 @@ pub fn software_version() -> String {
 /// Default failure timeout: the time without a response after which a node counts as unreachable.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Failure timeout for nodes in other regions. It only triggers detours, so pings can be
-/// infrequent.
+/// Failure timeout for nodes in other regions. It can be long, because its expiry only starts a
+/// detour.
 pub const REMOTE_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without a response after which a node is no longer chosen for RPCs. It exceeds two
 /// cross-region ping intervals.
@@ -192,8 +188,9 @@ impl Mesh {
         self.enqueue(to, None, body, reliable, None)
     }
 
-    /// Like [`Mesh::send`], but discards the message if the given process incarnation of the
-    /// destination has exited. Keeps `receipt` alive until the node acknowledges the message.
+    /// Like [`Mesh::send`], but only for the destination process with the id `boot`. The message is
+    /// discarded if that process has exited. Keeps `receipt` alive until the node acknowledges the
+    /// message.
     pub fn send_to_boot(
         &self,
         to: NodeId,
@@ -205,8 +202,8 @@ impl Mesh {
         self.enqueue(to, Some(boot), body, reliable, receipt)
     }
 
-    /// Applies backpressure to a message's sending client by keeping the `share` guard alive while
-    /// the link to `to` is congested.
+    /// Keeps the `share` guard alive while the link to node `to` is congested. This applies
+    /// backpressure to the client that sent the message.
     pub fn hold_while_congested(&self, to: NodeId, share: Share) {
         if let Some(link) = lock(&self.shared.links).get(&to) {
             link.queue.hold_while_congested(share);

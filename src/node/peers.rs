@@ -63,7 +63,7 @@ fn restore(
     let here = |target: Target| only.is_none_or(|only| only == target);
     Some(Box::new(engine::Restore {
         transport: transport.map(|transport| *transport),
-        // A resuming client sends the SDP of its receiving connection only.
+        // A resuming client sends no SDP for a publisher-only peer connection.
         descriptions: restore
             .descriptions
             .clone()

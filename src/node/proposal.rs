@@ -1,12 +1,13 @@
-//! Request ids for Raft proposals, and the check whether a proposal can commit.
+//! Generates request ids for Raft proposals, and checks whether this node can currently get a
+//! proposal committed.
 
 use std::time::Duration;
 
 use flotilla_model::id::RequestId;
 use flotilla_raft::{Role, Status};
 
-/// Time without a response from a quorum after which the Raft leader stops accepting joins. It is
-/// longer than an election or the scheduling delays of a busy host.
+/// The Raft leader stops accepting joins when no quorum has responded for this long. The timeout is
+/// longer than an election or a scheduling delay on a busy host.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a random request id.

@@ -1,13 +1,9 @@
 //! Delays the acknowledgement of a client's reliable message until all destination nodes have it.
-//! Until then, the client would retransmit the message after a takeover.
+//! If a takeover happens first, the client retransmits the message.
 //!
-//! ```text
-//! engine ─ session ─ hub ─┬─ link ─ held until acknowledged ─┐
-//!                         └─ link ─ held until acknowledged ─┴─ last drop ─ DataReplicated ─ engine
-//! ```
-//!
-//! Each link holds a [`Delivery`]. If a link closes without completing it, the message is never
-//! reported as replicated.
+//! Each inter-node link holds a [`Delivery`] until the remote node acknowledges the message. When
+//! all deliveries are complete, the media engine receives `DataReplicated`. If a link closes before
+//! its delivery completes, the message is never reported as replicated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,15 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_media::backlog::Share;
 
-/// The acknowledgement and backpressure guards of a data message in flight. Both are `None` if no
-/// client sent the message.
+/// The guards that a data message holds while in flight. One delays the acknowledgement, and the
+/// other applies backpressure. Both are `None` unless the sender is a client.
 #[derive(Clone, Default, Debug)]
 pub struct Pending {
     /// Guard that delays the acknowledgement to the sending client until every destination node has
     /// the message.
     pub receipt: Option<Receipt>,
-    /// Backpressure guard. It keeps the message in the sending client's count of undelivered bytes
-    /// until each recipient has received or dropped it.
+    /// Counts the message toward the sender's backpressure limit until every recipient has received
+    /// or dropped the message.
     pub share: Option<Share>,
 }
 

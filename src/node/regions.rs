@@ -1,11 +1,8 @@
 //! Client side of the RPCs between regions.
 //!
-//! ```text
-//! region A: log ─ service ══ feed ══► B's leader ─ Mirror ─ Import ─ region B: log
-//!                    ▲
-//!                    ╚══ propose, synchronize ══ Remote (any node of B: API calls, joins)
-//! ```
-//! In a single-region cluster, each [`Remote`] call returns at once or uses the local Raft group.
+//! API calls and joins use [`Remote`] to propose commands in another region and to wait for
+//! cross-region replication. In a single-region cluster, each call returns at once or uses the
+//! local Raft group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +35,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a resume waits for links to other regions to reconnect after a partition. It is below
 /// the 5 s resume timeout of LiveKit's Rust-based SDKs.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Maximum attempts to commit a change while its participant keeps moving between regions.
+/// Maximum attempts to commit a change to a participant. Another attempt is needed if the
+/// participant has moved to another region meanwhile.
 const ATTEMPTS_MAX: u128 = 4;
 
 /// A client for reads and proposals that span regions. Cheap to clone.
@@ -173,8 +171,8 @@ impl Remote {
         None
     }
 
-    /// Proposes an API command in the region responsible for it, after [`Self::catch_up`]. Also
-    /// returns whether the change was replicated to a second region.
+    /// Calls [`Self::catch_up`], then proposes an API command in the responsible region. The
+    /// returned flag tells whether the change has reached a second region.
     ///
     /// # Errors
     /// As [`Group::propose`]. Also fails if the participant's region does not respond.
@@ -243,8 +241,8 @@ impl Remote {
         }
     }
 
-    /// Proposes a command in another region. Returns the reply and a revision of that region that
-    /// includes the change.
+    /// Proposes a command in another region. Returns the reply, and a revision at which that region
+    /// has applied the command.
     async fn propose_in(
         &self,
         state: &State,

@@ -1,9 +1,8 @@
 //! Assembles, runs and stops a node.
 //!
-//! ```text
-//! config ─► ports ─► data dir ─► group ─► certificate ─► cluster port ─► join ─► shards ─► http
-//! ```
-//! Ports open first, so that a port conflict fails before anything is written.
+//! Startup binds the ports first, so that a port conflict is reported before anything is written.
+//! The node then opens its data directory and joins the Raft group. Finally, it starts the shards
+//! and serves HTTP.
 
 use std::mem::ManuallyDrop;
 use std::net::SocketAddr;
@@ -58,7 +57,8 @@ const SEED_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub enum BootstrapMode {
     /// Bootstrap if the data directory is new (`dev`, `cluster init`).
     IfNew,
-    /// Restart as a member, or join through the seeds (`start`).
+    /// Never bootstrap (`flotilla start`). The node is already a member, or joins through the seed
+    /// nodes.
     Never,
 }
 
@@ -377,8 +377,8 @@ pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()>
         let _ = ManuallyDrop::new(node);
         return failure.map_or(Ok(()), Err);
     }
-    // Use `ManuallyDrop`, so that a signal during shutdown does not drop the node while the client
-    // runtime's threads still run.
+    // A signal can interrupt the shutdown. `ManuallyDrop` then keeps the node from being dropped
+    // while the client runtime's threads still run.
     let mut stop = ManuallyDrop::new(Box::pin(node.stop()));
     tokio::select! {
         () = stop.as_mut() => {}

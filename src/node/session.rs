@@ -1,15 +1,11 @@
 //! A participant's task: runs one `flotilla_signal::session::Session` and executes its outputs.
 //!
-//! ```text
-//! signal connection ─┐            ┌─ replies ─ signal connection
-//! feed of the log ───┤   inbox    ├─ proposals ─ the region's group
-//! media engine ──────┼──────────► ├─ commands ─ the room's shard
-//! hub (data, levels) ┘            └─ data ─ hub
-//! ```
+//! The task's inbox receives signal requests, room events, media events and data messages. The task
+//! sends replies to the client, proposals to Raft, commands to the room's shard, and data messages
+//! to the hub.
 //!
-//! The task owns the session, and other tasks reach it through its inbox. A join runs before the
-//! WebSocket is accepted, so a refusal is an HTTP status. A resume of another node's session starts
-//! a takeover ([`crate::takeover`]).
+//! A join runs before the WebSocket is accepted, so a refused client gets an HTTP error. If a
+//! client resumes a session from another node, the task starts a takeover ([`crate::takeover`]).
 
 use std::fmt;
 use std::future::Future;
@@ -57,7 +53,7 @@ mod takeover;
 use crate::inbox::connection::Connection;
 use crate::inbox::{Inbox, InboxReceiver, Message};
 
-/// Timeout between an accepted join and the WebSocket upgrade.
+/// Maximum time from accepting a join to completing the WebSocket upgrade.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that was told to resume may take to close its connection.
 const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -253,19 +249,21 @@ struct Task {
     adopted: Option<Epoch>,
     /// The participant's home and epoch before this node took the session over.
     former: (NodeId, Epoch),
-    /// Transport keys from the previous home, until the connections are created here.
+    /// Transport keys from the previous home. The task stores them until it creates the peer
+    /// connections.
     transports: Transports,
     checkpoints: CheckpointSender,
-    /// Notifies the handler of another node's takeover claim when this session has ended.
+    /// Set when another node claims this session. The task that handles the claim waits on this
+    /// channel until the session has ended.
     on_release: Option<oneshot::Sender<()>>,
-    /// Guard that delays acknowledging the client's current data message until all destination
-    /// nodes have it.
+    /// Delays the acknowledgement of the client's current data message until all destination nodes
+    /// have the message.
     receipt: Option<Receipt>,
     /// Backpressure guard of the data message being handled.
     share: Option<Share>,
     /// Whether the session has registered its inbox with its shard.
     attached: bool,
-    /// Counts of discarded requests and data messages that are already included in the metrics.
+    /// The session's discard counters at the last metrics update.
     discards: Discards,
     ended: Option<LeaveReason>,
 }
@@ -377,8 +375,8 @@ impl Task {
             }
             self.drain().await;
             if self.session.is_leaving() {
-                // Propose the rate-limited command now, so that it does not delay the participant's
-                // leave.
+                // The participant is leaving. Propose any command that the rate limit holds back,
+                // because the leave would have to wait behind it.
                 self.propose_delayed();
             }
             (self.receipt, self.share) = (None, None);
@@ -614,8 +612,8 @@ impl Task {
     fn reply(&mut self, response: Box<SignalResponse>) {
         trace!(message = variant(&response.message), "to the client");
         if let Some(admission) = self.admission.take() {
-            // Notify the HTTP handler, because the first signalling response means that the join
-            // has committed. The send fails if the client has disconnected.
+            // The first signalling response means that the join has committed, so notify the
+            // waiting HTTP handler. This fails if the client has disconnected.
             if admission.send(Ok(())).is_err() {
                 self.inbox.deliver(Message::SignalClosed { connection: 0 });
             } else {

@@ -59,14 +59,14 @@ const EVENTS_MAX: usize = 4 * 1024;
 const TURN_DATAGRAMS_MAX: usize = 4 * 1024;
 /// Maximum number of commands handled between socket polls.
 const COMMAND_BATCH_MAX: usize = 512;
-/// Time budget for commands between socket polls. Answering a large SDP offer takes a millisecond.
-/// A higher value delays media while many clients join.
+/// Maximum time spent on commands between two socket polls. For scale, answering a large SDP offer
+/// takes 1 ms. A higher value delays media while many clients join.
 const COMMANDS_TIME: Duration = Duration::from_millis(2);
-/// Time budget for TCP and TURN connections between UDP polls. One read can yield thousands of
-/// frames.
+/// Time budget for TCP and TURN connections between UDP polls. A budget is needed because one read
+/// can yield thousands of frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
-/// Minimum send queue length at which the shard delays sending until the rest of a video frame
-/// arrives. The delay batches packets per receiver. A shorter queue is sent at once.
+/// With at least this many datagrams to send, the shard first waits for the rest of the video
+/// frame. It can then batch the frame's packets per receiver. Fewer datagrams are sent at once.
 const FRAME_WAIT_DATAGRAMS_MIN: usize = 48;
 /// Time to wait for the rest of a video frame. Chromium sends a frame's packets within 0.3 ms.
 const FRAME_WAIT: Duration = Duration::from_micros(500);
@@ -391,8 +391,8 @@ impl Shard {
         loop {
             let wait = self.wait_time(engine);
             self.socket.watch_connections(self.connections.descriptor());
-            // Do not batch RTCP receiver reports while the lease is expired. The shard then sends
-            // only to clients from which it recently received packets.
+            // Without a lease, the shard sends only to clients that it recently heard from. It must
+            // then read RTCP receiver reports at once instead of batching them.
             let reports = self.reports.as_ref();
             let watched = reports.filter(|reports| {
                 self.fenced.is_some() || reports.schedule.is_urgent(self.iteration_start)
@@ -471,8 +471,8 @@ impl Shard {
                     }
                 }
                 Ok(ShardCommand::StartProxy(session, to, answer)) => {
-                    // Send queued datagrams before the new home starts sending, and deliver pending
-                    // events while the local session still exists.
+                    // Flush first, so that queued datagrams leave before the new home starts
+                    // sending. Also deliver pending events while the local session still exists.
                     self.flush(engine);
                     self.dispatch_events(engine);
                     let was_cut_off = !self.lease.holds(now);
@@ -726,8 +726,8 @@ impl Shard {
         }
     }
 
-    /// Flushes the send queue, unless waiting for the rest of a large frame saves system calls.
-    /// Returns whether it flushed.
+    /// Flushes the send queue and returns whether it did. To save system calls, the flush may be
+    /// postponed briefly until a video frame is complete.
     fn flush_if_due(&mut self, now: Instant, engine: &mut Engine) -> bool {
         let queued = engine.outgoing();
         if queued == 0 {

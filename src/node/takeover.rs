@@ -1,10 +1,8 @@
 //! Moves participants' sessions between nodes. See `docs/takeover.md`.
 //!
-//! ```text
-//! engine, session ─► checkpoint ─ cipher ─► store, here and on the standbys
-//! client's resume ─► claim ─► every node's store; the previous home starts a proxy
-//! floating IP arrives ─► floating ─► this node's store ─► engine
-//! ```
+//! A home sends encrypted checkpoints to each participant's standbys. When the client resumes on
+//! another node, that node claims the checkpoints. A node that acquires a floating IP restores
+//! connections from the checkpoints that it already stores.
 //!
 //! [`flotilla_control::takeover`] chooses the takeover mode, and [`history`] records it. [`Store`]
 //! owns each participant's takeover state.

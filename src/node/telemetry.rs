@@ -202,7 +202,7 @@ pub struct Metrics {
     pub session_panics: IntCounter,
     /// Media engine restarts caused by a panic.
     pub shard_panics: IntCounter,
-    /// Shard events dropped at a full queue.
+    /// Shard events dropped because the queue was full.
     pub shard_events_dropped: IntCounter,
     /// Datagrams received.
     pub datagrams_received: IntCounter,
@@ -230,7 +230,7 @@ pub struct Metrics {
     pub session_discards: Counters,
     /// Raft log writes delayed or refused by a rate limit, by source (session, API or node).
     pub writes_limited: Counters,
-    /// Whether the region has no participants, so that this node requests less frequent pings.
+    /// Whether the region has no participants. Nodes then ping each other less often.
     pub region_idle: IntGauge,
     /// Whether this node holds its lease.
     pub lease_held: IntGauge,
@@ -252,7 +252,8 @@ pub struct Metrics {
     pub takeovers: Counters,
     /// Milliseconds from the last contact with a node until its failure was detected, by cause.
     pub takeover_detection: Histograms,
-    /// Milliseconds from failure detection until a participant's new home was applied, by cause.
+    /// Milliseconds from failure detection until the participant's move to a new home was applied,
+    /// by cause.
     pub takeover_decision: Histograms,
     /// Milliseconds from the takeover decision until the session resumed, by takeover mode.
     pub takeover_adoption: Histograms,

@@ -1,12 +1,8 @@
-//! The session of one agent worker. It translates between LiveKit's worker protocol and the jobs in
-//! the replicated state.
+//! The session of one agent worker, which speaks LiveKit's worker protocol.
 //!
-//! ```text
-//! state ─► follow ─► job offers and terminations ─► worker
-//! worker ─► handle ─► Step::Propose ─► Raft ─► reply for the result ─► worker
-//! ```
-//! The `/agent` task in `flotilla-node` owns the session. The replicated state machine assigns jobs
-//! to workers.
+//! The replicated state machine assigns jobs to workers. The session watches that state and sends
+//! job offers and terminations to its worker. It turns the worker's messages into Raft proposals.
+//! The `/agent` task in `flotilla-node` owns the session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +26,8 @@ use crate::token::{self, Claims, VideoGrant};
 
 /// Lifetime of an agent's token in seconds, the same as in LiveKit.
 const TOKEN_LIFETIME_S: u64 = 3600;
-/// Minimum change of an agent worker's load, in percentage points, that triggers a load update in
-/// the Raft log.
+/// An agent worker's load is written to the Raft log only if it changed by at least this many
+/// percentage points.
 const LOAD_STEP: u8 = 5;
 /// Maximum number of jobs in one `migrate_job` message.
 const MIGRATED_MAX: usize = 10_000;
@@ -157,8 +153,8 @@ impl WorkerSession {
             .get(&self.id)
             .cloned()
             .unwrap_or_default();
-        // Terminate only jobs that no longer exist in the replicated state. Any other unassigned
-        // job was declined by the worker, or was moved to the worker's new connection.
+        // Terminate a job only if it is gone from the replicated state. A job also loses its
+        // assignment when the worker declines it or reconnects, and then needs no termination.
         let ended = self
             .assigned
             .keys()

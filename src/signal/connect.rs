@@ -127,8 +127,8 @@ pub struct JoinParameters {
     /// The `SyncState` in which a resuming client reports its tracks, subscriptions and data
     /// channels.
     pub sync_state: Option<SyncState>,
-    /// The token's original identity, if this is a publish-only connection. The query parameter
-    /// `publish=NAME` creates that connection as the participant `IDENTITY#NAME`.
+    /// The identity in the token, if this is a publish-only connection. Such a connection has the
+    /// query parameter `publish=NAME` and joins as `IDENTITY#NAME`.
     pub publishes_for: Option<Identity>,
 }
 

@@ -1,14 +1,10 @@
 //! A sans-IO implementation of LiveKit's signal protocol and server API.
 //!
-//! ```text
-//! upgrade request ─ connect ─ token ─┐                       ┌─ Reply ─ wire ─ client
-//! frame ─ wire ─ SignalRequest ──────┼─ session::Session ────┼─ Propose ─ Raft log
-//! room events, media events, data ───┘                       └─ Media ─ engine, Data ─ sessions
-//! Twirp request ─ api ─ command or query
-//! ```
+//! `flotilla-node` feeds requests, room events and media events to [`session::Session`]. The
+//! session returns replies, Raft proposals, media commands and data messages. The `api` module
+//! converts Twirp requests into commands or queries.
 //!
-//! `flotilla-node` feeds requests, room events and media events to [`session::Session`], and
-//! executes its outputs. This crate uses no sockets, tasks, clock or ambient randomness.
+//! This crate uses no sockets, tasks, clock or ambient randomness.
 
 pub mod agent;
 pub mod api;

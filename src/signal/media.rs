@@ -27,8 +27,8 @@ pub struct Restore {
     pub descriptions: Option<(String, String)>,
     /// The client's open data channels, as connection, channel and SCTP stream id.
     pub channels: Vec<(Target, Channel, u16)>,
-    /// The sequence number of the client's last reliable data message that all of the room's nodes
-    /// have received.
+    /// Sequence number up to which every node of the room has received the client's reliable data
+    /// messages.
     pub sequence: u32,
 }
 
@@ -75,8 +75,8 @@ pub enum Command {
     RestoreChannels {
         /// The client's open data channels, see [`Restore::channels`].
         channels: Vec<(Target, Channel, u16)>,
-        /// The sequence number of the client's last reliable data message that all nodes have
-        /// received. See [`Restore::sequence`].
+        /// All nodes have received the client's reliable data messages up to this sequence number.
+        /// See [`Restore::sequence`].
         sequence: u32,
     },
     /// Suspends the peer connections while another node may be serving the client. The media engine

@@ -1,16 +1,11 @@
-//! The signalling state machine of one participant.
+//! The signalling state machine of one participant. It implements LiveKit's signal protocol,
+//! versions 0 to 18.
 //!
-//! ```text
-//! client's SignalRequest ─┐                    ┌─ Reply (to the client)
-//! room events from Raft ──┤                    ├─ Propose (to Raft; the result is Committed)
-//! media events, data ─────┼─ Session::handle ──┼─ Media (to the media engine)
-//! speakers ───────────────┤    then poll()     ├─ Data (to the room's other sessions)
-//! deadline reached ───────┘                    └─ Refuse / Close
-//! ```
+//! A task in `flotilla-node` owns the session. The task passes client requests, room events and
+//! media events to `Session::handle`, and then polls the session for outputs.
 //!
-//! A task in `flotilla-node` owns the session. A session never changes room state directly: it
-//! proposes commands to the Raft log and observes the resulting events. It implements LiveKit's
-//! signal protocol, versions 0 to 18.
+//! A session never changes room state directly. It proposes commands to the Raft log and observes
+//! the resulting events.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -123,9 +118,9 @@ pub enum Input<'a> {
     Media(media::Event),
     /// A data message from another participant or from the server API.
     Data(Arc<DataOut>),
-    /// A data message sent before the sender's node learned of this participant's takeover. The
-    /// session accepts it only if it has the sender's next sequence number. Otherwise the message
-    /// is dropped, and is replayed in order later.
+    /// A data message from a node that did not yet know of this participant's takeover. The session
+    /// drops the message unless it is next in sequence. The sending node later replays dropped
+    /// messages in order.
     EarlyData(Arc<DataOut>),
     /// Whether other nodes still have to replay data messages after a takeover. While true,
     /// out-of-order messages stay buffered, for at most 5 s after the takeover.
@@ -143,9 +138,9 @@ pub enum Input<'a> {
     /// The node is draining. The client is asked to resume, which moves it to another node. The
     /// session runs until that node takes it over.
     Drain,
-    /// The node's liveness lease expired, so another node may take over the client. Media to a
-    /// client without a signal connection is suspended until the client resumes or the lease is
-    /// renewed.
+    /// The node's liveness lease expired, so another node may take over the client. If the client
+    /// has no signal connection, the session stops sending media. Sending restarts when the client
+    /// resumes or the lease is renewed.
     LeaseExpired,
     /// The node's liveness lease is valid again, and the node is still the participant's home.
     LeaseRenewed,
@@ -160,11 +155,11 @@ pub enum Input<'a> {
 pub struct Claimed {
     /// The previous home's unreplicated session state, or `None` if no node has a copy.
     pub snapshot: Option<SessionSnapshot>,
-    /// The sequence number of the client's last reliable data message that all of the room's nodes
-    /// have received. The client retransmits later messages.
+    /// Sequence number up to which all of the room's nodes have received the client's reliable data
+    /// messages. The client retransmits later messages.
     pub last_sequence: u32,
-    /// Highest sequence number of the client's reliable messages that the previous home may have
-    /// acknowledged. The restored data channels continue after this number.
+    /// The previous home may have acknowledged the client's reliable messages up to this sequence
+    /// number. The restored data channels continue after it.
     pub acknowledged: u32,
 }
 
@@ -214,7 +209,7 @@ pub enum Output {
     Close(Close),
 }
 
-/// The scope of an [`Output::Close`].
+/// Whether an [`Output::Close`] closes only the signal connection or the whole session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Close {
     /// Flush the signal connection and close it with code 1000. The session stays resumable.
@@ -236,15 +231,15 @@ pub enum Close {
 pub struct Discards {
     /// Requests of an unknown type.
     pub unknown_requests: u64,
-    /// Number of ICE candidates with invalid JSON, and of SDP descriptions that have the wrong type
-    /// or were rejected.
+    /// Number of discarded ICE candidates and SDP descriptions. Counts invalid JSON, wrong SDP
+    /// types and rejected SDP.
     pub malformed_descriptions: u64,
     /// Number of client change requests refused because they are too large or the proposal queue is
     /// full.
     pub refused_changes: u64,
     /// Data packets that are malformed or too long.
     pub malformed_data: u64,
-    /// Data packets that the sender may not send.
+    /// Data packets dropped because the sender lacks permission.
     pub refused_data: u64,
     /// Data packets with a sequence number that was already seen.
     pub duplicate_data: u64,
@@ -307,8 +302,8 @@ impl Session {
         Self::join_as(now, joining, None)
     }
 
-    /// Like [`Self::join`], but reuses `former`, the participant sid of an earlier session, if
-    /// given. See [`may_rejoin`].
+    /// Like [`Self::join`]. If `former` is given, the participant reuses that sid from an earlier
+    /// session. See [`may_rejoin`].
     #[must_use]
     pub fn join_as(now: Instant, joining: Joining, former: Option<ParticipantSid>) -> Self {
         let command = if former.is_some() {
@@ -396,8 +391,9 @@ impl Session {
         self.suspend_if_fenced();
     }
 
-    /// Forwards a reliable data message that this node acknowledged to the client before a takeover
-    /// by another node. Emits [`Output::Data`] unless the participant has left.
+    /// Forwards a reliable data message to the room, even after another node took over the session.
+    /// This node has already acknowledged the message, so it must not be lost. Emits
+    /// [`Output::Data`] unless the participant has left.
     pub fn forward_acknowledged_data(&mut self, payload: &[u8]) {
         if let Phase::Live(live) | Phase::Ended(Some(live)) = &mut self.phase {
             live.handle_data(&mut self.core, media::Channel::Reliable, payload);

@@ -143,7 +143,7 @@ pub struct Claims {
         deserialize_with = "grants::seconds"
     )]
     pub exp: Option<u64>,
-    /// The identity in tokens without `sub`.
+    /// The participant's identity. Used only if the token has no `sub` claim.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub identity: String,
     /// Display name.
@@ -185,8 +185,9 @@ pub struct Claims {
     /// Participant's attributes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
-    /// How often a new client had joined with this participant's sid when the token was issued. It
-    /// identifies replaced clients. Only tokens refreshed by a node have this claim.
+    /// The participant's number of full reconnects when the token was issued. An outdated number
+    /// shows that a newer client has replaced the token's holder. Only tokens refreshed by a node
+    /// have this claim.
     #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
     pub rejoins: Option<u8>,
 }
@@ -204,7 +205,8 @@ impl Claims {
         }
     }
 
-    /// Returns the first non-empty claim of `sub`, `identity` and `jti`.
+    /// Returns the participant's identity. Tries the claims `sub`, `identity` and `jti` in this
+    /// order, and skips empty ones.
     #[must_use]
     pub fn identity(&self) -> &str {
         [&self.sub, &self.identity, &self.jti]

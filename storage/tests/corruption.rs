@@ -238,7 +238,7 @@ async fn raft_snapshot_file_is_kept_when_syncing_its_database_pointer_fails() {
 }
 
 #[tokio::test]
-async fn open_rejects_a_data_directory_in_use_or_of_another_node_or_cluster() {
+async fn open_fails_if_the_data_directory_is_in_use_or_has_the_wrong_identity() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let open = |cluster: Option<&str>, node| {
         Storage::open(

@@ -178,8 +178,8 @@ async fn recovery_reports_corruption_in_the_middle_of_the_journal() {
             bytes[byte + at] ^= 0x10;
             fs::write(&path, bytes).expect("a write");
             if number + 1 == offsets.len() {
-                // Recovery must drop a corrupt last journal record without an error, because it is
-                // indistinguishable from a torn write.
+                // A corrupt last journal record looks like a torn write. Recovery must drop the
+                // record without an error.
                 let left = contents(copy.path()).await;
                 assert_eq!(left.entries, (0..3).map(entry).collect::<Vec<_>>());
                 continue;
@@ -223,8 +223,8 @@ async fn missing_or_empty_journal_fails_to_open() {
     assert!(refused.to_string().contains("`journal`"), "{refused}");
 }
 
-/// Simulates a crash after journaled writes reached the database, but before the journal recorded
-/// that fact.
+/// Simulates a crash after writes reached the database, but before the journal marked them as
+/// checkpointed.
 #[tokio::test]
 async fn replaying_journal_writes_already_in_the_database_changes_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");

@@ -1,9 +1,10 @@
 //! `bench-commits`: compares the commit throughput and latency of Flotilla and etcd.
 //!
 //! Starts three nodes of each system on loopback. All use the same disk and sync before they
-//! acknowledge. One client sends etcd's `KV.Put` (see [`kv`]) to each leader in alternating rounds,
-//! with 1, 64 and 512 writers of 200 bytes. The report shows throughput, p50 and p99 latency, and
-//! Flotilla's median and worst ratio to etcd.
+//! acknowledge. One client writes 200 bytes per request with etcd's `KV.Put` (see [`kv`]). Rounds
+//! alternate between the two leaders, with 1, 64 and 512 concurrent writers.
+//!
+//! The report shows throughput, p50 and p99 latency, and Flotilla's median and worst ratio to etcd.
 
 #[path = "../../src/cli/allocator.rs"]
 mod allocator;

@@ -90,7 +90,7 @@ pub(crate) fn median(rounds: &[Figures]) -> Figures {
     rounds[rounds.len() / 2]
 }
 
-/// Per-round ratios of this build's results to another system's.
+/// This build's result divided by another system's result, for each benchmark round.
 #[derive(Debug)]
 pub(crate) struct Ratios {
     pub(crate) throughput: Spread,

@@ -69,8 +69,8 @@ pub(super) struct Channels {
     sent: Sent,
     /// Total bytes written to the reliable channel.
     bytes_sent: Arc<AtomicU64>,
-    /// Lock that keeps new messages from overtaking the retransmissions after a resume. The server
-    /// would drop overtaken retransmissions as duplicates.
+    /// After a resume, this lock holds back new messages until the retransmissions are sent.
+    /// Otherwise the server would drop the retransmissions as duplicates.
     send_lock: Arc<Mutex<()>>,
 }
 
@@ -362,7 +362,7 @@ impl Peers {
     }
 
     /// Records the server's DTLS fingerprint, and fails if it changed. A change requires a new
-    /// handshake (RFC 8842 §5.5), for which this client must rejoin.
+    /// handshake (RFC 8842 §5.5), and this client can only start one by rejoining.
     fn note_certificate(&mut self, target: proto::SignalTarget, sdp: &str) -> Result<()> {
         let fingerprint = sdp
             .lines()
@@ -523,8 +523,8 @@ impl Peers {
         self.state.published.push(published);
     }
 
-    /// Creates an ICE restart offer for the publisher connection. Buffers later candidates until
-    /// the next remote description.
+    /// Creates an ICE restart offer for the publisher connection. ICE candidates are then buffered
+    /// until the next remote description arrives.
     pub(super) async fn offer_ice_restart(&mut self) -> Result<proto::SessionDescription> {
         self.pending_candidates = [Some(vec![]), Some(vec![])];
         let options = RTCOfferOptions { ice_restart: true };

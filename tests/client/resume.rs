@@ -20,8 +20,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Timeout for a node's health check.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
-/// Timeout for the peer connections to reconnect after a resume. It is shorter than the SDKs' 15 s,
-/// which would dominate measured media outages.
+/// Timeout for the peer connections to reconnect after a resume. The SDKs wait 15 s, but such a
+/// wait would dominate the measured media outages.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before the next round of resume attempts, after an attempt has failed on every node.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -1,10 +1,9 @@
 //! A packet tap for load tests: counts RTP packets at the socket and decrypts only a sample.
 //!
-//! The tap wraps the peer connection's UDP sockets and reads every sequence number from the
-//! unencrypted SRTP header. It passes only one packet in [`SAMPLE_INTERVAL`] to the peer
-//! connection, so a subscriber costs little more than its system calls. UDP GRO further lowers the
-//! clients' CPU load, but not the server's. Receiver reports and transport-wide feedback are sent
-//! as a browser would send them.
+//! The tap wraps the peer connection's UDP sockets and reads each sequence number from the
+//! unencrypted SRTP header. To save CPU, it passes only one packet in [`SAMPLE_INTERVAL`] to the
+//! peer connection. Receiver reports and transport-wide feedback are sent as a browser would send
+//! them.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -35,7 +34,7 @@ use crate::tunnel::Tunnel;
 
 /// One in this many packets is decrypted. The rest are only counted.
 const SAMPLE_INTERVAL: u64 = 64;
-/// Number of packets at the start of a stream that bypass sampling. The peer connection needs them
+/// This many packets at the start of a stream are always decrypted. The peer connection needs them
 /// to report the new track.
 const INITIAL_PACKETS: u64 = 8;
 

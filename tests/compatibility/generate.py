@@ -13,8 +13,8 @@ import subprocess
 import sys
 
 HERE = pathlib.Path(__file__).resolve().parent
-# Patterns for the test result lines of cargo, pytest and tests/livekit/run.sh. Each maps to the client that this
-# runner's tests use by default.
+# Maps the pattern of each test runner's result lines to the default client of its tests. The runners are cargo,
+# pytest and tests/livekit/run.sh.
 RESULTS = {
     r"^test (?:\S+::)?(?P<name>\w+) \.\.\. (?P<result>\w+)": "",
     r"\.py::(?P<name>\w+)(?:\[.*\])? (?P<result>[A-Z]+)\b": "Python",

@@ -187,8 +187,8 @@ async fn media_keeps_flowing_while_the_standby_acknowledges_takeover_checkpoints
     let alice = join(&cluster, 1, "alice").await?;
     let mut bob = join(&cluster, 1, "bob").await?;
     let _sending = publish_audio(&alice, Duration::from_millis(1)).await?;
-    // Receive more than `SRTP_INDEX_SKIP` packets. A node may exceed that number only if its
-    // standby acknowledges newer takeover checkpoints.
+    // A node may send at most `SRTP_INDEX_SKIP` packets after the last checkpoint that its standby
+    // acknowledged. Receiving more proves that newer checkpoints are acknowledged.
     for _ in 0..SRTP_INDEX_SKIP + SRTP_INDEX_SKIP / 4 {
         next(&mut bob).await?;
     }

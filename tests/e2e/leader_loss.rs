@@ -111,8 +111,8 @@ async fn media_between_followers_continues_when_the_leader_dies() -> Result<()> 
          {lost} breaks in the sequence"
     );
     ensure!(lost == 0, "{lost} breaks in the sequence");
-    // Tolerate four OS scheduling delays in the media gap: one each for the sender, the two nodes
-    // and the receiver.
+    // The gap in media may include four OS scheduling delays: at the sender, at both nodes and at
+    // the receiver.
     ensure!(
         gap < Duration::from_millis(50) + stall * 4,
         "media stopped for {gap:?}, the machine for at most {stall:?}"

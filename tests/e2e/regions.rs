@@ -82,8 +82,8 @@ async fn expect_leave(responses: &mut Responses, reason: proto::DisconnectReason
     .await
 }
 
-/// Sends audio packets whose last byte is `mark` until `listener` receives one. Returns the sid of
-/// the track on which it arrived.
+/// Sends audio packets until `listener` receives one, and returns the sid of the receiving track.
+/// Each packet ends with the byte `mark`.
 pub(crate) async fn expect_audio(
     listener: &mut Client,
     sender: &Sender,
@@ -459,8 +459,8 @@ fn cli_manages_a_region_from_creation_to_removal() -> Result<()> {
         "belongs to region `nyc`",
     )?;
 
-    // Recreate region `nyc` with a new node. Then restart the old node, which must detect its
-    // replacement and fail its health check.
+    // Recreate region `nyc` with a new node, then restart the old node. The old node must detect
+    // that it was replaced and fail its health check.
     region(&["fail", "nyc"])?;
     region(&["remove", "nyc"])?;
     let new = cluster.add(spec("nyc"), &nyc)?;

@@ -1,5 +1,5 @@
-// Replaces LiveKit's server in its own tests with a Flotilla process that reads the test's configuration. A test
-// with two servers gets a cluster of three. See build.sh.
+// Runs LiveKit's server tests against Flotilla processes, which read each test's configuration. A test that asks
+// for two servers gets a three-node cluster. See build.sh.
 package test
 
 import (

@@ -1,8 +1,8 @@
 //! Measures the current speed of a CPU core with an AES-128-GCM calibration loop.
 //!
-//! The loop runs in its own process at idle priority. It also keeps the core from sleeping. An
-//! efficient server would otherwise let the core sleep more often, and appear slower because of the
-//! wake-up latency.
+//! The loop runs in its own process at idle priority, which also keeps the core awake. Waking a
+//! core takes time. That would penalize efficient servers, because they leave the core idle more
+//! often.
 
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
@@ -11,8 +11,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-/// Number of packets encrypted per timing sample. Samples are short, so the server preempts few of
-/// them and the median is unaffected.
+/// Number of packets encrypted per timing sample. Short samples are rarely preempted by the server,
+/// which keeps the median accurate.
 const BATCH: u32 = 50;
 /// Maximum number of timing samples.
 const TIMES_MAX: usize = 1 << 20;

@@ -51,8 +51,8 @@ struct Arguments {
     /// Duration of the idle measurement, in seconds. 0 skips it.
     #[arg(long, default_value_t = 10)]
     idle: u64,
-    /// Runs servers and clients with real-time priority. On a shared machine, scheduling delays
-    /// otherwise cause loss and larger batches.
+    /// Runs servers and clients with real-time priority, so that other processes on the machine do
+    /// not distort the results.
     #[arg(long)]
     realtime: bool,
     /// Disables NACK and transport-wide feedback in the clients. This is cheaper for the server,

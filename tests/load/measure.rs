@@ -22,12 +22,12 @@ use crate::scenario::{Access, Scenario};
 
 /// Maximum number of concurrent joins.
 const JOINS: usize = 8;
-/// How long every subscriber may take to receive its first packets.
+/// Timeout for all subscribers to receive their first packets.
 const START_MAX: Duration = Duration::from_secs(120);
 /// One in this many subscribers joins before the server's baseline memory is sampled. Measuring
 /// growth from that baseline excludes fixed costs.
 const FIRST_SHARE: usize = 10;
-/// Factor by which the publisher lowers its frame rate while its server is not being measured.
+/// The publisher divides its frame rate by this factor between measurements.
 const THROTTLE_FACTOR: u32 = 10;
 /// Number of tracks added at the end, to measure the memory per subscription.
 pub(crate) const MORE_TRACKS: usize = 4;

@@ -191,8 +191,8 @@ fn measure(
     let sides = kinds.iter().enumerate();
     let sides = sides.map(|(number, kind)| Side::start(arguments, number, kind, scenario));
     let mut sides: Vec<Side> = sides.collect::<Result<_>>()?;
-    // Wait for each server's clients in a separate thread, so that the server's memory is sampled
-    // as soon as they have joined.
+    // Use one thread per server. Each thread samples its server's memory as soon as that server's
+    // clients have joined.
     let joined: Vec<Result<f64>> = std::thread::scope(|scope| {
         let joining = sides
             .iter_mut()

@@ -15,10 +15,10 @@ const SENT_SHARE_MIN: f64 = 0.95;
 const FORWARDED_SHARE_MIN: f64 = 0.98;
 /// Maximum packet loss ratio of a valid measurement.
 const LOST_SHARE_MAX: f64 = 0.001;
-/// Quantile of the AES-GCM calibration timings that defines the CPU core's full speed.
+/// The CPU core's full speed is taken from this quantile of the AES-GCM calibration timings.
 const FAST_SHARE: f64 = 0.2;
-/// Maximum relative slowdown of the CPU core. Measurements on a slower core are excluded from the
-/// summary.
+/// The summary excludes a measurement if the CPU core ran more than this fraction below its full
+/// speed.
 const SPEED_CHANGE_MAX: f64 = 0.1;
 
 /// A server's CPU usage in one measurement interval.

@@ -1,14 +1,12 @@
 //! Cuts the power under a store at full write load, and verifies the recovered state.
 //!
-//! ```text
-//! powercut ── mkfs, mount ──► ext4 on a loop file ◄── powercut child: writes to the store
-//!     │  ◄── pipe: started and acknowledged operations ──┘
-//!     ├─ shutdown ioctl (drops all unsynced data), SIGKILL, umount, mount
-//!     └─ powercut inspect: opens the store and prints its contents ──► verify
-//! ```
-//! The store must open with every acknowledged operation and no partial one. `--broken
-//! no-fdatasync` tests this harness: the store skips its journal sync, and the run succeeds only if
-//! it detects the loss.
+//! A child process writes to a store on a loop-mounted ext4 file system, and reports each operation
+//! through a pipe. The parent shuts the file system down, which drops all unsynced data. It then
+//! kills the child and remounts. The store must open with every acknowledged operation and no
+//! partial one.
+//!
+//! `--broken no-fdatasync` tests this harness. The store then skips its journal sync, and the
+//! harness must detect the data loss.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,

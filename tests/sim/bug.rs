@@ -45,11 +45,10 @@ bugs! {
     LeaseNotChecked = "lease-not-checked",
     /// The leader declares a node lost without first asking other nodes to ping that node.
     LossWithoutQuorum = "loss-without-quorum",
-    /// A node allows another, idle node to pause its liveness pings, but still treats the resulting
-    /// silence as a failure.
+    /// A node allows an idle peer to stop pinging, but then treats the missing pings as a failure.
     PingPauseIgnored = "ping-pause-ignored",
-    /// After a takeover, the previous home keeps serving the participant. It receives no claim and
-    /// ignores the home change committed through Raft.
+    /// After a takeover, the previous home keeps serving the participant. That node receives no
+    /// claim, and ignores the move in the Raft log.
     PreviousHomeKeepsServing = "previous-home-keeps-serving",
     /// The media engine accepts relayed packets of any epoch.
     RelayEpochNotChecked = "relay-epoch-not-checked",
@@ -57,11 +56,11 @@ bugs! {
     RelayLeaked = "relay-leaked",
     /// Data messages that a participant missed during a takeover are not resent.
     MovesNotReplayed = "moves-not-replayed",
-    /// A node delivers a data message before it has applied the state revision at which the message
-    /// was sent.
+    /// A node delivers a data message too early, before its replicated state has caught up with the
+    /// sender's.
     DataBeforeRevision = "data-before-revision",
-    /// After a takeover, the session acknowledges the client's data messages up to the highest
-    /// sequence number that any single node has received.
+    /// After a takeover, the session acknowledges a client's data message even if only one node has
+    /// received it.
     SequenceFromOneNode = "sequence-from-one-node",
     /// Inter-node links deliver retransmitted frames twice.
     MeshRepeats = "mesh-repeats",

@@ -23,8 +23,8 @@ use crate::rng::Rng;
 use crate::time::{Time, ms, secs};
 use crate::world::{SimEvent, World};
 
-/// Base of the simulated network's stream ids for signal connections. Each connection adds its
-/// connection id.
+/// First simulated stream id for signal connections. A connection's stream id is this value plus
+/// its connection id.
 const SIGNAL: u64 = 1 << 30;
 /// Interval at which a simulated client checks its connectivity and performs a random action.
 const TICK_INTERVAL: u64 = ms(400);
@@ -37,7 +37,7 @@ const MISSED_TICKS_MAX: u32 = 6;
 /// Idle timeout of the signal connection.
 const SIGNAL_TIMEOUT: u64 = secs(15);
 
-/// Time after the faults heal at which clients stop sending signal requests.
+/// How long clients keep sending signal requests after the faults have healed.
 const REQUESTS_END: u64 = secs(32);
 const DATA_END: u64 = secs(39);
 
@@ -93,7 +93,7 @@ pub struct Client {
     pub connected_since: Time,
     /// Start of the last outage that has ended.
     pub last_outage_start: Time,
-    /// Whether the client abandoned its session, by itself or at the server's request.
+    /// Whether the client gave up on its session, either on its own or at the server's request.
     pub gave_up: bool,
     /// Number of packets sent on each published track.
     pub tracks: BTreeMap<TrackSid, u64>,

@@ -224,8 +224,8 @@ impl World {
         self.send_proposals(id);
     }
 
-    /// Fails this node's pending proposals to declare other nodes lost, if its leadership term has
-    /// ended since it proposed them.
+    /// Fails the pending "node lost" proposals that node `id` made in a term in which it no longer
+    /// leads.
     fn drop_stale_node_losses(&mut self, id: u64) {
         let node = self.node(id);
         let (leads, term) = (node.replica.leads(), node.replica.term());

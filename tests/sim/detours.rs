@@ -24,8 +24,8 @@ use crate::world::{SimEvent, World};
 pub struct DetourSearch {
     /// The unreachable destination.
     pub node: NodeId,
-    /// Nodes that could forward the traffic, best first, each with its report on whether it reaches
-    /// the destination.
+    /// Candidate nodes for the detour, best first. Each has the result of its ping to the
+    /// destination, once known.
     pub candidates: Vec<(NodeId, Option<Finding>)>,
     /// Time at which the search times out.
     pub deadline: Time,
@@ -104,7 +104,8 @@ impl World {
         }
     }
 
-    /// Breaks a detoured inter-node connection at both ends, because one of its frames was dropped.
+    /// Breaks a detoured inter-node connection at both ends. Called when one of its frames is
+    /// dropped.
     fn tunnel_broke(&mut self, from: u64, to: u64, stream: u64) {
         if let Some(process) = &mut self.node(to).process {
             let sender = process.senders.entry(from).or_default();
@@ -200,8 +201,8 @@ impl World {
         self.process(id).detour_search.insert(number, detour_search);
     }
 
-    /// Records a detour candidate's reply on whether it can reach the destination. Returns false if
-    /// the reply matches no pending detour search.
+    /// Records whether node `from` can reach the destination of a detour. Returns false if the
+    /// reply matches no pending detour search.
     pub fn handle_detour_reply(
         &mut self,
         id: u64,

@@ -1,13 +1,9 @@
 //! A deterministic simulator of Flotilla clusters on a virtual clock. A seed determines the
 //! network, the clients and the faults. Invariants are checked at every step.
 //!
-//! ```text
-//! seed ─ Plan ─ World ─┬─ state machine, sessions, hub, failure detector, lease (production code)
-//!                      ├─ consensus, mesh transport, media engine (modelled)
-//!                      ├─ clients, network, disks, clocks (modelled)
-//!                      └─ facts ─ invariants ─ Outcome
-//! ```
-//! `docs/adr/2026-11-28-cluster-simulator.md` explains which parts are modelled, and why.
+//! The state machine, sessions, hub, failure detector and lease are production code. Consensus,
+//! inter-node links, the media engine, clients, disks and the network are simplified models.
+//! `docs/adr/2026-11-28-cluster-simulator.md` explains why.
 
 pub mod bug;
 pub mod client;

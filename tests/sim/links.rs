@@ -35,7 +35,7 @@ const CLAIM_TIMEOUT: u64 = ms(600);
 const LOST_NODE_CLAIM_TIMEOUT: u64 = ms(20);
 /// Timeout for a session to stop after another node claims it.
 const RELEASE_TIMEOUT: u64 = ms(200);
-/// Base of the simulated network's stream ids for inter-node links.
+/// Stream ids of inter-node links start at this value in the simulated network.
 const MESH: u64 = 1 << 40;
 
 impl World {
@@ -462,8 +462,8 @@ impl World {
         self.answer_claims(id);
     }
 
-    /// Replies to other nodes' session claims, once the claimed local session has stopped or the
-    /// wait for it has timed out.
+    /// Replies to pending takeover claims from other nodes. Each reply waits until the local
+    /// session has stopped, or until a timeout.
     pub fn answer_claims(&mut self, id: u64) {
         let (now, instant) = (self.now, self.instant());
         let process = self.process(id);

@@ -29,12 +29,12 @@ use crate::world::{SimEvent, World};
 
 /// Ping interval: a fifth of the failure detection timeout, as in production.
 const PING: u64 = FAILURE_TIMEOUT.as_micros() as u64 / 5;
-/// Minimum and maximum backoff between TCP connection attempts that test whether a node's process
-/// is running.
+/// Minimum and maximum backoff between connect probes. A probe opens a TCP connection to test
+/// whether a node's process is running.
 const PROBE_BACKOFF: (u64, u64) = (ms(10), ms(100));
 /// Timeout for a TCP connection attempt that tests whether a node's process is running.
 const PROBE_TIMEOUT: u64 = ms(250);
-/// Duration of a pending disk sync after which the node reports itself unhealthy.
+/// A node reports itself unhealthy if a disk sync takes longer than this.
 const UNHEALTHY_AFTER: u64 = secs(1);
 /// Id of the simulated network stream that carries liveness pings.
 const PING_STREAM: u64 = 1;
@@ -505,8 +505,8 @@ impl World {
         self.read(id, Reader::Recovery, None);
     }
 
-    /// Handles the result of the linearizable read with which a node starts to regain its expired
-    /// lease. `done` is false on timeout.
+    /// Handles the result of a linearizable read, the first step in regaining an expired lease.
+    /// `done` is false on timeout.
     pub fn recovery_read(&mut self, id: u64, done: bool) {
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
@@ -527,8 +527,8 @@ impl World {
         }
     }
 
-    /// Handles the result of the `NodeReturns` command that a node proposes to regain its lease.
-    /// The command is a barrier: once it is applied, so are all earlier log entries.
+    /// Handles the result of `NodeReturns`, the command with which a node regains its lease. Once
+    /// the node has applied this command, it has also applied all earlier log entries.
     pub fn recovery_written(&mut self, id: u64, done: bool) {
         let now = self.now;
         let state = Arc::clone(self.node(id).replica.state());

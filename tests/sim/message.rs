@@ -20,7 +20,7 @@ pub enum Message {
     Ping {
         /// Process incarnation of the sending node, which changes on each restart.
         boot: BootId,
-        /// The receiver's process incarnation at the time when the sender connected to it.
+        /// The receiver's boot id when the sender opened the connection.
         to: BootId,
         /// Time at which the ping was sent, echoed in the `Pong`.
         sent: Time,

@@ -37,8 +37,8 @@ pub struct Conditions {
 
 /// Maximum extra delay of a late datagram.
 const LATE_MAX: u64 = ms(3_000);
-/// Time after which a TCP stream stalls when its acknowledgements are blocked. It approximates how
-/// long small messages take to fill the initial window of ten segments (RFC 6928).
+/// A TCP sender stalls after this long without acknowledgements. Small messages take about this
+/// long to fill the initial window of ten segments (RFC 6928).
 const STALL_AFTER: u64 = ms(500);
 
 /// Network conditions without faults.
@@ -171,8 +171,8 @@ impl Net {
             .collect()
     }
 
-    /// Returns the in-order arrival time of a stream message. [`Self::hold`] queues the message if
-    /// the link is cut by then.
+    /// Picks the arrival time of a stream message. A message never arrives before earlier messages
+    /// of its stream.
     pub fn stream(&mut self, now: Time, rng: &mut Rng, key: StreamKey) -> Time {
         let (low, high) = self.conditions.delay;
         let mut due = now + rng.range(low, high);
@@ -184,7 +184,8 @@ impl Net {
         *last
     }
 
-    /// Returns the in-order arrival time of a detoured message, which takes two hops.
+    /// Returns the arrival time of a message that takes a two-hop detour. It never overtakes an
+    /// earlier detoured message.
     pub fn detoured(&mut self, now: Time, rng: &mut Rng, from: Endpoint, to: Endpoint) -> Time {
         let (low, high) = self.conditions.delay;
         let mut due = now + rng.range(low, high) + rng.range(low, high);
@@ -222,8 +223,8 @@ impl Net {
         }
     }
 
-    /// Returns true if a stream message must be dropped: its sender lost power before it could have
-    /// retransmitted the message.
+    /// Returns true if a message on a reliable stream is lost. That happens when the sender loses
+    /// power before it can retransmit.
     #[must_use]
     pub fn is_lost(&self, now: Time, from: Endpoint, sent: Time) -> bool {
         let lost_at = self.power_lost_at.get(&from);
@@ -246,8 +247,8 @@ impl Net {
         freed
     }
 
-    /// Removes and returns a stream's queued messages, in order. Returns nothing if a cut link
-    /// blocks the stream again.
+    /// Removes and returns a stream's queued messages, in order. Returns nothing while a cut link
+    /// blocks the stream.
     pub fn flush(&mut self, now: Time, key: StreamKey) -> Vec<Message> {
         let is_stalled = self.is_stalled(now, key.0, key.1);
         let Some(stream) = self.streams.get_mut(&key) else {

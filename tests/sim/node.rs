@@ -59,7 +59,8 @@ pub struct Node {
     pub process: Option<Process>,
     /// Events deferred while the process is paused. `None` if it is not paused.
     pub stalled: Option<Vec<SimEvent>>,
-    /// Whether the machine has power, so that its kernel resets connections to an exited process.
+    /// Whether the machine has power. If only the process is down, the kernel still resets incoming
+    /// connections.
     pub powered: bool,
     /// The machine's wall clock.
     pub wall: WallClock,
@@ -77,7 +78,7 @@ pub struct Node {
 /// The operation that waits for a proposal's result.
 #[derive(Clone, Debug)]
 pub enum Waiter {
-    /// A command of the session with this key.
+    /// A session that proposed a command. Holds the session's key.
     Session(u64),
     /// The node's registration at startup.
     Register,
@@ -90,7 +91,7 @@ pub enum Waiter {
     NodeLoss(NodeId),
     /// The removal of a participant that has no session.
     Orphan,
-    /// The move of participants off a draining node.
+    /// The proposal that moves participants off a draining node.
     Moves,
     /// The leader's `Expire` command, which processes the due deadlines in the replicated state.
     Expire,
@@ -111,8 +112,7 @@ pub struct Pending {
     pub deadline: Time,
     /// Time at which the proposal was last sent to the current leader.
     pub sent: Option<Time>,
-    /// If set, the Raft term in which the proposing node must still be the leader. Otherwise the
-    /// proposal fails.
+    /// If set, the proposal fails unless this node is still the leader in this Raft term.
     pub only_in: Option<u64>,
 }
 
@@ -123,7 +123,7 @@ pub enum Reader {
     Recovery,
     /// The removal of participants that have had no session for the whole resume timeout.
     Orphans(Vec<flotilla_control::orphans::Orphan>),
-    /// A resume for a participant that is not in the local state.
+    /// A client's resume, when this node's replica does not contain the participant.
     Resume {
         /// Index of the client in `World::clients`.
         client: usize,
@@ -174,7 +174,7 @@ pub struct PendingProbe {
     pub deadline: Time,
 }
 
-/// Another node's request to ping a suspected node, which this node has not answered yet.
+/// An indirect ping request that this node has received but not answered yet.
 #[derive(Debug)]
 pub struct IncomingProbe {
     /// The requesting node.
@@ -188,7 +188,7 @@ pub struct IncomingProbe {
 /// A session claim that this node has sent as the new home, and whose replies are pending.
 #[derive(Debug)]
 pub struct OutgoingClaim {
-    /// Key of the claiming session.
+    /// Key of the local session that is taking over the participant.
     pub key: u64,
     /// Nodes that have not replied.
     pub open: BTreeSet<u64>,
@@ -327,11 +327,11 @@ pub struct Process {
     pub detour_search: BTreeMap<u64, DetourSearch>,
     /// Transit node of detoured connections, by destination node.
     pub connection_detours: BTreeMap<u64, u64>,
-    /// Transit node of detoured media packets, by destination node.
+    /// For each destination node, the intermediate node through which media packets are detoured.
     pub packet_detours: BTreeMap<u64, u64>,
     /// Pending session claims that this node has sent, by request id.
     pub claiming: BTreeMap<u64, OutgoingClaim>,
-    /// Other nodes' session claims that wait for the local session to stop.
+    /// Takeover claims from other nodes. Each waits until the claimed local session has stopped.
     pub incoming_claims: Vec<IncomingClaim>,
     /// Outbound inter-node links, by remote node id.
     pub links: BTreeMap<u64, Link>,
@@ -609,6 +609,7 @@ impl World {
 pub enum Failure {
     /// Refused by the state machine.
     Rejected(Rejection),
-    /// The proposal timed out, or its proposer is no longer the leader of the required term.
+    /// The proposal timed out. A proposal that only the leader may make also fails when that
+    /// leader's term ends.
     Unavailable,
 }

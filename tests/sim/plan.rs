@@ -68,7 +68,7 @@ pub enum Kind {
     /// The node drops the committed state changes that it has not dispatched yet, and
     /// resynchronizes from the full state.
     Lag,
-    /// The node dispatches committed state changes to its media engine and local rooms late.
+    /// Committed state changes reach the node's media engine and local rooms with a delay.
     Behind,
 }
 
@@ -143,8 +143,8 @@ const QUIET_MS: u64 = 7_000;
 /// Delay from the end of the last planned fault until the simulator restores all links and restarts
 /// all stopped nodes.
 const HEAL_DELAY_MS: u64 = 1_000;
-/// Duration of the fault-free phase at the end of a run. It lets abandoned sessions expire and
-/// clients reconnect.
+/// Duration of the fault-free phase at the end of a run. In this phase, clients reconnect and
+/// sessions without a client expire.
 pub const SETTLE_MS: u64 = 42_000;
 
 impl Plan {

@@ -9,8 +9,8 @@ use crate::observer::Violation;
 use crate::plan::Plan;
 use crate::run::{run, shrink};
 
-/// Maximum number of seeds to try with an injected bug's fault schedule. Several are needed,
-/// because timing changes in the code alter which seed triggers the bug.
+/// Maximum number of seeds to try per injected bug. One fixed seed would not do, because any timing
+/// change can stop it from triggering the bug.
 const SEEDS_MAX: u64 = 400;
 
 /// A deliberately injected bug that the simulator has detected.
@@ -42,8 +42,8 @@ pub fn plan_of(folder: &Path, bug: Bug) -> Result<Plan, String> {
     }
 }
 
-/// Replays an injected bug's fault schedule to find a seed that violates an invariant with the bug
-/// and passes without it.
+/// Searches for a seed that exposes an injected bug, using the bug's fault schedule. The run must
+/// violate an invariant with the bug and pass without it.
 ///
 /// # Errors
 /// Fails if no such seed is found.

@@ -1,11 +1,9 @@
 //! A model of openraft's behaviour that drives the production state machine. Other suites test
 //! openraft itself.
 //!
-//! ```text
-//! World ─ tick, handle ─ Replica ─ Out::Send ── network
-//!                           ├──── Out::Sync ── disk, later Replica::synced
-//!                           └──── Out::Applied ─ feed of the node
-//! ```
+//! The simulator passes ticks and messages to each `Replica`. The replica returns `Out` values,
+//! such as messages to send, disk syncs and applied entries.
+//!
 //! The model covers persistent votes, sync before acknowledgement, pre-vote, leader leases,
 //! ReadIndex and single-server membership changes. A leader commits by majority in its own term.
 //! Snapshots use the production encoding. A killed node loses its unsynced entries. See Raft
@@ -166,8 +164,8 @@ impl Replica {
         self.resample(rng);
     }
 
-    /// Returns the applied state without the request deduplication table, as the node's other
-    /// components see it.
+    /// Returns the applied state that the node's other components see. It omits the request
+    /// deduplication table.
     #[must_use]
     pub const fn state(&self) -> &Arc<State> {
         &self.published
@@ -385,8 +383,8 @@ impl Replica {
         true
     }
 
-    /// Appends a membership change. Returns false unless this replica leads, has committed in its
-    /// term and has no change pending.
+    /// Appends a membership change, or returns false. This replica must be the leader and must have
+    /// committed an entry in its term. No other membership change may be pending.
     pub fn change_members(&mut self, members: Members, out: &mut Vec<Out>) -> bool {
         let in_flight = self
             .log

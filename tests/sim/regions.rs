@@ -1,11 +1,10 @@
 //! Simulates five to ten regions on a virtual clock, with seeded delays, clients and faults.
 //!
-//! ```text
-//! real       state, export, encoding, mirror, region failure detector, orphans, relays
-//! modelled   a region's log (it commits at once), feeds, clients
-//! ```
-//! [`crate::world`] simulates the nodes within one region. Here, replication never detours around a
-//! cut link, so a cut has more effect than in a real cluster.
+//! The state machine, exports and failure handling run production code. Clients and the streams
+//! between regions are simulated, and each region commits commands immediately. Replication never
+//! detours around a failed link, unlike in a real cluster.
+//!
+//! [`crate::world`] simulates the nodes within one region.
 
 mod clients;
 mod faults;
@@ -35,8 +34,8 @@ type Ms = u64;
 const STEP: Ms = 20;
 /// Time at which faults and client actions stop.
 const FAULTS_END: Ms = 120_000;
-/// End time of a run. The time after the last fault lets abandoned participants expire. Regions can
-/// then import the remote records that conflicted with those participants.
+/// End time of a run. The extra 50 s let participants without a client expire and the regions
+/// converge.
 const END: Ms = FAULTS_END + 50_000;
 const DETECTION: Duration = Duration::from_secs(5);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
@@ -49,8 +48,7 @@ pub enum RegionBug {
     GapIgnored,
     /// A region does not export the tombstones that record deletions.
     NoTombstones,
-    /// A restarted region exports participants that have no session as if their clients were
-    /// connected.
+    /// After a restart, a region exports participants as connected although they have no session.
     OrphansExported,
     /// A participant is removed as soon as its previous region stops exporting it.
     WithdrawnLeaves,
@@ -58,8 +56,7 @@ pub enum RegionBug {
     LossWithoutQuorum,
     /// The participants of an unreachable region are removed without a grace period.
     EvictsEarly,
-    /// A record replicated from another region is never retried after it was rejected because of a
-    /// conflict.
+    /// A region never retries the import of a record that it rejected because of a conflict.
     ConflictsNotRetried,
     /// A takeover by another region does not increment the participant's `term`, its cross-region
     /// fencing token.

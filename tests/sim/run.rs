@@ -61,8 +61,8 @@ const fn world_mark(trace: &mut u64, value: u64) {
         .rotate_left(5);
 }
 
-/// Minimizes a failing simulation plan so that it still violates the same invariant. Stops when no
-/// reduction works or after `tries` runs.
+/// Finds a smaller simulation plan that still violates the same invariant. Stops when no reduction
+/// works or after `tries` runs.
 #[must_use]
 pub fn shrink(plan: &Plan, violation: &Violation, tries: u32) -> (Plan, Violation) {
     let mut best = (plan.clone(), violation.clone());

@@ -1,5 +1,5 @@
-//! Drives the production `Session` and its input queue as the server's session task does. Also
-//! models how `api/rtc` accepts signal connections.
+//! Runs the production `Session` and its inbox in the simulator. This module stands in for the
+//! server's session task and for `api/rtc`, which accepts signal connections.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,8 +31,7 @@ use crate::world::{SimEvent, World};
 
 /// How long a client that was told to resume may take to close its connection.
 const LINGER_TIMEOUT: u64 = secs(2);
-/// Base of the simulated network's stream ids for signal connections. Each connection adds its
-/// connection id.
+/// A signal connection's stream id in the simulated network is this value plus its connection id.
 const SIGNAL: u64 = 1 << 30;
 
 /// The state of the simulated task that drives one session.
@@ -248,8 +247,8 @@ impl World {
         true
     }
 
-    /// Continues a resume after its linearizable read: takes over the participant's session, or
-    /// refuses the client.
+    /// Finishes a client's resume request once the linearizable read has completed. Takes over the
+    /// participant's session, or refuses the client.
     pub fn resume_read(
         &mut self,
         id: u64,
@@ -613,8 +612,8 @@ impl World {
         };
         let client = task.client;
         if let Some(connection) = task.admission.take() {
-            // Accept the waiting signal connection, because the session responds only after the
-            // join is committed.
+            // The session's first response means that the join is committed, so accept the waiting
+            // signal connection now.
             task.connection = Some(connection);
             self.opened(id, client, connection);
         }

@@ -1,12 +1,8 @@
 //! The event loop that simulates a cluster, its clients and its network.
 //!
-//! ```text
-//! queue ─ World::step ─┬─ node ticks, feeds, sessions ─ consensus.rs, liveness.rs, links.rs, sessions.rs
-//!                      ├─ arrivals ─ node or client
-//!                      ├─ clients ─ client.rs
-//!                      └─ faults ─ faults.rs
-//!                 facts ─► observer.rs ─► invariants/*
-//! ```
+//! `World::step` handles the next queued event, such as a timer, a message arrival or a fault. The
+//! observer checks the results against the invariants.
+//!
 //! The loop is single-threaded. All randomness comes from the seed, and nothing reads a real clock.
 
 use std::cmp::Reverse;
@@ -342,7 +338,7 @@ impl World {
         self.at(at, arrives);
     }
 
-    /// Schedules the delivery of messages queued on streams whose links are restored, after a
+    /// Resumes the streams that were blocked by a cut link. Their queued messages arrive after a
     /// retransmission delay.
     pub fn free_streams(&mut self) {
         for lane in self.net.freed(self.now) {

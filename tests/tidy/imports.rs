@@ -117,8 +117,11 @@ fn check(file: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Parses one Rust path or `use` tree, and records the top-level modules that it imports. `depth`
-/// is the module depth below the crate root, or `None` once the path has entered a named module.
+/// Parses one Rust path or `use` tree, and adds the top-level modules that it imports to `used`.
+/// Returns the remaining tokens.
+///
+/// `depth` is how far below the crate root the path currently points. It is `None` after the path
+/// has named a module.
 fn resolve<'a>(
     tokens: &'a [&'a str],
     depth: Option<usize>,

@@ -230,7 +230,7 @@ fn percentiles_use_nearest_rank() {
 }
 
 #[test]
-fn media_stall_for_a_whole_two_node_partition_is_a_violation() {
+fn media_stall_that_lasts_as_long_as_a_link_cut_is_a_violation() {
     let scope = FaultScope::Link(1, 2);
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4400.0);

@@ -98,8 +98,8 @@ fn sequence_number_rollover_is_not_srtp_index_reuse() {
 
 #[test]
 fn detects_srtp_index_reuse_just_after_a_sequence_number_rollover() {
-    // A different payload under a sequence number from just before the rollover maps to the same
-    // index.
+    // After the rollover, send sequence number 65,535 again with a different payload. Both packets
+    // have the same SRTP index.
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 65_500..65_540));
     wire.push(datagram(2.0, 1, 5000, true, rtp(7, 65_535, &[9, 9, 9, 9])));
@@ -185,7 +185,7 @@ fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
 }
 
 #[test]
-fn checker_does_not_infer_srtp_keys_of_a_new_client_address_from_rtcp() {
+fn rtcp_to_an_unknown_client_address_is_not_attributed_to_a_session() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.push(datagram(1.0, 1, 5000, true, rtcp(1, 7, &[1; 20])));
     wire.push(datagram(1.0, 1, 4000, true, rtcp(1, 7, &[2; 20])));
@@ -239,7 +239,7 @@ fn checker_detects_srtp_index_reuse_across_forwarded_and_direct_packets() {
 }
 
 #[test]
-fn floating_ip_takeover_by_a_previous_home_requires_an_srtp_index_jump() {
+fn previous_home_may_send_from_a_floating_ip_only_after_skipping_srtp_indices() {
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
             datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
@@ -258,7 +258,8 @@ fn floating_ip_takeover_by_a_previous_home_requires_an_srtp_index_jump() {
     let found = run([begun.clone(), taken.clone()].concat());
     assert!(found.passed(), "{found:?}");
     assert_eq!((found.moves, found.proxied), (2, 0));
-    // Without a jump in the SRTP index, node 1 is reported as a previous home that still sends.
+    // Without a jump in the SRTP index, the checker sees no takeover. It reports node 1's packet as
+    // coming from a stale home.
     let stale = as_node(1, media(2, 5001, 7, 300..301));
     assert_eq!(run([begun.clone(), stale].concat()).older_after_newer, 1);
     // Packets that node 2 still sends after the takeover must be reported as violations.
@@ -381,8 +382,8 @@ fn node_that_only_forwards_ice_checks_is_not_treated_as_the_home() {
         found.violations[0].contains("10.79.0.2:7882 (2) to port 5000 serves"),
         "{found:?}"
     );
-    // The client reconnects to node 1. Node 2 answers the ICE check second, so it is treated as
-    // only forwarding.
+    // The client reconnects to node 1. Node 2 answers the ICE check after node 1, so the checker
+    // treats node 2 as a proxy.
     wire.truncate(wire.len() - 12);
     wire.extend(connect(1, 5000, "c:z", None));
     wire.extend(connect(2, 5000, "c:z", None));

@@ -174,7 +174,8 @@ async fn reads_and_writes_without_a_quorum_fail_with_a_reason() {
         cluster.kill(*id);
     }
     let node = &cluster.nodes[&leader];
-    // The first proposal may reach the old leader's log. Later proposals are refused outright.
+    // The leader may not have noticed the loss of its quorum yet, so the first proposal can time
+    // out. Later proposals fail with `NoLeader`.
     let error = refused(node.propose(create("perhaps")).await);
     assert!(
         matches!(
@@ -270,7 +271,7 @@ async fn raft_group_reports_its_stop_reason_after_shutdown() {
     assert_eq!(group.stopped().await, reason, "the reason is stable");
 }
 
-/// Counts failed ReadIndex attempts by their log events.
+/// Counts the log messages that report a failed ReadIndex attempt.
 struct AttemptCounter(Arc<AtomicU64>);
 
 impl<S: Subscriber> Layer<S> for AttemptCounter {
@@ -300,8 +301,8 @@ async fn read_without_a_leader_retries_at_a_bounded_rate() {
     group.bootstrap().await.expect("bootstraps");
     group.shutdown().await;
     drop(group);
-    // Read right after a restart: there is no leader yet, and earlier metrics updates must not
-    // cause a busy retry loop.
+    // Read right after a restart, while there is no leader. The read must wait between attempts
+    // instead of busy-looping.
     attempts.store(0, Ordering::Relaxed);
     let group = start().await.expect("starts again");
     group.read().await.expect("a leader is elected");

@@ -54,7 +54,8 @@ impl Cluster {
         }
     }
 
-    /// Bootstraps a cluster of `count` nodes and waits until up to three are voters.
+    /// Bootstraps a cluster of `count` nodes. Waits until three nodes are voters, or all nodes in a
+    /// smaller cluster.
     pub(crate) async fn of(count: u64, settings: fn(&mut GroupConfig)) -> Self {
         let mut cluster = Self::new(settings);
         cluster.grow(count).await;

@@ -156,7 +156,8 @@ async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
         .expect("applied");
 }
 
-/// A slow local clock must not move the cutoff of a token revocation into the past.
+/// Token revocation uses the reported time as its cutoff. If that time followed a slow local clock,
+/// recently issued tokens would stay valid.
 #[tokio::test]
 async fn reported_time_never_precedes_the_last_applied_command_timestamp() {
     let mut cluster = Cluster::of(1, |_| {}).await;

@@ -127,8 +127,8 @@ async fn node_removal_waits_for_the_quorum_to_recover() {
             Ok(()) => break,
             Err(error) => {
                 assert_contains(&error, &["no majority", "bring the others back first"]);
-                // The removal may be refused only if the killed voter took too long to restart, as
-                // on a slow machine.
+                // On a slow machine, the killed voter may restart too late. Only that case
+                // justifies a refused removal.
                 assert!(back > Duration::from_millis(1500), "{error}");
             }
         }

@@ -1,8 +1,9 @@
-//! Checks safety invariants against the observations of nodes, writers and readers.
+//! Checks safety invariants against the observations of nodes, writers and readers. An observation
+//! that contradicts an earlier one is a violation.
 //!
-//! An observation that contradicts an earlier one is a violation. A register is a room that only
-//! `SetRoomMetadata` changes. Each write has a unique value and increments the room's version. The
-//! history is linearizable if versions follow real-time order and map one-to-one to values.
+//! The linearizability check uses a room's metadata as a register. Each write has a unique value
+//! and increments the room's version. Versions must follow real-time order and map one-to-one to
+//! values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -78,8 +79,8 @@ pub(crate) struct History {
     registers: BTreeMap<String, Register>,
     /// Values whose write was reported as not applied. They must never appear in the state.
     refused: BTreeMap<String, String>,
-    /// Observed leaders as (term, node). openraft orders leaders by both, so a term may have
-    /// several.
+    /// Observed leaders as (term, node). Unlike standard Raft, openraft allows several successive
+    /// leaders in one term, ordered by node id.
     leaders: BTreeSet<(u64, u64)>,
     /// The term of each entry that a node reported as committed, by log index.
     committed: BTreeMap<u64, u64>,
@@ -187,8 +188,8 @@ impl Checker {
         }
     }
 
-    /// Checks that an acknowledged write is newer than `floor`, the versions observed before the
-    /// write began.
+    /// Checks that an acknowledged write got a higher version than any seen before the write began
+    /// (`floor`).
     pub(crate) fn written(&self, name: &str, value: &str, floor: &Floor, version: u64) {
         let mut history = self.history();
         history.stats.writes += 1;

@@ -88,8 +88,8 @@ pub(crate) struct Plan {
     pub(crate) events: Vec<Event>,
 }
 
-/// Maximum forward clock jump. It must stay below the five minutes for which request ids are
-/// deduplicated, or a retry could be applied twice.
+/// Maximum forward clock jump. Request ids are deduplicated for five minutes, so a longer jump
+/// could let a retried request apply twice.
 const CLOCK_AHEAD_MS: i64 = 200_000;
 
 /// Initial fault-free period in which the cluster forms.

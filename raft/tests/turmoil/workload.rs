@@ -39,7 +39,7 @@ struct State {
     ending: bool,
     /// Writes that wait for a retry.
     open: VecDeque<Write>,
-    /// In-flight writes and their proposing nodes, by write number.
+    /// Maps the number of each in-flight write to the proposing node and the write itself.
     in_flight: BTreeMap<u64, (u64, Write)>,
     /// Number of acknowledged metadata writes, by room name.
     applied: BTreeMap<String, u64>,

@@ -57,8 +57,8 @@ async fn copy_delayed(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Resu
     tokio::try_join!(read, write).map(drop)
 }
 
-/// Forwards datagrams to loopback port `to`, with delay. One direction suffices, because replies
-/// use the other node's proxy.
+/// Delays datagrams and forwards them to loopback port `to`. Replies do not pass through here,
+/// because each node has its own delaying proxy.
 pub(super) async fn delay_udp(socket: UdpSocket, to: u16) -> io::Result<()> {
     let (line, mut arriving) = mpsc::channel(IN_FLIGHT_MAX);
     let receive = async {

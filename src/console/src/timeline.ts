@@ -12,7 +12,7 @@ const AXIS_PX = 22;
 /** Maximum numbers of timeline rows and listed takeovers. */
 const ROWS_MAX = 24;
 const TAKEOVERS_MAX = 12;
-/** Time window around a takeover decision. Video freezes that overlap it are attributed to that takeover. */
+/** A video freeze is attributed to a takeover if it overlaps this window around the takeover decision. */
 const BEFORE_MS = 3_000;
 const AFTER_MS = 10_000;
 

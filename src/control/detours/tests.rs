@@ -33,7 +33,7 @@ fn detoured(now: Instant) -> Detours {
 }
 
 #[test]
-fn failed_link_detours_media_packets_before_inter_node_connections() {
+fn media_takes_a_detour_sooner_than_inter_node_connections_do() {
     let now = Instant::now();
     let mut detours = Detours::new(FAILURE_TIMEOUT);
     assert!(detours.tick(now, &peers(&[(2, 290), (3, 290)])).is_empty());
@@ -81,7 +81,7 @@ fn failed_indirect_ping_sets_no_detour_and_is_retried() {
 }
 
 #[test]
-fn detour_is_changed_or_removed_when_its_next_hop_loses_the_target() {
+fn detour_stops_using_a_node_that_cannot_reach_the_destination() {
     let now = Instant::now();
     let mut detours = detoured(now);
     let all = peers(&[(2, 900), (3, 50), (4, 50)]);

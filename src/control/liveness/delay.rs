@@ -1,21 +1,21 @@
 //! Tracks this process's scheduling delays, so that they are not mistaken for failures of other
 //! nodes.
 //!
-//! A CPU-starved or paused process runs its timers late and also reads pings late. The failure
-//! detector reports its ticks to [`super::table::LivenessTable`], which subtracts the delays from
-//! the time since each node's last message.
+//! A CPU-starved or paused process reads pings late, which makes other nodes appear silent.
+//! [`super::table::LivenessTable`] therefore subtracts the delays from each node's silent time.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Maximum normal timer jitter. A later tick is recorded as a scheduling delay of this process.
+/// Maximum normal timer jitter. If a tick is late by more than this, the process records a
+/// scheduling delay.
 const JITTER_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of recorded delays, enough for several seconds of late ticks. The oldest is
 /// dropped first.
 const HISTORY_MAX: usize = 256;
 /// How long the failure timeout stays extended after a scheduling delay of this process.
 const RECENT_WINDOW: Duration = Duration::from_secs(3);
-/// Shortest scheduling delay of this process that extends the failure timeout.
+/// The failure timeout is extended if this process was scheduled at least this late.
 const EXTENSION_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// History of this process's scheduling delays, measured as late timer ticks.
@@ -26,7 +26,7 @@ pub(super) struct Delays {
 }
 
 impl Delays {
-    /// Records a tick at `now` of a timer with period `expected`.
+    /// Records that the timer fired at `now`. `expected` is the timer's period.
     pub(super) fn tick(&mut self, now: Instant, expected: Duration) {
         let before = self.last_tick.replace(now);
         let Some(before) = before else {
@@ -61,9 +61,8 @@ impl Delays {
             .map(|(_, late)| *late)
     }
 
-    /// Returns how much to extend the failure timeout after a recent scheduling delay of this
-    /// process. CPU starvation affects all nodes on a host, and the first to recover must not
-    /// declare the others lost.
+    /// Returns the extra failure timeout to allow after this process was starved of CPU. Other
+    /// nodes on the same host may still be starved, and must not be declared lost.
     pub(super) fn allowance(&self, now: Instant) -> Duration {
         let longest = self.recent(now).max().unwrap_or_default();
         if longest < EXTENSION_THRESHOLD {

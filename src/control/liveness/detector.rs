@@ -1,13 +1,12 @@
 //! The failure detector: suspects silent nodes, declares them lost and starts early elections.
 //!
-//! ```text
-//! View ─ tick ─ IndirectPing ─ ping result ─ decide ─┬─ DeclareLost  (on the leader)
-//!                                                    ├─ Campaign     (the leader crashed)
-//!                                                    └─ Pause
-//! ```
+//! The leader monitors every node. When a node is silent, the leader asks other voters to ping it,
+//! and decides from their results.
 //!
-//! `node/control/detector.rs` performs the steps. The leader monitors every node. Followers only
-//! check whether the leader has crashed, because Raft's election timeout handles a silent leader.
+//! Followers check only whether the leader has crashed, and start an election if it has. Raft's
+//! election timeout handles a leader that is merely silent.
+//!
+//! This module only decides. `node/control/detector.rs` performs the I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -33,8 +32,8 @@ const STAGGER: Duration = Duration::from_millis(80);
 pub struct FailureConfig {
     /// Failure timeout: a node that is silent this long is unreachable.
     pub failure_timeout: Duration,
-    /// How long a node may be unhealthy, or unreachable from only the leader, before it is declared
-    /// lost.
+    /// Time after which a partly failed node is declared lost. It applies to an unhealthy node, and
+    /// to a node that only the leader cannot reach.
     pub lost_after: Duration,
 }
 
@@ -69,7 +68,7 @@ pub enum Step {
     DeclareLost {
         /// The node to declare lost.
         suspect: NodeId,
-        /// The node's period of service in which it was suspected. The proposal is refused if the
+        /// The node's liveness epoch at the time of the suspicion. The proposal is refused if the
         /// node has restarted or recovered since.
         epoch: LivenessEpoch,
         /// Why the node is declared lost.
@@ -88,16 +87,16 @@ pub enum Step {
 pub struct FailureDetector {
     node: NodeId,
     config: FailureConfig,
-    /// Suspected nodes for which an indirect ping, a `NodeLost` proposal or the [`RECHECK_DELAY`]
-    /// is pending.
+    /// Suspected nodes that the detector is already handling. Each waits for an indirect ping, a
+    /// `NodeLost` proposal or the end of [`RECHECK_DELAY`].
     busy: BTreeSet<NodeId>,
     /// The crashed leader, and the time at which this node will campaign to replace it.
     campaign: Option<(NodeId, Instant)>,
     /// The `LivenessEpoch` of each node that was not lost at the last tick, used to detect restarts
     /// and recoveries.
     serving: BTreeMap<NodeId, LivenessEpoch>,
-    /// When this detector observed each node's latest start or recovery. The node's failure timeout
-    /// starts no earlier than this time.
+    /// The last time that this detector saw each node start or recover. Silence before that time
+    /// does not count toward the node's failure timeout.
     returned_at: BTreeMap<NodeId, Instant>,
 }
 
@@ -125,7 +124,7 @@ impl FailureDetector {
         steps
     }
 
-    /// Records when the replicated state shows that a node has started or recovered. That change
+    /// Records the time of each node start or recovery seen in the replicated state. Either event
     /// proves that the node is alive, even before its first ping arrives.
     fn track_epochs(&mut self, view: &View<'_>) {
         let nodes = view.state.nodes.iter();
@@ -163,8 +162,8 @@ impl FailureDetector {
         if let Some(returned_at) = self.returned_at.get(&node) {
             silence = silence.min(view.now.saturating_duration_since(*returned_at));
         }
-        // Accept messages that arrived through a third node as proof of liveness, even after a
-        // failed indirect ping. One broken link must not get a node declared lost.
+        // A message that arrived through a third node proves that its sender is alive, even if an
+        // indirect ping failed. Otherwise one broken link could get a node declared lost.
         let lost_after = self.config.lost_after;
         if let Some(at) = peer.reached {
             let since = view.now.saturating_duration_since(at);
@@ -222,7 +221,8 @@ impl FailureDetector {
     }
 
     /// Declares a node lost if it keeps reporting a health fault. Does nothing if at least half of
-    /// the nodes are unhealthy, because a takeover cannot fix a shared cause.
+    /// the nodes are unhealthy. The fault is then probably cluster-wide, and moving participants
+    /// would not help.
     fn evict_unhealthy(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         if view.leader != Some(self.node) {
             return;
@@ -317,7 +317,7 @@ impl FailureDetector {
     }
 }
 
-/// Returns whether declaring the node lost would change the state.
+/// Returns whether declaring the node lost would change the replicated state.
 fn is_loss(state: &State, node: NodeId) -> bool {
     let serves = || {
         let mut rooms = state.rooms.values();

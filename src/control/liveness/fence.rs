@@ -15,8 +15,8 @@ use super::detector::View;
 use super::lease::{Contact, Lease, LeaseRenewer, Step, contact};
 use super::table::HealthFault;
 
-/// How long a node that was declared lost for a health fault must be healthy before it serves
-/// again.
+/// If a node was declared lost because it was unhealthy, it must stay healthy for this long before
+/// it serves again.
 const HEALTHY_FOR: Duration = Duration::from_secs(10);
 
 /// Time after lease expiry at which clients are asked to resume elsewhere. Any possible takeover
@@ -56,10 +56,11 @@ pub enum Action {
     RedirectClients,
 }
 
-/// The next step of a node with an expired lease, after a linearizable read.
+/// How a node recovers from an expired lease. The node decides this after a linearizable read of
+/// the replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Recovery {
-    /// Serve again after ending the sessions that moved to other nodes.
+    /// End the sessions that moved to other nodes, then serve clients again.
     Serve,
     /// Register again first, because the node was declared lost.
     Register,
@@ -88,14 +89,14 @@ pub struct Guard {
     healthy_since: Instant,
     /// Time of the last confirmed contact with the leader.
     leader_contact_at: Instant,
-    /// When to ask clients to resume elsewhere, set while the lease is expired.
+    /// When to ask clients to resume on another node. Set only while the lease is expired.
     redirect_at: Option<Instant>,
     /// Whether clients will be asked a second time to resume on another node.
     redirects_again: bool,
 }
 
 impl Guard {
-    /// Creates a guard for `lease`, which must not be valid yet.
+    /// Creates the guard that renews `lease`. The lease must start out invalid.
     #[must_use]
     pub fn new(config: GuardConfig, lease: Lease, now: Instant) -> Self {
         Self {
@@ -117,8 +118,8 @@ impl Guard {
                 self.redirect_at = Some(view.now + REDIRECT_AFTER);
                 self.redirects_again = true;
             }
-            // Do not redirect clients while linearizable reads are possible. Either this node
-            // recovers, or its sessions find their new homes in the replicated state.
+            // The node is starting a linearizable read, so do not redirect clients. After the read,
+            // either the node serves again or its sessions learn their new homes.
             Action::Read | Action::RedirectClients => {}
             Action::None => {
                 if self.redirect_at.take_if(|at| *at <= view.now).is_some() {
@@ -177,8 +178,8 @@ impl Guard {
         holds
     }
 
-    /// Returns this node's last contact with a majority of voters, or `Contact::None` if the Raft
-    /// leader has been unreachable too long.
+    /// Returns when this node last had contact with a majority of voters. Returns `Contact::None`
+    /// if the Raft leader has been unreachable for too long.
     fn contact(&mut self, view: &View<'_>) -> Contact {
         let (node, now) = (self.config.node, view.now);
         let liveness = view.liveness.all();
@@ -222,9 +223,9 @@ impl Guard {
         self.config.lost_after - self.config.lost_after / 10
     }
 
-    /// Returns whether disk writes or Raft log application have stalled long enough for the leader
-    /// to declare this node lost. The check is local, because the stall may keep this node from
-    /// applying `NodeLost`.
+    /// Returns whether this node must stop serving because its disk or its state machine has
+    /// stalled for too long. The node decides this itself, because the stall may prevent it from
+    /// applying the leader's `NodeLost` command.
     fn is_unhealthy(&mut self, now: Instant, health_fault: HealthFault) -> bool {
         if health_fault == HealthFault::None {
             if self.unhealthy_since.take().is_some() {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 const WRITE_MAX: Duration = Duration::from_secs(2);
 /// Maximum time that a committed log entry may stay unapplied before the node counts as unhealthy.
 const APPLY_MAX: Duration = Duration::from_secs(2);
-/// Minimum number of recent joins before their connection failure rate can mark this node
-/// unhealthy. A few clients may fail because of their own firewalls.
+/// Failed client connections make this node unhealthy only if it had at least this many recent
+/// joins. A few clients may fail because of their own firewalls.
 pub const JOINS_MIN: usize = 10;
 
 use super::table::HealthFault;
@@ -30,7 +30,7 @@ pub struct HealthSample {
     pub joins: (usize, usize),
 }
 
-/// Evaluates health samples over time.
+/// Decides from periodic health samples whether this node is healthy.
 #[derive(Default)]
 pub struct HealthCheck {
     /// The applied index, and the time of its last change. `None` unless the applied index lags the

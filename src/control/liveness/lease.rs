@@ -1,21 +1,17 @@
-//! The lease that allows this node to serve. It expires before another node may take over.
+//! The lease that allows this node to serve. The lease expires before another node may take over.
 //!
-//! ```text
-//! pings ─ contact with voters ─ LeaseRenewer ─ Lease ─ shards check it before sending
-//!                                    └─ expired: linearizable read, then reacquire
-//! ```
+//! The [`LeaseRenewer`] extends the lease when a majority of voters acknowledges this node's pings.
+//! The lease runs from the *send* time of those pings and is shorter than the failure timeout.
+//! Declaring a node lost also needs a majority. Majorities intersect, so the lease expires first. A
+//! region without participants skips most pings ([`super::table`]).
 //!
-//! The lease runs from the *send* time of the pings that a majority of live voters acknowledged. It
-//! is shorter than the failure timeout. Declaring a node lost also needs a majority, and majorities
-//! intersect, so the lease expires first. A region without participants skips most pings
-//! ([`super::table`]).
+//! Shards check the lease against the monotonic clock before sending, so they notice an expiry even
+//! after a process pause. Reacquiring the lease requires a linearizable read, which reveals any
+//! takeover.
 //!
-//! Expiry uses the local monotonic clock, so a paused process sees it before sending anything.
-//! Reacquiring the lease requires a linearizable read, which reveals any takeover.
-//!
-//! Crashed voters are excluded from the majority, so media keeps flowing when most voters crash.
-//! Silent voters are included, because they may still form a quorum. `node/control/fence.rs` drives
-//! the [`LeaseRenewer`].
+//! Voters known to have crashed are not counted, so media keeps flowing when most voters crash.
+//! Voters that are only unresponsive are counted, because they may still form a quorum.
+//! `node/control/fence.rs` drives the renewal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,8 +110,9 @@ pub enum Contact {
     None,
 }
 
-/// Returns the last contact of `node` with a majority of the `voters` that are not `gone`.
-/// `contacts` holds the last confirmed contact with each voter.
+/// Returns when `node` last had contact with a majority of the voters. Voters in `gone` have
+/// crashed and are not counted. `contacts` holds the time of the last confirmed contact with each
+/// voter.
 #[must_use]
 pub fn contact(
     node: NodeId,
@@ -200,8 +197,8 @@ impl LeaseRenewer {
                 Step::NoContact
             };
         }
-        // Check for expiry before renewing. A process that was paused beyond the expiry must first
-        // detect any takeover with a linearizable read.
+        // Do not renew an expired lease. The process may have been paused, so it must first check
+        // for takeovers with a linearizable read.
         if !self.lease.holds(now) {
             self.held = false;
             self.lease.set(Until::Never);
@@ -213,8 +210,8 @@ impl LeaseRenewer {
         Step::Valid
     }
 
-    /// Reacquires the lease after a linearizable read, which must have started while a majority was
-    /// reachable. Returns whether the lease is valid.
+    /// Reacquires the lease and returns whether it is valid. The caller must first complete a
+    /// linearizable read that started while a majority was reachable.
     pub fn reacquire(&mut self, now: Instant, contact: Contact) -> bool {
         if let Some(until) = self.until(now, contact) {
             self.lease.set(until);
@@ -230,8 +227,8 @@ impl LeaseRenewer {
         std::mem::take(&mut self.held)
     }
 
-    /// Returns the lease expiry that follows from this `contact` with a majority, or `None` if that
-    /// time has passed.
+    /// Computes the lease expiry from the last contact with a majority. Returns `None` if there is
+    /// no contact or the expiry has passed.
     fn until(&self, now: Instant, contact: Contact) -> Option<Until> {
         match contact {
             Contact::Alone => {
@@ -286,8 +283,8 @@ mod tests {
         // used.
         assert_eq!(of(1, &[1, 2, 3], &[], &[2, 3]), since(3));
         assert_eq!(of(1, &[1, 2, 3], &[], &[]), Contact::None);
-        // A learner needs contact with two of the three voters, so the older of those two contacts
-        // counts.
+        // A learner needs contact with two of the three voters. The result is the time of the older
+        // contact.
         assert_eq!(of(9, &[1, 2, 3], &[], &[2, 3]), since(2));
         assert_eq!(of(9, &[1, 2, 3], &[], &[3]), Contact::None);
         // Crashed voters are excluded, so the last live voter keeps its lease.
@@ -330,8 +327,8 @@ mod tests {
         assert!(!renewer.lease().holds(awake + ms(1)));
         assert!(renewer.reacquire(awake + ms(20), contact));
         assert!(renewer.lease().holds(awake + ms(20)));
-        // The lease is not reacquired if the last contact with a majority became too old during the
-        // linearizable read.
+        // The linearizable read takes 600 ms. By then, the last contact with a majority is too old
+        // to reacquire the lease.
         assert!(renewer.revoke());
         assert!(!renewer.reacquire(awake + ms(600), contact));
         assert!(!renewer.lease().holds(awake + ms(600)));

@@ -29,8 +29,8 @@ pub struct Suspicion {
     pub observer: NodeId,
     /// The suspected node.
     pub suspect: NodeId,
-    /// The suspected node's period of service when the suspicion began. A restart or recovery
-    /// invalidates the evidence.
+    /// The suspected node's liveness epoch when the suspicion began. If the node restarts or
+    /// recovers, its epoch changes and the suspicion no longer applies.
     pub epoch: LivenessEpoch,
     /// The suspected node's status as seen by the `observer` node.
     pub status: PeerStatus,
@@ -42,8 +42,8 @@ pub struct Suspicion {
     pub findings: BTreeMap<NodeId, Finding>,
     /// Failure timeout: a node that is silent this long is unreachable.
     pub failure_timeout: Duration,
-    /// Time after which a node is declared lost even if only the observer cannot reach it. The
-    /// observer is then the leader, which every node must reach.
+    /// The leader declares a node lost after this long without contact, even if other voters still
+    /// reach the node.
     pub lost_after: Duration,
 }
 
@@ -63,10 +63,14 @@ impl Suspicion {
     /// Returns the cause of the failure, if there is enough evidence to declare the suspected node
     /// lost.
     ///
-    /// A crash must be confirmed by one other voter, if any is alive, and no voter may still reach
-    /// the node. A timeout must be confirmed by a majority of live voters, which proves that the
-    /// node's lease has expired. After `lost_after`, it is enough that a majority responds to
-    /// `observer`.
+    /// A crash needs confirmation from one other voter, unless no other voter is alive. It is ruled
+    /// out if any voter still reaches the node.
+    ///
+    /// A timeout needs confirmation from a majority of live voters. This proves that the node's
+    /// lease has expired.
+    ///
+    /// A silence longer than `lost_after` needs no confirmation, provided that the observer can
+    /// reach a majority.
     #[must_use]
     pub fn decision(&self) -> Option<LossCause> {
         match self.status {

@@ -54,14 +54,14 @@ pub enum Finding {
 const REFUSALS_MIN: u32 = 2;
 /// Age at which a refused connection no longer indicates a crash.
 const REFUSAL_AGE: Duration = Duration::from_secs(1);
-/// Length of the grace period in which a node may skip pings while its region has no participants.
-/// It delays the detection of a frozen node by at most this long.
+/// Grace period in which a node may skip pings while its region has no participants. Detecting a
+/// frozen node can take this much longer.
 ///
-/// Later versions must not raise this value. A restarted node uses it as the upper bound for
-/// periods that it granted before the restart.
+/// Never raise this value. A restarted node assumes that the grace periods it granted earlier were
+/// at most this long.
 pub const IDLE_GRACE: Duration = Duration::from_millis(1100);
 
-/// The liveness record of one other node.
+/// Results of the pings and connection attempts between this node and one other node.
 #[derive(Clone, Copy, Debug)]
 pub struct Liveness {
     /// When monitoring of the node started.
@@ -72,7 +72,7 @@ pub struct Liveness {
     pub last_seen: Option<Instant>,
     /// Send time of this node's newest ping that the peer answered.
     answered: Option<Instant>,
-    /// Send time of this node's newest ping reply that the other node acknowledged.
+    /// When this node sent its latest acknowledged ping reply.
     confirmed: Option<Instant>,
     /// End of the grace period in which the peer may skip its pings to this node.
     granted_until: Option<Instant>,
@@ -127,19 +127,19 @@ impl Liveness {
                 .is_some_and(|at| now.saturating_duration_since(at) < REFUSAL_AGE)
     }
 
-    /// Returns the latest time at which the other node is known to have considered this node alive.
-    /// This is the send time of the newest acknowledged message, or the time of a ping skipped with
-    /// that node's permission.
+    /// Returns the last time at which the peer certainly considered this node alive. This is
+    /// normally the send time of the newest message that the peer acknowledged. A ping that the
+    /// peer allowed this node to skip also counts.
     #[must_use]
     pub fn contact(&self) -> Option<Instant> {
         self.answered.max(self.confirmed).max(self.skipped_at)
     }
 
-    /// Returns whether this node may skip its ping and rely on the other node's ping. The two nodes
-    /// alternate, once per `interval`.
+    /// Returns whether this node may skip its next ping. Two nodes take turns pinging each other,
+    /// one ping per `interval`.
     ///
-    /// The other node must have answered the previous ping, and must be pinging on schedule. Clock
-    /// skew can shift its schedule.
+    /// Skipping requires that the other node answered the previous ping and sends its own pings on
+    /// schedule.
     #[must_use]
     pub fn may_skip_ping(&self, interval: Duration, now: Instant) -> bool {
         let age = |sent: Option<Instant>| sent.map(|sent| now.saturating_duration_since(sent));
@@ -156,8 +156,8 @@ impl Liveness {
             .map_or(self.since, |last_seen| last_seen.max(self.since))
     }
 
-    /// Returns when the node's failure timeout starts to run. While the node may skip pings, this
-    /// is in the future.
+    /// Returns the start of the node's failure timeout. If the node has permission to skip pings,
+    /// the timeout starts when that permission expires.
     #[must_use]
     pub fn silent_from(&self) -> Instant {
         self.last().max(self.granted_until.unwrap_or(self.since))
@@ -172,8 +172,8 @@ pub fn is_idle(state: &State) -> bool {
     !homes.any(|home| state.nodes.contains_key(home))
 }
 
-/// Returns whether `own` should ping `other` at the multiple of `interval` nearest to the Unix time
-/// `wall`. The two nodes alternate as the sender.
+/// Returns whether it is the turn of `own` to ping `other`. The two nodes swap turns every
+/// `interval`. `wall` is the Unix time, which is rounded to the nearest interval.
 #[must_use]
 pub fn has_turn(own: NodeId, other: NodeId, interval: Duration, wall: Duration) -> bool {
     let round = (wall + interval / 2).as_nanos() / interval.as_nanos().max(1);
@@ -257,21 +257,21 @@ impl LivenessTable {
         self.peers.values().all(answers) && self.delays.recent(now).next().is_none()
     }
 
-    /// Returns whether to request permission from other nodes to skip pings while the region has no
-    /// participants. False if `interval` is too long for any ping to be saved.
+    /// Returns whether this node should ask the others for permission to skip pings. It asks only
+    /// while the region has no participants. With a long ping `interval`, there is nothing to skip.
     #[must_use]
     pub fn wants_grace(&self, interval: Duration) -> bool {
         self.is_idle && interval < IDLE_GRACE / 2
     }
 
-    /// Records whether the region has no participants ([`is_idle`]), in which case pings may be
-    /// skipped. A late call with `false` delays failure detection, but leases stay safe.
+    /// Records whether the region has no participants ([`is_idle`]). Nodes of an idle region may
+    /// skip pings. A stale `true` delays failure detection, but leases stay safe.
     pub const fn set_idle(&mut self, is_idle: bool) {
         self.is_idle = is_idle;
     }
 
-    /// Allows `node` to skip its pings for a limited time, if this node also sees no participants
-    /// in the region. Returns that duration.
+    /// Allows `node` to pause its pings, and returns the length of the pause. Returns `None` if
+    /// this node sees participants in the region.
     pub fn grant_grace(&mut self, node: NodeId, boot: BootId, now: Instant) -> Option<Duration> {
         let peer = self.peers.get_mut(&node)?;
         (self.is_idle && peer.boot == Some(boot)).then(|| {
@@ -280,18 +280,20 @@ impl LivenessTable {
         })
     }
 
-    /// Delays each node's failure timeout by [`IDLE_GRACE`]. Call it at startup in a region without
-    /// participants, because the previous process may have allowed nodes to skip pings.
+    /// Delays each node's failure timeout by [`IDLE_GRACE`]. Call this at startup in a region
+    /// without participants. Before it restarted, this node may have allowed the others to skip
+    /// pings for that long.
     pub fn honor_previous_grace(&mut self) {
         for peer in self.peers.values_mut() {
             peer.granted_until = peer.granted_until.max(Some(peer.since + IDLE_GRACE));
         }
     }
 
-    /// Starts a grace period in which this node skips its pings to `node`. The period runs from
-    /// `sent`, the send time of the requesting ping, for `length` minus 10% for clock drift.
+    /// Starts a grace period in which this node need not ping `node`.
     ///
-    /// An unhealthy node is still pinged, because only a ping reply reports its recovery.
+    /// The period starts at `sent`, when this node requested it in a ping. It lasts 90% of
+    /// `length`, to allow for clock drift. An unhealthy node is still pinged, because only a ping
+    /// reply reports its recovery.
     pub fn begin_grace(&mut self, node: NodeId, sent: Instant, length: Duration) {
         if let Some(peer) = self.peers.get_mut(&node)
             && peer.answered == Some(sent)
@@ -314,8 +316,8 @@ impl LivenessTable {
         }
     }
 
-    /// Resumes the pings to `node` that were paused while the region had no participants.
-    /// [`LivenessTable::find`] needs a fresh ping reply from that node.
+    /// Resumes pinging `node`. Pings pause while the region has no participants, but
+    /// [`LivenessTable::find`] needs a recent reply.
     pub fn end_grace(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.grace_until = None;
@@ -398,12 +400,11 @@ impl LivenessTable {
         };
     }
 
-    /// Records that `node` acknowledged the ping reply that this node sent at `sent`. `interval` is
-    /// the ping interval.
+    /// Records that `node` received this node's reply to a ping. `sent` is the reply's send time,
+    /// and `interval` is the ping interval.
     ///
-    /// The acknowledgement is used for lease renewal only within two intervals of this node's last
-    /// answered ping. Inbound pings alone thus cannot preserve the lease of a node whose outbound
-    /// connections fail.
+    /// This helps renew the lease only if `node` also answered a ping from this node in the last
+    /// two intervals. A node with broken outbound connections thus still loses its lease.
     pub fn record_confirmation(
         &mut self,
         node: NodeId,
@@ -466,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn is_steady_is_false_after_a_missed_ping_broken_stream_or_local_pause() {
+    fn missed_ping_broken_stream_or_local_pause_ends_the_steady_state() {
         let (start, ms, node) = (Instant::now(), Duration::from_millis, NodeId(2));
         let is_steady = |table: &LivenessTable, at| table.is_steady(start + ms(at), ms(150));
         let answer = |table: &mut LivenessTable, at| {
@@ -565,8 +566,8 @@ mod tests {
         );
     }
 
-    /// Builds a liveness table for a region without participants, in which node 2 has allowed this
-    /// node to skip pings from `start`.
+    /// Builds a liveness table for an idle region. Node 2 allows this node to skip pings, beginning
+    /// at `start`.
     fn in_grace_period(start: Instant) -> LivenessTable {
         let mut table = LivenessTable::default();
         table.set_idle(true);
@@ -577,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_skips_pings_until_shortly_before_its_permission_expires() {
+    fn idle_node_skips_pings_until_shortly_before_the_grace_period_ends() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = in_grace_period(start);
@@ -589,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_resumes_pings_after_a_join_indirect_ping_or_broken_stream() {
+    fn idle_node_resumes_pings_after_a_join_or_an_indirect_ping_or_a_broken_stream() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut tables = [
             in_grace_period(start),
@@ -606,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_keeps_pinging_if_the_peer_is_unhealthy_or_the_interval_long() {
+    fn idle_node_skips_pings_only_with_a_healthy_peer_and_a_short_interval() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut table = in_grace_period(start);
         assert!(table.wants_grace(INTERVAL) && !table.wants_grace(INTERVAL * 10));
@@ -645,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn region_is_idle_if_only_other_regions_have_participants() {
+    fn region_without_local_participants_is_idle() {
         let mut state = crate::fixture::World::new().state;
         assert!(!is_idle(&state));
         state.nodes.remove(&NodeId(1));

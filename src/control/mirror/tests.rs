@@ -508,7 +508,7 @@ proptest! {
     }
 
     #[test]
-    fn region_that_enforces_a_room_limit_changes_only_when_it_is_lost(room in "[a-z]{1,8}", lost in 1..5_u8) {
+    fn room_limit_is_enforced_by_the_same_region_until_that_region_is_lost(room in "[a-z]{1,8}", lost in 1..5_u8) {
         let mut site = Site::cluster(5).swap_remove(0);
         let (room, lost) = (room.into(), format!("r{lost}"));
         let before = site.state.home_region(&room).cloned().expect("one serves");

@@ -1,10 +1,9 @@
-//! Limits the SRTP indices that a home may use on a floating IP connection. The permitted range is
-//! called send credit.
+//! Limits the SRTP packet indices that a home may use on a floating IP connection. The permitted
+//! range is called send credit.
 //!
-//! After a takeover, the new home continues each SSRC at a fixed distance beyond the SRTP index in
-//! the takeover checkpoint. To avoid nonce reuse, the current home must stay below that starting
-//! point for every checkpoint that can still be restored. See
-//! `docs/adr/2026-12-28-srtp-send-credit.md`.
+//! After a takeover, the new home starts each SSRC a fixed distance above the checkpoint's index.
+//! The current home must stay below that start, or both would use the same nonce. This applies to
+//! every checkpoint that can still be restored. See `docs/adr/2026-12-28-srtp-send-credit.md`.
 
 use std::collections::VecDeque;
 
@@ -12,16 +11,18 @@ use flotilla_model::State;
 use flotilla_model::cluster::LivenessEpoch;
 use flotilla_model::id::{Epoch, NodeId};
 
-/// Maximum number of SRTP index ranges that are withheld until a standby acknowledges a takeover
-/// checkpoint. Dropping a range is safe, because newer ranges include it.
+/// Maximum number of send permissions that wait for a standby's acknowledgement. Dropping an old
+/// permission is safe, because newer ones cover its SRTP indices.
 const PENDING_MAX: usize = 16;
 
 /// Identifies and orders a session's takeover checkpoints: the home's epoch, and a sequence number
 /// within that epoch.
 pub type CheckpointId = (Epoch, u64);
 
-/// Prevents SRTP nonce reuse after a takeover. Each takeover checkpoint comes with a permission `C`
-/// to use further SRTP indices, which is withheld until no node can restore an older checkpoint.
+/// Prevents SRTP nonce reuse after a takeover.
+///
+/// Each checkpoint reserves more SRTP packet indices for the connection; `C` is that reservation.
+/// The tracker releases a reservation for use only once no node can restore an older checkpoint.
 #[derive(Default, Debug)]
 pub struct CreditTracker<C> {
     successors: Vec<Successor>,
@@ -35,13 +36,13 @@ struct Successor {
     liveness: LivenessEpoch,
     /// The oldest takeover checkpoint from which the node may restore the connection.
     oldest: CheckpointId,
-    /// The newest checkpoint that designates the node to take over the connection.
+    /// The newest takeover checkpoint from which the node may restore the connection.
     newest: CheckpointId,
 }
 
 impl<C> CreditTracker<C> {
-    /// Records a new takeover checkpoint, the SRTP index range that it permits, and the only node
-    /// that may restore it.
+    /// Records a new takeover checkpoint. `successor` is the only node that may restore the
+    /// checkpoint. `credit` is the permission to use further SRTP indices, and is withheld for now.
     pub fn push(
         &mut self,
         id: CheckpointId,
@@ -67,8 +68,8 @@ impl<C> CreditTracker<C> {
         }
     }
 
-    /// Returns the nodes that must acknowledge the next takeover checkpoint, because they may still
-    /// restore the connection from an earlier checkpoint.
+    /// Returns the nodes that must acknowledge the next takeover checkpoint. Until they do, they
+    /// could restore the connection from an older one.
     pub fn successors(&self) -> impl Iterator<Item = NodeId> {
         self.successors.iter().map(|successor| successor.node)
     }
@@ -96,8 +97,8 @@ impl<C> CreditTracker<C> {
         });
     }
 
-    /// Removes and returns the newest range of SRTP indices that this home can use without risking
-    /// nonce reuse after a takeover.
+    /// Takes the newest range of SRTP indices that has become safe to use. A range is safe once no
+    /// possible new home would reuse it after a takeover.
     pub fn poll(&mut self) -> Option<C> {
         let is_safe = |id| {
             self.successors
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn srtp_index_limit_is_not_raised_by_unacknowledged_checkpoints() {
+    fn reserving_more_srtp_indices_needs_a_checkpoint_ack_from_the_standby() {
         let tracker = &mut CreditTracker::default();
         assert_eq!(
             push(tracker, 1, Some(2)),

@@ -43,7 +43,8 @@ impl Trailer {
         Some(Self { len, unit_size })
     }
 
-    /// Updates the STAP-A size field in a copy of the payload that omits the trailer.
+    /// Corrects the NAL unit size in an H.264 STAP-A packet after the trailer is removed. `copy` is
+    /// the payload without the trailer.
     pub fn fix_unit_size(self, copy: &mut [u8]) {
         if let Some((at, size)) = self.unit_size {
             copy[at..at + 2].copy_from_slice(&size.to_be_bytes());

@@ -144,8 +144,9 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// Closes a peer connection without notifying the client. A leaving client closes its own side,
-    /// and a client that moves to another node must keep its data channels.
+    /// Closes a peer connection without notifying the client. A notification would close the data
+    /// channels of a client that is moving to another node. A leaving client closes its own side
+    /// anyway.
     pub(crate) fn close_peer(&mut self, now: Instant, id: PeerId) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
@@ -224,8 +225,8 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Subscriber {
-            // Generate new ICE credentials. Skip this for the first offer after a takeover, because
-            // the current credentials are still new to the client.
+            // Generate new ICE credentials. The first offer after a takeover needs none, because
+            // the client has not seen this node's credentials yet.
             if !peer.is_restored || peer.negotiation.has_offered() {
                 peer.transport.restart_ice(now, &mut self.rng);
                 self.ufrags

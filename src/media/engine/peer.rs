@@ -25,9 +25,9 @@ use crate::takeover::snapshot::{
 const ADDRESSES_MAX: usize = 16;
 /// SCTP's port inside DTLS, by convention.
 const SCTP_PORT: u16 = 5000;
-/// Number of DTLS record sequence numbers and SRTCP indices skipped after a takeover, because
-/// clients reject reused numbers as replays. The previous home cannot send that many packets before
-/// it detects the takeover.
+/// How far a new home advances the DTLS record sequence number and the SRTCP index. Clients reject
+/// reused numbers as replays. The jump exceeds what the previous home can send before it detects
+/// the takeover.
 const SKIP: Skip = Skip {
     records: 1 << 24,
     rtcp: SRTCP_INDEX_SKIP,
@@ -111,7 +111,8 @@ pub(crate) struct Peer {
     pub(crate) checkpoint: Checkpoint,
     /// Rate limiter for the client's RTP packets.
     pub(crate) media: RateLimiter,
-    /// Rate limiter for the client's RTCP feedback, charged per NACKed packet, report and request.
+    /// Rate limiter for the client's RTCP feedback. Each NACKed packet, report and request counts
+    /// towards the limit.
     pub(crate) feedback: RateLimiter,
     /// The earliest deadline of the transport and the negotiation.
     pub(crate) deadline: Option<Instant>,
@@ -121,8 +122,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer connection. Fails if a takeover of a subscriber-only connection cannot
-    /// restore the previous SDP offer and answer.
+    /// Creates a peer connection. After a takeover, a subscriber-only connection needs its previous
+    /// SDP offer and answer. Fails if they cannot be restored.
     pub(crate) fn new(
         now: Instant,
         config: &EngineConfig,
@@ -348,8 +349,8 @@ impl Peer {
         self.scheduled == Some(at)
     }
 
-    /// Clears this connection's wakeup time if it is due. Returns false otherwise, which means that
-    /// the caller popped a stale timer entry.
+    /// Returns true if this connection's wakeup is due, and clears the wakeup time. False means
+    /// that the caller popped a stale timer entry.
     pub(crate) fn take_scheduled(&mut self, now: Instant) -> bool {
         self.scheduled.take_if(|at| *at <= now).is_some()
     }
@@ -424,8 +425,8 @@ fn restore_transport(
         }
         Transport::new(&transport, rng)
     });
-    // Restore the SCTP association if the client has one. It has none if it is responsible for
-    // opening data channels and reported no open channel.
+    // Restore the SCTP association, unless there is none. That happens when the client is the side
+    // that opens data channels and has not opened any.
     if !restore.channels.is_empty() || transport.channels != ChannelPlan::Client {
         continued.restore_channels(&restore.channels, restore.sequence);
     }

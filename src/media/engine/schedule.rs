@@ -1,8 +1,8 @@
 //! A min-heap of peer deadlines, so that the engine never polls idle peers.
 //!
-//! Entries are never updated. An earlier deadline adds an entry, and a later deadline causes one
-//! spurious wakeup. `Peer::scheduled` identifies the current entry. Stale entries are dropped when
-//! they reach the top.
+//! Entries are never updated. If a deadline moves earlier, the engine adds a second entry. If it
+//! moves later, the old entry causes one spurious wakeup. `Peer::scheduled` identifies the current
+//! entry, and stale entries are dropped when they reach the top.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

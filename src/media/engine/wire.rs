@@ -74,8 +74,8 @@ impl SrtpWriter<'_> {
                 }
             }
         });
-        // RTCP is never flagged as video, because its packet types map to payload types that are
-        // never negotiated (RFC 5761 §4).
+        // For RTCP, `payload_type` is derived from the RTCP packet type. No codec uses those values
+        // (RFC 5761 §4), so RTCP is never marked as video.
         if is_queued && self.video_types >> payload_type & 1 == 1 {
             self.transmits.mark_video();
         }

@@ -89,8 +89,8 @@ pub struct ReceiveSection {
     pub extensions: ExtensionIds,
     /// Simulcast stream ids as negotiated (`a=rid … send`), in SDP order; empty without simulcast.
     pub rids: Vec<String>,
-    /// Declared SSRCs (`a=ssrc`) with their repair SSRC (`a=ssrc-group:FID`), lowest layer first
-    /// (`a=ssrc-group:SIM`); empty when streams are identified by rid.
+    /// The SSRCs that the SDP declares, each with its RTX SSRC (`a=ssrc-group:FID`). The lowest
+    /// simulcast layer comes first (`a=ssrc-group:SIM`). Empty if rids identify the streams.
     pub ssrcs: Vec<(u32, Option<u32>)>,
     /// RID, SSRC and RTX SSRC of each stream that this node or a previous home already identified
     /// from its packets.

@@ -57,14 +57,15 @@ pub struct RouterConfig {
     pub shard: u16,
     /// Secret shared by the cluster's nodes, from which relay keys are derived.
     pub relay_secret: [u8; 32],
-    /// Initial nonce counter for relay packets. It must exceed all counters of this shard's earlier
-    /// routers in this process, or receivers reject packets as replays.
+    /// Initial nonce counter for relay packets. After a router restart, it must exceed every
+    /// counter that this shard has used in this process. Otherwise receivers reject the packets as
+    /// replays.
     pub counters_from: u64,
     /// Seed for SSRCs and sequence numbers.
     pub seed: [u8; 32],
 }
 
-/// The track properties needed to offer it to a subscriber in SDP.
+/// The properties of a track that a subscriber's SDP needs.
 #[derive(Clone, Copy, Debug)]
 pub struct TrackView<'a> {
     /// Audio or video.
@@ -95,8 +96,8 @@ pub struct Router {
     /// destination.
     transit_keys: BTreeMap<TransitHeader, TransitKey>,
     transit_packets: u64,
-    /// The client datagram that the last relay packet carried between a previous and a new home:
-    /// source node, header and byte range.
+    /// The client datagram inside the last relay packet, if a takeover proxies that client's
+    /// traffic. Holds the sending node, the proxy header and the datagram's byte range.
     proxied: Option<(NodeId, ProxyHeader, Range<usize>)>,
     timers: Timers,
     /// Indices in `tracks` of the tracks whose packets await fan-out, oldest first.
@@ -236,9 +237,11 @@ impl Router {
         streams.take(STREAMS_MAX).collect()
     }
 
-    /// Pauses or resumes each RTP stream to a client. `is_blocked(ssrc)` returns whether a stream
-    /// has reached the SRTP index limit of its takeover checkpoint. Returns true if any stream is
-    /// paused.
+    /// Pauses the client's RTP streams for which `is_blocked(ssrc)` is true, and resumes the
+    /// others. Returns true if any stream is paused.
+    ///
+    /// A stream is blocked before it reaches the SRTP indices that a new home would use after a
+    /// takeover.
     pub fn block_streams(&mut self, peer: PeerId, is_blocked: impl Fn(u32) -> bool) -> bool {
         let mut is_any_blocked = false;
         for section in self
@@ -395,9 +398,9 @@ impl Router {
 
     /// Restarts video for a client that has connected after a takeover.
     ///
-    /// Immediately requests key frames for the tracks that the client publishes or subscribes to.
-    /// Also repeats the dynacast quality updates for its published tracks, because the previous
-    /// home's last update is unknown.
+    /// Requests key frames for the tracks that the client publishes or subscribes to. Also tells
+    /// the client again which qualities to publish (dynacast), because this node cannot know what
+    /// the previous home last requested.
     pub fn peer_resumed(&mut self, now: Instant, peer_id: PeerId) {
         let Some(peer) = self.peers.get_mut(&peer_id) else {
             return;
@@ -537,7 +540,8 @@ impl Router {
     /// socket buffer.
     ///
     /// # Errors
-    /// The reason for discarding the rest of the packet, already counted.
+    /// Returns why the rest of the packet was discarded. The router has already counted the
+    /// discard.
     pub fn handle_rtcp<W: Wire>(
         &mut self,
         now: Instant,
@@ -573,8 +577,8 @@ impl Router {
         result
     }
 
-    /// Takes the client datagram that the last relay packet carried between a previous and a new
-    /// home, if any. Returns its source node, header and plaintext byte range.
+    /// Takes the proxied client datagram from the last relay packet, if there was one. Returns the
+    /// sending node, the proxy header and the datagram's byte range.
     pub fn take_proxied(&mut self) -> Option<(NodeId, ProxyHeader, Range<usize>)> {
         self.proxied.take()
     }

@@ -29,12 +29,12 @@ use crate::takeover::snapshot::{SRTP_INDEX_SKIP, SentStream};
 
 /// Sentinel layer index meaning that no layer is selected.
 pub const NO_LAYER: u8 = u8::MAX;
-/// Maximum disagreement between sender reports and arrival times about the RTP timestamp after a
-/// layer switch. If they differ by more, arrival times are used.
+/// After a layer switch, the RTP timestamp is estimated both from sender reports and from arrival
+/// times. If the estimates differ by more than this, the arrival times win.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3);
-/// Number of silence or padding packets sent to a new subscriber of a muted track, so that its SDK
-/// reports the track. They are spread over six seconds with exponential backoff. More packets would
-/// cause a burst when a client joins a large room.
+/// Number of silence or padding packets sent to a new subscriber of a muted track. Some SDKs report
+/// a track only after its first packet. The packets are spread over six seconds. A higher number
+/// would cause a burst when a client joins a large room.
 const BLANKS_MAX: u8 = 8;
 const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of Opus silence frames sent after a mute. They end the decoder's comfort noise.
@@ -101,8 +101,8 @@ pub struct Cold {
     /// Retransmission rate limiter.
     pub retransmissions: Retransmissions,
     history: History,
-    /// The alternative RTP header template: with the MID extension if the active template omits it,
-    /// and vice versa.
+    /// The RTP header template that is not in use. The two templates differ in whether they include
+    /// the MID extension.
     other: Template,
     repair: Option<Template>,
     repair_sequence: u16,
@@ -110,8 +110,8 @@ pub struct Cold {
     codec: Codec,
     connected: bool,
     is_stalled: bool,
-    /// Whether the stream is paused at its SRTP index limit. A new home could reuse higher indices
-    /// until a newer takeover checkpoint is stored.
+    /// Whether the stream is paused until a newer takeover checkpoint is stored. Further packets
+    /// would use SRTP indices that a new home could reuse.
     is_blocked: bool,
     /// When the next silence or padding packet is due, while the track is muted.
     blank_at: Instant,
@@ -214,8 +214,8 @@ impl Subscription {
         }
     }
 
-    /// Binds the subscription to a negotiated SDP media section. After any change, earlier packets
-    /// are no longer retransmitted, because their headers cannot be rebuilt.
+    /// Binds the subscription to a negotiated SDP media section. If the section changes, packets
+    /// sent before the change cannot be retransmitted, because their headers cannot be rebuilt.
     pub fn set_section(&mut self, section: Option<&SendSection>, start: InitialSequences) {
         if self.cold.section.as_ref() == section {
             return;
@@ -316,8 +316,8 @@ impl Subscription {
         }
     }
 
-    /// Pauses the stream when it reaches its SRTP index limit, or resumes it when the limit is
-    /// raised.
+    /// Pauses or resumes the stream. A stream must pause when it has used all SRTP packet indices
+    /// that its takeover checkpoint reserves.
     pub fn set_blocked(&mut self, is_blocked: bool) {
         if std::mem::replace(&mut self.cold.is_blocked, is_blocked) != is_blocked {
             self.update_ready();
@@ -355,8 +355,8 @@ impl Subscription {
         self.cold.codec == codec
     }
 
-    /// Returns whether the subscription forwards `layer`, and that layer's inbound stream has not
-    /// restarted since. `generation` is the stream's restart count.
+    /// Returns whether the subscription is forwarding this `generation` of `layer`. The generation
+    /// increases when the layer's inbound stream restarts.
     #[inline]
     #[must_use]
     pub fn is_on(&self, layer: u8, generation: u32) -> bool {
@@ -539,9 +539,9 @@ impl Subscription {
         }
     }
 
-    /// Switches to a layer at the key frame beginning at `start`, and forwards its buffered
-    /// packets. `before` is the previously forwarded stream, for timestamp alignment. Returns
-    /// whether this sent the subscription's first media packet.
+    /// Switches to `layer` and forwards its buffered packets, starting with the key frame at
+    /// sequence number `start`. `before` is the previous layer's stream, used to align timestamps.
+    /// Returns true if this call sent the subscription's first media packet.
     pub fn switch(
         &mut self,
         layer: u8,
@@ -684,9 +684,9 @@ impl Subscription {
         if sent > self.last_sent || !self.is_active() {
             return;
         }
-        // While paused, ignore the current sequence number mapping, because it also covers the
-        // silence or padding packets sent during the pause. Retransmitting media under their
-        // numbers would reuse an SRTP index.
+        // Ignore the current sequence number mapping while paused. It includes the numbers of
+        // silence and padding packets. Retransmitting media with those numbers would reuse an SRTP
+        // index.
         let is_current = self.layer != NO_LAYER && self.segment.received(sent).is_some();
         let current = is_current.then_some(&self.segment);
         let found = current.or_else(|| self.cold.history.find_sent(sent));

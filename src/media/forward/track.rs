@@ -1,7 +1,7 @@
 //! A track on this shard, with its simulcast layers, subscriptions and relays.
 //!
-//! The first publication, route or subscription creates the track, so commands may arrive in any
-//! order. All nodes index layers by quality, so relay messages need no RIDs.
+//! Publish, route and subscribe commands may arrive in any order, and the first one creates the
+//! track. All nodes index layers by quality, so relay messages need no RIDs.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,12 +35,12 @@ const LAYER_TIMEOUT: Duration = Duration::from_millis(1_200);
 const QUALITY_DECREASE_DELAY: Duration = Duration::from_secs(5);
 /// Time after which a relay stops if the downstream node has not repeated its request for layers.
 pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum delay of an RTCP sender report, so that it can be sent in one batch with a media frame.
+/// How long an RTCP sender report may wait for a media frame, so that both are sent in one batch.
 const REPORT_GRACE: Duration = Duration::from_millis(100);
 /// Maximum number of packets queued for [`Track::fan_out`]. It exceeds the packet count of a
 /// typical frame, and is far below the ring buffer's capacity.
 pub const PENDING_MAX: usize = 32;
-/// Number of subscriptions by which CPU cache prefetching runs ahead during fan-out.
+/// During fan-out, the subscription this many positions ahead is prefetched into the CPU cache.
 const PREFETCH_DISTANCE: usize = 2;
 /// Number of peers looked up in one batch during fan-out.
 const LOOKUP_BATCH: usize = 16;
@@ -66,8 +66,8 @@ pub struct Layer {
     pub is_live: bool,
     /// Receive state and packet buffer.
     pub stream: Stream,
-    /// How often this layer's stream has restarted at the upstream node, once a relay packet has
-    /// reported it.
+    /// Number of times that this layer's stream has restarted at the upstream node. `None` until a
+    /// relay packet reports the number.
     pub remote_generation: Option<u8>,
 }
 
@@ -91,12 +91,12 @@ pub struct Outbound {
     pub retransmissions: [Retransmissions; LAYERS_MAX],
 }
 
-/// State of a track's relay from an upstream node.
+/// The receiving end of a relay, through which a track arrives from another node.
 #[derive(Debug)]
 pub struct Inbound {
     /// Bitmask of the simulcast layers last requested from the upstream node.
     pub requested: u8,
-    /// When the request for layers is next sent to the upstream node.
+    /// When to next tell the upstream node which simulcast layers this node needs.
     pub request_at: Instant,
     /// Bitmask of the simulcast layers that are active at the upstream node. `None` until that node
     /// reports them.
@@ -114,7 +114,7 @@ pub struct Inbound {
 pub struct DesiredQuality {
     /// Last reported quality. Initially `High`, because publishers start with all layers.
     pub reported: Quality,
-    /// When a pending decrease of the desired quality will be reported to the publisher.
+    /// When to tell the publisher that a lower quality is enough. `None` if no decrease is pending.
     pub lower_at: Option<Instant>,
 }
 
@@ -156,7 +156,7 @@ pub struct Track {
     pub level_reported: f32,
     /// The bitmask of active layers and the mute flag, as last reported to downstream nodes.
     pub last_status: (u8, bool),
-    /// Desired quality as reported to the publisher.
+    /// The quality that this node asks the publisher to send.
     pub wanted: DesiredQuality,
     /// Whether the source supports NACK.
     pub has_nack: bool,
@@ -287,7 +287,7 @@ impl Track {
             TrackSource::Local(_) | TrackSource::Pending => None,
         };
         if self.subscriptions.iter().any(Subscription::has_begun) {
-            // Shorten the key frame request throttle, because existing subscribers see frozen video
+            // Allow key frame requests sooner than usual. Existing subscribers see frozen video
             // until the new source sends a key frame.
             for layer in &mut self.layers {
                 layer.stream.key_frames.mark_urgent();
@@ -508,8 +508,8 @@ impl Track {
         true
     }
 
-    /// Sends the RTCP sender reports that are not batched with a frame: each subscription's first
-    /// report, and overdue reports.
+    /// Sends each subscription's first RTCP sender report, and any overdue ones. All other sender
+    /// reports are sent together with a media frame.
     pub fn send_overdue_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for subscription in &mut self.subscriptions {
             if subscription
@@ -599,8 +599,8 @@ impl Track {
             .fold(local, |bits, outbound| bits | outbound.layers)
     }
 
-    /// Returns a bitmask of the simulcast layers to request until the upstream node reports which
-    /// layers are active.
+    /// Returns a bitmask of the simulcast layers to request initially. It applies until the
+    /// upstream node reports the active layers.
     #[must_use]
     pub fn initial_layers(&self) -> u8 {
         match (self.kind, self.highest_desired_quality()) {
@@ -704,8 +704,8 @@ fn forward_to_subscriber<'p>(
     sink: &mut impl RtpSink,
 ) -> bool {
     let mut is_first = false;
-    // The layer and first sequence number of a layer switch in this call. The switch forwards all
-    // buffered packets from that number on, so the loop must skip them.
+    // A layer switch forwards the new layer's buffered packets at once. `sent` records that layer
+    // and the first sequence number, so the loop does not forward those packets twice.
     let mut sent: Option<(u8, u64)> = None;
     for (pending, packet) in packets {
         let number = pending.layer;

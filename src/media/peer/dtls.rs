@@ -40,8 +40,8 @@ use crate::discard::Discard;
 use crate::peer::contain::contain;
 use crate::peer::srtp::{self, Profile, SrtpReceiver, SrtpSender};
 
-/// Placeholder address by which rtc-dtls identifies the connection. Each connection has its own
-/// endpoint, so the client's real address may change.
+/// A fixed dummy address that rtc-dtls sees instead of the client's real address, which may change.
+/// Each connection has its own rtc-dtls endpoint, so the address need not be unique.
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// Timeout for the handshake. Clients also time out after about 30 s.
@@ -229,9 +229,9 @@ impl Dtls {
     fn handle_record(&mut self, now: Instant, record: &Record<'_>) -> Result<bool, Discard> {
         let established = matches!(self.phase, Phase::Unverified(_) | Phase::Connected(_));
         match (record.epoch, record.content) {
-            // Do not process plaintext records after the handshake, because they are stale or
-            // forged. Report a handshake record as a retransmission, because our last flight may be
-            // lost.
+            // Plaintext records after the handshake are stale or forged, so do not process them. A
+            // handshake record may mean that the client missed our last flight, so report it as a
+            // retransmission.
             (0, ContentType::Handshake) if established => Ok(true),
             (0, _) if established => Err(Discard::DtlsRefused),
             (0, ContentType::Handshake) => self.handle_handshake(now, record.payload),

@@ -66,7 +66,7 @@ impl Credentials {
 /// Timeouts for the client's connectivity checks.
 #[derive(Clone, Copy, Debug)]
 pub struct IceTimeouts {
-    /// Timeout for the first check, counted from receiving the client's SDP.
+    /// Timeout for the client's first connectivity check. It starts when the client's SDP arrives.
     pub connect: Duration,
     /// Time without a check after which the state becomes `Disconnected`.
     pub disconnected: Duration,
@@ -100,7 +100,7 @@ pub enum IceState {
 /// An ICE state change caused by a connectivity check or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IceChange {
-    /// A connectivity check arrived for the first time, or in the state [`IceState::Disconnected`].
+    /// The first connectivity check arrived, or checks resumed after [`IceState::Disconnected`].
     Connected,
     /// The client nominated an address with the newest credentials after a restart.
     Restarted,
@@ -334,8 +334,8 @@ impl IceAgent {
 
     fn record_remote(&mut self, from: Path) {
         if let Some(at) = self.remotes.iter().position(|remote| *remote == from) {
-            // Mark the address as most recently used. Skip this before nomination, because packets
-            // are then sent to the list's first entry.
+            // Move the address to the end, as the most recently used. Before nomination the order
+            // must not change, because packets go to the first entry.
             if self.nominated.is_some() {
                 self.remotes[at..].rotate_left(1);
             }

@@ -1,18 +1,13 @@
-//! The SDP offer/answer state of one peer connection, owned by the engine.
+//! The SDP offer/answer state of one peer connection.
 //!
-//! Inputs are offers, answers, publications and subscriptions. Outputs are descriptions, pending
-//! actions ([`Due`]) and the router's media sections. The engine offers only on the subscriber
-//! connection of LiveKit's dual peer connection mode (`offer.rs`). On a publisher connection, and
-//! in single peer connection mode, it answers (`answer.rs`).
+//! The engine sends offers only on the subscriber connection of LiveKit's dual peer connection mode
+//! (`offer.rs`). On all other connections, it answers (`answer.rs`).
 //!
-//! ```text
-//! subscribe ─► free section of its kind ─► next description has the track ─► router sends
-//!     └─ none free: Due::SectionsNeeded (client offers) / a new section (engine offers)
-//! ```
+//! Each subscribed track needs a free media section. If none is free, the engine adds one to its
+//! offer, or asks the client to offer more.
 //!
-//! A sending section cycles through `Free`, `Bound` and `Draining`. It is free again once a
-//! description has marked it inactive. Clients need that step to remove the old track and detect
-//! the next one.
+//! After an unsubscribe, the section must be negotiated as inactive before it is reused. Clients
+//! need that step to remove the old track and detect the next one.
 
 mod answer;
 mod choice;
@@ -110,8 +105,8 @@ pub enum Due {
     /// The engine must send a new SDP offer on the subscriber peer connection
     /// ([`Negotiation::write_offer`]).
     Offer,
-    /// Published tracks without a matching msid were bound to media sections by kind (audio or
-    /// video). The engine must pass the updated sections to the router.
+    /// Some published tracks had no matching msid, so they were assigned to media sections by kind
+    /// (audio or video). The engine must pass the updated sections to the router.
     Bound,
     /// The client did not answer an offer in time.
     Unanswered,
@@ -225,7 +220,7 @@ struct Subscription {
 pub struct Limits {
     /// Maximum number of media sections.
     pub sections_max: usize,
-    /// Maximum number of published tracks, and separately of subscribed tracks.
+    /// Maximum number of tracks. Published and subscribed tracks are counted separately.
     pub tracks_max: usize,
 }
 
@@ -270,17 +265,18 @@ pub struct Negotiation {
     requested: Option<SectionRequest>,
     next_offer: u32,
     outstanding: Option<offer::Outstanding>,
-    /// When to bind published tracks without a matching msid to any media section of the same kind.
+    /// Deadline for matching published tracks to media sections by msid. After the deadline,
+    /// unmatched tracks are matched by kind (audio or video).
     bind_at: Option<Instant>,
     /// Whether negotiation is suspended after a takeover, until the client resumes.
     awaiting_resume: bool,
-    /// Deadline for resubscribing after a takeover. Restored media sections without a subscription
-    /// are then released.
+    /// Deadline for resubscribing after a takeover. At the deadline, each restored media section is
+    /// released unless it has a subscription.
     resubscribe_deadline: Option<Instant>,
     /// SSRCs that a previous home used with this connection's SRTP keys.
     reserved_ssrcs: Vec<u32>,
     quirks: Quirks,
-    /// MIME types of the codecs that the client's SDP answers showed to be unsupported.
+    /// MIME types of the codecs that the client does not support, according to its SDP answers.
     missing_codecs: Vec<&'static str>,
     /// Tracks still to be reported as [`Due::CodecUnsupported`].
     unsupported: VecDeque<(Instant, TrackSid)>,
@@ -560,8 +556,9 @@ impl Negotiation {
             .any(|section| matches!(section.slot, Slot::Draining))
     }
 
-    /// Assigns free media sections to pending subscriptions. Prefers sections that were never used,
-    /// then the earliest freed, which gives the client time to remove the previous track.
+    /// Assigns free media sections to pending subscriptions. Unused sections come first, then those
+    /// that have been free the longest. This order gives the client time to remove a section's
+    /// previous track.
     fn assign(&mut self, rng: &mut impl Rng) {
         let pending: Vec<usize> = (0..self.subscriptions.len())
             .filter(|index| {
@@ -597,9 +594,9 @@ impl Negotiation {
         }
     }
 
-    /// Returns whether to add a media section instead of reusing the free section `mid`. Reuse is
-    /// avoided during [`REUSE_DELAY`], and for Pion clients, which never restart an inactive
-    /// section's receiver.
+    /// Returns whether to add a media section instead of reusing the free section `mid`. A freed
+    /// section should stay unused for [`REUSE_DELAY`]. Pion clients need a new section, because
+    /// they never restart a stopped receiver.
     fn avoids_reuse(&self, mid: &str, since: u64) -> bool {
         let is_stopped =
             since > 0 && self.quirks.forgets_codecs && self.role == PeerRole::Subscriber;

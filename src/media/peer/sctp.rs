@@ -1,10 +1,10 @@
-//! Data channels (RFC 8831, RFC 8832, RFC 9260), built on rtc-sctp and rtc-datachannel's DCEP.
+//! Data channels (RFC 8831, RFC 8832, RFC 9260), built on rtc-sctp and rtc-datachannel.
 //!
-//! The transport passes in decrypted packets and encrypts the polled ones. The client initiates the
-//! association, except after a takeover, when this node restores or restarts it (`takeover`). The
-//! [`ChannelPlan`] selects the side that opens the channels. Each channel has a bounded send queue,
-//! and rtc-sctp gets only the data that it can send soon. `flow_control` applies backpressure to
-//! fast senders, and `slow_consumer` detects clients that read too slowly.
+//! This module handles plaintext SCTP packets, and the transport handles encryption. Normally the
+//! client initiates the association. After a takeover, this node restores or restarts it. The
+//! [`ChannelPlan`] selects the side that opens the channels.
+//!
+//! Outgoing messages wait in a bounded queue per channel until rtc-sctp can send them.
 
 mod channel;
 mod flow_control;
@@ -78,12 +78,12 @@ pub struct DataLimits {
     pub slow_below_bps: u64,
     /// Capacity of each lossy send queue in bytes. A full queue drops its oldest messages.
     pub lossy_bytes_max: usize,
-    /// Maximum time to delay the SACK of a reliable message until
+    /// Maximum delay of the SACK for a reliable message. The SACK waits until
     /// [`Command::DataReplicated`](crate::command::Command::DataReplicated) confirms that other
-    /// nodes have it. Zero disables the delay.
+    /// nodes have the message. Zero disables the delay.
     pub hold_max: Duration,
-    /// Reports whether this node can reach the cluster. While it cannot, SACKs of unreplicated
-    /// messages are delayed beyond `hold_max`. `None` means always reachable.
+    /// Reports whether this node can reach the cluster. During a partition, SACKs for unreplicated
+    /// messages are withheld even after `hold_max`. `None` means always reachable.
     pub reachability: Option<Reachability>,
 }
 
@@ -165,8 +165,8 @@ const PENDING_MAX: usize = 3;
 /// dropped in favor of newer messages. For the reliable stream, see
 /// [`SlowConsumerDetector::buffer_limit`].
 const LOSSY_BUFFERED_MAX: usize = 64 * 1024;
-/// Interval of the slow-consumer check while this client's send queue applies backpressure. A timer
-/// is needed because the client may send no SACK to trigger the check.
+/// How often to check whether this client reads too slowly, while its send queue blocks senders.
+/// SACKs also trigger the check, but a stalled client may send none.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of channels with application-defined labels per client.
 const CUSTOM_MAX: usize = 8;
@@ -267,8 +267,8 @@ impl Sctp {
         self.send_shared(now, channel, message, None)
     }
 
-    /// Queues a message. The `share` guard applies backpressure to the original sender, until the
-    /// message is dequeued or the receiving client stalls.
+    /// Queues a message. The `share` guard applies backpressure to the message's sender. The guard
+    /// is dropped when the message leaves the queue or the receiving client stalls.
     pub(super) fn send_shared(
         &mut self,
         now: Instant,
@@ -293,8 +293,9 @@ impl Sctp {
         self.transmit_released(now);
     }
 
-    /// Returns whether the client's latest messages may not be replicated to other nodes.
-    /// `was_isolated` means that this node has just been cut off from the cluster.
+    /// Returns whether a takeover could lose the client's latest messages, because other nodes
+    /// might not have them yet. `was_isolated` means that this node has just been cut off from the
+    /// cluster.
     pub(super) fn may_lose(&self, now: Instant, was_isolated: bool) -> bool {
         self.hold.may_lose(now, was_isolated)
     }
@@ -431,8 +432,8 @@ impl Sctp {
         self.handle_restored_timeout(now);
         self.hold.handle_timeout(now);
         self.transmit_released(now);
-        // Ignore the error: it only serves to count discarded packets, and a timeout involves no
-        // packet.
+        // Ignore the error. Callers use it only to count discarded packets, and no packet was
+        // received here.
         let _ = match due {
             Ok(()) => self.drive(now),
             Err(_) => self.reset_after_panic(),
@@ -498,9 +499,9 @@ impl Sctp {
             return;
         };
         let is_ours = |handle| self.restart.as_ref().is_some_and(|r| r.initiated(handle));
-        // Drop the client's earlier handshake attempts, but keep a handshake that this node
-        // initiated. After an INIT collision, it may still complete and replace the current
-        // association (RFC 9260 §5.2.4, case B).
+        // Drop the client's earlier handshake attempts. Keep this node's own attempt, which may
+        // still complete after an INIT collision and replace the association (RFC 9260 §5.2.4, case
+        // B).
         let (kept, others): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.pending)
             .into_iter()
             .partition(|other| is_ours(other.handle));
@@ -548,8 +549,8 @@ impl Sctp {
         }
     }
 
-    /// Queues an association's outgoing packets. Translates TSNs after a takeover, and delays SACKs
-    /// for replication and backpressure.
+    /// Queues an association's outgoing packets. After a takeover, their TSNs are translated. A
+    /// SACK may be delayed until its data is replicated, or to slow the client down.
     fn transmit(&mut self, now: Instant, handle: AssociationHandle, packets: &mut Vec<Bytes>) {
         for packet in packets.drain(..) {
             let packet = match &mut self.restored {
@@ -572,8 +573,8 @@ impl Sctp {
         self.queue_transmit(packet);
     }
 
-    /// Queues a packet for transmission and records it in the association tracker. Recording at
-    /// this last step keeps unsent SACKs out of takeover snapshots.
+    /// Queues a packet for transmission and records it in the association tracker. Packets are
+    /// recorded this late so that takeover snapshots never include an unsent SACK.
     fn queue_transmit(&mut self, packet: Option<Bytes>) {
         if let Some(packet) = packet {
             let packet = self.slow_consumer.request_immediate_sack(packet);
@@ -697,8 +698,8 @@ impl Sctp {
             };
             match (channel, payload) {
                 (Some(channel), Ok(payload)) => {
-                    // Mark the channel open, because data proves that the client opened it, even if
-                    // its DCEP ACK is late.
+                    // Incoming data proves that the client has opened the channel, even if the DCEP
+                    // ACK has not arrived yet.
                     self.confirm(channel);
                     let token = DeliveryToken {
                         number: match channel {

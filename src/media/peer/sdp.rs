@@ -140,14 +140,14 @@ impl From<Kind> for Media {
 /// The media direction, from the point of view of the description's author.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Direction {
-    /// The author sends and receives. This is SDP's default.
+    /// The endpoint that wrote the SDP sends and receives media. This is the default.
     #[default]
     SendRecv,
     /// The author only sends.
     SendOnly,
-    /// The author only receives.
+    /// The endpoint that wrote the SDP only receives.
     RecvOnly,
-    /// The author neither sends nor receives.
+    /// The side that wrote the SDP neither sends nor receives.
     Inactive,
 }
 
@@ -180,7 +180,7 @@ impl Direction {
         matches!(self, Self::SendRecv | Self::SendOnly)
     }
 
-    /// Returns whether the description's author receives.
+    /// Returns whether the endpoint that wrote the SDP receives media.
     #[must_use]
     pub fn receives(self) -> bool {
         matches!(self, Self::SendRecv | Self::RecvOnly)
@@ -190,7 +190,7 @@ impl Direction {
 /// DTLS role, `a=setup`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Setup {
-    /// Sends the ClientHello.
+    /// This side is the DTLS client and sends the ClientHello.
     Active,
     /// Waits for the ClientHello.
     Passive,
@@ -296,7 +296,7 @@ pub struct Section {
     pub codecs: Vec<Codec>,
     /// The RTP header extensions from `a=extmap`.
     pub extensions: Vec<Extmap>,
-    /// The rids that the description's author sends, in `a=simulcast` order.
+    /// The RIDs of the simulcast streams in the `send` direction, in `a=simulcast` order.
     pub rids: Vec<String>,
     /// The declared media SSRCs in order, each with its RTX SSRC.
     pub ssrcs: Vec<SsrcPair>,

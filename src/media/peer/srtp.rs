@@ -105,8 +105,8 @@ pub struct SrtpSender {
     forbidden: Vec<u32>,
     /// Number of RTP packets protected.
     packets: u64,
-    /// Whether SRTP packet indices are capped, to keep them below those that a new home would use
-    /// after a takeover.
+    /// Whether SRTP packet indices are capped. After a takeover, the new home continues above the
+    /// cap, so no index is used twice.
     has_limits: bool,
 }
 
@@ -123,7 +123,8 @@ impl SendState {
     }
 }
 
-/// The highest SRTP and SRTCP packet indices that a sender may use on one SSRC.
+/// The highest SRTP and SRTCP packet indices that a sender may use on one SSRC. The limit prevents
+/// index reuse after a takeover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexLimit {
     /// Highest SRTP index.
@@ -164,8 +165,8 @@ impl SrtpSender {
             return None;
         }
         self.packets += 1;
-        // Drop a packet above the index limit, because a new home may use that index. The index
-        // stays recorded, so the next takeover checkpoint derives its limit from it.
+        // Packet indices above the limit are reserved for a new home, so drop the packet. Its index
+        // is still recorded, and the next checkpoint computes a new limit from that index.
         if self.has_limits && sent.exceeds_limit(index) {
             return None;
         }
@@ -192,7 +193,8 @@ impl SrtpSender {
         let index = window
             .index_to_send(head.sequence)
             .filter(|index| *index <= highest)?;
-        // Mark the index as used, in case a full queue dropped the original before protection.
+        // Mark the index as used. It may be unmarked, because a full send queue can drop the
+        // original packet before encryption.
         window.accept(index);
         if sent.exceeds_limit(index) {
             return None;
@@ -245,7 +247,8 @@ impl SrtpSender {
         self.forbidden = ssrcs.to_vec();
     }
 
-    /// Permits sending on a previous home's `ssrc`, at indices above `index`.
+    /// Allows sending on an SSRC that the previous home used. New SRTP packet indices must be above
+    /// `index`.
     pub fn restore(&mut self, ssrc: u32, index: u64) {
         self.forbidden.retain(|forbidden| *forbidden != ssrc);
         if let Some(sent) = self.streams.get_or_insert(ssrc, || false) {
@@ -253,8 +256,8 @@ impl SrtpSender {
         }
     }
 
-    /// Enables the per-SSRC limits on SRTP packet indices. From then on, sending packets triggers
-    /// takeover checkpoints, which are needed to raise the limits.
+    /// Enables a maximum SRTP packet index per SSRC, which prevents nonce reuse after a takeover.
+    /// Raising a maximum requires a new takeover checkpoint.
     pub const fn enable_limits(&mut self) {
         self.has_limits = true;
     }
@@ -269,21 +272,24 @@ impl SrtpSender {
         }
     }
 
-    /// Replaces the packet index limit of `ssrc`. Does nothing for an unknown SSRC.
+    /// Sets the highest SRTP and SRTCP packet indices that `ssrc` may send. Does nothing for an
+    /// unknown SSRC.
     pub fn set_limit(&mut self, ssrc: u32, limit: IndexLimit) {
         if let Some(sent) = self.streams.get_or_insert(ssrc, || true) {
             sent.limit = Some(limit);
         }
     }
 
-    /// Returns whether `ssrc` has exceeded its packet index limit, so that its packets are dropped.
+    /// Returns whether the stream `ssrc` has used up the SRTP packet indices that `set_limit`
+    /// allows. The sender drops the packets of such a stream.
     #[must_use]
     pub fn is_blocked(&self, ssrc: u32) -> bool {
         let sent = self.streams.get(ssrc);
         sent.is_some_and(|sent| sent.exceeds_limit(sent.window.highest().unwrap_or_default()))
     }
 
-    /// Returns the number of protected RTP packets, or 0 if no SSRC has a packet index limit.
+    /// Returns the number of RTP packets encrypted so far. Returns 0 unless `enable_limits` was
+    /// called.
     #[must_use]
     pub fn packets_sent_with_limits(&self) -> u64 {
         if self.has_limits { self.packets } else { 0 }

@@ -93,8 +93,8 @@ pub enum TransportEvent {
     UfragRetired(String),
 }
 
-/// How many outgoing DTLS and SRTCP sequence numbers a new home skips in a takeover. Each amount
-/// must exceed the previous home's usage since the connection snapshot.
+/// How many outgoing DTLS and SRTCP sequence numbers a new home skips in a takeover. The new home
+/// must skip more numbers than the previous home used after the snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Skip {
     /// Number of DTLS record sequence numbers to skip.
@@ -114,8 +114,8 @@ pub struct Progress {
 
 /// One peer connection's transport.
 ///
-/// State read for each outgoing packet is inline, and the rest is boxed. Several peers then share a
-/// memory page, which reduces TLB misses during fan-out.
+/// Only the fields that every outgoing packet needs are stored inline, and the rest is boxed.
+/// Several peers then fit in one memory page, which reduces TLB misses during fan-out.
 pub struct Transport {
     ice: IceAgent,
     dtls: Box<Dtls>,
@@ -130,10 +130,10 @@ pub struct Transport {
     /// Whether the transport was taken over from another node and has no valid ICE candidate pair
     /// yet.
     awaits_path: bool,
-    /// Whether the transport was restored and the client has not resumed yet. SCTP packets are
-    /// dropped until then, and the client retransmits them.
+    /// True from the transport's restoration until the client resumes. Incoming SCTP packets are
+    /// dropped during that time, and the client retransmits them.
     awaits_channels: bool,
-    /// The previous home's SCTP association state.
+    /// The SCTP association state received from the previous home.
     association: Option<AssociationState>,
     events: VecDeque<TransportEvent>,
 }
@@ -162,9 +162,10 @@ impl Transport {
         }
     }
 
-    /// Imports another node's DTLS session, which avoids a new handshake. The client needs an ICE
-    /// restart with the new credentials. Media needs new SSRCs, because those in
-    /// [`TransportSnapshot::sent`] are blocked.
+    /// Imports another node's DTLS session, which avoids a new handshake.
+    ///
+    /// The transport gets new ICE credentials, so the client must restart ICE. Outgoing media must
+    /// use new SSRCs, because reusing those in [`TransportSnapshot::sent`] could repeat a nonce.
     ///
     /// # Errors
     /// [`Discard::Malformed`] if the snapshot is invalid, or [`Discard::LimitReached`] if its
@@ -201,9 +202,10 @@ impl Transport {
         Ok(this)
     }
 
-    /// Restores another node's connection in the connected state, on the client's existing ICE
-    /// candidate pair. RTP streams keep their SSRCs and skip [`SRTP_INDEX_SKIP`] packet indices.
-    /// Data channels stay paused until [`Self::restore_channels`].
+    /// Restores a connection from the previous home's snapshot. The transport starts as connected
+    /// and reuses the client's ICE candidate pair. RTP streams keep their SSRCs and skip
+    /// [`SRTP_INDEX_SKIP`] packet indices. Data channels stay paused until
+    /// [`Self::restore_channels`].
     ///
     /// # Errors
     /// See [`Self::import`].
@@ -359,8 +361,8 @@ impl Transport {
         if self.fingerprint.is_none() {
             self.fingerprint = Some(remote.fingerprint);
             self.dtls.set_fingerprint(now, remote.fingerprint);
-            // Ignore errors: they concern previously buffered DTLS records, so there is no incoming
-            // packet to count as discarded.
+            // This call processes DTLS records that were buffered earlier. Ignore its errors, which
+            // serve only to count discarded packets on arrival.
             let _ = self.after_dtls(now);
         }
         if !self.dtls.has_begun() {
@@ -487,8 +489,8 @@ impl Transport {
         }
         self.dtls.handle_timeout(now);
         self.sctp.handle_timeout(now);
-        // Ignore the error: it only serves to count discarded packets, and a timeout involves no
-        // packet.
+        // Ignore the error. Callers use it only to count discarded packets, and no packet was
+        // received here.
         let _ = self.after_dtls(now);
     }
 

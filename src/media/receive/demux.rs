@@ -28,14 +28,15 @@ pub struct Binding {
     pub is_repair: bool,
 }
 
-/// A negotiated media section, linked to the router's track.
+/// A publisher's negotiated SDP media section and the track that it carries.
 #[derive(Clone, Debug)]
 pub struct Section {
     /// The negotiated parameters.
     pub negotiated: ReceiveSection,
     /// Index of the track in the router's track table.
     pub track: usize,
-    /// The track's layers, lowest first: rid (empty without simulcast) and index.
+    /// The RID and index of each layer of the track, lowest quality first. The RID is empty without
+    /// simulcast.
     pub layers: Vec<(String, usize)>,
     /// The payload format of each entry of `negotiated.codecs`.
     pub codecs: Vec<Codec>,
@@ -203,7 +204,8 @@ impl Demux {
             .map(|(ssrc, binding)| (*ssrc, *binding))
     }
 
-    /// Updates the media sections of a track after its index in the router or its layers changed.
+    /// Updates the track index and layers to which the media sections of track `sid` map. Call this
+    /// when either has changed.
     pub fn rebind(
         &mut self,
         sid: &TrackSid,
@@ -237,8 +239,10 @@ impl Demux {
         self.streams.get(&ssrc).copied()
     }
 
-    /// Binds a new SSRC to a layer. An RTX packet without a rid is bound to the layer that is
-    /// missing the retransmitted packet, as reported by `has_gap_at`.
+    /// Binds a new SSRC to a layer.
+    ///
+    /// An RTX packet may have no rid. `has_gap_at` then identifies the layer that lost the original
+    /// packet.
     ///
     /// # Errors
     /// `UnknownStream`, `UnknownPayloadType`, `Truncated` or `LimitReached`.
@@ -404,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn rtx_without_rid_binds_to_the_layer_missing_the_packet() {
+    fn rtx_stream_without_rid_is_assigned_to_the_layer_that_lost_the_packet() {
         let mut demux = Demux::default();
         demux.set_sections(vec![section("1", "TR_a", &["q", "h", "f"], &[])]);
         assert_eq!(

@@ -20,8 +20,8 @@ pub struct KeyFrameRequests {
     requested_at: Option<Instant>,
     /// Whether a key frame has arrived since the last request.
     is_answered: bool,
-    /// Minimum interval between an answered key frame request and the next request. It is longer
-    /// for higher layers, whose key frames cost more bandwidth.
+    /// Minimum interval between key frame requests, if the last request was answered. Higher layers
+    /// use a longer interval, because their key frames cost more bandwidth.
     interval: Duration,
     /// Whether the next request uses [`URGENT_INTERVAL`].
     is_urgent: bool,

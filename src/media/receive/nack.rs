@@ -14,8 +14,8 @@ pub const MISSING_MAX: usize = 512;
 const TRIES_MAX: u8 = 10;
 /// Minimum interval between NACKs for one packet, so that a retransmission has time to arrive.
 const RETRY_MIN: Duration = Duration::from_millis(25);
-/// Upper bounds on how long a NACK is delayed in case the packet was only reordered. Beyond them, a
-/// spurious NACK is cheaper than waiting.
+/// Limits on how long to wait for a reordered packet before sending a NACK. A longer wait would
+/// cost more than a spurious NACK.
 const REORDER_TIME_MAX: Duration = Duration::from_millis(40);
 const REORDER_PACKETS_MAX: u64 = 96;
 /// Maximum age of a packet to NACK. A subscriber's jitter buffer would discard an older one.
@@ -26,8 +26,7 @@ const AGE_MAX: Duration = Duration::from_secs(2);
 pub struct Reordering {
     /// Time to wait for a missing packet before it is NACKed.
     pub time: Duration,
-    /// Number of sequence numbers by which a missing packet must trail the newest packet before it
-    /// is NACKed.
+    /// A missing packet is NACKed once it is this many sequence numbers behind the newest packet.
     pub packets: u64,
 }
 
@@ -43,7 +42,8 @@ struct Missing {
 /// Whether a packet is a retransmission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Origin {
-    /// A first transmission from a sender that marks retransmissions (RTX, relays).
+    /// A first transmission. This is known only if the sender marks its retransmissions, as RTX and
+    /// relays do.
     Original,
     /// A retransmission.
     Repair,
@@ -54,9 +54,8 @@ pub enum Origin {
 /// The result of receiving a packet that was missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repaired {
-    /// RTT sample, measured from the packet's first NACK. The sample is too high if that NACK or
-    /// its response was lost. Measuring from the latest NACK could underestimate the RTT, and the
-    /// resulting early retries would reinforce that error.
+    /// RTT sample, measured from the packet's first NACK. It is too high if that NACK or its
+    /// response was lost. That is safer than an underestimate, which would cause premature retries.
     pub round_trip: Option<Duration>,
     /// Whether the packet arrived in response to a NACK.
     pub was_requested: bool,
@@ -68,8 +67,8 @@ pub struct NackGenerator {
     missing: VecDeque<Missing>,
     /// The minimum reordering tolerance.
     reordering: Reordering,
-    /// The current reordering tolerance. It grows with observed reordering and shrinks with real
-    /// losses.
+    /// How much reordering is tolerated before a NACK is sent. It grows when packets arrive out of
+    /// order, and shrinks when packets are lost.
     tolerance: Reordering,
     /// Highest sequence number received.
     highest: u64,
@@ -154,7 +153,8 @@ impl NackGenerator {
         }
     }
 
-    /// Records `first..end` as missing when the range precedes every packet received so far.
+    /// Records the packets `first..end` as missing. They must be older than every packet received
+    /// so far.
     pub fn lost_below(&mut self, now: Instant, first: u64, end: u64) {
         let room = (MISSING_MAX - self.missing.len()) as u64;
         for sequence in (first..end).rev().take(room.min(end - first) as usize) {
@@ -169,8 +169,8 @@ impl NackGenerator {
         self.schedule(now + self.tolerance.time);
     }
 
-    /// Records a new highest sequence number. Schedules a NACK if a missing packet now trails it by
-    /// the reordering tolerance.
+    /// Records a new highest sequence number. Schedules a NACK if a missing packet is now too far
+    /// behind to be merely reordered.
     pub fn advanced(&mut self, now: Instant, highest: u64) {
         self.highest = highest;
         if let Some(first_unrequested) = self.first_unrequested
@@ -243,8 +243,8 @@ impl NackGenerator {
         }
     }
 
-    /// Raises the reordering tolerance after a duplicate packet from a sender without RTX. The
-    /// duplicate suggests that a reordered packet was NACKed.
+    /// Handles a duplicate packet from a sender without RTX. A duplicate suggests that a NACKed
+    /// packet was only reordered, so later NACKs wait longer.
     pub fn handle_duplicate(&mut self) {
         let tolerance = &mut self.tolerance;
         tolerance.time = (tolerance.time + Duration::from_millis(1)).min(REORDER_TIME_MAX);

@@ -30,8 +30,8 @@ const RING_SPAN: Duration = Duration::from_millis(1_500);
 /// Largest accepted forward jump in sequence numbers. A larger jump resets the stream's receive
 /// state.
 const JUMP_MAX: u64 = 4_096;
-/// Number of consecutive packets older than the receive window after which the stream resets its
-/// sequence number state.
+/// The stream resets its sequence number state after this many consecutive packets that are older
+/// than the receive window.
 const STALE_MAX: u32 = 32;
 /// Time over which the bitrate is measured.
 const BITRATE_WINDOW: Duration = Duration::from_millis(500);
@@ -201,8 +201,8 @@ impl Stream {
         })
     }
 
-    /// Returns whether the packet with this sequence number has not arrived, in which case its
-    /// redundant RED copy should be used.
+    /// Returns whether the packet with this sequence number is missing. If so, the caller should
+    /// use its RED copy.
     #[must_use]
     pub fn is_missing(&self, sequence: u16) -> bool {
         self.highest.is_some_and(|highest| {

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_key_differs_by_direction_process_incarnation_secret_and_shard() {
+    fn relay_key_depends_on_direction_boot_id_secret_and_shard() {
         let secret = [7; 32];
         let key = DirectionKey::derive(&secret, 0, end(1, 10), end(2, 20));
         let packet = sealed(&key, b"hello", 99);

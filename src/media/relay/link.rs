@@ -35,8 +35,8 @@ pub struct Local<'a> {
 /// [`sibling`]).
 pub const NODE_ID_MAX: u64 = u64::MAX - (1 << 16);
 
-/// Returns the pseudo node id that addresses `shard` on this node. Relay links between local shards
-/// use these ids, for tracks forwarded to another room.
+/// Returns the pseudo node id of `shard` on this node. A track forwarded to another room may need a
+/// relay between two local shards, which uses these ids.
 #[must_use]
 pub const fn sibling(shard: u16) -> NodeId {
     NodeId(u64::MAX - shard as u64)
@@ -148,8 +148,8 @@ impl Link {
         sent.saturating_sub(self.packets_received)
     }
 
-    /// Encrypts and sends the message that `write` builds. Does nothing if it is empty or the node
-    /// was removed.
+    /// Encrypts and sends the message that `write` builds. Does nothing if the message is empty or
+    /// the remote node was removed.
     pub fn send<W: Wire>(&mut self, wire: &mut W, write: impl FnOnce(&mut [u8]) -> usize) {
         if self.is_removed {
             return;

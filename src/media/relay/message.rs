@@ -50,8 +50,8 @@ pub struct Media {
     pub track: TrackRef,
     /// The simulcast layer index.
     pub layer: u8,
-    /// Low bits of the restart count of the layer's stream at the sending node. A new value means
-    /// that the sequence numbers have restarted.
+    /// A wrapping counter that the sending node increments whenever this layer's sequence numbers
+    /// restart.
     pub generation: u8,
     /// The payload's codec.
     pub codec: Codec,

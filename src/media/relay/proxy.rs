@@ -11,16 +11,16 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 /// Length of the proxy header in bytes, including the message type.
 pub const HEAD_LEN: usize = 20;
 
-/// The type of a message between a client's previous and new home: a forwarded datagram in either
-/// direction, or a control signal.
+/// The type of a message between a client's previous and new home. A message is a forwarded
+/// datagram or a control signal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     /// A datagram from the client.
     Up,
     /// A datagram to the client.
     Down,
-    /// Stops the forwarding, because the client has switched to another ICE candidate pair. Carries
-    /// no datagram.
+    /// Ends the forwarding between the previous and the new home, because the client has switched
+    /// to another ICE candidate pair. Carries no datagram.
     Done,
     /// A video datagram to a TCP client, which the forwarding node may drop under congestion.
     DownVideo,
@@ -36,7 +36,8 @@ pub struct ProxyHeader {
     pub direction: Direction,
     /// The client's address.
     pub client: SocketAddr,
-    /// Index of the forwarding node's local address that the client sends to.
+    /// Identifies the address that the client sends to, as an index into the forwarding node's
+    /// local addresses.
     pub local_index: u8,
 }
 

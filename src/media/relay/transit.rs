@@ -62,8 +62,10 @@ pub struct Detour {
 }
 
 impl Detour {
-    /// Creates a detour. The initial nonce `counter` must exceed all counters used on this detour
-    /// since this node or the intermediate node last restarted.
+    /// Creates a detour.
+    ///
+    /// `counter` is the first nonce counter. It must exceed every counter already used with this
+    /// detour's key. The key changes when this node or the intermediate node restarts.
     #[must_use]
     pub fn new(
         secret: &[u8; 32],
@@ -164,7 +166,7 @@ impl TransitKey {
     }
 }
 
-/// Returns whether a datagram is on a detour, and so must be forwarded to another node.
+/// Returns whether a datagram is a detour packet, which this node must forward to another node.
 #[must_use]
 pub fn is_transit(packet: &[u8]) -> bool {
     packet.first() == Some(&FIRST_BYTE)

@@ -62,7 +62,7 @@ pub enum Packet<'a> {
         ssrc: u32,
         /// Timestamps and counters of the sent stream.
         info: SenderInfo,
-        /// Reception statistics for the streams that the sender receives.
+        /// Reception statistics for the streams that this report's author receives.
         blocks: Blocks<'a>,
     },
     /// Receiver report.

@@ -72,8 +72,8 @@ impl Arrivals {
         self.highest.is_some_and(|highest| highest >= self.next)
     }
 
-    /// Writes a feedback body, starting at the sender SSRC, and returns its length. Returns 0 if
-    /// nothing is pending or `body` is too small. Repeat while [`Self::is_pending`].
+    /// Writes a TWCC feedback packet without its RTCP header, and returns the length. Returns 0 if
+    /// nothing is pending or `body` is too small. Call again while [`Self::is_pending`] is true.
     pub fn write(&mut self, sender: u32, media: u32, body: &mut [u8]) -> usize {
         let Some(highest) = self.highest else {
             return 0;

@@ -20,14 +20,13 @@ const CONGESTED_CHECKS_MAX: u32 = 3;
 /// Initial and maximum delay before a higher simulcast layer is tried again after congestion.
 const RAISE_AFTER: Duration = Duration::from_secs(8);
 const RAISE_AFTER_MAX: Duration = Duration::from_secs(120);
-/// If congestion recurs within this time after a layer upgrade or video resumption, the delay
-/// before the next attempt doubles.
+/// Observation period after switching to a higher layer or resuming video. Congestion in this
+/// period doubles the delay before the next attempt.
 const BACKOFF_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum age of a usable bandwidth estimate.
 const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(5);
-/// Initial and maximum duration for which video pauses after a TCP connection stalls. Repeated
-/// pauses grow longer, because each resumption triggers key frames that all other subscribers also
-/// receive.
+/// Initial and maximum length of the video pause after a TCP connection stalls. Repeated pauses
+/// grow longer, because resuming video needs a key frame, which costs every subscriber bandwidth.
 const STALL_PAUSE: Duration = Duration::from_millis(500);
 const STALL_PAUSE_MAX: Duration = Duration::from_secs(16);
 

@@ -44,8 +44,9 @@ impl Retransmissions {
         self.sent
     }
 
-    /// Returns whether packet `key` may be retransmitted now, and if so charges its `bytes`. The
-    /// bucket refills at the stream's `bitrate`, so retransmissions at most double the load.
+    /// Returns whether packet `key` may be retransmitted now. If so, takes `bytes` from a token
+    /// bucket. The bucket refills at the stream's `bitrate`, so retransmissions at most double the
+    /// load.
     pub fn allow(
         &mut self,
         now: Instant,

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 
 use crate::receive::ring::StoredPacket;
 
-/// Number of past sequence number mappings ([`Segment`]s) kept for retransmissions. Mappings change
-/// rarely, so this many cover the packets in the ring buffer.
+/// Number of past [`Segment`]s kept for retransmissions. A new segment starts rarely, so the
+/// history normally covers all buffered packets.
 const HISTORY: usize = 32;
 
 /// A range of packets from one layer that are forwarded with the same sequence number and timestamp
@@ -19,7 +19,7 @@ const HISTORY: usize = 32;
 pub struct Segment {
     /// Index of the simulcast layer that the packets belong to.
     pub layer: u8,
-    /// The inbound stream's restart count at the start of this packet range.
+    /// Number of times that the inbound stream had restarted when this segment began.
     pub generation: u32,
     /// Whether headers carry the mid extension.
     pub has_mid: bool,
@@ -130,7 +130,8 @@ impl History {
         self.segments.iter().rev()
     }
 
-    /// Returns the past mapping that covers an inbound sequence number.
+    /// Finds the earlier sequence number mapping that applies to the inbound sequence number
+    /// `received`.
     #[must_use]
     pub fn find_received(&self, layer: u8, generation: u32, received: u64) -> Option<&Segment> {
         self.newest_first().find(|segment| {
@@ -138,7 +139,8 @@ impl History {
         })
     }
 
-    /// Returns the past mapping that covers an outbound sequence number.
+    /// Returns the sequence number mapping that was in use when the outbound packet `sent` was
+    /// sent.
     #[must_use]
     pub fn find_sent(&self, sent: u64) -> Option<&Segment> {
         self.newest_first()

@@ -67,8 +67,8 @@ impl Engine {
         last_tick(self.started, now) + self.config.checkpoint_interval.max(TICK)
     }
 
-    /// Schedules an early takeover checkpoint, after a change that a new home could not infer, such
-    /// as a new SSRC.
+    /// Schedules an early takeover checkpoint. Call it after a change that a new home must know
+    /// about, such as a new SSRC.
     #[cold]
     pub(crate) fn checkpoint_soon(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
@@ -91,8 +91,8 @@ impl Engine {
         self.checkpoint_if_due_by(now, now, id);
     }
 
-    /// Emits a takeover checkpoint if it is due no later than `by` and the peer connection's state
-    /// has changed.
+    /// Emits a takeover checkpoint if one is due at or before `by`. Does nothing if the peer
+    /// connection is unchanged.
     pub(crate) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
         let next = self.next_checkpoint(by);
         let Some(peer) = self.peers.get_mut(&id) else {

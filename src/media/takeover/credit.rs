@@ -1,23 +1,25 @@
-//! Prevents SRTP nonce reuse in a takeover, by keeping this node's packet indices below those that
-//! a new home would use.
+//! Prevents SRTP nonce reuse in a takeover.
 //!
-//! A stream's first takeover checkpoint sets an upper limit on its indices. The limit rises only
-//! when the node passes a later checkpoint's [`SendCredit`] back to the engine. A stream pauses at
-//! its limit, so that the receiver keeps the right rollover counter (RFC 3711 §3.3.1).
+//! A new home starts a fixed distance above the packet indices in the checkpoint that it restores.
+//! This node must stay below that point, so a stream's first checkpoint sets a limit. The node
+//! raises the limit by passing a later checkpoint's [`SendCredit`] to the engine. A stream pauses
+//! at its limit, so that the receiver keeps the right rollover counter (RFC 3711 §3.3.1).
 
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::peer::srtp::{IndexLimit, SrtpSender};
 use crate::takeover::snapshot::{SRTCP_INDEX_SKIP, SRTP_INDEX_SKIP, SentStream};
 
-/// The highest SRTP packet index per SSRC that cannot collide with a new home restoring a given
-/// takeover checkpoint. These limits may be applied once no node can restore an older checkpoint.
+/// The highest SRTP packet index that this node may send on each SSRC.
+///
+/// Each checkpoint has its own limits. A new home that restores the checkpoint starts above them,
+/// so no index is used twice. They may be applied once no node can restore an older checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SendCredit(Vec<(u32, IndexLimit)>);
 
 impl SendCredit {
-    /// Computes the SRTP index limits for a checkpoint of `streams`. Applies them to `sender`,
-    /// unless it already has lower limits.
+    /// Computes the highest SRTP indices that this node may use while a checkpoint of `streams` can
+    /// be restored. Sets them as the limits of `sender`, but never raises an existing limit.
     pub(super) fn reserve(sender: &mut SrtpSender, streams: &[SentStream]) -> Self {
         sender.enable_limits();
         let rtcp = sender.rtcp_index().saturating_add(SRTCP_INDEX_SKIP);
@@ -38,7 +40,7 @@ impl SendCredit {
         Self(limits)
     }
 
-    /// Returns true if this contains no packet index limits.
+    /// Returns true if no SRTP packet indices are reserved for any SSRC.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()

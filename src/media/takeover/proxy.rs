@@ -113,8 +113,8 @@ impl ProxyTable {
         self.restored.insert(id, path);
     }
 
-    /// Returns the node through which the client at `path` is reached, and the header for datagrams
-    /// sent through that node.
+    /// Returns the node that proxies packets for the client at `path`, and the header to put on
+    /// those packets.
     fn route(&self, path: Path, direction: Direction) -> Option<(NodeId, ProxyHeader)> {
         let PathKind::Proxied {
             proxy,
@@ -161,9 +161,9 @@ impl Engine {
         let peer = self.peers.get_mut(&id);
         let peer = peer.ok_or("there is no such connection")?;
         if peer.transport.may_lose_data(now, was_cut_off) {
-            // Fail, because the next step would acknowledge unreplicated data messages, which could
-            // then be lost. Without a SACK, the client retransmits them to its next home, which may
-            // not be `to`.
+            // The next step would acknowledge data messages that are not replicated and could be
+            // lost. Leave them unacknowledged, so that the client retransmits them to its next
+            // home.
             return Err("other nodes may lack the client's last messages");
         }
         // This node stays up and delivers the received data messages, so it can acknowledge them
@@ -224,8 +224,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Handles the client datagram, if any, that is encapsulated in the relay packet just received
-    /// from another node.
+    /// The last relay packet may wrap a datagram to or from a client. If so, handles that datagram.
     pub(crate) fn take_proxied(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
         let Some((node, proxy_header, range)) = self.router.take_proxied() else {
             return Ok(());
@@ -257,8 +256,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Fails the peer connections whose TURN allocation is on the lost `node`. Skips connections
-    /// that `node` forwarded as their previous home, because those clients are already resuming.
+    /// Fails the peer connections whose TURN allocation is on the lost `node`. Connections that
+    /// `node` only proxied after a takeover are skipped, because their clients are already
+    /// resuming.
     pub(crate) fn handle_proxy_lost(&mut self, node: NodeId) {
         let stranded = self.paths().filter(|(id, path)| {
             let route = self.proxies.route(*path, Direction::Done);
@@ -270,8 +270,8 @@ impl Engine {
         }
     }
 
-    /// Notifies the previous home to stop forwarding packets, after the connection has closed or
-    /// switched ICE candidate pairs.
+    /// Tells the previous home to stop forwarding packets. Called when the connection closes or
+    /// switches to another ICE candidate pair.
     pub(crate) fn release_proxy(&mut self, id: PeerId) {
         let Some(&client) = self.proxies.restored.get(&id) else {
             return;
@@ -286,8 +286,8 @@ impl Engine {
         }
     }
 
-    /// Encapsulates each queued datagram whose client is reached through another node in a relay
-    /// packet to that node.
+    /// Wraps queued datagrams for proxied clients in relay packets. Each relay packet goes to the
+    /// node that forwards that client's traffic.
     pub(crate) fn wrap_proxied(&mut self) {
         if self.proxies.nodes.is_empty() {
             return;

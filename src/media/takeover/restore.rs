@@ -1,10 +1,8 @@
 //! Restores a peer connection on its existing ICE candidate pair, before the client resumes. Either
 //! the floating IP has moved to this node, or the previous home forwards the client's packets.
 //!
-//! ```text
-//! RestorePeer ─► same 5-tuple, keys, m-lines and SSRCs ─► media flows in both directions
-//! CreatePeer with the same id (the client has resumed) ─► data channels are restored
-//! ```
+//! `RestorePeer` restores media in both directions, with the same 5-tuple, keys, m-lines and SSRCs.
+//! When the client resumes, `CreatePeer` with the same id restores the data channels.
 
 use std::time::Instant;
 
@@ -97,8 +95,10 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// Applies the client's resume to a restored connection. Returns `params` if a new connection
-    /// is needed, because none was restored or the media sections differ.
+    /// Reuses a restored connection when its client resumes.
+    ///
+    /// Returns `params` if the caller must create a new connection instead. That happens if no
+    /// connection was restored, or if the media sections have changed.
     pub(crate) fn resume_restored(
         &mut self,
         now: Instant,

@@ -29,8 +29,8 @@ pub struct ConnectionSnapshot {
     /// floating IP.
     #[cbor(n(1), decode_with = "path::decode_valid")]
     pub path: Option<PathSnapshot>,
-    /// The last SDP offer and answer. A checkpoint includes them only if they have changed and the
-    /// node has a floating IP.
+    /// The last SDP offer and answer. Only nodes with a floating IP include them in checkpoints,
+    /// and only after a change.
     #[n(2)]
     pub descriptions: Option<Descriptions>,
 }

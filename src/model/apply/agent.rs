@@ -1,7 +1,7 @@
-//! Applies local and cross-region changes to agent workers and dispatches, and selects the rooms
-//! whose jobs need scheduling.
+//! Applies changes to agent workers and dispatches, whether local or imported from another region.
+//! Also selects the rooms whose jobs need scheduling.
 //!
-//! [`super::job`] schedules the individual jobs. All changes to a dispatch use
+//! [`super::job`] schedules the individual jobs. Every dispatch is written through
 //! [`State::put_dispatch`], which maintains deadlines and assignments.
 
 use std::collections::BTreeSet;
@@ -21,8 +21,8 @@ use crate::participant::LeaveReason;
 use crate::region::RegionStatus;
 use crate::room::{Room, RoomSetup};
 
-/// How long new rooms still get an automatic agent dispatch after the last worker without an agent
-/// name disconnects.
+/// Workers without an agent name are dispatched to new rooms automatically. New rooms still get
+/// that dispatch for this long after the last such worker disconnects.
 const AUTO_DISPATCH_GRACE_MS: u64 = 10 * 60 * 1000;
 
 impl State {
@@ -127,7 +127,8 @@ impl State {
         let reply = run(self, context)?;
         self.add_room_webhooks(room, &setup.webhooks);
         for request in &setup.agents {
-            // At the room's dispatch limit, skip the agent instead of failing the join.
+            // If the room has reached its limit of agent dispatches, skip the agent instead of
+            // failing the join.
             if dispatches && self.check_dispatches(room).is_ok() {
                 self.add_dispatch(context, room, &id_of(room, request), request);
             }
@@ -145,8 +146,8 @@ impl State {
         limit::check("dispatches of a room", count + 1, limit::DISPATCHES_MAX)
     }
 
-    /// Adds an agent dispatch to a room. If the dispatch already exists, it restarts only if all
-    /// its jobs have ended.
+    /// Adds an agent dispatch to a room, or restarts a finished one. Does nothing if the dispatch
+    /// is still running.
     fn add_dispatch(
         &mut self,
         context: &mut Context<'_>,
@@ -178,8 +179,8 @@ impl State {
         }
     }
 
-    /// Stores or deletes a dispatch, and removes from the room each agent whose job attempt has
-    /// ended. Returns true if the state changed.
+    /// Stores or deletes a dispatch. If a job attempt has ended, removes its agent from the room.
+    /// Returns true if the state changed.
     pub(super) fn put_dispatch(
         &mut self,
         context: &mut Context<'_>,
@@ -198,9 +199,8 @@ impl State {
             None => room.services.dispatches.remove(id),
         };
         self.index_dispatch((name, id), old.as_ref(), new.as_ref());
-        // Remove agent participants only for dispatches that this region schedules. Another
-        // region's dispatch may disappear because a third region took it over, while its jobs still
-        // run.
+        // Do not remove the agents of a dispatch imported from another region. Such a dispatch also
+        // disappears when a third region takes it over, and its jobs then keep running.
         let old = old.filter(|old| old.imported_from.is_none());
         for job in old.iter().flat_map(|old| old.jobs.values()) {
             let next = new.as_ref().and_then(|new| new.jobs.get(&job.number));

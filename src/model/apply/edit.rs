@@ -1,8 +1,8 @@
-//! The changes that one command makes to one room.
+//! An edit collects the changes that one command makes to one room.
 //!
-//! Creating an edit increments the room's version, so handlers validate first. The methods here and
-//! in [`super::route`] maintain deadlines, counts, the publisher index and routes. [`Edit::finish`]
-//! emits the events in order.
+//! Creating an edit increments the room's version, so validate the command first. The methods here
+//! and in [`super::route`] keep deadlines, counts, the publisher index and routes up to date.
+//! [`Edit::finish`] emits the events in order.
 
 use std::sync::Arc;
 
@@ -66,8 +66,8 @@ impl Edit<'_> {
         self.changes.push(change);
     }
 
-    /// Returns the epoch shared by all of the room's participants that the current command assigns
-    /// to a new home.
+    /// Returns the epoch for a participant that gets a new home. One command uses the same epoch
+    /// for all such participants in the room.
     pub(super) fn new_epoch(&mut self) -> Epoch {
         *self.epoch.get_or_insert_with(|| {
             self.room.epoch_max.0 += 1;
@@ -154,8 +154,8 @@ impl Edit<'_> {
         self.recompute_routes();
     }
 
-    /// Removes a participant and returns its last record. The caller removes the routes of its
-    /// subscriptions.
+    /// Removes a participant and returns its last record. The caller must remove the routes that
+    /// served the participant's subscriptions.
     fn remove_record(&mut self, identity: &Identity, reason: LeaveReason) -> Arc<Participant> {
         let mut participant = self
             .room

@@ -1,8 +1,7 @@
 //! Implements LiveKit's `MoveParticipant` and `ForwardParticipant`.
 //!
-//! A forwarded participant is a copy in the destination room, which each region derives from the
-//! original's record. The copy has the original's track sids, so the nodes relay each track once
-//! for all rooms.
+//! Forwarding adds a copy of the participant to the destination room. Each region builds that copy
+//! from the original record. The copy keeps the track sids, so all rooms share the same relays.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -80,8 +79,8 @@ impl State {
     ) -> Result<(), Rejection> {
         if let Some(room) = self.rooms.get(&create.name) {
             match room.participants.get(&one.identity) {
-                // Allow an identity collision with the participant's own copy from
-                // `ForwardParticipant`, because a move replaces that copy.
+                // `ForwardParticipant` has already put a copy of this participant into the room.
+                // That is no conflict, because a move replaces the copy.
                 Some(present) if present.forwarded_from.as_ref() == Some(from) => {}
                 Some(_) => return Err(Rejection::ParticipantExists),
                 None if one.needs_seat() && !room.has_free_seat(None) => {
@@ -97,8 +96,8 @@ impl State {
         self.create_room(context, create).map(drop)
     }
 
-    /// After a command, synchronizes the participant copies that `ForwardParticipant` created with
-    /// their originals. Removing a copy stops the forwarding.
+    /// Runs after a command, and updates the copies of forwarded participants to match the
+    /// originals. If the command removed a copy, forwarding to that room stops.
     pub(super) fn sync_forwards(&mut self, context: &mut Context<'_>) {
         let (copies, originals): (Vec<_>, Vec<_>) = std::mem::take(&mut context.forwarded)
             .into_iter()

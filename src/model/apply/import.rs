@@ -63,8 +63,10 @@ impl State {
     }
 
     /// Merges or removes one record of another region, without going through Raft. Returns true if
-    /// the state changed. The leader uses this as a dry run on a cloned state, to propose only
-    /// records that have an effect.
+    /// the state changed.
+    ///
+    /// The leader calls this on a copy of the state as a dry run. It then proposes only the records
+    /// that change something.
     pub fn try_import(
         &mut self,
         at: UnixMillis,
@@ -138,9 +140,9 @@ impl State {
             Key::Node(node) => self.withdraw_node(context, from, *node),
             Key::Worker(id) => self.put_worker(context, id, None),
             Key::Dispatch(room, id) => self.import_dispatch(context, from, (room, id), None),
-            // If a region stops exporting a participant but sends no tombstone, the participant has
-            // moved to a third region. Keep the participant for a grace period, until the third
-            // region's export arrives.
+            // The region stopped exporting this participant without a tombstone, so the participant
+            // has moved to a third region. Keep the participant for a grace period, so that the
+            // third region's export can arrive.
             Key::Participant(room, identity) => {
                 let is_change = self.present(room, identity).is_ok_and(|(_, present)| {
                     present.presence.is_from(from)
@@ -247,9 +249,9 @@ impl State {
 
     /// Returns whether a room that expired in another region is still in use here.
     ///
-    /// Participants of other regions also keep the room open, unless their records are known to be
-    /// stale. That is the case if this region is declared lost, or if the room expired in the only
-    /// other region.
+    /// Participants imported from other regions count too, unless their records are stale. They are
+    /// stale if this region was declared lost. They are also stale in a two-region cluster, because
+    /// the room expired in their own region.
     fn is_used(&self, at: UnixMillis, room: &Room) -> bool {
         let is_stale = self.is_own_region_lost() || self.regions.others().count() == 1;
         let mut presences = room.participants.values().map(|one| &one.presence);
@@ -409,8 +411,8 @@ impl State {
         let is_winner = match &present {
             Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
-            // Do not import a participant whose client has not resumed since its home failed.
-            // Otherwise a restarted region would restore participants whose clients have left.
+            // Skip a participant that is still waiting for its client to resume. The client may
+            // have left, and a restarted region would bring the participant back.
             _ if new.presence.awaits_client => false,
             Some(present) => self.precedence(&new) > self.precedence(present),
             None => true,
@@ -448,9 +450,8 @@ impl State {
         true
     }
 
-    /// Returns the sort key that resolves a conflict between two regions' records of one
-    /// participant identity. The later join wins. Within one session, the later rejoin or region
-    /// change wins.
+    /// Two regions may hold conflicting records for one identity. The record with the greater key
+    /// wins. The key prefers the later join, and then the later rejoin or region change.
     fn precedence<'a>(&'a self, participant: &'a Participant) -> impl Ord + 'a {
         let region = participant.presence.imported_from.as_ref();
         let region = region.or(self.regions.own_name());

@@ -1,8 +1,7 @@
 //! Schedules the jobs of one dispatch: creation, worker selection and retries.
 //!
-//! [`super::agent`] runs the scheduler and stores the result. If a worker disconnects, its job
-//! counts as running while the job's agent is in the room. So a lost worker connection neither
-//! interrupts the agent nor starts a second one.
+//! [`super::agent`] runs the scheduler and stores the result. A job survives the disconnection of
+//! its worker as long as the agent stays in the room. No second agent is started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,22 +22,22 @@ use crate::webhook::JobNotice;
 const OFFER_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for an accepted job to be reported as running, or for its agent to join.
 const START_TIMEOUT_MS: u64 = 60_000;
-/// Timeout for a disconnected worker to reconnect, if the job's agent is not in the room. It covers
-/// the Python SDK's retries after 0, 2, 6 and 12 s.
+/// Time that a disconnected worker has to reconnect. Applies only while the job's agent is not in
+/// the room. The Python SDK retries after 0, 2, 6 and 12 s.
 const RECONNECT_TIMEOUT_MS: u64 = 15_000;
-/// Time that a disconnected worker has to report a job's result after the job's agent has left the
-/// room.
+/// Timeout for a disconnected worker to report a job's result. It starts when the job's agent
+/// leaves the room.
 const REPORT_TIMEOUT_MS: u64 = 2_500;
 /// Timeout for finding a worker that accepts a job. The job fails afterwards.
 const ASSIGNMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
-/// Run time after which a job attempt counts as stable, which resets the job's failure count.
+/// A job's failure count is reset once an attempt has run for this long.
 const STEADY_MS: u64 = 2 * START_TIMEOUT_MS;
 /// Number of consecutive failures after which a job is not retried.
 const FAILURES_MAX: u32 = 6;
 /// Maximum number of agent workers that a job is offered to before the scheduler backs off.
 const OFFERS_PER_ROUND_MAX: usize = 8;
-/// Estimated load, in percent, added to an agent worker for each job that its last load report does
-/// not include.
+/// Estimated load of one job, in percent. The scheduler adds it to an agent worker's reported load
+/// for each job that the report does not cover yet.
 const JOB_LOAD: usize = 5;
 
 pub(super) struct Scheduler<'a, 'events> {
@@ -216,7 +215,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         }
     }
 
-    /// Returns whether an administrator removed the job's agent with the command being applied.
+    /// Returns whether the current command is an administrator's removal of the job's agent.
     fn is_agent_removed(&self, job: &Job) -> bool {
         self.context.events.iter().any(|event| matches!(event, Event::Room {
             change: RoomEvent::ParticipantLeft { participant, reason: LeaveReason::ParticipantRemoved }, ..

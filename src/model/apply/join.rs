@@ -15,8 +15,9 @@ use crate::participant::{
 use crate::permission::SubscriptionPermission;
 use crate::room::Room;
 
-/// Amount added to `ParticipantInfo.version` at a rejoin or region change. Clients ignore updates
-/// with old versions, and may have seen higher versions that were never replicated to this region.
+/// Amount added to `ParticipantInfo.version` at a rejoin or region change. Clients may have seen
+/// versions that never reached this region. The new version must exceed those, or clients would
+/// ignore the update.
 const VERSION_JUMP: u32 = 1 << 12;
 
 impl State {
@@ -98,8 +99,8 @@ impl State {
         participant: &mut Participant,
     ) {
         participant.epoch = participant.epoch.next_term(at);
-        // Advance the epoch until no tombstone marks it as ended. Epochs derive from the clock, so
-        // a region with a faster clock may already have used this value.
+        // Skip epochs that already have a tombstone. Epochs derive from the clock, so a region with
+        // a faster clock may already have ended a session with this epoch.
         for _ in 0..limit::REGIONS_MAX {
             if self.has_tombstone(room, participant, participant.epoch.term()) {
                 participant.epoch = participant.epoch.next_term(at);

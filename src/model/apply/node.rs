@@ -14,9 +14,11 @@ use crate::limit;
 use crate::participant::{LeaveReason, Participant};
 
 impl State {
-    /// Registers or updates a node. After a restart, the node keeps its participants under a new
-    /// epoch, and their clients may resume anywhere. A record change without a restart also begins
-    /// a new [`crate::cluster::LivenessEpoch`], which invalidates pending `NodeLost` commands.
+    /// Registers or updates a node.
+    ///
+    /// If the node has restarted, its participants stay and get a new epoch. Their clients may
+    /// resume on any node. Any other change to the node's record starts a new
+    /// [`crate::cluster::LivenessEpoch`], which invalidates pending `NodeLost` commands.
     pub(super) fn put_node(
         &mut self,
         context: &mut Context<'_>,
@@ -80,8 +82,8 @@ impl State {
         }
     }
 
-    /// Records that a node has recovered from an expired lease, which invalidates pending
-    /// `NodeLost` commands. Fails if the node is already declared lost.
+    /// Records that a node has recovered from an expired lease. Pending `NodeLost` commands for the
+    /// node become invalid. Fails if the node is already declared lost.
     pub(super) fn return_node(
         &mut self,
         context: &mut Context<'_>,
@@ -157,8 +159,8 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Declares a node lost and moves its participants. A repeated command moves the participants
-    /// that had no standby before.
+    /// Declares a node lost and moves its participants to other nodes. Repeating the command
+    /// retries the participants that could not be moved.
     pub(super) fn declare_lost(
         &mut self,
         context: &mut Context<'_>,
@@ -332,8 +334,8 @@ impl super::edit::Edit<'_> {
         *self.room.homes.entry(home).or_default() += 1;
         let after = self.participant(identity, |participant| {
             participant.home = home;
-            // Ensure that the participant's epoch increases. After a rejoin or region change, it
-            // already exceeds the value from the room's epoch counter.
+            // The participant's epoch must increase. The room's `epoch` alone can be too low after
+            // a rejoin or region change.
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
             participant.presence.awaits_client = awaits_client;
             participant.presence.moves = participant.presence.moves.saturating_add(1);

@@ -9,9 +9,8 @@ use crate::id::{Identity, RoomName, UnixMillis};
 use crate::participant::{Participant, Subscriptions};
 
 impl State {
-    /// Returns the reply to a command that would change nothing, so that the caller need not
-    /// propose it. Returns `None` otherwise, and for `Command::Noop`, a barrier that must be
-    /// committed through Raft.
+    /// If the command would change nothing, returns its reply, so that the caller can skip Raft.
+    /// Always returns `None` for `Command::Noop`, which is a barrier and must be committed.
     #[must_use]
     pub fn reply_if_noop(&self, command: &Command) -> Option<Reply> {
         if !self.is_noop(command) {

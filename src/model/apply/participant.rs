@@ -55,8 +55,8 @@ impl State {
         Ok(participant_reply(edit.finish(context), &participant))
     }
 
-    /// Removes a participant. A requested token revocation applies even to an absent participant,
-    /// whose client may be about to reconnect.
+    /// Removes a participant. If requested, also revokes its tokens. The revocation applies even if
+    /// the participant is absent, because the client may be about to reconnect.
     pub(super) fn leave(
         &mut self,
         context: &mut Context<'_>,

@@ -89,10 +89,10 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Returns the record of a region that is not removed.
+    /// Looks up a region by name.
     ///
     /// # Errors
-    /// [`Rejection::RegionNotFound`].
+    /// [`Rejection::RegionNotFound`] if the region is unknown or was removed.
     pub fn region(&self, name: &Region) -> Result<&RegionRecord, Rejection> {
         let record = self.regions.records.get(name);
         let record = record.filter(|record| record.status != RegionStatus::Removed);
@@ -422,8 +422,8 @@ impl State {
         }
     }
 
-    /// Returns whether a tombstone marks the participant's session as ended, either entirely or for
-    /// this value of `Epoch::term`.
+    /// Returns whether a tombstone marks the participant's session as ended. A tombstone applies
+    /// either to the whole session or to a single `Epoch::term`.
     pub(super) fn has_tombstone(
         &self,
         room: &RoomName,

@@ -42,7 +42,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Recomputes all routes of the room, which is cheapest after a bulk change.
+    /// Recomputes all routes of the room. After a bulk change, this is cheaper than updating them
+    /// one by one.
     pub(super) fn recompute_routes(&mut self) {
         let routes = routes(self.room);
         if routes != self.room.routes {
@@ -58,8 +59,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes routes that became unused when a participant left its home or lost permission to
-    /// subscribe. `before` is the previous record, which is no longer in the room.
+    /// Removes the routes that only this participant needed. Call it after the participant has left
+    /// its home or lost permission to subscribe. `before` is its record before that change.
     pub(super) fn remove_subscriber(&mut self, before: &Participant) {
         let tracks = remote_tracks(self.room, before);
         if tracks.is_empty() {

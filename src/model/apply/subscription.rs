@@ -67,8 +67,8 @@ impl State {
     }
 }
 
-/// Returns the updated subscriptions and the tracks that changed. Above `SUBSCRIPTIONS_MAX`
-/// entries, those for unpublished tracks are dropped.
+/// Returns the updated subscriptions and the tracks that changed. If there are more than
+/// `SUBSCRIPTIONS_MAX` entries, drops the entries of tracks that are not published.
 fn updated_subscriptions(
     room: &Room,
     before: &Subscriptions,

@@ -645,7 +645,8 @@ fn duplicate_request_is_applied_once() {
     after.revision = before.revision;
     assert_eq!(after, before);
 
-    // A join retried after the participant has left fails, and does not restore the participant.
+    // The participant leaves. A later retry of the original join must fail and must not bring the
+    // participant back.
     replica.done(leave("r", "a"));
     let again = replica.state.apply(&entry);
     assert_eq!(again.result, Err(Rejection::ParticipantNotFound));

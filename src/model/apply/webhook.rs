@@ -1,6 +1,6 @@
 //! Converts state changes into webhook events, and queues them in the outbox.
 //!
-//! The region that serves a participant queues its events. Track events come between the
+//! A participant's events are queued in the region of its home. Track events come between the
 //! publisher's `participant_joined` and `participant_left`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,8 +125,8 @@ impl State {
             RoomEvent::Closed(_) if *command == Command::Expire && is_home() => {
                 vec![Notice::RoomExpired]
             }
-            // Only participants forwarded from another room match this arm, because only they are
-            // already active when they join. Their tracks get separate events.
+            // This arm matches only participants forwarded from another room, which are already
+            // active when they join. Their tracks get separate events.
             RoomEvent::ParticipantJoined(one) if is_reported(one) => {
                 vec![Notice::Joined(for_event(one))]
             }

@@ -26,7 +26,8 @@ pub(crate) fn decode<M, C, T: Field<M>>(decoder: &mut Decoder<'_>, _: &mut C) ->
     T::read(decoder)
 }
 
-/// A type that this module encodes. The inferred `Marker` only keeps the implementations from overlapping.
+/// A type that this module encodes. `Marker` is inferred, and exists only to avoid conflicting
+/// trait implementations.
 pub(crate) trait Field<Marker>: Sized {
     fn write<W: Write>(&self, encoder: &mut Encoder<W>) -> Written<W>;
     fn read(decoder: &mut Decoder<'_>) -> Result<Self, Error>;
@@ -35,7 +36,7 @@ pub(crate) trait Field<Marker>: Sized {
 /// Marks a type that `minicbor` supports.
 pub(crate) enum Native {}
 
-/// Marks a type that contains an `Arc`.
+/// Type parameter that selects the `Field` implementation for types that contain an `Arc`.
 pub(crate) enum Shared {}
 
 pub(crate) trait Cbor: Encode<()> + for<'a> Decode<'a, ()> {}

@@ -455,10 +455,11 @@ fn obsolete_encoding_versions_are_refused() {
 }
 
 #[test]
-fn decoder_does_not_allocate_a_huge_declared_length() {
+fn huge_length_prefix_does_not_cause_a_huge_allocation() {
     let snapshot = encode_snapshot(&state());
     for length in 1..snapshot.len() {
-        // Rewrite each byte in turn as a CBOR head that declares a huge 64-bit length or value.
+        // Cut the snapshot at each position, and append a CBOR header that declares a huge 64-bit
+        // length or value.
         let frame = [
             &snapshot[..length],
             &[(snapshot[length] & 0xe0) | 27],

@@ -11,7 +11,8 @@ use tokio::sync::Notify;
 
 use crate::network::Network;
 
-/// Number of connections allowed above a limit while evicted connections are still closing.
+/// Evicted connections take time to close. Meanwhile, a limit may be exceeded by this many
+/// connections.
 const EVICTING_MAX: usize = 64;
 
 /// The connection limits of a port.

@@ -38,8 +38,8 @@ pub struct StreamConfig {
     /// Timeout for a write that blocks because the client does not read.
     pub write_timeout: Duration,
     /// Whether to set `TCP_QUICKACK` after reads, which avoids ACK delays of up to 40 ms. LiveKit's
-    /// Rust-based SDKs use Nagle's algorithm, so they buffer a message until the previous one is
-    /// acknowledged. They lose that message if they close first.
+    /// Rust-based SDKs hold a message back until the previous one is acknowledged (Nagle's
+    /// algorithm). The message is lost if the SDK closes the socket before that ACK arrives.
     pub quick_ack: bool,
 }
 
@@ -65,7 +65,7 @@ impl Drop for Activity {
     }
 }
 
-/// The phase of an HTTP connection.
+/// How far an HTTP connection has progressed with its current request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
     /// Receiving request headers, or waiting for the first request.
@@ -110,8 +110,8 @@ impl Activity {
         }
     }
 
-    /// Returns the time of the last activity, which is the start of the current `Phase`. In
-    /// `Phase::Idle`, it also advances when the client reads response data.
+    /// Returns when the current `Phase` began. In `Phase::Idle`, returns when the client last read
+    /// response data, if that is later.
     #[must_use]
     pub fn last(&self) -> Instant {
         self.opened_at + Duration::from_millis(self.last.load(Ordering::Relaxed))
@@ -136,7 +136,8 @@ pub struct Stream {
     /// Time of the last successful read.
     last_read: Option<Instant>,
     read_timer: Option<Pin<Box<Sleep>>>,
-    /// Whether bytes were read since the last write, so that their TCP ACK may still be delayed.
+    /// Whether bytes were read since the last write. If so, the kernel may still be delaying their
+    /// TCP ACK.
     owes_ack: bool,
     /// Time since which writes have been blocked.
     blocked_since: Option<Instant>,
@@ -301,8 +302,8 @@ impl Stream {
     }
 }
 
-/// Returns `Ready` once `due` has passed. `due` advances with every read, so the timer is re-armed
-/// lazily: only when it fires before `due`.
+/// Returns `Ready` once the deadline `due` has passed. Every read postpones the deadline. To avoid
+/// a timer reset per read, the timer is reset only when it fires too early.
 fn poll_until(
     timer: &mut Option<Pin<Box<Sleep>>>,
     due: Instant,

@@ -468,8 +468,8 @@ mod tests {
         );
     }
 
-    /// Batches datagrams of the given sizes for one destination. Returns the datagram count of each
-    /// message.
+    /// Batches datagrams of the given sizes for one destination. Returns the number of datagrams in
+    /// each GSO batch.
     fn message_lengths(sizes: &[usize]) -> Vec<usize> {
         let mut queue = TransmitQueue::new(256);
         let to = SocketAddr::from(([127, 0, 0, 1], 9));

@@ -19,13 +19,14 @@ use super::set_option;
 /// Mask for the version and packet type in the first two bytes of RTCP (RFC 3550 §6.4.2).
 const VERSION_AND_TYPE: u32 = 0xc0ff;
 const RECEIVER_REPORT: u32 = 0x8000 | 201;
-/// Largest RTCP length field, in 32-bit words, that is steered to the socket for receiver reports.
-/// It corresponds to 31 report blocks. Longer datagrams could fill that socket's buffer.
+/// Maximum length of a receiver report that goes to the second socket, in 32-bit words. It allows
+/// 31 report blocks. Longer datagrams could fill that socket's buffer.
 const WORDS_MAX: u32 = 1 + 31 * 6;
-/// Byte counts that may follow the receiver report in a compound packet steered to the second
-/// socket. They match no further packet, or a REMB for one or two streams. A PLI (12 bytes) or FIR
-/// (20 bytes) does not match. A NACK with three or four entries has a REMB's length, so it is
-/// misclassified.
+/// A compound RTCP packet is steered to the second socket only if this many bytes follow its
+/// receiver report. 24 and 28 are the sizes of a REMB for one and two streams.
+///
+/// This excludes a PLI (12 bytes) and a FIR (20 bytes). A NACK with three or four entries has the
+/// size of a REMB, and is steered by mistake.
 const ROUTINE_SUFFIX_BYTES: [u32; 3] = [0, 24, 28];
 /// Bytes of SRTCP's index and tag, with AES-GCM and with HMAC-SHA1.
 const SRTCP_TRAILER_BYTES: [u32; 2] = [20, 14];
@@ -68,11 +69,11 @@ fn program() -> Vec<sock_filter> {
     program
 }
 
-/// Binds `reports` to the address of `main`, and steers RTCP receiver reports to it. After an error
-/// the caller must close `reports`.
+/// Binds `reports` to the address of `main`. The kernel then delivers RTCP receiver reports to
+/// `reports`. After an error, the caller must close that socket.
 ///
-/// A second node on this host still cannot bind the port, because nodes bind their main socket
-/// without `SO_REUSEPORT`.
+/// A second node on this host cannot bind the port, because nodes bind their main socket without
+/// `SO_REUSEPORT`.
 pub(super) fn divert_reports(main: &UdpSocket, reports: &Socket) -> io::Result<()> {
     let main = SockRef::from(main);
     reports.set_reuse_address(main.reuse_address()?)?;

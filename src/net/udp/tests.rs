@@ -296,7 +296,7 @@ fn only_receiver_reports_without_nack_or_pli_are_steered_to_the_second_socket() 
         bytes.resize((usize::from(words) + 1) * 4 + trailing, 0);
         bytes
     };
-    // The lengths of compound packets with REMB match those that the Python SDK sends.
+    // The last two reports include a REMB, and are as long as those of the Python SDK.
     let reports = [
         packet(0x81, 201, 7, 20),
         packet(0x80, 201, 1, 14),
@@ -304,14 +304,14 @@ fn only_receiver_reports_without_nack_or_pli_are_steered_to_the_second_socket() 
         packet(0x82, 201, 13, 48),
     ];
     let others = [
-        // Reports with a NACK and REMB, with a NACK, and with a PLI.
+        // Three receiver reports that also carry feedback: NACK and REMB, only NACK, only PLI.
         packet(0x82, 201, 13, 64),
         packet(0x81, 201, 7, 36),
         packet(0x81, 201, 7, 32),
         // An oversized report and a truncated report.
         packet(0x9f, 201, 200, 20),
         vec![0x81, 201, 0, 7],
-        // A sender report, a NACK, RTP and another protocol.
+        // Not receiver reports: a sender report, a NACK, an RTP packet and non-RTP datagrams.
         packet(0x80, 200, 6, 20),
         packet(0x81, 205, 3, 20),
         packet(0x80, 96, 7, 20),

@@ -1,11 +1,8 @@
 //! The gRPC admin service, with which operators inspect and manage a cluster.
 //!
-//! ```text
-//! flotilla admin, grpcurl ═ admin port ─ auth (token) ─ service ─┬─ group: reads, feed, commands
-//!                                                                └─ shards: counters of relays
-//! ```
-//! [`serve`] runs it on its own port, with server reflection and the standard health service.
-//! Responses come from the replicated state and include its Raft log position.
+//! [`serve`] runs the service on its own port, with token authentication, server reflection and the
+//! standard health service. Responses come from the replicated state and include its Raft log
+//! position. Relay statistics come from the shards.
 
 use std::future::Future;
 use std::pin::Pin;

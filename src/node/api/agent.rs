@@ -93,8 +93,9 @@ pub(super) async fn open(
 struct WorkerTask {
     shared: Arc<Shared>,
     socket: WebSocket,
-    /// In-flight Raft proposals of job updates, each yielding an optional reply for the agent
-    /// worker. They run concurrently, so that an unreachable region delays only its own jobs.
+    /// Job updates that are being proposed to Raft. Each may yield a reply for the agent worker.
+    /// They run concurrently, so that an update for an unreachable region does not delay the
+    /// others.
     reports: JoinSet<Result<Option<Box<Message>>, ProposeError>>,
 }
 

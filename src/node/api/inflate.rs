@@ -28,7 +28,8 @@ const READ_BYTES: usize = 16 * 1024;
 /// Maximum decompressed bytes per second for one client. Reads are throttled above this rate,
 /// because a few kilobytes can inflate to megabytes.
 const RATE: f64 = 1024.0 * 1024.0;
-/// Burst allowance of the decompression rate limit, as a duration at [`RATE`].
+/// Burst size of the decompression rate limit. One burst may contain as many bytes as [`RATE`]
+/// allows in this time.
 const BURST: Duration = Duration::from_secs(4);
 /// Bytes appended to a message before inflating it: the suffix of RFC 7692 §7.2.2, then an empty
 /// final deflate block.
@@ -40,8 +41,7 @@ const OPCODE: u8 = 0x0f;
 const CLOSE: u8 = 8;
 const MASKED: u8 = 0x80;
 
-/// Close codes of RFC 6455 §7.4.1. As in LiveKit, the compressed and inflated size limits have
-/// different codes.
+/// WebSocket close codes (RFC 6455 §7.4.1).
 const INVALID: u16 = 1007;
 const POLICY: u16 = 1008;
 const TOO_LARGE: u16 = 1009;
@@ -94,7 +94,7 @@ pub(super) struct Inflated<S> {
     inner: S,
     compression: Compression,
     frames: Frames,
-    /// Rate limiter state: the time at which the bytes inflated so far would finish at [`RATE`].
+    /// Rate limiter state: the time when the average decompression rate falls back to [`RATE`].
     within_rate_at: Instant,
     waiting: Option<Pin<Box<Sleep>>>,
 }
@@ -132,7 +132,7 @@ struct Frames {
     passthrough_bytes: u64,
     /// The opcode and buffered payload of a partly received compressed message.
     message: Option<(u8, Vec<u8>)>,
-    /// Inflated bytes not yet charged to the rate limit.
+    /// Decompressed bytes that have not been counted against the rate limit yet.
     inflated: usize,
     is_closed: bool,
 }

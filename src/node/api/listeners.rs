@@ -1,11 +1,9 @@
-//! The TCP ports for clients. One port can carry HTTP, TLS, ICE-TCP and TURN, demultiplexed by the
-//! first bytes.
+//! The TCP ports for clients. One port can carry HTTP, TLS, ICE-TCP and TURN. The first bytes of a
+//! connection identify its protocol.
 //!
-//! ```text
-//! accept ─ PROXY header ─┬─ TLS ─┬─ HTTP ─────────────────────────► router
-//!                        └───────┼─ ICE: check of a known peer ──┬─► that peer's shard
-//!                                └─ TURN: allocation, first data ┘
-//! ```
+//! The listener first handles the PROXY header and TLS, if present. HTTP then goes to the HTTP
+//! router. An ICE-TCP or TURN connection moves to the shard that owns the client's peer connection.
+//!
 //! Handshakes and unauthenticated connections stay on the client runtime. See
 //! `docs/connectivity.md`.
 

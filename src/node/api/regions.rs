@@ -1,10 +1,8 @@
 //! Tells clients and backends which region to use. Every call needs a valid token.
 //!
-//! ```text
-//! GET  /settings/regions          LiveKit's `RegionSettings`
-//! GET  /regions/nearest?address=  the same for a client's address, for backends
-//! POST /regions/token             `TokenSourceResponse`: the caller's join token, and the nearest URL
-//! ```
+//! `GET /settings/regions` returns LiveKit's `RegionSettings` for the caller. Backends call `GET
+//! /regions/nearest?address=` to get the settings for a client's address. `POST /regions/token`
+//! returns a `TokenSourceResponse` with the caller's join token and the nearest region's URL.
 
 use std::net::IpAddr;
 use std::sync::Arc;

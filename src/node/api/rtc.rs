@@ -26,8 +26,8 @@ use crate::inbox::connection::{SocketConfig, send_and_close};
 use crate::inbox::{Inbox, Message};
 use crate::telemetry::status_label;
 
-/// Oversized messages up to this multiple of the size limit are still read, so that the client
-/// receives a WebSocket close code. Larger messages abort the connection.
+/// A message of up to this many times the size limit is read and then refused with a WebSocket
+/// close code. A larger message aborts the connection.
 const MESSAGE_SLACK: usize = 2;
 /// Read buffer size per WebSocket. The library's default of 128 KiB would dominate an idle
 /// participant's memory.
@@ -235,9 +235,9 @@ enum Admission {
     Unknown,
 }
 
-/// Rejects an additional publishing connection (the `publish=` parameter) if the owning
-/// participant's token is revoked. The usual revocation check misses this connection, because it
-/// has its own identity.
+/// A participant can open an extra connection with the `publish=` parameter. Rejects that
+/// connection if the participant's token is revoked. The usual revocation check misses this case,
+/// because the connection has a separate identity.
 async fn check_owner(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
     let Some(owner) = &connect.parameters.publishes_for else {
         return Ok(());

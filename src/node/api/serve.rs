@@ -22,8 +22,8 @@ use tonic::codegen::Service as _;
 use super::inflate::{Compression, Inflated};
 use super::target::LongTarget;
 
-/// Idle timeout of a keep-alive connection. It exceeds the usual 60 s of load balancers, so that
-/// they never send a request on a closing connection.
+/// Idle timeout of a keep-alive connection. Load balancers usually time out after 60 s, so they
+/// close first. Otherwise they could send a request just as this node closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum header size, as in LiveKit. Headers carry tokens and join requests.
 const HEADERS_MAX: usize = 1024 * 1024;

@@ -12,12 +12,12 @@ use std::task::{Context, Poll, ready};
 use axum::http::HeaderMap;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Header that carries a long query.
+/// Header into which a query string is moved when the URI is too long for the HTTP library.
 const QUERY_HEADER: &str = "x-flotilla-query";
-/// Maximum length of a request line that passes unmodified. The HTTP library refuses targets of
-/// 65,535 bytes.
+/// Request line length above which the query moves into a header. The HTTP library refuses URIs of
+/// 65,535 bytes or more.
 const UNMODIFIED_LINE_MAX: usize = 60_000;
-/// Maximum length of a rewritten request line, as in LiveKit.
+/// Maximum length of a request line in bytes, as in LiveKit.
 const REQUEST_LINE_MAX: usize = 1 << 20;
 /// Maximum bytes per read from the connection.
 const READ_BYTES: usize = 16 * 1024;
@@ -55,8 +55,8 @@ impl<S> LongTarget<S> {
     }
 }
 
-/// Returns the buffered bytes, rewritten if the query is too long. Returns `None` while the request
-/// line is incomplete. `new` is the offset of the first byte not yet scanned.
+/// Returns the buffered bytes once the HTTP request line is complete. An overlong query is moved
+/// into a header. `new` is the offset of the first byte not yet scanned.
 fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
     let begins_well = bytes
         .iter()
@@ -71,7 +71,7 @@ fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
     is_clear.then(|| std::mem::take(bytes))
 }
 
-/// Moves the query into a header after the request line, which ends at `end`.
+/// Moves the query string into a new header. `end` is the offset at which the request line ends.
 fn move_query(bytes: &[u8], end: usize) -> Option<Vec<u8>> {
     let line = bytes[..end].strip_suffix(b"\r")?;
     let question = line.iter().position(|byte| *byte == b'?')?;

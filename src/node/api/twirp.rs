@@ -32,7 +32,8 @@ use crate::telemetry::{known_label, status_label};
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idempotency header. LiveKit's server SDKs repeat it in all retries of a call.
 const REQUEST_ID: &str = "x-livekit-request-id";
-/// Request header that demands replication to a second region before the response.
+/// With this request header, the node responds only after a second region has replicated the
+/// change.
 const DURABILITY: &str = "x-flotilla-durability";
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
@@ -138,8 +139,8 @@ async fn answer(
         } => {
             check_rate(shared, &command)?;
             let needs_replication = needs_replication(shared, headers)?;
-            // If a token revocation (`after`) follows, wait for cross-region replication only after
-            // the revocation. That wait covers both commands, and its failure cannot prevent the
+            // `after` is an optional second command that revokes tokens. Wait for cross-region
+            // replication only after the last command, so that a failed wait cannot skip the
             // revocation.
             let mut result =
                 propose(shared, id, command, needs_replication && after.is_none()).await;
@@ -184,7 +185,7 @@ async fn answer(
     Ok((format, body))
 }
 
-/// Checks the route and token. Returns the body's format and the caller's claims.
+/// Validates the request's path and access token. Returns the body's format and the token's claims.
 fn admit(
     shared: &Shared,
     (service, method): (&str, &str),
@@ -248,7 +249,7 @@ fn needs_replication(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiEr
     }
 }
 
-/// Derives the request id for the second command of an API request that proposes two.
+/// Derives a second request id, for API calls that propose two Raft commands.
 const fn second_request_id(request: RequestId) -> RequestId {
     RequestId(request.0 ^ 1)
 }

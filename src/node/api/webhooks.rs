@@ -29,8 +29,8 @@ pub use post::Poster;
 /// Interval for checking Raft leadership while webhook events are queued. Also the retry delay for
 /// failed proposals.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long successful webhook deliveries are batched before they are committed through Raft. A new
-/// leader repeats uncommitted deliveries.
+/// How long the leader collects successful webhook deliveries before it records them in the Raft
+/// log. A new leader sends unrecorded webhooks again.
 const CONFIRM_AFTER: Duration = Duration::from_millis(50);
 
 /// Commits this node's webhook configuration. Returns `false` if the Raft group rejects it or has
@@ -128,8 +128,8 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     }
 }
 
-/// Marks webhook events as delivered in the replicated state. Returns the numbers of the events
-/// whose commit may have failed.
+/// Marks webhook events as delivered in the replicated state. Returns an empty list on success, and
+/// `numbers` if the proposal fails.
 async fn confirm(group: &Group, receiver: &Receiver, numbers: Vec<u64>) -> Vec<u64> {
     let command = Command::Webhook(WebhookCommand::Confirm(receiver.clone(), numbers.clone()));
     let (confirmed, ()) = tokio::join!(group.propose(new_request(), command), sleep(CONFIRM_AFTER));

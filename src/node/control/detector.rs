@@ -1,10 +1,7 @@
-//! Declares nodes lost, and starts an election when the leader has died.
+//! Runs the failure detector ([`flotilla_control::liveness::detector`]) on every node.
 //!
-//! ```text
-//! liveness table ─ suspicion ─ indirect pings ─ decision ─┬─ on the leader: propose NodeLost
-//!                                                         └─ leader is dead: campaign
-//! ```
-//! Every node runs this driver of [`flotilla_control::liveness::detector`].
+//! The detector confirms a suspected failure with indirect pings. The Raft leader then proposes
+//! `NodeLost`. If the failed node is the leader, another node starts an election.
 
 use std::time::{Duration, Instant};
 

@@ -26,16 +26,18 @@ use crate::mesh::{LocalHealth, Mesh, Ticker};
 use crate::proposal::new_request;
 use crate::telemetry::Metrics;
 
-/// Timeout for ending the sessions of participants that have another home.
+/// Maximum wait for stale local sessions to end. A session is stale if its participant has moved to
+/// another node.
 const STALE_SESSIONS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Configuration of a [`Fence`].
 pub struct FenceConfig {
-    /// This node's entry in the replicated state, used to register again after being declared lost.
+    /// This node's entry in the replicated state. If the node is declared lost, it registers again
+    /// with this entry.
     pub record: Node,
     /// Time without a response from this node after which other nodes may declare it lost.
     pub failure_timeout: Duration,
-    /// How long this node may be unhealthy, or unreachable for the leader, before it may be
-    /// declared lost.
+    /// This node may be declared lost after it has been unhealthy or cut off from the leader for
+    /// this long.
     pub lost_after: Duration,
     /// The result of this node's health check.
     pub local_health: LocalHealth,
@@ -162,7 +164,7 @@ async fn returned(under_way: &mut Option<JoinHandle<bool>>) -> bool {
     }
 }
 
-/// Returns a node to service after its lease has expired.
+/// The task that brings this node back into service after its lease has expired.
 struct Recovery {
     group: Group,
     hub: Hub,
@@ -225,8 +227,8 @@ impl Recovery {
         fence::recovery(&state, node, boot, is_open) == fence::Recovery::Serve
     }
 
-    /// Waits until the sessions of moved participants have ended, because they must not send under
-    /// the new lease. Each poll rereads the state, since a participant may move back here.
+    /// Waits for local sessions to end if their participants now have another home. Those sessions
+    /// must not send under this node's new lease.
     async fn await_stale_sessions(&self) {
         const POLL_INTERVAL: Duration = Duration::from_millis(10);
         let begun = Instant::now();

@@ -31,7 +31,7 @@ const FAST_ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 /// Delay between lease expiry and releasing the floating IPs. It tolerates late lease renewals on a
 /// busy host.
 const LEASE_EXPIRY_GRACE: Duration = Duration::from_secs(1);
-/// Delay before returning a floating IP to its original node, after the last client on that IP has
+/// How long this node keeps another node's floating IP after the last client on that IP has
 /// resumed. The client needs the IP until its ICE restart completes.
 const LINGER: Duration = Duration::from_secs(3);
 
@@ -55,8 +55,8 @@ struct HeldAddress {
     since: Instant,
     renewed_at: Instant,
     announced_at: Instant,
-    /// Since when this floating IP could be returned to its original node, because all its clients
-    /// have resumed.
+    /// Time since which no client on this floating IP is waiting to resume. The IP can then return
+    /// to its original node.
     idle_since: Option<Instant>,
 }
 
@@ -238,8 +238,8 @@ impl Watcher {
         }
     }
 
-    /// Returns floating IPs to their original nodes after those have recovered, once no client
-    /// needs the IPs here.
+    /// Releases the floating IPs in `to_release`, so that their original nodes can take them back.
+    /// Keeps an IP while a client still needs it on this node.
     async fn release(&mut self, now: Instant, to_release: &[IpAddr]) {
         let mut due = Vec::new();
         for held in &mut self.held {

@@ -20,7 +20,7 @@ use crate::telemetry::Metrics;
 
 /// Interval between scans for orphaned participants.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of orphans removed per scan.
+/// Maximum number of participants without a session that one scan removes.
 const LEAVES_MAX: usize = 256;
 
 /// Removes local participants that have had no session for `timeout`. Runs until the task is

@@ -1,8 +1,8 @@
-//! Computes the commands that make the media engines' relays match the routes in the replicated
-//! state. Performs no I/O.
+//! Keeps the media engines' relays in line with the routes in the replicated state. It computes
+//! engine commands and performs no I/O.
 //!
-//! It runs before sessions receive a change, so that a relayed track exists in the engine before
-//! its first subscription. [`Reconciler::reconcile_all`] runs at startup, after missed changes and
+//! The reconciler sees each change before the sessions do, so a relayed track exists before its
+//! first subscription. [`Reconciler::reconcile_all`] runs at startup, after missed changes and
 //! after an engine restart.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -72,7 +72,8 @@ impl Incoming {
 }
 
 impl Reconciler {
-    /// Creates a reconciler for engines without links or relays.
+    /// Creates a reconciler with placeholder shard addresses. It assumes that the media engines
+    /// have no links or relays yet.
     #[must_use]
     pub fn new(node: NodeId, shards: usize) -> Self {
         let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); shards];
@@ -156,8 +157,9 @@ impl Reconciler {
         actions
     }
 
-    /// Returns whether to delay an action because it stops relaying a track that is still
-    /// published. Subscribers that are moving to another node may need the track briefly.
+    /// Returns true if `action` stops relaying a track that is still published. Such an action is
+    /// delayed, because subscribers that are moving to another node may need the track a little
+    /// longer.
     #[must_use]
     pub fn may_delay(action: &ReconcileAction, state: &State) -> bool {
         let Command::Unpublish { track } = &action.command else {

@@ -52,7 +52,7 @@ pub struct RegionLeader {
     /// Time without data on a region's replication stream after which that region is considered
     /// unreachable.
     pub detection: Duration,
-    /// This region's URL and networks.
+    /// The URL and IP networks that this region reports to other regions.
     pub profile: Report,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
@@ -202,8 +202,8 @@ impl Feed {
         for attempt in 0_usize.. {
             let remote = &self.leader.remote;
             let state = remote.group.state();
-            // On every second attempt, try a random node of the remote region, because the list of
-            // its reachable nodes may be stale.
+            // The list of reachable nodes may be stale. Every other attempt therefore picks a
+            // random node of the remote region.
             let reachable_addresses = remote
                 .reachable_addresses(&state, &self.region)
                 .pop()
@@ -270,8 +270,8 @@ impl Feed {
                 .propose(self.term, RegionCommand::Import(import))
                 .await
             {
-                // Commit a no-op as a barrier, because the failed import may still commit. The next
-                // import must be diffed against the resulting state.
+                // The import may still commit despite the error. Once a later no-op commits, the
+                // outcome is final and the state can be compared again.
                 while group
                     .propose(new_request(), flotilla_model::command::Command::Noop)
                     .await

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 type PendingCalls = HashMap<Identity, oneshot::Sender<Bytes>>;
 
-/// Pending `PerformRpc` calls, shared by API handlers and sessions. The key is a per-call sender
-/// identity that is disclosed only to the called participant.
+/// Pending `PerformRpc` calls, shared by API handlers and sessions. Each call has its own sender
+/// identity, which is its key here. Only the called participant learns that identity.
 #[derive(Default)]
 pub struct Calls(Mutex<PendingCalls>);
 

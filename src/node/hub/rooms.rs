@@ -42,7 +42,7 @@ use replay_requests::ReplayRequests;
 pub struct Outgoing {
     /// Destination node.
     pub to: NodeId,
-    /// The destination node's process incarnation that the message is meant for.
+    /// The boot id of the destination process.
     pub boot: BootId,
     /// Message content.
     pub body: Body,
@@ -51,17 +51,17 @@ pub struct Outgoing {
     /// Guard that delays the acknowledgement to the sending client until the destination node has
     /// the message.
     pub receipt: Option<Receipt>,
-    /// Backpressure guard. While the inter-node link is congested, it keeps the message in the
-    /// sending client's count of undelivered bytes.
+    /// Backpressure guard. While the message waits on a congested inter-node link, its bytes count
+    /// against the sending client's flow control limit.
     pub share: Option<Share>,
 }
 
 impl Outgoing {
-    /// Creates a message for the process incarnation of node `to` that is registered in `state`.
+    /// Creates a message for node `to`, addressed to that node's boot id in `state`.
     fn new(state: &State, to: NodeId, mut body: Body, reliable: bool) -> Self {
-        // For another region, stamp the message with the revision of the last change that
-        // originated here. The receiver waits for that revision, and later revisions may never be
-        // replicated to it.
+        // The receiver defers a message until it has reached the message's revision. Another region
+        // may never see revisions that only import remote changes. So use the revision of the last
+        // change made in this region.
         if state.regions.nodes.contains_key(&to)
             && let Body::Data(proto::Data { revision, .. })
             | Body::ReplayRequest(proto::ReplayRequest { revision, .. }) = &mut body
@@ -82,7 +82,7 @@ impl Outgoing {
 /// Routing state of all rooms on one node.
 pub struct Rooms {
     node: NodeId,
-    /// The replicated state after the Raft log entry whose change was last dispatched to sessions.
+    /// The replicated state as of the Raft log entry most recently dispatched to sessions.
     state: Arc<State>,
     /// Revision of the last dispatched change. `state` may be newer, because one log entry can hold
     /// several changes.
@@ -95,7 +95,7 @@ pub struct Rooms {
     /// Messages from each node, deferred until this node has applied the state revision at which
     /// they were sent.
     deferred: BTreeMap<NodeId, DeferredQueue>,
-    /// Id of the last request to another node to replay missed data messages.
+    /// Id of the last replay request that this node sent.
     last_request_id: u64,
     outgoing: Vec<Outgoing>,
     malformed: u64,
@@ -103,7 +103,8 @@ pub struct Rooms {
     missed: DropCounts,
     /// Participants on other nodes whose data messages this node has paused through backpressure.
     paused_remote: BTreeSet<(RoomName, ParticipantSid)>,
-    /// Local participants whose data messages other nodes have paused through backpressure.
+    /// Local participants that are paused from sending data messages, because another node applies
+    /// backpressure.
     paused_local: BTreeSet<(RoomName, ParticipantSid)>,
 }
 
@@ -118,13 +119,13 @@ pub struct DropCounts {
 
 struct LocalRoom {
     sessions: BTreeMap<ParticipantSid, LocalSession>,
-    /// Recent data messages from local participants. They are replayed to a new participant if this
-    /// node applies its join late.
+    /// Recent data messages from local participants. If this node learns of a join late, it replays
+    /// the messages that the new participant missed.
     cache: Cache,
     /// Recent messages by originating node, replayed to participants that change home.
     moves: BTreeMap<Origin, Cache>,
     /// Data messages that other nodes replayed to local participants, keyed by the replaying node.
-    /// They are needed if that node fails and the recipient changes home again.
+    /// If that node fails and a recipient moves again, this node replays the messages instead.
     replayed: BTreeMap<Origin, Cache>,
     /// Participants that recently changed home, with the time of the move.
     moved: BTreeMap<Identity, (ParticipantSid, Instant)>,
@@ -134,8 +135,8 @@ struct LocalRoom {
     /// For each sending participant, the highest sequence number of the reliable data messages
     /// dispatched on this node.
     dispatched: BTreeMap<ParticipantSid, u32>,
-    /// For each sending participant, the highest sequence number of the data messages that this
-    /// node cached as its standby.
+    /// This node caches a participant's data messages if it is that participant's standby. The map
+    /// holds each sender's highest cached sequence number.
     standby_sequences: BTreeMap<ParticipantSid, u32>,
     /// For each sending participant on another node, the bytes that local receivers have not read
     /// yet.
@@ -207,18 +208,18 @@ fn cache_message(caches: &mut BTreeMap<Origin, Cache>, from: Origin, sent: Cache
 struct LocalSession {
     identity: Identity,
     inbox: Inbox,
-    /// Whether the session has been sent its participant's join event. It receives data messages
-    /// only afterwards.
+    /// Whether the participant's join event was sent to this session. The session receives no data
+    /// messages before that event.
     joined: bool,
-    /// State revision at which this node became the participant's home. Data messages routed at an
-    /// older revision are replayed, in order, by the sending node.
+    /// State revision at which this node became the participant's home. If another node sent a data
+    /// message at an older revision, that node replays the message later.
     since: Revision,
     /// When this node took the session over from another node. `None` if the participant joined
     /// here.
     adopted: Option<Instant>,
     /// Nodes that apply backpressure to this session's client.
     paused_by: PausedBy,
-    /// Replay requests for this session that other nodes have not completed.
+    /// Unfinished requests to other nodes to replay the messages that this session missed.
     replay_requests: ReplayRequests,
 }
 
@@ -272,8 +273,8 @@ impl Rooms {
         self.rooms.len()
     }
 
-    /// Notifies the local session that another node serves its participant from `epoch`. The
-    /// session signals `done` when it ends. Returns false if there is no such session.
+    /// Tells the local session to end, because another node took over its participant at `epoch`.
+    /// The session signals `done` once it has ended. Returns false if there is no such session.
     pub fn release(
         &mut self,
         name: &RoomName,
@@ -472,8 +473,8 @@ impl Rooms {
             }
             RoomEvent::ParticipantMoved { participant, .. } => {
                 let is_here = participant.home == self.node;
-                // Drop the cached data messages of the participant that moved away. If the
-                // participant returned, the cached sequence would have a gap.
+                // Drop the moved participant's cached data messages. Otherwise the cache would have
+                // a sequence gap if the participant later moved back.
                 if let Some(local) = self.rooms.get_mut(name) {
                     local.cache.forget(&participant.sid);
                 }
@@ -523,9 +524,9 @@ impl Rooms {
         }
     }
 
-    /// Clears the senders' last sequence numbers if the room had no local participant in `before`.
-    /// They are stale, because a node without participants receives none of the room's data
-    /// messages.
+    /// Forgets each sender's last sequence number if the room had no local participant in `before`.
+    /// This node received none of the room's data messages during that time, so the numbers are
+    /// stale.
     fn reset_if_vacant(&mut self, name: &RoomName, before: &State) {
         let room = before.rooms.get(name);
         let was_here = room.is_some_and(|room| room.homes.contains_key(&self.node));
@@ -626,9 +627,9 @@ impl Rooms {
         let record = self.state.node(from);
         let is_lost = record.is_some_and(|record| record.state.is_lost());
         let name = RoomName(data.room.clone());
-        // Create the room's cache even without a local session, in two cases. A local participant
-        // may move again before it resumes. Or this node is the sender's standby, indicated by a
-        // message addressed to its own sender.
+        // Cache the message if this node is the sender's standby. A copy for a standby is addressed
+        // to the sender itself. Also cache it if this node is the home of any participant in the
+        // room, even one that has not resumed yet.
         let is_standby_copy = data.only == data.from && !data.from.is_empty();
         let room = self.state.rooms.get(&name);
         if room.is_some_and(|room| is_standby_copy || room.homes.contains_key(&self.node)) {
@@ -735,8 +736,8 @@ impl Rooms {
             });
         }
         if let Some(standby) = standby {
-            // Address the copy to the sending participant itself. The standby then caches the
-            // message without delivering it.
+            // The standby must cache this copy but not deliver it. To achieve that, name the
+            // sending participant as the only recipient.
             let data = to_proto(now, name, &sent, Some(&message.from), revision);
             self.outgoing.push(Outgoing {
                 receipt,
@@ -754,8 +755,8 @@ impl Rooms {
         }
     }
 
-    /// Returns the standby that must cache a data message whose recipients are all local. The
-    /// standby replays the message if this node fails.
+    /// Returns the standby that must cache a copy of a data message, so that the message survives
+    /// this node's failure. Used when all recipients are on this node.
     fn standby(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
         if !message.is_replayable() {
             return None;
@@ -840,8 +841,8 @@ impl Rooms {
         }
     }
 
-    /// Builds a partial reply to a takeover claim. It has the highest sequence numbers of the
-    /// reliable data messages received here from the participant.
+    /// Builds the part of a takeover claim reply that concerns data messages. The reply reports the
+    /// highest reliable sequence numbers that this node has received from the participant.
     #[must_use]
     pub fn claim_reply(
         &self,
@@ -857,9 +858,9 @@ impl Rooms {
         };
         let dispatched = local.and_then(|local| local.dispatched.get(sid).copied());
         let cached = local.and_then(|local| local.standby_sequences.get(sid).copied());
-        // Report whether this node should have received the participant's data messages. If it
-        // received none, ignore recently taken-over sessions, because they were on another node at
-        // the time.
+        // `in_room` says whether this node had a recipient for the participant's data messages. If
+        // no message arrived, sessions that just moved here do not count: the messages went to
+        // their previous home.
         let in_room = if dispatched.is_some() {
             others().next().is_some()
         } else {

@@ -117,8 +117,8 @@ impl World {
         }
     }
 
-    /// Delivers to `rooms` a replay request from the participant's new home, asking for all
-    /// messages.
+    /// Simulates a request from the participant's new home to replay all messages. `rooms` receives
+    /// the request.
     fn request_replay(&self, rooms: &mut Rooms, now: Instant, identity: &str, previous_home: u64) {
         let participant = self.participant(identity);
         let request = crate::mesh::proto::ReplayRequest {
@@ -208,7 +208,7 @@ async fn joining_client_gets_no_cached_messages_from_senders_that_left() {
         revoke_before: None,
         epoch: None,
     });
-    // Send a message after anna's removal, as her session can do until it ends.
+    // Anna's session still runs briefly after her removal, and sends one more message.
     world.send("anna", 2, &[]);
     let mut cleo = world.join("cleo");
     assert_eq!(data(&mut cleo).await, [1], "only ben's message");
@@ -294,8 +294,8 @@ async fn data_message_carries_the_revision_of_the_last_dispatched_change() {
     };
     rooms.dispatch_change(now, WALL, &change(revision, first.events));
     send_data(&mut rooms, now, message("anna", 5, &[]));
-    // Check that the message has the revision from before bert's move. The receiving node infers
-    // from it that a replay will follow.
+    // The message must carry the revision from before bert's move. This older revision tells bert's
+    // new home to expect a replay of his messages.
     assert_eq!(
         sent(&mut rooms),
         [(NodeId(3), 5, revision.0, String::new())]
@@ -311,7 +311,7 @@ async fn data_message_carries_the_revision_of_the_last_dispatched_change() {
 
 /// All participants move to another node, then one moves back.
 #[tokio::test]
-async fn last_sequence_number_resets_after_all_participants_moved_away() {
+async fn node_forgets_data_sequence_numbers_after_all_participants_move_away() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
@@ -348,7 +348,7 @@ async fn last_sequence_number_resets_after_all_participants_moved_away() {
     assert_eq!(last_sequence(&world), Some(9));
 }
 
-/// Node 3 applies ben's move before this node does, and sends him a message.
+/// Ben moves to this node. Node 3 applies the move first, so its message for Ben arrives too early.
 #[tokio::test]
 async fn data_message_is_deferred_until_receiver_reaches_senders_revision() {
     let mut world = World::new();
@@ -398,8 +398,8 @@ async fn data_message_is_deferred_until_receiver_reaches_senders_revision() {
     assert_eq!(after, [1, 2], "cached, then deferred");
     receive(&world, 4, now + 1);
     assert_eq!(data(&mut receiver).await, [4]);
-    // Receive a message that node 3 sent before it applied ben's move. Node 3 will replay that
-    // message in order.
+    // Node 3 sent this message before it learned of ben's move. Ben must not receive the message
+    // yet, because node 3 will replay it in order.
     receive(&world, 6, now);
     assert_eq!(data(&mut receiver).await, [0; 0]);
 }
@@ -572,7 +572,8 @@ fn send_data(rooms: &mut Rooms, now: Instant, message: Arc<DataOut>) {
     rooms.distribute(now, &"r".into(), message, Pending::default());
 }
 
-/// Drains outgoing data as (destination node, sequence number, sole recipient).
+/// Takes the outgoing data messages. Returns each message's destination node, sequence number and
+/// recipient. The recipient is empty unless delivery is restricted to one participant.
 fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
     let outgoing = rooms.take_outgoing().into_iter();
     let data = outgoing.filter_map(|out| match out.body {
@@ -588,8 +589,8 @@ fn inbound(from: u64, body: Body) -> Inbound {
     Inbound { from, boot, body }
 }
 
-/// Delivers a node's outgoing messages that match the filter to `others`. Returns all their
-/// destinations, including nodes absent from `others`.
+/// Delivers the outgoing messages of `sender` to `others`, filtered by `is_wanted`. Returns the
+/// destination of each matching message, even if that node is not in `others`.
 fn deliver_outgoing(
     from: u64,
     sender: &mut Rooms,
@@ -620,7 +621,8 @@ fn deliver_requests(
     })
 }
 
-/// Joins anna, ben and cleo on node 1, applies `moved`, and returns each node's routing state.
+/// Joins anna, ben and cleo on node 1, then moves the participants in `moved` to the given nodes.
+/// Returns each node's routing state.
 fn three_nodes(moved: &[(&str, u64)]) -> (World, [Rooms; 3]) {
     let mut world = World::new();
     for name in ["anna", "ben", "cleo"] {
@@ -642,7 +644,8 @@ fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2
     }
 }
 
-/// Ben moves to cleo's node 2. Anna, on node 1, has sent broadcasts and one message to him alone.
+/// Anna (node 1) sends four broadcasts and one direct message to Ben. Ben then moves to node 2,
+/// which already serves Cleo.
 #[tokio::test]
 async fn new_home_requests_replay_of_missing_messages_only() {
     let now = Instant::now();
@@ -697,7 +700,8 @@ async fn replay_is_requested_again_when_the_senders_home_is_lost() {
     send_data(&mut one, now, message("anna", 1, &[]));
     deliver_outgoing(1, &mut one, &mut [(2, &mut two)], |_| true);
     ben_moves(&mut world, now, 3, [&mut two, &mut three]);
-    // Anna's home is also ben's previous home, so node 2 must replay her message.
+    // Node 1 is both anna's home and ben's previous home, and it does not respond. Node 2 must
+    // therefore replay anna's message.
     let destinations = deliver_requests(3, &mut three, &mut [(2, &mut two)]);
     assert_eq!(destinations, [NodeId(1), NodeId(2)]);
     assert_eq!(data_sent(&mut two), [(NodeId(3), 1, "PA_ben".to_owned())]);
@@ -721,8 +725,8 @@ async fn replay_is_requested_again_when_the_senders_home_is_lost() {
     assert!(data_sent(&mut two).contains(&to_ben));
 }
 
-/// Ben moves before receiving anna's last message. Her home is unreachable, but not yet declared
-/// lost.
+/// Ben moves to node 3 before he receives anna's last message. Anna's home is unreachable, but has
+/// not been declared lost yet.
 #[tokio::test]
 async fn previous_home_replays_messages_when_the_senders_home_is_unreachable() {
     let now = Instant::now();

@@ -27,14 +27,14 @@ use crate::telemetry::Metrics;
 const OUTGOING_MAX: usize = 1024;
 /// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Period after a signalling request in which the session, not the connection task, responds to
-/// pings. This keeps a pong from overtaking the request's response.
+/// For this long after a signalling request, the connection task passes pings to the session
+/// instead of answering them. Otherwise a pong could overtake the response to that request.
 const PING_BYPASS_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for one write to a slow client. [`flotilla_net::tcp::stream::Stream`] disconnects a
 /// client sooner if it stops reading entirely.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum duration of a slow WebSocket write. Completing a slow write proves that the client is
-/// still reading.
+/// A WebSocket write that takes this long counts as slow. If it completes, the client must still be
+/// reading.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 /// Bytes that each client may have queued even when the shared memory budget is exhausted.
 const GUARANTEED_BYTES: usize = 64 * 1024;
@@ -63,7 +63,7 @@ pub struct Connection {
     unread: Arc<Unread>,
 }
 
-/// Accounting for one client's queued responses.
+/// Tracks and limits the bytes of responses that are queued for one client.
 #[derive(Debug)]
 struct Unread {
     bytes: AtomicUsize,
@@ -129,8 +129,8 @@ impl Unread {
         }
     }
 
-    /// Returns the milliseconds since `begun` plus one, because 0 means that no write is in
-    /// progress.
+    /// Returns the milliseconds since `begun`, counting from 1. The value 0 is reserved for "no
+    /// write in progress".
     fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
@@ -308,9 +308,8 @@ impl ConnectionTask {
 
     /// Reads the client's remaining requests after a failed write.
     ///
-    /// A client that closes its socket with unread data resets the connection, possibly just after
-    /// a `Leave`. Missing that request would keep the participant in the room until the resume
-    /// timeout.
+    /// The client may have sent a `Leave` just before it reset the connection. Without that
+    /// request, the participant would stay in the room until the resume timeout.
     async fn drain_after_error(&mut self) -> &'static str {
         self.drain_requests(FLUSH_TIMEOUT).await
     }
@@ -358,8 +357,8 @@ impl ConnectionTask {
         };
         match request {
             Ok(request) => {
-                // Respond to a ping directly if possible. If that write fails, pass the ping to the
-                // session, whose failing pong then closes the connection.
+                // Answer a ping here if possible. If the write fails, pass the ping to the session.
+                // The session's pong then fails too, which closes the connection.
                 if let Some(pong) = self.pong_for(&request)
                     && self.write(&pong).await
                 {
@@ -386,8 +385,8 @@ impl ConnectionTask {
         }
     }
 
-    /// Returns a pong if `request` is a ping and the session is idle. Otherwise the session must
-    /// answer, so that the client of a stuck session times out and resumes.
+    /// Returns a pong if `request` is a ping and the session is idle. A busy session must answer
+    /// pings itself. If the session is stuck, the client then times out and resumes.
     fn pong_for(&self, request: &SignalRequest) -> Option<SignalResponse> {
         if self.ping_bypass_from? > Instant::now() || !self.inbox.is_idle() {
             return None;
@@ -441,8 +440,8 @@ fn close_frame(code: u16, reason: &str) -> Frame {
     }))
 }
 
-/// Sends a close frame and briefly awaits the client's response, so that it reads all earlier
-/// frames.
+/// Sends a close frame and briefly waits for the response. The wait lets the client read all
+/// earlier frames.
 pub async fn close(socket: &mut WebSocket, code: u16, reason: &str) {
     let sent = tokio::time::timeout(FLUSH_TIMEOUT, socket.send(close_frame(code, reason))).await;
     if matches!(sent, Ok(Ok(()))) {

@@ -67,7 +67,7 @@ pub enum Refusal {
     Duplicate {
         /// The requested node id.
         node: NodeId,
-        /// Cluster address of the node that has the id.
+        /// Cluster address of the member that already uses the node id.
         address: String,
     },
     /// The node id is registered in another region.

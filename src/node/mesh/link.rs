@@ -32,7 +32,8 @@ const UNACKED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const STREAM_QUEUE: usize = 256;
 /// Heartbeat interval. Smaller values detect failed nodes sooner.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
-/// Minimum heartbeat interval while all nodes respond to pings, which already prove liveness.
+/// Minimum heartbeat interval while all nodes respond to pings. The pings already prove liveness,
+/// so fewer heartbeats are needed.
 const HEARTBEAT_STEADY: Duration = Duration::from_millis(900);
 /// Time without any response after which the stream is reopened.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,8 +66,7 @@ pub(super) struct LinkTask {
 
 struct BufferedFrame {
     frame: Frame,
-    /// The destination's process incarnation that the frame is meant for, or `None` for any
-    /// incarnation.
+    /// If set, only this process incarnation of the destination node may receive the frame.
     boot: Option<BootId>,
     delivery: Option<Delivery>,
 }
@@ -108,8 +108,8 @@ impl SendBuffer {
         });
     }
 
-    /// Renumbers the buffered frames to follow `sequence`, the last sequence number that the remote
-    /// node received. That number is nonzero if this link replaces an earlier link to the node.
+    /// Renumbers the buffered frames, starting at `sequence + 1`. `sequence` is the last number
+    /// that the remote node received, possibly over an earlier link.
     fn renumber_after(&mut self, sequence: u64) {
         for (number, entry) in (sequence + 1..).zip(&mut self.frames) {
             entry.frame.sequence = number;

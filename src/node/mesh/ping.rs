@@ -1,14 +1,12 @@
-//! Liveness pings: one stream to every other node, on a dedicated connection to avoid head-of-line
-//! blocking.
+//! Sends liveness pings to every other node. Each ping stream has its own connection, to avoid
+//! head-of-line blocking.
 //!
-//! ```text
-//! ping task ══ ping, immediate response ══ the other node's service
-//!     └─ liveness table ─ control/detector (failure detection), control/fence (self-fencing)
-//! ```
+//! The results go into the liveness table ([`flotilla_control::liveness::table`]), which drives
+//! failure detection and self-fencing. Two healthy nodes take turns to ping each other, and pause
+//! while idle.
 //!
-//! Two healthy nodes alternate their pings, and pause them while idle
-//! ([`flotilla_control::liveness::table`]). When a stream breaks, the task probes the node's port
-//! with TCP connects. Refused connections mean that the process has exited.
+//! When a stream breaks, the ping task tries TCP connections to the node. Refused connections mean
+//! that the process has exited.
 
 use std::io;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -65,13 +63,13 @@ impl SharedLiveness {
         lock(&self.table).of(node).copied()
     }
 
-    /// Records a timer tick that was due `expected` after the previous tick. Any extra delay means
-    /// that this process stalled, and is excluded from other nodes' failure timeouts.
+    /// Records a tick of a timer with period `expected`. A late tick means that this process
+    /// stalled. The stall does not count toward other nodes' failure timeouts.
     pub fn tick(&self, now: Instant, expected: Duration) {
         lock(&self.table).tick(now, expected);
     }
 
-    /// Resolves when a node's process is detected as exited, or as running again.
+    /// Waits until this node detects that another node's process has exited or is running again.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -87,12 +85,14 @@ impl SharedLiveness {
         lock(&self.table).set_idle(is_idle);
     }
 
+    /// Extends the failure timeouts at startup, because other nodes may still be skipping pings.
     /// See [`LivenessTable::honor_previous_grace`].
     pub fn honor_previous_grace(&self) {
         lock(&self.table).honor_previous_grace();
     }
 
-    /// See [`LivenessTable::is_steady`].
+    /// Returns whether all other nodes responded recently, and this process had no recent
+    /// scheduling delay. See [`LivenessTable::is_steady`].
     pub(super) fn is_steady(&self, within: Duration) -> bool {
         lock(&self.table).is_steady(Instant::now(), within)
     }
@@ -102,7 +102,8 @@ impl SharedLiveness {
         lock(&self.table).record_link_message(node, boot, None, Instant::now());
     }
 
-    /// Records the response to a link heartbeat sent at `sent`, which may have used a detour.
+    /// Records a response to the link heartbeat that was sent at `sent`. The response may have
+    /// taken a detour.
     pub(super) fn echoed(&self, node: NodeId, boot: BootId, sent: Instant) {
         lock(&self.table).record_link_message(node, boot, Some(sent), Instant::now());
     }
@@ -194,8 +195,8 @@ pub(super) async fn indirect_ping(
     Some(reply.into_inner().finding().into())
 }
 
-/// Returns the timestamp that the other node echoes back: microseconds since the ping stream
-/// `started`.
+/// Returns the microseconds since `started`, the start of the ping stream. The other node echoes
+/// this timestamp.
 fn token(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_micros()).unwrap_or_default()
 }
@@ -324,8 +325,8 @@ impl PingTask {
         }
     }
 
-    /// Sends pings until the stream fails. Missing replies do not close the stream, because only a
-    /// connection reset indicates that the remote process exited.
+    /// Sends pings until the stream fails. The stream stays open when replies stop, so that a later
+    /// connection reset can show that the remote process exited.
     async fn pump(
         &self,
         requests: mpsc::Sender<PingRequest>,
@@ -365,8 +366,10 @@ impl PingTask {
         })
     }
 
-    /// Records a ping reply, and returns an acknowledgement if the reply requests one. The reply
-    /// must be recorded first, because the acknowledgement renews the other node's lease.
+    /// Records a ping reply, and returns an acknowledgement if the reply requests one.
+    ///
+    /// The acknowledgement renews the other node's lease, so this node must record it as alive
+    /// first.
     fn handle_reply(&self, reply: &PingReply, started: Instant) -> Option<PingRequest> {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);

@@ -29,8 +29,8 @@ const BYTES_OVERHEAD: usize = 256;
 pub(super) struct Queued {
     pub(super) body: Body,
     pub(super) reliable: bool,
-    /// The destination's process incarnation that the message is meant for, or `None` for any
-    /// incarnation.
+    /// The boot id that the destination node must have, or `None` if the message stays valid after
+    /// that node restarts.
     pub(super) boot: Option<BootId>,
     pub(super) delivery: Option<Delivery>,
 }
@@ -65,14 +65,14 @@ pub(super) struct Queue {
     load: Arc<Load>,
 }
 
-/// Queue state shared by both halves.
+/// State shared by the queue's sender and receiver.
 #[derive(Default)]
 struct Load {
     bytes: AtomicUsize,
     /// Whether the link is connected. A disconnected link applies no backpressure.
     is_up: AtomicBool,
-    /// Backpressure guards of the messages queued during congestion. The sending half adds them and
-    /// the receiving half drops them.
+    /// One guard per message that was queued during congestion. A guard applies backpressure to the
+    /// message's sender until `QueueReceiver` drops it.
     shares: Mutex<Vec<Share>>,
 }
 
@@ -104,12 +104,12 @@ impl Queue {
         self.sender.send((len, queued)).is_ok()
     }
 
-    /// Applies backpressure to a message's sending client by keeping the `share` guard alive while
-    /// the link is congested.
+    /// Keeps the `share` guard alive while the link is congested. This applies backpressure to the
+    /// client that sent the message.
     pub(super) fn hold_while_congested(&self, share: Share) {
         let mut shares = lock(&self.load.shares);
-        // Check for congestion under the lock. Otherwise the receiving half could release all
-        // backpressure guards just before this guard is added.
+        // Check for congestion under the lock. Otherwise the queue could drain and release its
+        // guards just before this push, leaving the client paused.
         if self.load.is_congested() && self.load.is_up.load(Ordering::Relaxed) {
             shares.push(share);
         }
@@ -133,7 +133,8 @@ impl QueueReceiver {
         Some(queued)
     }
 
-    /// Records whether the link is connected. Disconnecting releases all backpressure.
+    /// Records whether the link is connected. A disconnect unblocks all senders that this queue was
+    /// throttling.
     pub(super) fn set_up(&self, is_up: bool) {
         let mut shares = lock(&self.load.shares);
         self.load.is_up.store(is_up, Ordering::Relaxed);

@@ -29,8 +29,8 @@ use crate::telemetry::Metrics;
 const REPLIES_MAX: usize = 64;
 /// Maximum number of frames between acknowledgements.
 const ACKNOWLEDGE_EVERY: u64 = 64;
-/// Delay before acknowledging a data frame. It is short because the sending node acknowledges its
-/// client's message only afterwards.
+/// Delay before acknowledging a data frame. The delay is short, because the sending node waits for
+/// this acknowledgement before it acknowledges the message to its client.
 const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(1);
 /// Maximum acknowledgement delay for any frame.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
@@ -65,7 +65,8 @@ pub struct ServiceConfig {
 /// Releases sessions that another node has taken over.
 #[tonic::async_trait]
 pub trait Claims: Send + Sync {
-    /// Ends the local session, if any, and returns the state stored for it.
+    /// Handles a takeover claim. Ends the participant's local session, if any, and returns the
+    /// participant's stored state.
     async fn claim(&self, request: ClaimRequest) -> ClaimReply;
 }
 
@@ -83,13 +84,14 @@ struct Shared {
     tunnels: Arc<Semaphore>,
 }
 
-/// Receive state for one sending node. It stays locked from the sequence check until delivery, so
-/// that two streams cannot reorder frames.
+/// Receive state for one sending node. A stream locks this state while it checks and delivers a
+/// frame, so two streams cannot reorder frames.
 #[derive(Default)]
 struct Sender {
     boot: BootId,
     sequence: u64,
-    /// Generation of the newest stream. Older streams end when they see a higher value.
+    /// Number of the sender's newest gRPC stream. A stream with a lower number is outdated and ends
+    /// itself.
     stream: u64,
 }
 
@@ -331,7 +333,7 @@ impl Mesh for MeshService {
         let shared = self.shared.clone();
         let config = &shared.config;
         let responder = Responder::new(config.mesh.clone(), config.local_health.clone());
-        // End the stream on any error. The remote node reconnects.
+        // End the stream on an error or on a ping from another cluster. The remote node reconnects.
         let is_ours = move |ping: &PingRequest| ping.cluster_id == shared.config.own.cluster_id;
         let replies = request
             .into_inner()

@@ -11,13 +11,14 @@ use tokio::time::{Instant, sleep_until};
 use super::SharedLiveness;
 use super::ping::PINGS_PER_TIMEOUT;
 
-/// Tick interval after a missing ping response or a stall of this process. It bounds the latency
-/// that polling adds to failure detection and detours.
+/// Minimum tick interval. It applies after a missed ping response or a process stall, so that
+/// failure detection and detours react quickly.
 const INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// Maximum tick interval.
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// An adaptive timer for one control task.
+/// The periodic timer of one control task. It ticks faster after a missed ping response or a stall
+/// of this process.
 pub struct Ticker {
     liveness: SharedLiveness,
     ping_interval: Duration,

@@ -1,11 +1,8 @@
 //! Tunnels connections through a third node while the direct link is down.
 //!
-//! ```text
-//! caller ══ chunks on a mesh stream ══ transit node ══ TCP ══ target's cluster port
-//! ```
-//!
-//! The transit node copies opaque bytes, which `cluster.tls` encrypts end to end. It connects only
-//! to cluster members, named by id.
+//! The caller streams its bytes to the third node, which forwards them over TCP to the target's
+//! cluster port. With `cluster.tls`, the bytes are encrypted end to end. The caller names the
+//! target by node id, so a tunnel can reach only cluster members.
 
 use std::future::Future;
 use std::io;
@@ -28,11 +25,11 @@ use super::proto::mesh_client::MeshClient;
 const CHUNK_BYTES_MAX: usize = 16 * 1024;
 /// Capacity, in chunks, of the channel that feeds the gRPC stream.
 const STREAM_QUEUE: usize = 16;
-/// Buffer size at the caller's end, in bytes.
+/// Size in bytes of the buffer between a tunnel and the local code that uses it.
 const BUFFER: usize = 64 * 1024;
 /// Timeout for opening each hop of a tunnel.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for writing one chunk out of the tunnel.
+/// Timeout for writing one received chunk to the tunnel's local end.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A tunnel to `target` through the node at address `via`.
@@ -63,7 +60,7 @@ impl Tunnel for MeshTunnel {
             let (near, far) = tokio::io::duplex(BUFFER);
             tokio::spawn(async move {
                 let (read, mut write) = tokio::io::split(far);
-                // Closing either direction closes both, since no user of a tunnel needs half-close.
+                // Close both directions when either one ends. Tunnels do not need half-close.
                 tokio::select! {
                     () = send(read, |chunk| send_chunk(&chunks, chunk)) => {}
                     () = receive(incoming, &mut write) => {}

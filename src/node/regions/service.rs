@@ -30,8 +30,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
 /// Maximum size of one message on a cross-region replication stream, in bytes.
 const PART_BYTES: usize = 256 * 1024;
-/// Maximum time after startup that exports are delayed while restarted nodes register in the
-/// replicated state.
+/// After startup, exports wait at most this long for restarted nodes to register in the replicated
+/// state.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
 
 type Parts = mpsc::Sender<Result<proto::FeedPart, Status>>;
@@ -67,8 +67,10 @@ impl RegionService {
         ))
     }
 
-    /// Returns whether every live node has registered its current process incarnation, or
-    /// [`SETTLE_MAX`] has passed. Until then, a restarted region would export stale participants.
+    /// Returns whether the region's state is ready to export.
+    ///
+    /// After a restart, the state has stale participants until every live node has registered
+    /// again. The wait for those registrations ends after [`SETTLE_MAX`].
     fn is_settled(&self, state: &State) -> bool {
         let mut alive = state.nodes.values().filter(|node| !node.state.is_lost());
         self.started.elapsed() > SETTLE_MAX

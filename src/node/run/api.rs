@@ -116,7 +116,7 @@ impl Api<'_> {
         })
     }
 
-    /// Serves the admin port until the returned sender is used or dropped.
+    /// Starts serving the admin port. To stop it, send on the returned channel or drop the channel.
     pub(super) fn serve_admin(
         &self,
         listener: TcpListener,

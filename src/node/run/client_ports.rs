@@ -1,5 +1,5 @@
-//! The client ports other than UDP media. Configuration keys that name the same TCP port share one
-//! listener.
+//! Opens the client-facing ports, except the UDP media ports. Services configured with the same TCP
+//! port share one listener.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;

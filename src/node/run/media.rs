@@ -15,9 +15,9 @@ use super::{Member, Start};
 use crate::secret;
 use crate::shard::{ShardCommand, ShardEvent, Shards};
 
-/// Maximum delay of the SCTP acknowledgement for a client's reliable message while that message is
-/// replicated to other nodes. It is well below clients' 400 ms retransmission timeout. No limit
-/// applies while this node may be partitioned.
+/// Maximum time to withhold a SACK while a client's reliable message is replicated to other nodes.
+/// The value is well below the clients' 400 ms retransmission timeout. The limit does not apply
+/// while this node may be partitioned.
 const ACK_HOLD_MAX: Duration = Duration::from_millis(100);
 /// Interval between takeover checkpoints on a node with a floating IP. It bounds how stale a
 /// restored connection's send state is.

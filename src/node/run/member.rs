@@ -40,7 +40,8 @@ pub(super) struct Member {
     pub(super) local_health: LocalHealth,
     pub(super) secret: String,
     pub(super) certificate: Arc<Certificate>,
-    /// The command that lists the existing regions, if this node bootstrapped a new region.
+    /// The command that tells a new region about the existing regions. Set only if this node
+    /// bootstrapped the new region.
     pub(super) introduction: Option<Command>,
     pub(super) stop_cluster_port: oneshot::Sender<()>,
 }

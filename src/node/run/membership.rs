@@ -1,5 +1,5 @@
-//! Cluster membership at startup: bootstrap, join through seeds, or restart as a member.
-//! [`super::Node::start`] uses it before and after serving the cluster port.
+//! Establishes cluster membership at startup. A node bootstraps a new cluster, joins through a seed
+//! node, or restarts as an existing member.
 
 use std::slice;
 use std::time::{Duration, Instant};
@@ -19,11 +19,11 @@ use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;
 use crate::mesh::software_version;
 
-/// How long a restarting node waits for another member to check its compatibility. A longer timeout
-/// catches more mismatches, but slows a full cluster restart.
+/// Timeout for the compatibility check that a restarting node requests from another member. A
+/// longer timeout catches more mismatches, but slows a full cluster restart.
 const REENROLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The inputs for establishing this node's membership.
+/// The inputs that this node needs to bootstrap, join or rejoin a cluster.
 pub(super) struct Membership<'a> {
     pub(super) config: &'a Config,
     pub(super) boot: BootId,
@@ -34,7 +34,7 @@ pub(super) struct Membership<'a> {
     pub(super) group: &'a Group,
 }
 
-/// The cluster's identity, and the seeds for a pending join.
+/// The cluster's id and certificate, and the seed nodes to contact if this node still has to join.
 pub(super) struct Joined {
     pub(super) cluster_id: String,
     pub(super) certificate: String,
@@ -60,8 +60,8 @@ impl Membership<'_> {
             }
         }
         if seeds.is_empty() {
-            // Handle a join that a restart interrupted: the local Raft log then already lists the
-            // other members.
+            // This node may have restarted while it was joining the cluster. Its Raft log then
+            // already lists the other members.
             if self.group.is_initialized() {
                 return self.restart_as_member(certificate).await;
             }
@@ -142,9 +142,10 @@ impl Membership<'_> {
         Ok(self.member(cluster_id, pem))
     }
 
-    /// Sends an enrollment request to all members concurrently. If the DTLS certificate is already
-    /// stored, this times out after [`REENROLL_TIMEOUT`], so that restarting nodes do not block
-    /// each other.
+    /// Sends an enrollment request to all members concurrently.
+    ///
+    /// A node that already has the DTLS certificate waits at most [`REENROLL_TIMEOUT`]. Otherwise
+    /// nodes that restart together would wait for each other.
     async fn enroll_again(
         &self,
         others: &[String],
@@ -177,7 +178,8 @@ impl Membership<'_> {
         }
     }
 
-    /// Joins the Raft group unless this node is a member. The cluster port must already be served.
+    /// Joins the Raft group unless this node is already a member. Start the server on the cluster
+    /// port before calling this.
     pub(super) async fn join(&self, joined: &Joined) -> anyhow::Result<()> {
         if joined.seeds.is_empty() {
             return Ok(());
@@ -189,8 +191,8 @@ impl Membership<'_> {
     }
 }
 
-/// Returns the first response that accepts or refuses the enrollment. Reports unreachability only
-/// if all nodes are unreachable.
+/// Waits until one node accepts or refuses the enrollment, and returns that response. Returns a
+/// connection error only if no node is reachable.
 async fn first_response<T>(
     requests: FuturesUnordered<impl Future<Output = anyhow::Result<T>>>,
 ) -> anyhow::Result<T> {

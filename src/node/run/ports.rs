@@ -71,8 +71,11 @@ impl Ports {
     }
 }
 
-/// Returns the addresses that need their own UDP socket besides the first bind address. On a host
-/// with several addresses of one family, a wildcard socket may reply from the wrong one.
+/// Returns the addresses that need an additional UDP socket.
+///
+/// These are all bind addresses after the first. If a wildcard covers several host addresses of one
+/// family, each of those also needs a socket. Otherwise replies could have the wrong source
+/// address.
 pub(super) fn secondary_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
     let own = flotilla_net::interfaces::addresses();
     let is_ambiguous = |ip: &&IpAddr| {

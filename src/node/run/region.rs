@@ -1,5 +1,5 @@
-//! Third startup step: sets up session handling, and starts the tasks that react to changes in the
-//! replicated state.
+//! Third step of node startup. Sets up session handling, and starts the tasks that react to changes
+//! in the replicated state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -107,8 +107,9 @@ impl Region {
         Ok(region)
     }
 
-    /// Starts the cross-region tasks, which stay idle in a single-region cluster. Returns once this
-    /// node knows which of its former participants other regions have taken over.
+    /// Starts the cross-region tasks, which stay idle in a single-region cluster. Other regions may
+    /// have taken over this node's participants. Returns once this node has learned of those
+    /// takeovers.
     pub(super) async fn follow_other_regions(
         &self,
         start: &Start,

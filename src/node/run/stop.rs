@@ -16,10 +16,10 @@ use crate::inbox::Message;
 use crate::proposal;
 use crate::proposal::new_request;
 
-/// Extra time for clients to resume elsewhere, before the remaining participants are assigned new
-/// homes through Raft.
+/// Extra time in a drain for clients to resume on other nodes. Participants that remain afterwards
+/// get new homes through Raft.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
-/// Maximum time that a stopping node forwards moved clients' packets to their new homes.
+/// A stopping node forwards the packets of moved clients to their new homes for at most this long.
 const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Time without a Raft leader after which a drain is abandoned, because the other nodes are
 /// presumably stopping too.
@@ -50,8 +50,8 @@ impl Node {
         }
         self.wait_for_proxied_paths().await;
         self.hand_over_remaining().await;
-        // Keep forwarding packets for clients of this node's TURN server, while their homes ask
-        // them to resume.
+        // Clients of other nodes may still use this node's TURN server. Keep forwarding their
+        // packets while their homes ask them to resume.
         self.wait_for_proxied_paths().await;
         self.group.shutdown().await;
         self.mesh.stop();
@@ -86,7 +86,7 @@ impl Node {
             warn!(%error, "this node stops without moving its participants");
             return;
         }
-        // Only connected clients react to a drain, so size the timeout by the session count.
+        // The drain moves sessions at a fixed rate, so the timeout grows with their number.
         let moving = self.hub.session_count() as f64 / f64::from(self.config.drain_per_second);
         let mut timeout = self.config.drain_notice + Duration::from_secs_f64(moving) + DRAIN_GRACE;
         if self.hub.has_recent_takeovers(RESUME_SETTLE) {
@@ -121,8 +121,8 @@ impl Node {
         !drain::has_successor(&state, self.id) && !state.regions.has_alternative()
     }
 
-    /// Waits until this node no longer forwards moved clients' packets to their new homes. A client
-    /// needs the forwarding until its ICE restart.
+    /// Waits until this node has stopped forwarding packets for clients that moved to a new home.
+    /// Each such client needs the forwarding until its ICE restart.
     async fn wait_for_proxied_paths(&self) {
         let begun = Instant::now();
         while begun.elapsed() < PROXY_WAIT_MAX {
@@ -141,8 +141,8 @@ impl Node {
         info!("stopping while paths are still proxied");
     }
 
-    /// Declares this node lost after a short wait, which moves its remaining participants. If no
-    /// other node can serve them, they stay assigned to this node.
+    /// Waits briefly for the remaining participants to move, then declares this node lost so that
+    /// other nodes take them over. Does nothing if no other node can serve them.
     async fn hand_over_remaining(&self) {
         if !drain::has_successor(&self.group.state(), self.id) {
             return;

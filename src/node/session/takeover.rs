@@ -1,5 +1,5 @@
-//! A session's side of a takeover: finds the participant of a resume or rejoin, and connects the
-//! session's task to [`crate::takeover`].
+//! Takeover handling in the session task. Finds the existing participant when a client resumes or
+//! rejoins, and calls into [`crate::takeover`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,8 +22,8 @@ use crate::receipt::Pending;
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
-/// Timeout for the linearizable read that looks up a resuming client's unknown session. It exceeds
-/// a Raft election, and is below the native SDKs' 5 s resume timeout.
+/// Timeout for the linearizable read that looks up a resuming participant. It is longer than a Raft
+/// election, and shorter than the native SDKs' 5 s resume timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a local session to end after its participant's move to another node has committed.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -44,14 +44,14 @@ impl Sessions {
         self.find_in(&self.group.state(), connect)
     }
 
-    /// Delays a resume while this region may have missed the client's move to another region. After
-    /// a partition, a client can reconnect before replication catches up, and must not resume a
-    /// stale session.
+    /// Delays a resume if this region is isolated or was declared lost. The client may have moved
+    /// to another region meanwhile. The delay lets replication catch up, so that the client does
+    /// not resume a stale session.
     pub async fn await_other_regions(&self, connect: &Connect) {
         let state = self.group.state();
         let was_lost = state.is_own_region_lost();
-        // Do not delay the resume in an isolated region if the client's home has failed, because
-        // the client has no media meanwhile.
+        // A client has no media while its home is down. In that case, isolation of this region is
+        // not enough reason to delay the resume.
         let has_no_node =
             participant_of(&state, connect).is_some_and(|(_, me)| self.has_lost_its_home(me));
         let may_be_behind = was_lost || self.remote.is_isolated(&state) && !has_no_node;
@@ -72,8 +72,8 @@ impl Sessions {
         participant.presence.awaits_client || self.hub.mesh().is_unreachable(participant.home)
     }
 
-    /// Registers the new session under the participant's existing sid, if that participant has lost
-    /// its home node. Returns the reused sid.
+    /// Handles a full reconnect of a participant whose home has failed. Registers the new session
+    /// under the participant's existing sid, and returns that sid.
     pub(super) fn register_rejoin(
         &self,
         connect: &Connect,
@@ -224,7 +224,8 @@ impl Task {
         }
     }
 
-    /// Distributes the client's last reliable messages, which the engine has already acknowledged.
+    /// Forwards the client's reliable messages that are still in the inbox. The engine has
+    /// acknowledged them, so they must not be lost.
     fn flush_reliable(&mut self, receiver: &mut InboxReceiver) {
         while let Some(message) = receiver.try_receive() {
             if let Message::Sent {

@@ -20,7 +20,7 @@ pub enum Closed {
     UnknownProtocol,
     /// A frame exceeds the maximum datagram size.
     FrameTooLong,
-    /// No peer connection on this node uses the connection.
+    /// The transport connection belongs to none of this node's WebRTC peers.
     UnknownPeer,
     /// The TURN allocation was deleted or expired.
     AllocationEnded,

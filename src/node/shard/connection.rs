@@ -24,19 +24,20 @@ use super::turn::{TurnClient, TurnStep};
 /// Idle timeout of an ICE-TCP connection. It exceeds the 25 s between libwebrtc's connectivity
 /// checks on a backup candidate pair.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Timeout for an ICE-TCP connection that no peer connection uses yet, or uses any longer. It
-/// exceeds the time for which a previous home forwards packets after a takeover.
+/// How long an ICE-TCP connection may stay open without belonging to a peer connection. The timeout
+/// outlasts the packet forwarding by a previous home after a takeover.
 const UNOWNED_TIMEOUT: Duration = Duration::from_secs(20);
 /// `TCP_USER_TIMEOUT`: how long the kernel waits for a client to acknowledge or read data.
 const USER_TIMEOUT: Duration = Duration::from_secs(15);
-/// `TCP_NOTSENT_LOWAT`: limits unsent bytes in the kernel, where stale packets cannot be dropped.
+/// `TCP_NOTSENT_LOWAT`: the maximum unsent bytes in the kernel. The limit is small, because the
+/// shard can drop stale packets only from its own queue.
 const UNSENT_BYTES_MAX: u32 = 8 * 1024;
 
 /// Callback for a client's datagram. The arguments are the network path, the destination node if
 /// not local, and the payload.
 pub(super) type Receive<'a> = dyn FnMut(Path, Option<NodeId>, &mut [u8]) + 'a;
 
-/// The protocol of a connection.
+/// The protocol that a client connection carries: ICE-TCP or TURN.
 pub enum Protocol {
     /// ICE-TCP, with the client's network path.
     Ice(Path),
@@ -59,8 +60,9 @@ pub enum Transport {
     Udp(Arc<UdpSocket>, SocketAddr),
 }
 
-/// Whether a peer connection uses this ICE-TCP connection. `Released` is final, so that a client
-/// cannot keep many TCP connections open by rotating its ICE checks among them.
+/// Whether a WebRTC peer uses this ICE-TCP connection. A released connection never becomes owned
+/// again. Otherwise a client could keep many connections open by sending ICE checks on each in
+/// turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ownership {
     Unchecked { until: Instant },
@@ -87,7 +89,7 @@ pub struct Connection {
     pub(super) outbox: Outbox,
     transport: Transport,
     protocol: Protocol,
-    /// Received bytes that have not been handled: the start of a frame.
+    /// The received bytes of an incomplete frame.
     unread: Vec<u8>,
     last_active: Instant,
     ownership: Ownership,
@@ -98,7 +100,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection. `unread` holds the bytes or datagram already received.
+    /// Creates a connection. `unread` holds data that was already read from the socket but not yet
+    /// processed.
     #[must_use]
     pub fn new(
         id: ConnectionId,
@@ -291,8 +294,8 @@ fn decrypt(
     }
 }
 
-/// A writer that sets `MSG_EOR`. Otherwise the kernel appends to the previous segment, even beyond
-/// [`UNSENT_BYTES_MAX`].
+/// A TCP writer that sets `MSG_EOR` on each write. Without the flag, the kernel adds data to its
+/// last unsent segment and can exceed [`UNSENT_BYTES_MAX`].
 struct Unmerged<'a>(&'a TcpStream);
 
 impl Write for Unmerged<'_> {

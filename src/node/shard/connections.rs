@@ -1,7 +1,7 @@
 //! Readiness polling and timeouts for a shard's ICE-TCP and TURN connections.
 //!
-//! One `mio::Poll` watches all their sockets, and the shard's event loop watches its descriptor. A
-//! shard without connections makes no system call for them.
+//! One `mio::Poll` watches all their sockets. The shard's event loop watches the file descriptor of
+//! that `Poll`. A shard without connections skips the polling.
 
 use std::collections::VecDeque;
 use std::io;
@@ -39,7 +39,8 @@ pub(super) struct Connections {
     listed: VecDeque<ConnectionId>,
     /// Datagrams that the TURN port received for this shard's connections.
     datagrams: mpsc::Receiver<(ConnectionId, Vec<u8>)>,
-    /// Alternates reads between the TCP sockets and the TURN datagram queue.
+    /// Whether to read the TURN datagram queue before the TCP sockets. The value alternates, so
+    /// that neither source starves.
     prefers_datagram: bool,
     buffer: Box<[u8]>,
     tick_at: Option<Instant>,
@@ -111,7 +112,7 @@ impl Connections {
                 continue;
             };
             let has_room = event.is_writable() && connection.outbox.is_blocked();
-            // After a failed write, schedule a read, which reports the reason for closing.
+            // After a failed write, schedule a read. The read reports why the connection closed.
             let has_failed = has_room && connection.flush().is_err() || event.is_error();
             connection.is_ending |= event.is_read_closed() || has_failed;
             if (event.is_readable() || connection.is_ending) && !connection.is_listed {

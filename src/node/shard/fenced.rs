@@ -1,5 +1,7 @@
-//! Restricts media output while the node's lease is expired, because other nodes may take its
-//! clients over. The shard then sends only to addresses from which it recently received packets.
+//! Restricts media output while this node's lease is expired.
+//!
+//! Other nodes may take over the clients during that time. The shard therefore sends only to
+//! addresses that recently sent it a packet.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -7,27 +9,29 @@ use std::time::{Duration, Instant};
 
 use tracing::info;
 
-/// How long a shard with an expired lease keeps sending to an address after the last packet from
-/// that address.
+/// After the lease expires, a shard sends only to addresses from which it received a packet within
+/// this time.
 ///
-/// It exceeds libwebrtc's 2.5 s ICE check interval on an idle candidate pair. It must elapse before
-/// a client can fail over: after 5 s in browsers, or after the signalling ping timeout.
+/// The value must exceed libwebrtc's ICE check interval of 2.5 s, so that connected clients stay
+/// active. It must be shorter than a client's failover time: 5 s in browsers, or the signalling
+/// ping timeout.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Period after a process stall in which received packets do not mark a client as active. Those
-/// packets may have been queued before another node took the client over.
+/// For this long after a process stall, received packets do not mark a client as active. They may
+/// have waited in the socket while another node took over the client.
 pub(super) const RECOVERY_PERIOD: Duration = Duration::from_millis(500);
-/// Scheduling delay that is treated as a process stall, during which a takeover may have happened.
-/// It is below the kernel's 100 ms CPU quota period, so that CPU throttling is detected too.
+/// A scheduling delay this long counts as a process stall. Another node may have taken over
+/// sessions during a stall. The value is below the kernel's 100 ms CPU quota period, so that CPU
+/// throttling counts too.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(60);
-/// How long a shard keeps sending after lease expiry if the process has not stalled. This tolerates
-/// late lease renewals on a busy host.
+/// How long a shard keeps sending after the node's lease expires, because a busy host may renew the
+/// lease late. Does not apply after a process stall.
 pub(super) const LEASE_GRACE: Duration = Duration::from_secs(1);
-/// Maximum number of source addresses tracked.
+/// Maximum number of source addresses for which a fenced shard records the time of the last packet.
 const ADDRESSES_MAX: usize = 64 * 1024;
 
 /// A shard's state after the node's lease expired, when other nodes may take over its participants.
 pub(super) struct Fenced {
-    /// Time of the lease expiry or of the last stall.
+    /// When the lease expired, or when the process last stalled after that.
     since: Instant,
     /// Whether the process was suspended or starved of CPU.
     has_stalled: bool,
@@ -46,8 +50,8 @@ impl Fenced {
         }
     }
 
-    /// Records the scheduling delay of an event loop iteration. After a stall, no client address
-    /// counts as recently active.
+    /// Records how late an event loop iteration ran. After a process stall, the shard sends to a
+    /// client only once it has heard from that client again.
     pub(super) fn record_delay(&mut self, now: Instant, late: Duration) {
         if late <= STALL_THRESHOLD {
             return;

@@ -1,5 +1,5 @@
-//! RPCs that query other nodes' media addresses (for TURN) and their clients' ICE candidate pairs
-//! (for the admin API).
+//! RPCs that query other nodes. TURN asks for their media addresses, and the admin API asks for
+//! their clients' ICE candidate pairs.
 //!
 //! Neither is in the replicated state. The addresses are valid only until a restart, and a
 //! candidate pair can change with every ICE check.
@@ -32,7 +32,7 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node id and a shard index on that node.
 pub type ShardAddress = (NodeId, usize);
 
-/// The shard behind each address and port that TURN clients may reach.
+/// Maps each media address and port to its shard. TURN clients may send to these addresses.
 pub type MediaAddresses = BTreeMap<(IpAddr, u16), ShardAddress>;
 
 /// Client and server of the `Paths` gRPC service. Cheap to clone.
@@ -56,7 +56,7 @@ impl PathService {
         }
     }
 
-    /// Publishes the running shards and the IP addresses at which clients reach them.
+    /// Registers the running shards and their client-facing IP addresses with this service.
     pub fn start(&self, ips: &[IpAddr], shards: &[ShardHandle]) {
         let ips = ips.iter().map(ToString::to_string).collect();
         let ports = shards
@@ -128,8 +128,8 @@ impl PathService {
             let state = group.state();
             known.retain(|id, _| state.node(*id).is_some());
             let mut all = MediaAddresses::new();
-            // Insert this node last, so that an address shared by all nodes, such as loopback, maps
-            // to it.
+            // Insert this node last, so that its entry wins when nodes share an address such as
+            // loopback.
             for (id, reply) in known
                 .iter()
                 .map(|(id, (_, reply))| (*id, reply))

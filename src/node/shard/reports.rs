@@ -13,14 +13,14 @@ use flotilla_net::udp::Socket;
 /// Maximum interval between reads of RTCP receiver reports. A shard that forwards media also reads
 /// them on each engine tick.
 const INTERVAL_MAX: Duration = Duration::from_millis(50);
-/// Time after which any shard wakeup also reads the queued RTCP receiver reports. The next engine
-/// tick is at most 50 ms later, so a report is delayed by at most 125 ms.
+/// If RTCP receiver reports have not been read for this long, the shard reads them at its next
+/// wakeup. With an engine tick every 50 ms, a report waits at most 125 ms.
 const OVERDUE: Duration = Duration::from_millis(75);
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Number of receiver reports in one read at which the read interval halves. The kernel's default
-/// socket buffer holds a few hundred.
+/// If one read returns this many receiver reports, the read interval is halved. The kernel's
+/// default socket buffer holds a few hundred reports.
 const BATCH_LARGE: usize = 64;
-/// Number of receiver reports in one read below which the read interval doubles.
+/// The read interval doubles when a read returns fewer receiver reports than this.
 const BATCH_SMALL: usize = 16;
 /// How long RTCP batching stays suspended after it delayed a NACK or keyframe request.
 const URGENT_PERIOD: Duration = Duration::from_secs(60);
@@ -47,8 +47,8 @@ impl Reports {
         })
     }
 
-    /// Passes each queued report and its arrival time to `handle` until it returns false. Returns
-    /// the number read.
+    /// Calls `handle` with each queued report and its arrival time. Stops when `handle` returns
+    /// false. Returns the number of reports read.
     pub(super) fn read(
         &mut self,
         now: Instant,
@@ -67,7 +67,7 @@ impl Reports {
     }
 }
 
-/// The adaptive schedule for reading receiver reports.
+/// Decides when the shard next reads RTCP receiver reports.
 pub(super) struct ReadSchedule {
     read_at: Instant,
     interval: Duration,
@@ -88,8 +88,8 @@ impl ReadSchedule {
         now < self.urgent_until
     }
 
-    /// Returns whether an already awake shard should read receiver reports now. If a read timer is
-    /// set, it reads up to half an interval early to save the timer's wakeup.
+    /// Returns whether a shard that is already awake should read receiver reports now. The shard
+    /// reads up to half an interval before its timer is due, which saves a wakeup.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         let has_timer = self.deadline().is_some();
         now >= self.read_at
@@ -115,7 +115,8 @@ impl ReadSchedule {
         }
     }
 
-    /// Suspends RTCP batching because it delayed a NACK or keyframe request.
+    /// Stops batching RTCP reads for `URGENT_PERIOD`. Call this when batching has delayed a NACK or
+    /// a key frame request.
     pub(super) fn mark_urgent(&mut self, now: Instant) {
         self.urgent_until = now + URGENT_PERIOD;
     }

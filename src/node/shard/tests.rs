@@ -56,8 +56,8 @@ fn packets_queued_during_a_process_stall_do_not_mark_a_client_active() {
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
     let mut fenced = Fenced::new(start);
     fenced.record_delay(start, Duration::from_secs(1));
-    // Simulate reading packets that were queued during the stall, long after `RECOVERY_PERIOD` has
-    // passed.
+    // The shard reads a packet long after `RECOVERY_PERIOD`. The sockets are not drained yet, so
+    // the packet may date from the stall.
     let late = start + RECOVERY_PERIOD * 3;
     fenced.record_packet(late, client);
     assert!(!fenced.may_send_to(late, client));
@@ -69,15 +69,15 @@ fn packets_queued_during_a_process_stall_do_not_mark_a_client_active() {
     assert!(!fenced.may_send_to(late, client));
     fenced.record_packet(late + RECOVERY_PERIOD * 3, client);
     assert!(!fenced.may_send_to(late + RECOVERY_PERIOD * 3, client));
-    // Check that packets within `RECOVERY_PERIOD` are ignored even if the sockets were drained at
-    // once.
+    // Check that the shard ignores packets for `RECOVERY_PERIOD` after a stall, even if its sockets
+    // are already empty.
     fenced.mark_drained();
     fenced.record_packet(late + RECOVERY_PERIOD, client);
     assert!(!fenced.may_send_to(late + RECOVERY_PERIOD, client));
 }
 
-/// A CPU-throttled shard without a lease must not send, because it would detect a client's takeover
-/// too late.
+/// Without a lease, another node may take over the shard's clients. A CPU-throttled shard would
+/// notice that too late, so it must not send.
 #[test]
 fn shard_without_a_lease_sends_nothing_while_cpu_throttled() {
     // The kernel's CPU quota period. A 2% quota allows 2 ms per period.
@@ -151,8 +151,8 @@ fn scheduling_delay_includes_stalls_anywhere_in_the_event_loop() {
         lateness(iteration_start, Some(wait), iteration_start + wait / 2),
         Duration::ZERO
     );
-    // Check that a poll without a timeout is treated as a stall, because the two are
-    // indistinguishable.
+    // Without a poll timeout, idle waiting looks the same as a stall. The whole wait therefore
+    // counts as scheduling delay.
     assert_eq!(
         lateness(iteration_start, None, iteration_start + stopped),
         stopped

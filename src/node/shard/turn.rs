@@ -29,10 +29,11 @@ use crate::telemetry::Metrics;
 const RELAYED_PORTS: RangeInclusive<u16> = 16_384..=u16::MAX;
 /// Period in which a nonce is valid for starting a TURN session.
 const NONCE_PERIOD_MS: u64 = 3_600_000;
-/// Idle seconds after which a TURN allocation is considered abandoned. It exceeds the 25 s between
-/// libwebrtc's connectivity checks on a backup candidate pair.
+/// Idle seconds after which a client is assumed to no longer use its TURN allocation. Must exceed
+/// 25 s, the interval of libwebrtc's connectivity checks on a backup candidate pair.
 const ABANDONED_AFTER_S: u64 = 40;
-/// Limit on a participant's allocations including abandoned ones, as a multiple of its quota.
+/// Idle TURN allocations do not count toward a participant's quota. The total, idle or not, is
+/// limited to the quota times this factor.
 const ABANDONED_QUOTA_FACTOR: usize = 4;
 
 /// Configuration of a [`TurnServer`].
@@ -73,8 +74,10 @@ struct Allocations {
 /// Time of a TURN allocation's last message, in seconds since the server started.
 type LastActive = Arc<AtomicU64>;
 
-/// Returns whether a participant has reached its TURN allocation quota. Idle allocations have a
-/// higher limit, because a client that changes networks cannot delete them.
+/// Returns whether a participant has reached its TURN allocation quota.
+///
+/// Only active allocations count against `quota`, because a client that changes networks cannot
+/// delete its old ones. A higher limit applies to the total.
 fn is_quota_reached(allocations: &[LastActive], quota: usize, now_s: u64) -> bool {
     let live = allocations
         .iter()
@@ -82,8 +85,8 @@ fn is_quota_reached(allocations: &[LastActive], quota: usize, now_s: u64) -> boo
     quota > 0 && (allocations.len() >= quota * ABANDONED_QUOTA_FACTOR || live.count() >= quota)
 }
 
-/// Reserves a TURN allocation's relayed port and counts it against the participant's quota until
-/// dropped.
+/// Guard that reserves a TURN relayed port. The port counts against the participant's quota until
+/// the guard is dropped.
 pub(crate) struct Reservation {
     server: Arc<TurnServer>,
     sid: ParticipantSid,
@@ -97,8 +100,8 @@ pub struct TurnClient {
     /// The TURN protocol state.
     pub session: TurnSession,
     account: Account,
-    /// The shard index that the client's first datagram addressed. It stays fixed, because a peer
-    /// connection uses the same shard index on every node.
+    /// Index of the shard to which the client sent its first datagram. The index never changes,
+    /// because a peer connection uses the same shard index on every node.
     shard: Option<usize>,
 }
 
@@ -246,7 +249,8 @@ impl TurnPolicy for Account {
         let TurnSettings {
             keys, own, limiter, ..
         } = &self.server.settings;
-        // Browsers never request an IPv6 allocation, so a node without IPv4 uses IPv6 by default.
+        // Prefer IPv4 if the client requests no address family. Fall back to IPv6, because browsers
+        // never request it explicitly.
         let fitting = own
             .iter()
             .filter(|ip| is_ipv6.is_none_or(|wanted| wanted == ip.is_ipv6()));
@@ -323,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_turn_allocations_have_a_higher_quota() {
+    fn turn_quota_allows_more_allocations_when_existing_ones_are_idle() {
         let active_at_0 = |count| vec![LastActive::default(); count];
         assert!(!is_quota_reached(&active_at_0(1), 2, 0));
         assert!(is_quota_reached(&active_at_0(2), 2, 39));

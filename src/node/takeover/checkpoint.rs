@@ -29,8 +29,8 @@ use crate::shard::ShardCommand;
 /// Sends one session's takeover checkpoints to its standbys.
 pub(crate) struct CheckpointSender {
     takeover: Arc<Takeover>,
-    /// The standbys, by node and process incarnation, that were sent a full checkpoint and now need
-    /// only incremental ones.
+    /// The standbys that were already sent a full checkpoint. They now get only incremental
+    /// checkpoints.
     synced: Vec<(NodeId, Option<BootId>)>,
 }
 
@@ -50,8 +50,8 @@ impl CheckpointSender {
         credit: SendCredit,
     ) {
         let state = self.takeover.group.state();
-        // Keep the client's network path in the snapshot only if it uses a floating IP. Another
-        // node cannot send from any other address of this node.
+        // Keep the client's network path in the snapshot only if the path uses a floating IP. A new
+        // home cannot send from this node's fixed addresses.
         snapshot.path = snapshot.path.and_then(|mut path| {
             path.floating_ip = Some(self.takeover.floating_ips.address(path.local()?)?);
             let successor = state.node(state.successor(session.participant(&state)?)?)?;
@@ -164,8 +164,8 @@ impl CheckpointSender {
     }
 }
 
-/// SRTP indexes that a connection may use only after their takeover checkpoint is acknowledged. The
-/// acknowledgement comes from the node that would inherit the floating IP.
+/// Grants a connection new ranges of SRTP indices. Each range belongs to a takeover checkpoint. The
+/// node that would inherit the floating IP must acknowledge that checkpoint first.
 pub(super) struct Credits {
     session: SessionRef,
     tracker: CreditTracker<SendCredit>,
@@ -175,8 +175,8 @@ impl Credits {
     fn grant(&mut self, target: Target) {
         if let Some(credit) = self.tracker.poll() {
             let peer = self.session.key.peer(target);
-            // Drop the command if the shard's queue is full, because the next checkpoint raises the
-            // SRTP index limit again.
+            // The command allows the connection to send more SRTP packets. A full queue may drop
+            // it, because the next checkpoint grants a new allowance.
             let _ = self
                 .session
                 .shard
@@ -186,12 +186,13 @@ impl Credits {
 }
 
 impl Takeover {
-    /// Stores a takeover checkpoint from another node, and acknowledges it if that node requests
-    /// it.
+    /// Stores a takeover checkpoint from another node. Sends an acknowledgement if the sender asked
+    /// for one.
     pub fn handle_checkpoint(&self, from: NodeId, mut checkpoint: proto::Checkpoint) {
         let ack = checkpoint.ack.take();
-        // Store the checkpoint before reading the replicated state. Restoring a connection uses the
-        // opposite order, so a concurrent restore cannot miss an acknowledged checkpoint.
+        // Store the checkpoint first, and only then check that its sender is still the home. A
+        // takeover reads the home first and the store second, so it sees every checkpoint
+        // acknowledged here.
         if self.store.put(Instant::now(), checkpoint)
             && let Some(ack) = ack.filter(|ack| is_from_current_home(&self.group.state(), ack))
         {
@@ -199,8 +200,8 @@ impl Takeover {
         }
     }
 
-    /// Handles the acknowledgement of a takeover checkpoint: allows the connection to use the SRTP
-    /// indexes that the checkpoint reserved.
+    /// Handles a standby's acknowledgement of a checkpoint. The connection may then send with the
+    /// SRTP packet indices that the checkpoint reserved.
     pub fn handle_ack(&self, from: NodeId, ack: proto::CheckpointAck) {
         let target = TARGETS[usize::from(ack.is_subscriber)];
         self.store

@@ -1,5 +1,5 @@
-//! Sends and handles takeover claims, with which a new home collects a session's state from the
-//! other nodes.
+//! Sends and handles takeover claims. A new home sends a claim to collect a session's state from
+//! the other nodes.
 //!
 //! The previous home ends the session and offers to forward the client's packets. Standbys reply
 //! with their checkpoints. Every node reports the last reliable data message that it received from
@@ -24,8 +24,8 @@ use crate::mesh::Claims;
 use crate::mesh::proto::{ClaimReply, ClaimRequest, ProxyOffer};
 use crate::peers::Transports;
 
-/// Timeout for a takeover claim sent to a node of this region. It is long enough for an
-/// unresponsive previous home's lease to expire.
+/// Timeout for a takeover claim sent to a node of this region. If the previous home does not
+/// respond, its lease expires within this time.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
 /// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -35,7 +35,8 @@ const LOST_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long a local session may take to end when another node claims it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Parameters of the takeover claim for a participant whose move to this node has committed.
+/// Parameters of a takeover claim. This node sends the claim after Raft has made it the
+/// participant's home.
 pub(crate) struct Claim {
     pub(crate) session: SessionRef,
     /// The participant's home when the resume arrived.
@@ -175,8 +176,8 @@ impl Takeover {
         }
     }
 
-    /// Waits until the replicated state marks `node` as lost, plus [`LOST_TIMEOUT`]. The node's
-    /// lease has expired by then.
+    /// Waits until the replicated state marks `node` as lost, and then sleeps for [`LOST_TIMEOUT`].
+    /// The node's lease has expired by then.
     async fn wait_until_lost(&self, node: NodeId) {
         let mut feed = self.group.feed();
         let mut state = Arc::clone(feed.start());
@@ -190,8 +191,9 @@ impl Takeover {
         tokio::time::sleep(LOST_TIMEOUT).await;
     }
 
-    /// Restores the peer connections whose packets the previous home, `proxy`, offers to forward.
-    /// Returns false if the offer is stale or cannot be decoded.
+    /// Accepts an offer from the previous home, `proxy`, to forward the client's packets, and
+    /// restores the peer connections here. Returns false if the offer is stale or cannot be
+    /// decoded.
     async fn accept_proxy_offer(
         &self,
         claim: &Claim,
@@ -281,12 +283,12 @@ pub fn last_sequence(replies: &[ClaimReply]) -> u32 {
     lowest.max(has_sent.into())
 }
 
-/// Returns the highest data message sequence number that the previous home may have acknowledged to
-/// the client.
+/// Returns the sequence number of the last data message that the previous home may have
+/// acknowledged to the client.
 ///
-/// An acknowledged message has reached all nodes serving the room, or the standby if only one node
-/// serves it. Nodes that received no message are ignored, because they started serving the room
-/// later.
+/// A home acknowledges a message only after all nodes serving the room have it. The result is
+/// therefore the lowest nonzero number that those nodes report. Zero means that a node started
+/// serving the room later. If the home served the room alone, the standby's number is used.
 #[must_use]
 pub fn acknowledged(replies: &[ClaimReply]) -> u32 {
     let reached = || replies.iter().map(|reply| reply.reached).max();
@@ -327,8 +329,8 @@ mod tests {
         assert_eq!(acknowledged(&[standby(3), standby(8)]), 8);
         assert_eq!(last_sequence(&[standby(8)]), 1, "the standby has message 1");
         assert_eq!(last_sequence(&[]), 0);
-        // The first reply is from a node that has just got its first participant in the room, and
-        // so has no messages.
+        // The first reply comes from a node that has only just started to serve the room. That node
+        // has no messages yet.
         let joined = [reply(5, "", true, 0), reply(5, "", true, 92), standby(93)];
         assert_eq!((last_sequence(&joined), acknowledged(&joined)), (1, 92));
         let joined = [reply(5, "", true, 0), standby(93)];

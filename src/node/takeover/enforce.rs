@@ -1,8 +1,8 @@
-//! Enforces mutes and permissions on peer connections restored in a takeover, until the client
-//! resumes its session.
+//! Enforces mutes and permissions between a takeover and the client's resume.
 //!
-//! These connections already carry media, with subscriptions from a possibly outdated snapshot. One
-//! task per participant applies room state changes to them.
+//! During that time, the restored peer connections already carry media. Their subscriptions come
+//! from a snapshot that may be outdated. One task per participant keeps the connections in sync
+//! with the room state.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,8 +21,8 @@ use crate::peers::SessionKey;
 
 type Tasks = HashMap<SessionKey, (oneshot::Sender<()>, JoinHandle<()>)>;
 
-/// The tasks that enforce mutes and permissions on peer connections restored in a takeover. The
-/// takeover code starts them and sessions stop them, hence the lock.
+/// The tasks that enforce mutes and permissions on restored peer connections. The lock is needed
+/// because a takeover starts each task and a session stops it.
 #[derive(Default)]
 pub(super) struct Enforcers(Mutex<Tasks>);
 
@@ -64,8 +64,8 @@ impl Takeover {
         tasks.insert(key, (stop, task));
     }
 
-    /// Applies the room's mutes and permissions once more, then stops the enforcement task. The
-    /// session controls the media afterwards.
+    /// Stops the task that enforces mutes and permissions on the restored connections, after one
+    /// final pass. The resumed session enforces them from then on.
     pub(crate) async fn stop_enforcing(&self, key: SessionKey) {
         let enforcer = self.enforcers.lock().remove(&key);
         if let Some((stop, task)) = enforcer {

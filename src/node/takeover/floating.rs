@@ -147,8 +147,8 @@ impl Takeover {
         tokio::spawn(self.clone().checkpoint_until_resume(session, receiver));
     }
 
-    /// Sends checkpoints of restored connections until a resumed session adopts the connections or
-    /// they close.
+    /// Sends checkpoints of restored peer connections. Stops when the client resumes its session or
+    /// the connections close.
     async fn checkpoint_until_resume(
         self: Arc<Self>,
         session: SessionRef,
@@ -219,7 +219,8 @@ impl Takeover {
     }
 }
 
-/// Whether a home at `epoch` may restore a connection snapshot of this age on its existing SSRCs.
+/// Returns whether the checkpoint is recent enough, by epoch and by age, to restore the connection
+/// with its existing SSRCs.
 pub(super) fn may_restore(stored: &StoredCheckpoint, epoch: Epoch, age: Duration) -> bool {
     let trigger = Trigger::FloatingIp {
         moved_elsewhere: stored.moved_elsewhere,

@@ -1,10 +1,6 @@
-//! This node's record of recent takeovers: their cause, their mode, and the time of each step.
+//! This node's record of recent takeovers: their cause, their mode, and the time of each step. It
+//! feeds the `ListTakeovers` admin call, the metrics and the log.
 //!
-//! ```text
-//! failure ─ detected(node) ─┐
-//! feed ─ decided(change) ───┼─ History ─ admin ListTakeovers, metrics, log lines
-//! session ─ adopted, first packet ─┘
-//! ```
 //! Every node records each committed takeover. Only the node that detected the failure records the
 //! detection time. Only the new home records the resume and the first media packet.
 
@@ -87,7 +83,7 @@ pub struct TakeoverRecord {
     pub from: NodeId,
     /// New home.
     pub to: NodeId,
-    /// New epoch.
+    /// The participant's epoch after the takeover.
     pub epoch: Epoch,
     /// Time of the last contact with the previous home. Set only on the node that detected the
     /// failure.

@@ -1,8 +1,9 @@
-//! Forwards a client's packets to its new home after a takeover from a node that is still running.
+//! Forwards a client's packets from its previous home to its new home. This requires that the
+//! previous home is still running.
 //!
-//! The previous home closes the peer connections and stores their snapshots in a `ProxyOffer`. The
-//! new home receives it in the reply to its claim, and restores the connections before the ICE
-//! restart.
+//! The previous home closes the peer connections and stores their snapshots in a `ProxyOffer`. It
+//! sends the offer in its reply to the claim. The new home can then restore the connections without
+//! waiting for the ICE restart.
 
 use std::time::{Duration, Instant};
 
@@ -37,8 +38,8 @@ pub(crate) async fn start(
 }
 
 impl Takeover {
-    /// Returns the session's new home, if another node has claimed the session or is its home in
-    /// the replicated state.
+    /// Returns the session's new home, if any. That node has either claimed the session or is
+    /// recorded as its home in the replicated state.
     pub(crate) fn new_home(&self, session: &SessionRef) -> Option<NodeId> {
         self.store
             .proxy_target(Instant::now(), &session.sid)

@@ -25,11 +25,11 @@ mod tests;
 const PARTICIPANTS_MAX: usize = 64 * 1024;
 /// Maximum size of one snapshot in a checkpoint, in bytes. Larger snapshots are dropped.
 const PART_BYTES_MAX: usize = 64 * 1024;
-/// How long the store keeps takeover claims, `ProxyOffer`s and unneeded checkpoints. It exceeds
-/// both a takeover's duration and this node's Raft replication lag.
+/// How long the store keeps takeover claims, `ProxyOffer`s and unneeded checkpoints. Must be longer
+/// than a takeover, and longer than this node's Raft replication lag.
 const RETENTION: Duration = Duration::from_secs(10);
 
-/// Takeover state by participant.
+/// Stores each participant's takeover state, such as checkpoints and restored connections.
 pub struct Store {
     node: NodeId,
     /// Each participant's takeover state, shared by many tasks. The lock is never held across an
@@ -50,7 +50,8 @@ struct Entry {
     awaiting_resume: Option<Arc<Restored>>,
 }
 
-/// The forwarding of a client's packets to its new home, either requested or already started.
+/// A request to forward a client's packets to its new home. The forwarding may already have
+/// started.
 struct Proxy {
     new_home: NodeId,
     expires: Instant,
@@ -61,13 +62,13 @@ struct Proxy {
 /// A session's complete takeover checkpoint, merged from incremental updates.
 #[derive(Clone, Default)]
 pub(super) struct StoredCheckpoint {
-    /// The newest version of each connection and session snapshot.
+    /// The newest snapshot of the session and of each peer connection.
     pub(super) parts: proto::Checkpoint,
     /// When the snapshots of the publisher and subscriber connections arrived.
     pub(super) received_at: [Option<Instant>; 2],
     /// The last epoch at which another node may have become the home.
     pub(super) moved_elsewhere: Epoch,
-    /// Since when this node is neither the participant's home nor a standby.
+    /// When this node stopped being the participant's home or standby.
     unneeded_since: Option<Instant>,
 }
 
@@ -96,8 +97,8 @@ impl Store {
         stored.get_or_insert_default().merge(now, checkpoint)
     }
 
-    /// Runs `update` on the SRTP index reservations of a local connection that await a checkpoint
-    /// acknowledgement.
+    /// Runs `update` on a local connection's pending reservations of SRTP packet indices. A
+    /// reservation is pending until its checkpoint is acknowledged.
     pub(super) fn with_credits<T>(
         &self,
         sid: &ParticipantSid,
@@ -133,7 +134,7 @@ impl Store {
             .count()
     }
 
-    /// Adds the participant's stored checkpoint to the reply to a takeover claim.
+    /// Completes a claim reply by adding the participant's stored checkpoint.
     #[must_use]
     pub fn complete_reply(
         &self,
@@ -220,8 +221,8 @@ impl Store {
         });
     }
 
-    /// Records another node's takeover claim, and discards any `ProxyOffer` meant for a different
-    /// node.
+    /// Records that `new_home` has claimed the participant. Discards any stored offer to forward
+    /// the client's packets to a different node.
     pub(super) fn put_claim(
         &self,
         now: Instant,
@@ -242,8 +243,8 @@ impl Store {
         self.lock().get(sid)?.proxy_target(now)
     }
 
-    /// Stores the snapshots of connections whose packets are forwarded to `new_home`, until that
-    /// node claims them.
+    /// Stores connection snapshots until `new_home` claims them. This node already forwards the
+    /// packets of those connections to `new_home`.
     pub(super) fn put_offer(
         &self,
         now: Instant,
@@ -271,7 +272,8 @@ impl Store {
     }
 
     /// Registers connections that are about to be restored. Returns false if another node has
-    /// claimed a later epoch, even if this node has not applied that move yet.
+    /// claimed the participant with a later epoch. That claim counts even before this node applies
+    /// the move.
     pub(super) fn put_restored(&self, restored: Arc<Restored>) -> bool {
         let mut entries = self.lock();
         let entry = entries.entry(restored.session.sid.clone()).or_default();

@@ -81,7 +81,7 @@ mod tests {
         }
     }
 
-    /// Returns the log output for a client-chosen `name` in a field, a span and a message.
+    /// Logs `name` as a field, in a span and in the message text. Returns the log output.
     fn logged(name: &str, json: bool) -> String {
         let log = Log::default();
         let to = log.clone();

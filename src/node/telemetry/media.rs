@@ -1,6 +1,7 @@
 //! Metrics of the media engines, summed over shards.
 //!
-//! Each shard adds the difference to its previous statistics, so counters stay monotonic across engine restarts.
+//! Each shard adds only the increase since its last report, so the counters do not drop when an
+//! engine restarts.
 
 use flotilla_media::discard::DiscardCounts;
 use flotilla_media::engine::EngineStats;
@@ -155,11 +156,11 @@ impl MediaMetrics {
         })
     }
 
-    /// Adds the difference between a media engine's `previous` and `current` statistics to the
-    /// metrics, and updates `previous`.
+    /// Updates the metrics by the change from `previous` to `current`, then stores the new values
+    /// in `previous`.
     ///
-    /// Pass empty statistics for a stopped engine. That subtracts its share from the gauges and
-    /// leaves the counters unchanged.
+    /// For a stopped media engine, pass empty statistics. The gauges then drop that engine's
+    /// values, and the counters stay unchanged.
     pub fn observe(&self, previous: &mut Exported, current: &EngineStats) {
         for (index, (.., read)) in GAUGES.iter().enumerate() {
             let before = std::mem::replace(&mut previous.gauges[index], read(current));

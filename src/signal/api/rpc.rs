@@ -1,8 +1,8 @@
-//! `PerformRpc`, with which a backend calls a method that a participant has registered.
+//! Implements `PerformRpc`: a backend calls a method that a participant has registered.
 //!
-//! The request is a data packet from a synthetic identity that contains the calling node's id. The
-//! client responds to that identity, so its home node can route the response. Source: LiveKit's
-//! `RpcRequest`, version 1.
+//! The node sends the request as a data packet, from a made-up identity that contains the node's
+//! id. The client responds to that identity. The client's home reads the id and routes the response
+//! back. The format is LiveKit's `RpcRequest`, version 1.
 
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ pub struct Rpc {
     pub message: DataOut,
 }
 
-/// Returns the calling node and its synthetic identity, if a packet is the response to a
-/// `PerformRpc`.
+/// If a packet answers a `PerformRpc` API call, returns the node that made the call and the caller
+/// identity that it generated.
 #[must_use]
 pub fn caller_of(content: u32, destination: Option<&str>) -> Option<(NodeId, Identity)> {
     let caller = destination.filter(|_| content == content::RPC_RESPONSE)?;

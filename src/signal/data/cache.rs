@@ -1,5 +1,5 @@
-//! Per-room buffers of recent data messages for replay, and of `SendData` nonces for deduplication.
-//! The node owns them.
+//! Two caches that the node keeps for each room. One stores recent data messages for replay. The
+//! other stores `SendData` nonces to detect retries.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use flotilla_model::id::{ParticipantSid, UnixMillis};
 
 use super::DataOut;
 
-/// Capacity of the cache of data messages that are replayed to joining participants, in bytes. The
-/// oldest messages are evicted first.
+/// Maximum bytes of data messages cached for replay to joining participants. The oldest messages
+/// are evicted first.
 const JOIN_BYTES_MAX: usize = 100_000;
 /// Capacity of the cache of data messages that are replayed after a takeover, in bytes per room and
 /// node. If it is too small, busy rooms lose messages.
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_send_data_nonce_is_detected_until_it_is_evicted() {
+    fn duplicate_nonce_is_detected_until_it_leaves_the_cache() {
         let mut nonces = Nonces::default();
         let nonce = |number: u8| Some([number; 16]);
         assert!(nonces.insert(nonce(0)));

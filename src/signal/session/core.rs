@@ -54,7 +54,7 @@ pub(super) struct Core {
     started_wall: UnixMillis,
 }
 
-/// The change to the session's lifecycle phase that an input causes.
+/// How the session's lifecycle phase changes after an input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(super) enum Flow {
@@ -119,9 +119,9 @@ impl Core {
         self.protocol = client.protocol;
         self.single = client.single_peer_connection;
         self.quirks = quirks(client, device);
-        // Trigger resumes by closing the signal connection for protocol 12 or older, and for SDKs
-        // built on LiveKit's Rust SDK. Those SDKs would follow a `LeaveRequest` with a full
-        // reconnect instead of a resume.
+        // Some clients react to a `LeaveRequest` with a full reconnect: those with protocol 12 or
+        // older, and those built on LiveKit's Rust SDK. Close their signal connection to make them
+        // resume.
         self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
     }
 

@@ -293,8 +293,8 @@ impl Live {
         }
     }
 
-    /// Flushes the queue of an opened channel. Clients with two peer connections receive on the
-    /// subscriber connection.
+    /// Sends the messages that were queued before the data channel opened. Ignores a publisher-only
+    /// peer connection, because clients receive no data on it.
     pub(super) fn handle_channel_open(
         &mut self,
         core: &mut Core,

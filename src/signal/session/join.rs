@@ -26,7 +26,7 @@ use crate::data::DataOut;
 use crate::media;
 use crate::room_config::RoomTemplate;
 
-/// A participant's join that is proposed through Raft but not yet applied.
+/// A join that has been proposed through Raft but not yet applied.
 #[derive(Debug)]
 pub(super) struct Pending {
     parameters: JoinParameters,
@@ -74,8 +74,8 @@ impl Pending {
             home: core.config.node,
             setup: None,
         };
-        // The default is only a fallback: a token with an unknown room preset was already refused
-        // at the WebSocket upgrade.
+        // `of_token` should not fail here, because the WebSocket upgrade already refused tokens
+        // with an unknown room preset.
         let mut template = RoomTemplate::of_token(claims, &core.config).unwrap_or_default();
         template.setup.is_repeated = claims.rejoins.is_some() && !template.setup.agents.is_empty();
         let join = Join {
@@ -181,8 +181,7 @@ impl Pending {
         Ok((live, flow))
     }
 
-    /// Returns the room state from the result of the join proposal, or a newer state from a room
-    /// event.
+    /// Returns `room` and `me`, or their newer versions if a room event has already delivered them.
     fn newest_of(
         &mut self,
         room: Arc<Room>,
@@ -233,7 +232,8 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
     }
 }
 
-/// Returns the room to create, if `auto_create` or the token allows a join to create it.
+/// Builds the parameters with which a join creates a missing room. Returns `None` unless
+/// `auto_create` or the token permits room creation.
 fn create_room(core: &mut Core, template: &RoomTemplate) -> Option<CreateRoom> {
     let may_create = core
         .claims
@@ -251,8 +251,8 @@ impl Live {
         proto::JoinResponse {
             room: Some(convert::room(&self.room, &config.enabled_codecs)),
             participant: Some(proto::ParticipantInfo {
-                // Omit tracks that remain from an earlier client with this sid, because this client
-                // has not published them yet.
+                // This client has published nothing yet. Any tracks in the record come from an
+                // earlier client with the same sid.
                 tracks: Vec::new(),
                 ..convert::participant_info(&self.me)
             }),

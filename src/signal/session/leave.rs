@@ -24,8 +24,8 @@ use crate::token::{self, Claims};
 /// do a full reconnect.
 pub const RESUME_SETTLE: Duration = Duration::from_secs(5);
 
-/// A participant's leave that is proposed through Raft but not yet applied. The session retries the
-/// proposal until its outcome is known.
+/// The state of a session that has proposed its participant's removal through Raft. The session
+/// retries the proposal until it learns the outcome.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leaving {
     pub(super) reason: LeaveReason,
@@ -35,9 +35,8 @@ pub(super) struct Leaving {
 }
 
 impl Leaving {
-    /// Proposes the participant's removal from the room. The removal requires that `epoch` is still
-    /// current, so that it has no effect after a takeover. A leave that the client requested is
-    /// unconditional.
+    /// Proposes the participant's removal from the room. If a takeover has replaced `epoch`, the
+    /// removal has no effect. This check is skipped if the client asked to leave.
     pub(super) fn propose(core: &mut Core, reason: LeaveReason, epoch: Option<Epoch>) -> Self {
         core.close_signal();
         core.proposals.clear();
@@ -84,7 +83,7 @@ impl Leaving {
     }
 }
 
-/// Notifies the client that it was removed from the room, and whether to reconnect.
+/// Tells the client that it was removed from the room, and whether it should reconnect.
 pub(super) fn handle_removed(core: &mut Core, reason: LeaveReason) -> Flow {
     let action = match reason {
         LeaveReason::ClientInitiated

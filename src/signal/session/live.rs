@@ -1,4 +1,4 @@
-//! The state of a session whose participant is in the room, and the dispatch of its inputs.
+//! Handles a session's inputs while its participant is in the room.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use crate::media;
 pub(super) struct Live {
     /// This session's participant, as stored in the replicated state.
     pub(super) me: Arc<Participant>,
-    /// The participant's last epoch with this node as its home. The replicated record `me` may
-    /// already have a newer epoch.
+    /// The participant's latest epoch on this node. After a takeover by another node, `me` has a
+    /// newer epoch.
     pub(super) epoch: Epoch,
     /// The newest replicated room state that the session has received.
     pub(super) room: Arc<Room>,
@@ -77,7 +77,7 @@ pub(super) struct Live {
     pub(super) buffered_bytes: usize,
     /// Buffer for out-of-order data messages, present for a short time after a takeover.
     pub(super) reorder_buffer: Option<ReorderBuffer>,
-    /// Whether the client has yet to report the data channels it opened with its previous home.
+    /// True after a takeover, until the client reports which data channels it has open.
     pub(super) lacks_channels: bool,
     /// Whether to send the ICE candidates of the next SDP answer as separate trickle messages.
     pub(super) trickles: bool,
@@ -226,8 +226,8 @@ impl Live {
         Flow::Stay
     }
 
-    /// Handles a room event. Skips events that the known room state already includes, except this
-    /// participant's removal.
+    /// Handles a room event. Skips the event if the session's room state already reflects it. This
+    /// participant's removal is never skipped.
     pub(super) fn handle_event(
         &mut self,
         core: &mut Core,
@@ -440,8 +440,8 @@ impl Live {
                     .as_ref()
                     .is_ok_and(|reply| reply.version <= self.room.version) =>
             {
-                // Reconcile the track's mute state now. The session ignored mute events while its
-                // own proposal was in flight, including newer mutes from the server API.
+                // Apply the track's current mute state. The session ignored mute events while its
+                // proposal was in flight, so it may have missed a mute from the server API.
                 if let Some(track) = self.me.tracks.get(&track).cloned() {
                     self.handle_own_track(core, &track);
                 }

@@ -18,9 +18,9 @@ use super::live::Live;
 use super::proposals::Purpose;
 use crate::media::{self, Target};
 
-/// How long the session delays a client's SDP offer after a takeover, waiting for its `SyncState`.
-/// LiveKit's Go SDK sends `SyncState` just after the offer, and other SDKs before it. A higher
-/// value delays clients that never send `SyncState`.
+/// After a takeover, how long an SDP offer waits for the client's `SyncState`. LiveKit's Go SDK
+/// sends the offer first; other SDKs send `SyncState` first. A higher value delays clients that
+/// never send `SyncState`.
 const SYNC_STATE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a participant stays in the room after its client closes both the peer connection and
@@ -115,7 +115,8 @@ impl Live {
         }
     }
 
-    /// Returns the primary peer connection. The participant becomes active when it connects.
+    /// Returns the primary peer connection. The participant becomes active once this connection is
+    /// established.
     fn primary(core: &Core) -> Target {
         if core.single || core.protocol <= 2 {
             Target::Publisher

@@ -13,7 +13,7 @@ use crate::config::SessionLimits;
 /// Maximum total size of a client's SDP offers, in bytes per second. The number of offers has a
 /// separate limit.
 const BYTES_PER_SECOND: u32 = 1_000_000;
-/// Burst size of the SDP offer rate limiter, as time at the sustained rate. Bursts occur when a
+/// The rate limiter allows a burst of this many seconds' worth of SDP offers. Bursts occur when a
 /// client joins a large room.
 const BURST: Duration = Duration::from_secs(2);
 

@@ -118,8 +118,8 @@ pub(super) enum Completion {
     Nothing,
     /// The proposal in flight was applied or rejected.
     Decided(Box<Proposal>),
-    /// Raft is unavailable. Contains the proposals that fail instead of being retried, such as
-    /// client requests that expect a response.
+    /// Raft is unavailable. Contains the proposals that will not be retried, such as client
+    /// requests that expect a response.
     Failed(Vec<Proposal>),
 }
 
@@ -133,8 +133,10 @@ impl Proposals {
         }
     }
 
-    /// Queues a Raft proposal. Returns false if the queue is full. Retried state updates, such as
-    /// mutes, bypass the limit, because coalescing leaves only a few per track.
+    /// Queues a Raft proposal. Returns false if the queue is full.
+    ///
+    /// Updates that are retried on failure, such as mutes, ignore the limit. They cannot pile up,
+    /// because a newer update replaces the queued one.
     pub(super) fn push(&mut self, proposal: Proposal) -> bool {
         let older = self
             .waiting
@@ -161,8 +163,8 @@ impl Proposals {
             || bytes > 0 && bytes + proposal.purpose.size() > WAITING_BYTES_MAX
     }
 
-    /// Returns the queued command for `purpose` so that the caller can extend it, and assigns it
-    /// the id `request`.
+    /// Returns the queued command for `purpose`, so that the caller can extend the command.
+    /// Replaces its request id with `request`.
     pub(super) fn waiting_mut(
         &mut self,
         purpose: &Purpose,
@@ -296,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn without_quorum_client_requests_fail_and_state_updates_are_retried() {
+    fn quorum_loss_fails_client_requests_but_state_updates_are_retried() {
         let now = testing::start();
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, Purpose::Activate)));

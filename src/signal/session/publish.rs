@@ -1,8 +1,8 @@
 //! The client's published tracks: publishing, codec updates, muting, dynacast and unpublishing.
 //!
-//! A track becomes visible to other participants once the media engine has reported its codecs. The
-//! track is added to the engine before its Raft proposal commits, because the client's SDP offer
-//! may directly follow the `AddTrackRequest`.
+//! The client's SDP offer may directly follow its `AddTrackRequest`. The session therefore adds the
+//! track to the media engine without waiting for Raft. Other participants see the track once the
+//! engine has reported its codecs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,15 +34,16 @@ const DYNACAST_PAUSE_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Published {
     tracks: BTreeMap<TrackSid, PublishedTrack>,
-    /// Tracks left by an earlier client with the same participant sid, each with the deadline for
-    /// this client to republish it.
+    /// Tracks that an earlier client published under the same participant sid. This client must
+    /// republish each track before its deadline.
     inherited: BTreeMap<TrackSid, Instant>,
 }
 
 #[derive(Debug)]
 struct PublishedTrack {
     track: Track,
-    /// The client's id for the track, used until it receives the sid.
+    /// The track id that the client chose. The client uses this id until it receives the track's
+    /// sid.
     cid: String,
     /// Whether the track's publication is committed through Raft.
     committed: bool,
@@ -155,8 +156,8 @@ impl Live {
         self.begin_track(core, track, request.cid, false);
     }
 
-    /// Publishes `new` under the sid of `former`, a track from before the client rejoined. The
-    /// codecs are proposed to the Raft log once the media engine reports them.
+    /// Publishes `new`, reusing the sid of `former`, which the client published before it rejoined.
+    /// The session proposes the track's codecs later, when the media engine reports them.
     fn continue_track(&mut self, core: &mut Core, former: &Track, new: Track, cid: String) {
         self.published.inherited.remove(&former.sid);
         let muted = new.muted;
@@ -173,8 +174,7 @@ impl Live {
         }
     }
 
-    /// Unpublishes the tracks from before a rejoin that the client has not republished by their
-    /// deadline.
+    /// After a rejoin, unpublishes each old track that the client did not publish again in time.
     pub(super) fn end_inherited_tracks(&mut self, core: &mut Core, now: Instant) {
         let over: Vec<_> = self
             .published
@@ -398,8 +398,8 @@ impl Live {
     /// Reconciles one of the client's tracks with its replicated state.
     pub(super) fn handle_own_track(&mut self, core: &mut Core, track: &Arc<Track>) {
         let Some(own) = self.published.tracks.get_mut(&track.sid) else {
-            // Unpublish a replicated track that the session does not have. Its publish proposal
-            // timed out but committed later.
+            // The replicated state has a track that this session does not know, so unpublish it.
+            // This happens when a publish proposal times out but commits later.
             let unpublish = Purpose::Unpublish(track.sid.clone());
             if !core.proposals.has(&unpublish) && !self.published.inherited.contains_key(&track.sid)
             {
@@ -604,8 +604,9 @@ fn short_codec(mime: &str) -> &str {
     mime.split_once('/').map_or(mime, |(_, codec)| codec)
 }
 
-/// Merges a negotiated codec into `codecs`, keeping the client's declared values for unset fields.
-/// Returns the declared MIME type if it differs from the negotiated one.
+/// Merges a negotiated codec into the codecs that the client declared. Fields that the negotiation
+/// left unset keep their declared values. Returns the declared MIME type if it differs from the
+/// negotiated one.
 fn merge(codecs: &mut Vec<TrackCodec>, mut described: TrackCodec) -> Option<String> {
     described.mime.make_ascii_lowercase();
     let has_id = |known: &&TrackCodec| !known.cid.is_empty() && known.cid == described.cid;

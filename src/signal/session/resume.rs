@@ -20,8 +20,8 @@ use super::{Phase, Resuming, Session, join, leave};
 use crate::convert;
 use crate::media;
 
-/// The point during the next resume at which the server closes the signal connection, as requested
-/// by `SimulateScenario`.
+/// When to close the signal connection during the next resume. Clients request this fault with
+/// `SimulateScenario`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Disconnect {
     AfterMessages,
@@ -102,7 +102,7 @@ impl Live {
             self.wait_for_resume(now + core.config.resume_timeout);
             return Flow::Stay;
         }
-        // Keep the later expiry time of the session's token and the token in the resume request.
+        // The resume request may carry a newer token. Keep the later of the two expiry times.
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
         // Send `ReconnectResponse` first, because clients ignore all messages that precede it.
         core.reply(Message::Reconnect(proto::ReconnectResponse {
@@ -166,7 +166,8 @@ impl Live {
         Flow::Stay
     }
 
-    /// Proposes the subscriptions in a `SyncState` that differ from the replicated state.
+    /// Compares the subscriptions in a client's `SyncState` with the replicated state, and proposes
+    /// the differences.
     fn handle_synced_subscription(
         &mut self,
         core: &mut Core,

@@ -1,8 +1,9 @@
-//! The client's subscriptions: proposes its requests and applies the result to the media engine.
+//! Manages the client's subscriptions. Subscribe requests are committed through Raft and then
+//! applied to the media engine.
 //!
 //! The desired subscriptions come from the room state ([`placement::is_subscribed`]). The session
-//! compares them with the engine's subscriptions and sends the difference. This covers requests,
-//! permission changes, track changes and resumes alike.
+//! compares them with the engine's subscriptions and sends the difference. The same step handles
+//! permission changes, track changes and resumes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -116,7 +117,8 @@ impl Subscribed {
 }
 
 impl TrackSettings {
-    /// Returns the lowest layer that covers the requested size, regardless of orientation.
+    /// Returns the lowest video layer that is large enough for the requested size. Compares the
+    /// shorter sides, so orientation does not matter.
     fn quality_of(&self, track: &Track) -> Quality {
         let wanted = shorter_side(self.size);
         if wanted == 0 {
@@ -186,8 +188,8 @@ impl Live {
 
     fn subscribe(&mut self, core: &mut Core, publisher: &Arc<Participant>, track: &Track) {
         if self.sent.is_postponed(&publisher.sid) {
-            // Defer the subscription, because the participant update that contains this track is
-            // delayed by rate limiting. Sending that update starts the subscription.
+            // The client does not know this track yet, because rate limiting delays the participant
+            // update. The subscription starts when that update is sent.
             return;
         }
         // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
@@ -229,8 +231,8 @@ impl Live {
         }
     }
 
-    /// Unsubscribes from all tracks of a publisher that left the room, because leaving produces no
-    /// per-track unpublish events.
+    /// Unsubscribes from all tracks of a publisher that left the room. A leave produces no
+    /// unpublish events that would do this.
     pub(super) fn unsubscribe_from(&mut self, core: &mut Core, publisher: &ParticipantSid) {
         let tracks: Vec<TrackSid> = self
             .subscribed
@@ -363,8 +365,8 @@ impl Live {
         self.adjust(core, track);
     }
 
-    /// Handles the client's `SubscriptionPermission`, which controls access to its tracks, by
-    /// proposing it through Raft.
+    /// Proposes the client's `SubscriptionPermission` through Raft. It determines which
+    /// participants may subscribe to the client's tracks.
     pub(super) fn handle_subscription_permission(
         &mut self,
         core: &mut Core,

@@ -120,8 +120,8 @@ pub(crate) struct World {
     /// Whether a session receives a proposal's result before the room events that the proposal
     /// caused.
     pub(crate) outcome_first: bool,
-    /// Whether a session receives a proposal's result only after the room events of all commands in
-    /// the same log entry.
+    /// If true, sessions receive all room events of a log entry first, and the results of their
+    /// proposals afterwards.
     pub(crate) outcome_last: bool,
     started: Instant,
     requests: u128,

@@ -1,9 +1,11 @@
-//! Sends the client updates on participants, the room, speakers, permissions and its token.
+//! Sends updates to the client about participants, the room, speakers, permissions and the client's
+//! token.
 //!
-//! Updates are sent immediately, except that large rooms batch those of non-publishers. A
-//! publisher's update always precedes its media. Each update carries the participant's full state,
-//! so many small changes would flood the room. Updates above a per-participant rate are therefore
-//! coalesced and delayed.
+//! Most updates are sent immediately. Large rooms batch the updates about participants that do not
+//! publish. The client always learns of a publisher before it receives that publisher's media.
+//!
+//! Each update carries the participant's full state, so frequent changes would flood the room.
+//! Updates above a per-participant rate are therefore coalesced and delayed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +32,8 @@ const UPDATES_BURST: Duration = Duration::from_secs(8);
 /// The state last sent to the client, and the updates queued for it.
 #[derive(Debug)]
 pub(super) struct LastSent {
-    /// The `ParticipantInfo` version last sent to the client, for each participant that the client
-    /// considers present.
+    /// The participants that the client knows about, each with the `ParticipantInfo` version last
+    /// sent.
     known: BTreeMap<ParticipantSid, SentParticipant>,
     /// The newest queued update of each participant.
     waiting: BTreeMap<ParticipantSid, QueuedUpdate>,
@@ -49,8 +51,8 @@ pub(super) struct LastSent {
 #[derive(Debug)]
 struct SentParticipant {
     identity: Identity,
-    /// The `ParticipantInfo` version last sent to the client, or 0 if the update about this
-    /// participant's join is still queued.
+    /// The `ParticipantInfo` version last sent to the client. 0 while the first update is still
+    /// queued.
     version: u32,
     updates: RateLimiter,
 }
@@ -196,12 +198,12 @@ impl Live {
         self.count_changed(core, now);
         self.sent.speaking.remove(&participant.sid);
         if !core.connected {
-            // Skip the leave update while the client is disconnected, because a resume sends the
-            // missed leaves.
+            // Skip the update while the client is disconnected. When it resumes, it learns which
+            // participants have left.
             return;
         }
-        // From signal protocol 12, send no leave update when a new session replaces a participant
-        // with the same identity. Clients see only the sid change.
+        // Send no leave update if a new session with the same identity replaced the participant
+        // (signal protocol 12 and later). Clients only see that the sid changed.
         let replaced = reason == LeaveReason::DuplicateIdentity
             && core.protocol > 11
             && self.room.participants.contains_key(&participant.identity);
@@ -252,8 +254,8 @@ impl Live {
         }
     }
 
-    /// Sends a participant's current state regardless of the rate limit, so that it precedes the
-    /// participant's media.
+    /// Sends a participant's current state, ignoring the rate limit. The client must learn about a
+    /// participant before receiving its media.
     pub(super) fn ensure_sent(&mut self, core: &mut Core, participant: &Arc<Participant>) {
         if core.connected && self.is_visible(participant) && !self.sent.knows(participant) {
             self.sent.waiting.remove(&participant.sid);
@@ -304,8 +306,8 @@ impl Live {
             is_postponed: false,
         });
         if left.is_none() {
-            // Register the participant with version 0 until its queued update is sent, so that the
-            // session still handles its leave.
+            // Mark the participant as known now, so that the session notices if the participant
+            // leaves. Version 0 means that no update was sent yet.
             self.sent
                 .known
                 .entry(participant.sid.clone())
@@ -352,8 +354,8 @@ impl Live {
         }
     }
 
-    /// Sends the client the state of all participants, including its own and those that have left
-    /// unreported. Used after a resume or missed room events.
+    /// Sends the full participant list to the client, after a resume or missed room events. The
+    /// list includes the client's own participant and any departures that the client has missed.
     pub(super) fn send_all_participants(&mut self, core: &mut Core) {
         self.sent.waiting.clear();
         (self.sent.flush_at, self.sent.batch_at) = (None, None);
@@ -437,7 +439,7 @@ impl Live {
         send_speakers(core, changed);
     }
 
-    /// Reports the client to itself as an active speaker, for `SimulateScenario`.
+    /// Tells the client that it is an active speaker. Used by `SimulateScenario`.
     pub(super) fn send_own_speech(&mut self, core: &mut Core, level: f32) {
         let speakers = vec![speaker(&self.me.sid, eighths(level))];
         send_speakers(core, speakers);

@@ -86,7 +86,7 @@ pub struct SipGrant {
     pub call: bool,
 }
 
-/// The `agent` grant.
+/// Permissions to administer agents: the `agent` claim of an access token.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AgentGrant {
@@ -110,7 +110,7 @@ pub struct InferenceGrant {
     pub perform: bool,
 }
 
-/// The `observability` grant.
+/// Permission to write telemetry: the `observability` claim of an access token.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ObservabilityGrant {

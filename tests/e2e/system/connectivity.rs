@@ -329,8 +329,7 @@ async fn client_is_asked_to_resume_when_its_turn_node_dies() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn turn_node_keeps_relaying_during_shutdown_while_clients_are_asked_to_resume() -> Result<()>
-{
+async fn turn_server_shutdown_asks_clients_to_resume_and_keeps_relaying() -> Result<()> {
     let testbed = Testbed::start(&json!({}))?;
     let anna = testbed.join(2, ["room", "anna"], None).await?;
     let tunnel = testbed.login(&anna).await?;
@@ -361,8 +360,8 @@ struct Frames {
 }
 
 impl Frames {
-    /// Records the client's queued packets. Returns how many frames the oldest queued video packet
-    /// lags behind the publisher's current `frame`.
+    /// Reads the packets that the client has received since the last call. Returns the lag in
+    /// frames between the first video packet and the publisher's current `frame`.
     fn take(&mut self, client: &mut Client, frame: u32) -> u32 {
         let known = self.video.len();
         while let Ok(Packet { payload, .. }) = client.packets.try_recv() {

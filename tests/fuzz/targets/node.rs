@@ -30,7 +30,8 @@ const AT: UnixMillis = UnixMillis(1_700_000_000_000);
 /// The node's wall clock time: one second after `AT`, the timestamp of all log entries.
 const WALL: UnixMillis = UnixMillis(AT.0 + 1000);
 
-/// Parses a configuration file, followed by a zero byte and one environment variable per line.
+/// Fuzzes the configuration parser. The input is a configuration file, a zero byte, and then one
+/// environment variable per line.
 ///
 /// A valid configuration must parse deterministically and have one media address per shard.
 pub(crate) fn configuration(bytes: &[u8]) {

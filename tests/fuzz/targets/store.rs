@@ -101,8 +101,8 @@ async fn play(mut draw: Draw<'_>) {
         }
         disk.halt();
         disk.power_on();
-        // Reopen the store and adopt its recovered state as the expected state, because the
-        // interrupted operation may have taken effect.
+        // The interrupted operation may or may not have taken effect. Reopen the store, and use the
+        // recovered state as the expected state.
         if let Ok((storage, mut probe)) = open(&disk) {
             check(&mut probe, &expected, &possible, true).await;
             expected = found(&mut probe, &expected, &possible).await;
@@ -217,8 +217,8 @@ async fn check(probe: &mut Probe, expected: &Expected, possible: &Expected, aliv
     let lasts = [expected.last(), possible.last()];
     assert!(lasts.contains(&last), "{last} is none of {lasts:?}");
     for (index, (term, text)) in &expected.entries {
-        // Require the entry only if the interrupted operation keeps it, because an unacknowledged
-        // truncation may have taken effect.
+        // The interrupted operation may have taken effect, so an entry that it removes may be
+        // missing.
         let kept = possible.entries.get(index) == Some(&(*term, text.clone()));
         let found = contents.entries.iter().find(|entry| entry.index == *index);
         match found {

@@ -1,6 +1,6 @@
 //! Fuzzes the framing of ICE-TCP and TURN streams, and the TURN session that handles the frames.
 //!
-//! Each message is sent both unchanged and with a valid signature, so that mutations pass
+//! Each fuzzed message is sent twice: unchanged, and with a valid signature so that it passes
 //! authentication.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -56,8 +56,8 @@ func TestData(t *testing.T) {
 	})
 }
 
-// exchange sends 200 reliable messages, and checks that each arrives once and in order. It ignores older messages,
-// which a takeover may replay because the SDK reports no receive state.
+// exchange sends 200 reliable messages, and checks that each arrives once and in order. It ignores older messages.
+// A takeover may replay those, because the SDK does not report what it received.
 func exchange(t *testing.T, from, to *participant, sender, about string) {
 	t.Helper()
 	until(t, sender+" is known", func() bool { return to.GetParticipantByIdentity(sender) != nil })

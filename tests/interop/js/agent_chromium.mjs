@@ -63,8 +63,8 @@ await page.goto(`http://127.0.0.1:${server.address().port}/`);
 await page.waitForFunction(() => window.agent);
 let bestRtt = await synchronise(10);
 setInterval(async () => {
-  // Keep the clock offset unless the new sample has a lower RTT, because the page and host clocks do not drift
-  // apart.
+  // Use the clock offset from the sample with the lowest RTT. Old samples stay valid, because the page and host
+  // clocks do not drift apart.
   const before = offset;
   const trip = await synchronise(1).catch(() => Infinity);
   if (trip > bestRtt) offset = before;

@@ -126,7 +126,8 @@ async function join({ url, token, hears, pause }) {
   });
   room.on(RoomEvent.TrackUnsubscribed, (track) => track.detach());
   room.on(RoomEvent.ConnectionQualityChanged, (quality, participant) => {
-    // Report `lost` connection quality, because the SDK does a full reconnect after ten seconds of it.
+    // Report when the connection quality becomes `lost`. After ten seconds in that state, the SDK does a full
+    // reconnect.
     if (participant === room.localParticipant && quality === 'lost') reporter.event('quality_lost');
   });
   const choose = (publication, participant) => {
@@ -164,9 +165,9 @@ async function join({ url, token, hears, pause }) {
 }
 
 /**
- * Returns a send function that keeps messages in order by pausing between resume attempts. livekit-client 2.25
- * queues a message during an attempt. If the attempt fails, later messages overtake it, and the server drops it as
- * stale.
+ * Returns a send function that keeps messages in order during a reconnect. livekit-client 2.25 queues a message
+ * that is sent during a resume attempt. If the attempt fails, later messages could overtake the queued one, so the
+ * function delays them.
  */
 function orderedSender(room) {
   let hasQueued = false;

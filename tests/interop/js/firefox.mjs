@@ -53,7 +53,7 @@ const server = createServer(async (request, response) => {
   const [type, body] = request.url === '/sdk' ? ['text/javascript', sdk] : ['text/html', page];
   response.writeHead(200, { 'content-type': type }).end(body);
 });
-// With fake devices, Firefox gathers candidates only in the address family that loaded the page.
+// With fake media devices, Firefox gathers ICE candidates only for the IP version of the page's URL.
 const hasIpv4 = Object.values(networkInterfaces()).flat().some((one) => one.family === 'IPv4' && !one.internal);
 await once(server.listen(0, hasIpv4 ? '127.0.0.1' : '::1'), 'listening');
 

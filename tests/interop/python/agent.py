@@ -153,7 +153,7 @@ class Agent:
 
     @staticmethod
     def choose(publication, remote, hears):
-        # Check the publication's current state, because a full reconnect resets subscriptions.
+        # A full reconnect resets subscriptions, so subscribe whenever the track is missing.
         if remote.identity in hears and publication.track is None:
             publication.set_subscribed(True)
 
@@ -196,7 +196,8 @@ class Agent:
 
     def subscribed(self, track, _publication, participant):
         follow = self.listen if track.kind == rtc.TrackKind.KIND_AUDIO else self.watch
-        # Cancel the task of a replaced track, because the SDK leaves its stream open, which costs CPU time.
+        # Cancel the task that reads the replaced track. The SDK leaves the old stream open, and reading it costs
+        # CPU time.
         name = f"{participant.identity} {track.kind}"
         for former in [task for task in self.tasks if task.get_name() == name]:
             former.cancel()
@@ -205,8 +206,7 @@ class Agent:
     async def listen(self, track, identity):
         tracker = ToneTracker()
         stamps = self.stamps.setdefault(("audio", identity), [])
-        # Read long audio frames. They lose no timing precision, because the jitter buffer outputs at a constant
-        # rate.
+        # Read long audio frames. Timing stays precise, because the jitter buffer outputs audio at a constant rate.
         stream = rtc.AudioStream(track, sample_rate=SAMPLE_RATE, num_channels=1, frame_size_ms=FRAME_MS)
         try:
             async for event in stream:

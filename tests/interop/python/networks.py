@@ -1,12 +1,10 @@
-"""Two dual-stack nodes, a router with a firewall, and clients behind it: each in a network namespace. Needs root.
+"""A test network in which clients reach two dual-stack nodes through a router with a firewall. It uses network
+namespaces and needs root.
 
-    clients ── router ─┬─ node1.test
-                       └─ node2.test
+The nodes talk to each other over IPv6. Each node has two addresses per IP family and offers the second to
+clients. A node must respond from that address, or the client's NAT drops the response.
 
-The nodes talk to each other over IPv6. Each offers the second of its two addresses in each family, so a
-client's NAT accepts a response only from the address that the request was sent to.
-The addresses are not private, because libwebrtc ignores candidates with port 443 on private ones.
-"""
+The addresses are public, because libwebrtc ignores private candidates with port 443."""
 
 import contextlib
 import json

@@ -63,7 +63,7 @@ class Worker:
 
 @contextlib.asynccontextmanager
 async def call(url, room, **dispatch):
-    """Yields a participant that publishes a tone, and an API client. Its token dispatches the agent in `dispatch`."""
+    """Yields a participant that publishes a tone, and an API client. The join token requests the agent `dispatch`."""
     jwt = join_token(room, "anna", roomConfig={"agents": [dispatch] if dispatch else []})
     async with together(Client(url, room, "anna", jwt=jwt)) as (anna,), server_api(url) as server:
         await anna.publish_tone(440)

@@ -92,8 +92,8 @@ def test_e2ee_media_data_and_frame_metadata_reach_subscribers(cluster, room):
         anna.tasks.append(asyncio.create_task(paint()))
         await anna.publish_tone(440)
         await wait_for_playback(ben, "anna")
-        # Use a plain `rtc.Room`: only a track's first `VideoStream` receives frame metadata, and `Client` opens its
-        # own.
+        # Only a track's first `VideoStream` receives frame metadata. `Client` would open that stream itself, so use
+        # a plain `rtc.Room`.
         bare, subscribed = rtc.Room(), {}
         bare.on("track_subscribed", lambda _, publication, __: subscribed.update({publication.sid: publication}))
         await bare.connect(cluster.url(3), token(room, "bare"), rtc.RoomOptions(encryption=keys))
@@ -168,7 +168,8 @@ def test_forward_participant_reaches_rooms_on_any_shard_and_node(module_cluster)
             await server.room.remove_participant(api.RoomParticipantIdentity(room="c", identity="anna"))
             await until(lambda: not beside.room.remote_participants, 20, "one forward has ended")
             await wait_for_playback(far, "anna")
-            # Speaker detection needs up to 700 ms of audio on one node, which is longer than the waits above.
+            # Speaker detection needs up to 700 ms of audio. The steps above may finish sooner, so wait for the
+            # event.
             await until(lambda: far.named("active_speakers_changed"), 10, "anna is an active speaker")
             assert not anna.room.remote_participants
             await anna.close()

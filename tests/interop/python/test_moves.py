@@ -45,7 +45,8 @@ class Call:
         return {entry["identity"]: entry["home"] for entry in listed}
 
     async def wait_for_homes(self, condition, seconds, what):
-        """Waits until the participants' homes satisfy `condition`. Polls in a thread, so the balancer is not blocked."""
+        """Waits until the participants' homes satisfy `condition`. Polls in a thread to avoid blocking the load
+        balancer."""
         deadline = time.monotonic() + seconds
         while not condition(list((await asyncio.to_thread(self.homes)).values())):
             assert time.monotonic() < deadline, f"timed out after {seconds} s: {what}: {self.homes()}"

@@ -1,4 +1,4 @@
-"""Calls between the newest LiveKit SDKs, and between the oldest that Flotilla supports."""
+"""Tests calls with the newest LiveKit SDK versions, and with the oldest supported versions."""
 
 import asyncio
 import pathlib

@@ -25,8 +25,7 @@ const JOIN_WINDOW: u64 = secs(5);
 /// Time for which nodes buffer data messages for resending, plus a margin for messages in flight.
 const RETENTION: u64 = secs(25);
 
-/// Maximum age of the simulator's last periodic quorum check. A loss of quorum may be detected this
-/// much later.
+/// Maximum delay before the simulator's periodic check detects a loss of quorum.
 const QUORUM_SAMPLE_AGE: u64 = ms(500);
 
 /// Checks that clients receive each reliable data message exactly once and in order.
@@ -39,13 +38,13 @@ pub struct ExactlyOnce {
     messages: BTreeMap<(ParticipantSid, u32), Copies>,
 }
 
-/// The replication state of one data message.
+/// Tracks which nodes have a copy of one data message.
 #[derive(Default)]
 struct Copies {
-    /// Nodes whose current process has received the message.
+    /// Nodes that received the message and have not restarted since.
     holders: BTreeSet<u64>,
-    /// Whether the required replication was reached: two nodes received the message, or no quorum
-    /// existed when it was sent.
+    /// Whether the message was sufficiently replicated, which means that two nodes received it.
+    /// Also true if the cluster had no quorum when the message was sent.
     enough: bool,
     sent: Time,
     /// The state revision that the sender's home had applied when it forwarded the message to other
@@ -108,8 +107,8 @@ impl ExactlyOnce {
         }
     }
 
-    /// Returns true if the receiver is allowed to miss a message. That is so if all nodes with a
-    /// copy crashed, or if it was sent before the receiver joined.
+    /// Returns whether the receiver may miss a message: either all nodes with a copy crashed, or
+    /// the message predates the receiver's join.
     fn is_excused(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
         let Some(copies) = self.messages.get(&(sender.clone(), sequence)) else {
             return false;
@@ -117,8 +116,9 @@ impl ExactlyOnce {
         copies.is_gone() || self.joined.get(own).is_some_and(|at| copies.sent < *at)
     }
 
-    /// Returns true if participant `own` must receive the data message. A node must still store the
-    /// message, and the sender's home must have applied `own`'s join before sending it.
+    /// Returns true if participant `own` must receive the data message. That requires two
+    /// conditions. The sender's home knew of `own` when it sent the message, and some node still
+    /// stores the message.
     fn is_owed(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
         let copies = self.messages.get(&(sender.clone(), sequence));
         copies
@@ -162,8 +162,8 @@ impl Invariant for ExactlyOnce {
         let was_cut = context
             .last_cut
             .is_some_and(|at| context.now - at < RETENTION);
-        // A client may miss messages after an outage longer than their 20 s retention. Use 18 s,
-        // because clients detect the start of an outage late.
+        // Nodes cache messages for 20 s, so a client may miss some after a longer outage. The
+        // threshold is 18 s, because a client notices an outage only after a delay.
         let was_away = *away >= secs(18);
         let (is_first, last) = (last.is_none(), last.unwrap_or(0));
         let is_lost = |missing| {

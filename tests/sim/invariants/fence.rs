@@ -8,8 +8,8 @@ use flotilla_model::id::{Epoch, ParticipantSid, TrackSid};
 use super::Invariant;
 use crate::observer::{Context, Fact, Packet};
 
-/// Checks that epochs never decrease. Stores the highest subscriber and publisher epochs under
-/// which packets were sent to each subscriber.
+/// Checks the packets sent to each subscriber: neither the subscriber's epoch nor the publisher's
+/// epoch may decrease.
 #[derive(Default)]
 pub struct EpochOrder {
     own: BTreeMap<ParticipantSid, (Epoch, u64)>,

@@ -12,8 +12,8 @@ use super::Invariant;
 use crate::observer::{Context, Fact};
 use crate::time::secs;
 
-/// Minimum outage before the cluster may remove a disconnected client. It is just below the 5 s
-/// timeout of a session without media.
+/// Minimum time for which a client must be disconnected before the cluster may remove it. A session
+/// without media times out after 5 s, so this value is slightly lower.
 const GRACE_MIN: u64 = secs(4);
 
 /// Checks that a participant is removed only on request or after its grace period.

@@ -11,8 +11,8 @@ use super::Invariant;
 use crate::observer::{Context, Fact, Packet};
 use crate::time::{Time, secs};
 
-/// Maximum time for which a node may keep sending to a removed participant. A node that is cut off
-/// only from the leader can serve this long with stale state.
+/// Maximum time for which a node may keep sending to a removed participant. A node that reaches
+/// every node except the leader can miss the removal for this long.
 const REMOVAL_DELAY_MAX: u64 = secs(13);
 
 /// Checks that no join uses a revoked token, and that nodes stop sending to removed participants.

@@ -1,5 +1,5 @@
-//! A client that resumes keeps its sid. The server requests a rejoin only after a long outage or a
-//! loss of quorum.
+//! Invariant: a client that resumes keeps its sid. The server may ask it to rejoin only after a
+//! long outage or a loss of quorum.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::Invariant;
 use crate::observer::{Context, Fact};
 use crate::time::secs;
 
-/// Time for which a quorum must have been available before a forced rejoin counts as a violation.
+/// Forcing a client to rejoin is a violation only if the cluster has had a quorum for this long.
 const QUORUM_DURATION_MIN: u64 = secs(25);
 /// A resume must succeed after an outage shorter than this.
 const RESUMABLE_OUTAGE: u64 = secs(15);

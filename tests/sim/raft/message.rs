@@ -69,7 +69,8 @@ pub enum RaftMessage {
         term: u64,
         /// Whether the follower's log contains the preceding entry.
         fits: bool,
-        /// The durable match index on success, or the index to retry from on a conflict.
+        /// On success, the last matching log index on the follower's disk. On a conflict, the index
+        /// from which the leader should retry.
         matched: u64,
         /// The heartbeat sequence number, echoed from the request.
         round: u64,
@@ -82,8 +83,8 @@ pub enum RaftMessage {
         last: (u64, u64),
         /// Whether this is a pre-vote.
         pre: bool,
-        /// The previous leader, if its process is known to have exited. Voters then do not wait for
-        /// its leader lease to expire.
+        /// The previous leader, if its process is known to have exited. Voters then skip the wait
+        /// for that leader's lease to expire.
         exited_leader: Option<u64>,
     },
     /// A RequestVote response.

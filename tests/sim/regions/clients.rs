@@ -33,8 +33,8 @@ pub(super) struct Session {
     /// The highest `term` that the participant has had. This fencing token increases with each
     /// takeover by another region.
     pub(super) term_max: u64,
-    /// Whether a region resumed the session from a stale copy of the participant, and so assigned a
-    /// fencing token no higher than `term_max`.
+    /// Whether a region resumed this session from a stale participant record. The session's new
+    /// `term` then does not exceed `term_max`.
     pub(super) is_outdated: bool,
     /// Number of rejoins, as recorded in the client's token. A region refuses a resume if its
     /// replicated copy of the participant has a lower count.
@@ -267,7 +267,8 @@ impl Simulation {
         }
     }
 
-    /// Ends or resumes a client's session after its participant has left or moved.
+    /// Ends a client's session if its participant left. Makes the client resume if its participant
+    /// moved.
     pub(super) fn notify_client(&mut self, at: usize, event: &RoomEvent) {
         let (RoomEvent::ParticipantLeft { participant, .. }
         | RoomEvent::ParticipantMoved { participant, .. }) = event

@@ -121,8 +121,8 @@ impl Simulation {
             .for_each(|feeds| feeds[at].restart(self.now));
     }
 
-    /// Commits a command in region `at` that sets the status of region `of` to `status`. Does
-    /// nothing unless the current status is `from`.
+    /// Makes the region with index `at` commit a status change for the region with index `of`. The
+    /// status changes only if it currently equals `from`.
     fn set_status(&mut self, at: usize, of: usize, from: RegionStatus, status: RegionStatus) {
         let region = self.regions[of].site.name.clone();
         let asked = &mut self.regions[at];

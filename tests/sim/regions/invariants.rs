@@ -14,11 +14,11 @@ use super::{Ms, RegionBug, Simulation};
 const LAG_MAX: Ms = 300;
 /// Guaranteed time that participants of an unreachable region have to reconnect.
 const GRACE: Ms = 60_000;
-/// Time without interruption after which a cross-region replication stream is assumed to have
-/// caught up.
+/// A cross-region replication stream is assumed to have caught up once it has run uninterrupted for
+/// this long.
 const CATCH_UP_TIME: Ms = 3_000;
-/// Time after a client's departure by which every region must have expired its session. Does not
-/// apply if the client's region was down meanwhile.
+/// Every region must expire a session within this time after the client leaves. Does not apply if
+/// the client's region was down meanwhile.
 const SESSION_EXPIRY_MAX: Ms = 25_000;
 
 /// A violation of a multi-region invariant.
@@ -44,7 +44,8 @@ pub(super) struct History {
     /// The time and the client index of each recent write. The time also serves as the written
     /// value.
     pub(super) writes: VecDeque<(Ms, usize)>,
-    /// Sessions that each region has seen end permanently.
+    /// Pairs of region index and participant sid. The region has seen that participant leave
+    /// permanently.
     departed: BTreeSet<(usize, ParticipantSid)>,
 }
 
@@ -103,8 +104,8 @@ impl Simulation {
         checked.or_else(|text| self.check("routes", false, || text))
     }
 
-    /// Checks that region `at` does not remove a connected participant while replication from the
-    /// participant's region works.
+    /// Checks that region `at` was right to remove a participant. It may drop a connected
+    /// participant only if replication from that participant's region is interrupted.
     fn check_departure(
         &mut self,
         at: usize,
@@ -167,8 +168,8 @@ impl Simulation {
             } => {
                 self.cover("region-loss");
                 let of = self.index_of(region);
-                // Count the regions whose replication stream from region `of` was interrupted in
-                // the last 7 s. Their reports that `of` is unreachable may still be valid.
+                // Count the regions that may rightly report region `of` as unreachable. A region
+                // counts if its replication stream from `of` broke in the last 7 s.
                 let missed =
                     |to: &usize| *to != of && self.now < self.feeds[of][*to].broken_at + 7_000;
                 let count = (0..self.regions.len()).filter(missed).count();
@@ -222,8 +223,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Checks at the end of a run that all regions are serving and have the same shared state. Only
-    /// a client's own region may serve its participant.
+    /// Checks at the end of a run that all regions are serving and have the same shared state. Each
+    /// participant must be served only by the region that its client is connected to.
     pub(super) fn check_agreement(&self) -> Result<(), Violation> {
         let first = self.regions[0].site.shared_view();
         for (at, region) in self.regions.iter().enumerate() {

@@ -71,7 +71,7 @@ fn node_unreachable_from_only_the_leader_is_lost_after_the_long_timeout() {
 /// Another voter fails to reach the suspected node. Before the leader decides, a message from that
 /// node arrives through a detour.
 #[test]
-fn node_is_not_declared_lost_if_a_detoured_message_follows_failed_pings() {
+fn node_that_misses_pings_is_not_declared_lost_while_its_messages_arrive() {
     let start = Instant::now();
     let now = start + FAILURE_TIMEOUT * 2;
     let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
@@ -148,7 +148,7 @@ fn failure_timeout_restarts_when_a_node_registers_again() {
 /// The suspected node recovers from an expired lease. Pings that it missed before the recovery must
 /// not get it declared lost.
 #[test]
-fn pings_missed_before_a_node_recovered_do_not_get_it_declared_lost() {
+fn recovered_node_is_not_declared_lost_for_earlier_missed_pings() {
     let start = Instant::now();
     let now = start + FAILURE_TIMEOUT;
     let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);

@@ -18,8 +18,8 @@ const fn config() -> GuardConfig {
     }
 }
 
-/// Returns the action of `Guard::tick` after a period of length `since`, in which only node 3
-/// responds directly. `echoed` is the age of the leader's last response through a detour, if any.
+/// Calls `Guard::tick` on a node that has had no direct response from the leader for `since`. Node
+/// 3 still responds. `echoed` is the age of the leader's last detoured response, if any.
 fn tick(since: Duration, echoed: Option<Duration>) -> Action {
     let start = Instant::now();
     let now = start + since;
@@ -118,8 +118,8 @@ fn clients_are_redirected_while_the_lease_stays_expired() {
     );
 }
 
-/// A node waits for `HEALTHY_FOR` before it recovers only if it was declared lost for a health
-/// fault.
+/// A node that was unhealthy must stay healthy for `HEALTHY_FOR` before it recovers. A node that
+/// was only unreachable recovers at once.
 #[test]
 fn lost_node_recovers_once_it_is_healthy() {
     for (cause, after) in [

@@ -154,7 +154,7 @@ fn proxied_takeover_is_refused_while_a_partitioned_node_has_unreplicated_data() 
 }
 
 #[test]
-fn takeover_proxy_needs_a_relay_link_and_a_direct_client_and_expires() {
+fn takeover_proxy_checks_its_preconditions_and_expires() {
     let mut call = Call::new(Protocol::V1);
     let now = call.world.now;
     let alice = peer(call.alice);

@@ -151,7 +151,7 @@ fn call_survives_floating_ip_takeover_in_dual_peer_connection_mode() {
 }
 
 #[test]
-fn rtp_pauses_at_the_srtp_index_limit_when_no_checkpoint_reaches_the_standby() {
+fn rtp_pauses_when_the_standbys_checkpoint_falls_too_far_behind() {
     let mut call = Call::within(Protocol::V1, World::with_floating_ips(1));
     call.play(0..60);
     // Simulate a standby that receives the current takeover checkpoint and misses all later

@@ -59,7 +59,7 @@ impl Protocol {
 }
 
 /// Rewrites an RTP packet to match the captured SDP of `protocol`. MID and RID are optional,
-/// because clients omit them once their SSRCs are acknowledged.
+/// because clients stop sending them once the server has learned the SSRCs.
 fn adapt(protocol: Protocol, packet: &[u8], sends_mid_and_rid: bool) -> Vec<u8> {
     let (audio_mid, audio_ssrc, video_mid) = protocol.mids_and_audio_ssrc();
     let seen = seen(packet);
@@ -102,7 +102,7 @@ impl Call {
         Self::within(protocol, World::new(3))
     }
 
-    /// Starts the call of [`Self::new`] in the given `world`.
+    /// Like [`Self::new`], but uses the given `world`.
     pub(super) fn within(protocol: Protocol, mut world: World) -> Self {
         let alice = world.client(0, protocol.publisher());
         let (audio_cid, video_cid) = match protocol {
@@ -166,8 +166,8 @@ impl Call {
         self.world.count_events(open)
     }
 
-    /// Returns a client's channels and stream ids. Channels opened by the server have different
-    /// ids.
+    /// Returns a client's data channels with their SCTP stream ids. The ids depend on whether the
+    /// client or the server opened the channels.
     fn channels(&self, client: usize) -> Vec<(Channel, u16)> {
         if client == self.bob && self.protocol == Protocol::V0 {
             vec![(Channel::Reliable, 1), (Channel::Lossy, 3)]
@@ -420,7 +420,7 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
 }
 
 #[test]
-fn data_channels_reported_after_takeover_are_restored() {
+fn message_sent_before_data_channels_are_restored_still_arrives() {
     let mut call = Call::new(Protocol::V1);
     call.assert_data_exchange(call.alice, 0, 0);
     call.world.dead.push(0);
@@ -433,7 +433,8 @@ fn data_channels_reported_after_takeover_are_restored() {
         .take_over(call.alice, 1, PeerRole::Single, restore);
     call.publish(1, &["TR_AM", "TR_VC"]);
     call.world.offer(call.alice, call.protocol.offer());
-    // Send a message before the data channels are reported to the new home. It must still arrive.
+    // Send a message before the new home gets `RestoreChannels`. The message must be delivered
+    // afterwards.
     let at = call.world.now;
     call.world.clients[call.alice].data(at, |sctp| sctp.send(at, RELIABLE, b"\x07early"));
     call.world.run(CONNECT_TIME);
@@ -638,7 +639,7 @@ fn new_home_sends_no_sdp_offer_before_the_subscriber_resumes() {
 }
 
 #[test]
-fn takeover_checkpoints_are_emitted_on_new_ssrcs_periodically_and_on_request() {
+fn new_ssrcs_ongoing_traffic_and_export_commands_trigger_takeover_checkpoints() {
     let mut call = Call::new(Protocol::V1);
     let count = |world: &World, client: usize| {
         world.count_events(
@@ -721,7 +722,7 @@ fn rtp_sequence_number_rollover_triggers_a_takeover_checkpoint() {
 }
 
 #[test]
-fn takeover_does_not_use_invalid_sdp_or_keys_of_another_session() {
+fn takeover_rejects_invalid_sdp_and_another_sessions_keys() {
     let mut call = Call::new(Protocol::V0);
     call.play(0..10);
     let (offer, answer) = call.world.clients[call.bob].agreed.clone().expect("agreed");

@@ -434,7 +434,8 @@ impl Client {
         }
     }
 
-    /// Returns captured SDP with this client's fingerprint and ICE username fragment.
+    /// Returns the SDP `template` with this client's fingerprint and ICE username fragment filled
+    /// in.
     pub(super) fn description(&self, template: &str) -> String {
         let own = |line: &str| {
             if line.starts_with("a=fingerprint:") {

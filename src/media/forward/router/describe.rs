@@ -12,8 +12,8 @@ use crate::forward::parameters::ReceiveSection;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::track::{Track, quality_of};
 
-/// Merges the codecs from the publisher's `AddTrackRequest` into the track. Keeps values learned
-/// since, such as SSRCs.
+/// Merges the codecs from the publisher's `AddTrackRequest` into the track. Keeps values that the
+/// router learned after that request, such as SSRCs.
 pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
     if announced.is_empty() {
         return;
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn rids_map_to_simulcast_layers_by_declared_quality_or_name_or_sdp_order() {
+    fn each_rid_is_mapped_to_its_simulcast_layer() {
         let mut track = Track::new("TR_a".into(), Kind::Video);
         assert_eq!(indices(&track, &section(&[], &[])), [2]);
         assert_eq!(

@@ -89,8 +89,9 @@ impl Router {
         }
     }
 
-    /// Returns an initial nonce counter for relay packets that exceeds all earlier counters. The
-    /// value grows by one per nanosecond of uptime, which is faster than packets can be sent.
+    /// Returns the starting value for a relay link's nonce counter. The value grows by one per
+    /// nanosecond of uptime. No link sends that fast, so the value exceeds every counter used
+    /// before.
     pub(super) fn counter_from(&self, now: Instant) -> u64 {
         let age = now.saturating_duration_since(self.started_at).as_nanos();
         let age = u64::try_from(age).unwrap_or(u64::MAX);

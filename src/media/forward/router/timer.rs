@@ -28,16 +28,17 @@ use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
 
-/// Minimum interval between timer runs triggered by state changes. It batches the changes and
-/// bounds the CPU load that a client can cause.
+/// Minimum interval between the timer runs that state changes trigger. One run then handles many
+/// changes, which limits the CPU load that a client can cause.
 const RUN_INTERVAL_MIN: Duration = Duration::from_millis(3);
 /// Interval between audio level reports.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between congestion checks of subscribers.
 const CONGESTION_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between simulcast layer requests to the upstream node of a relay. Until the first
-/// packet arrives, requests repeat faster (12.5 ms, doubling to 100 ms). The upstream node may not
-/// have applied the route yet.
+/// Interval between simulcast layer requests to the upstream node of a relay.
+///
+/// At first, the upstream node may not know the route yet. Requests therefore repeat faster until a
+/// packet arrives, backing off from 12.5 ms to 100 ms.
 const LAYER_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const LAYER_REQUEST_RETRY_MIN: Duration = Duration::from_micros(12_500);
 const LAYER_REQUEST_DOUBLINGS: u32 = 3;
@@ -110,7 +111,7 @@ impl Router {
         self.timers.tick
     }
 
-    /// Runs due timers, and runs the next tick ahead of its deadline.
+    /// Runs the expired timers and the next periodic tick, even if that tick is not due yet.
     pub fn tick_early<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         self.run_timers(now, now.max(self.timers.tick), wire);
     }
@@ -457,8 +458,8 @@ impl Router {
             }
             let mut sent = 0;
             let mut fraction_lost = 0;
-            // Find two candidates. On congestion, the track with the highest bitrate is downgraded.
-            // On recovery, the track with the lowest quality limit is upgraded.
+            // Find the track to downgrade on congestion (highest bitrate), and the track to upgrade
+            // on recovery (lowest quality limit).
             let mut highest: Option<(u64, usize)> = None;
             let mut lowest: Option<(Quality, usize)> = None;
             for section in &peer.sections {
@@ -531,8 +532,8 @@ const EMPTY_LAYER_REQUEST: LayerRequest = LayerRequest {
     fraction_lost: 0,
 };
 
-/// Returns the message that requests a relayed track's simulcast layers from the upstream `node`,
-/// if that message is due.
+/// Returns a layer request for the upstream `node`, if one is due. The request lists the simulcast
+/// layers that this node needs.
 fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<LayerRequest> {
     if track.source != TrackSource::Relay(node) {
         return None;
@@ -627,8 +628,8 @@ fn nack_peer<W: Wire>(wire: &mut W, peer: PeerId, sender: u32, media: u32, missi
     }
 }
 
-/// Computes the REMB estimate for a publisher without TWCC. It leaves headroom above the received
-/// bitrate, and decreases above 10% loss.
+/// Computes the REMB estimate for a publisher without TWCC. The estimate is normally higher than
+/// the received bitrate. It decreases when packet loss exceeds 10%.
 fn estimate(before: u64, received: u64, fraction_lost: u8) -> u64 {
     let lost_percent = u64::from(fraction_lost) * 100 / 256;
     let target = match lost_percent {

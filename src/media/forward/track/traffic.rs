@@ -1,4 +1,5 @@
-//! A track's traffic counters. They outlive its layers, subscriptions and relays, so metrics never decrease.
+//! A track's traffic counters. They keep their totals when a layer, subscription or relay is
+//! removed, so metrics never decrease.
 
 use flotilla_model::id::NodeId;
 

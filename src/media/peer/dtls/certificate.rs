@@ -77,8 +77,8 @@ pub struct Certificate {
     inner: rtc_dtls::crypto::Certificate,
     provider: Arc<dyn RTCCryptoProvider>,
     fingerprint: Fingerprint,
-    /// Server handshake configurations, each limited to one SRTP profile. The node selects the
-    /// profile by choosing among them.
+    /// One DTLS server configuration per SRTP profile, so that this node controls which profile is
+    /// negotiated.
     gcm: Arc<HandshakeConfig>,
     cm: Arc<HandshakeConfig>,
     data_only: Arc<HandshakeConfig>,

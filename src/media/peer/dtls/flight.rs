@@ -16,9 +16,9 @@ const INTERVAL_MAX: Duration = Duration::from_millis(800);
 const RETRANSMIT_GAP_MIN: Duration = Duration::from_millis(20);
 /// Maximum retransmissions per flight.
 const RETRANSMITS_MAX: u32 = 50;
-/// Maximum timer-driven retransmissions of the handshake's final flight. If that flight was lost,
-/// the client need not wait for its own timeout. Retransmissions stop when application data
-/// arrives.
+/// Maximum number of times that the timer retransmits the handshake's final flight. These
+/// retransmissions repair a loss sooner than the client's own timeout would. They stop when
+/// application data arrives.
 const LAST_FLIGHT_RETRANSMITS_MAX: u32 = 3;
 /// Maximum datagrams per flight. The node's flights have two or three.
 const DATAGRAMS_MAX: usize = 16;

@@ -1,8 +1,8 @@
 //! A snapshot of an established DTLS session for takeover, about 200 bytes.
 //!
-//! rtc-dtls exports its state with rkyv. That state includes the client's whole certificate and has
-//! no setter for the sequence number. This module therefore mirrors the structure and keeps only
-//! the needed fields. A test checks the mirror against the library.
+//! rtc-dtls exports its state with rkyv. That state includes the client's whole certificate, and
+//! its sequence number cannot be set. This module therefore decodes the state into an identical
+//! struct and keeps only the needed fields. A test checks that both structs match.
 
 use minicbor::{Decode, Encode};
 use rkyv::rancor;

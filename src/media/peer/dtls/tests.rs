@@ -79,7 +79,7 @@ impl Client {
     fn with(endpoint: Endpoint, fingerprint: Fingerprint) -> Self {
         Self {
             endpoint,
-            // libwebrtc's initial retransmission timeout.
+            // Use the same initial retransmission timeout as libwebrtc.
             flight: Flight::new(Duration::from_millis(50)),
             out: VecDeque::new(),
             data: VecDeque::new(),

@@ -423,7 +423,7 @@ fn restored_agent_keeps_credentials_and_nominated_candidate_pair() {
         client,
         "the mapped address is unchanged"
     );
-    // A restored agent also times out without checks.
+    // A restored ICE agent still times out if no connectivity checks arrive.
     let end = now + timeouts.disconnected + timeouts.failed;
     after.handle_timeout(now + timeouts.disconnected);
     assert_eq!(after.handle_timeout(end), Some(IceChange::Failed));

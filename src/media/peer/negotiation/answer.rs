@@ -17,8 +17,8 @@ use crate::peer::sdp::{self, Description, Direction, Media, Parsed, Setup, codec
 /// Supported transport protocols of media and data sections.
 const MEDIA_PROTOCOLS: [&str; 2] = ["UDP/TLS/RTP/SAVPF", "TCP/TLS/RTP/SAVPF"];
 const DATA_PROTOCOLS: [&str; 2] = ["UDP/DTLS/SCTP", "TCP/DTLS/SCTP"];
-/// Maximum sections that a client may offer beyond those requested or needed for its tracks.
-/// Clients start with a few spare sections.
+/// Maximum number of extra media sections in a client's offer. A section is extra if the engine did
+/// not request it and no track needs it. Clients start with a few.
 const SECTIONS_SPARE: usize = 64;
 /// Maximum number of simulcast layers per track.
 const LAYERS_MAX: usize = 3;
@@ -324,8 +324,8 @@ impl Negotiation {
         }
     }
 
-    /// After an SDP answer, enables sending on media sections with a track, and frees those whose
-    /// track was unsubscribed.
+    /// Updates the media sections after an SDP answer. Sections with a track start sending.
+    /// Sections whose track was unsubscribed become free.
     fn commit_slots(&mut self) {
         for section in &mut self.sections {
             match &mut section.slot {

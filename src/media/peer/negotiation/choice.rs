@@ -1,9 +1,11 @@
 //! Selects the codec of each published track, and detects codecs that a subscriber lacks.
 //!
-//! An SDP answer lists one codec per publishing media section, so that the codec cannot change
-//! mid-stream. The first choice is the codec from `AddTrackRequest`, then the section's previous
-//! codec, then the first offered. Some clients never offer an omitted codec again, so answers to
-//! them also list the other codecs, last.
+//! An SDP answer lists one codec per published track, so that the codec cannot change mid-stream.
+//! It prefers the codec from `AddTrackRequest`, then the section's previous codec, then the first
+//! offered.
+//!
+//! Some clients stop offering any codec that an answer omits. For these clients, the answer lists
+//! the other codecs after the selected one.
 //!
 //! A subscription with an unsupported codec is reported as [`super::Due::CodecUnsupported`].
 
@@ -95,8 +97,8 @@ impl Negotiation {
         }
     }
 
-    /// Returns the requested codec settings for each media section. A section without a track uses
-    /// the oldest published track of its kind that has no section yet.
+    /// Returns the requested codec settings for each media section. Sections that have no track yet
+    /// are paired with pending tracks of the same kind, oldest track first.
     fn codec_preferences(&self) -> Vec<Option<CodecPreference>> {
         let mut unbound: Vec<&Publication> = self
             .published
@@ -117,8 +119,8 @@ impl Negotiation {
         self.sections.iter().map(&mut preference).collect()
     }
 
-    /// Returns whether a track published after the last SDP answer requests codec settings that
-    /// differ from that answer.
+    /// Returns whether a published track requests other codec settings than the last SDP answer
+    /// chose. This can happen if the track was published after that answer.
     pub(super) fn has_unapplied_preference(&self) -> bool {
         let differs = |(section, preference): (&Section, Option<CodecPreference>)| {
             let Some((receive, preference)) = section.receive.as_ref().zip(preference) else {
@@ -171,8 +173,9 @@ impl Negotiation {
         receive.agreed = Some(mime);
     }
 
-    /// Records a track's codec as unsupported if the client's SDP answer omits it. Offers list that
-    /// codec first, so this also works for clients that answer with a single codec.
+    /// Records a track's codec as unsupported if the client's SDP answer omits it. Some clients
+    /// answer with only their first supported codec. That is safe, because offers list the track's
+    /// codec first.
     pub(super) fn record_missing_codecs(&mut self) {
         for section in &self.sections {
             let format = self.subscription_on(section).and_then(|sub| sub.format);
@@ -184,8 +187,9 @@ impl Negotiation {
         }
     }
 
-    /// Releases sections that lack their track's codec, and rejects subscriptions that the client
-    /// cannot decode. Call after each client description and each codec change.
+    /// Releases each media section that does not support the codec of its track. Rejects
+    /// subscriptions that the client cannot decode. Call this after each SDP from the client and
+    /// after each codec change.
     pub(super) fn check_codecs(&mut self, now: Instant) {
         for index in 0..self.sections.len() {
             let section = &self.sections[index];

@@ -65,8 +65,8 @@ impl Negotiation {
         self.assign(rng);
         self.version += 1;
         self.negotiate_at = None;
-        // Rate-limit only after an offer with media, so that the initial data-only offer does not
-        // delay the first tracks.
+        // Delay the next offer only if this offer contains media. Otherwise the initial data-only
+        // offer would delay the first tracks.
         let has_tracks = self.sections.iter().any(|s| s.media.kind().is_some());
         self.paced_until = has_tracks.then_some(now + OFFER_INTERVAL_MIN);
         let id = self.next_offer;
@@ -202,8 +202,8 @@ impl Negotiation {
                 }
             }
             Slot::Draining => {
-                // Free the section only if the answer deactivates it. A track that was unsubscribed
-                // after the offer needs another offer.
+                // Free the section only if the answer deactivates it. If the client unsubscribed
+                // after the offer was sent, the section stays active until the next offer.
                 if theirs.direction == Direction::Inactive || section.rejected {
                     section.slot = Slot::Free {
                         since: self.version,

@@ -18,9 +18,9 @@ use crate::peer::sdp::codec::{self, Accepted};
 use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Msid, SsrcPair};
 
-/// Delay before a published track without a matching msid is bound to any section of its media
-/// kind. A lower value risks using the section of another track whose publication is not committed
-/// yet.
+/// Time that a published track waits for an SDP section with its msid. Afterwards, the track is
+/// matched by media kind alone. With a shorter wait, it could take the section of a track that is
+/// still being published.
 const BIND_BY_KIND_DELAY: Duration = Duration::from_millis(500);
 
 /// A track that the peer publishes.
@@ -41,8 +41,8 @@ pub(super) enum BindState {
     /// The track was matched to a media section, or replaced by a newer track with the same cid. It
     /// is reported as ended once no media section carries it.
     Bound,
-    /// The client ended the track. It is bound again only if a section's msid matches its client
-    /// track id (cid).
+    /// The client ended the track. A media section can carry it again only if the section's msid
+    /// matches the track's cid.
     Ended,
 }
 
@@ -180,8 +180,8 @@ impl Negotiation {
     /// Matches published tracks to SDP media sections. Returns whether any match changed.
     pub(super) fn bind(&mut self, now: Instant) -> bool {
         let before = self.bindings();
-        // After a takeover, match tracks by their mids in the replicated state, until the client
-        // sends its next offer.
+        // After a takeover, the client has not sent a new offer yet. Use the mids that the
+        // replicated state records for its tracks.
         if self.awaiting_resume {
             self.bind_by_mid();
         }
@@ -198,8 +198,8 @@ impl Negotiation {
         self.sections.iter().map(binding).collect()
     }
 
-    /// After a takeover, matches each track to a media section by its mid in the replicated state.
-    /// Skips a section whose msid matches another track.
+    /// Matches tracks to media sections after a takeover, using the mids stored in the replicated
+    /// state. Skips a section if its msid names a different track.
     fn bind_by_mid(&mut self) {
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
@@ -241,8 +241,8 @@ impl Negotiation {
         }
     }
 
-    /// Restores the simulcast layers' SSRCs from the replicated state, because the client's packets
-    /// no longer carry rids.
+    /// Restores the simulcast layers' SSRCs from the replicated state. A client sends rids only at
+    /// the start of a stream, so a new home cannot identify the layers from packets.
     fn restore_ssrcs(&mut self) {
         for receive in self.sections.iter_mut().filter_map(|s| s.receive.as_mut()) {
             let Some(binding) = &receive.binding else {
@@ -288,8 +288,8 @@ impl Negotiation {
             let Some((_, track, codec)) = found else {
                 continue;
             };
-            // End older tracks with this client track id (cid) that have no media section.
-            // `take_ended` reports them.
+            // This track replaces older pending tracks with the same client track id (cid). Mark
+            // those as `Bound` without a media section, so that `take_ended` reports them as ended.
             for older in self.published.values_mut() {
                 let is_same = older.track.codecs.iter().any(|codec| codec.cid == cid);
                 if is_same && older.state == BindState::Pending && older.track.sid != track {

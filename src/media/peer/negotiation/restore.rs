@@ -1,9 +1,10 @@
-//! Restores the negotiated SDP media sections of a peer connection after a takeover.
+//! Restores a peer connection's SDP media sections after a takeover, from the last offer and
+//! answer.
 //!
-//! The inputs are the connection's last offer and answer. The previous home's `a=msid` lines
-//! identify the tracks that it sent. Each track keeps its section, which is released if no
-//! subscription follows. Published tracks get their mids and SSRCs from replicated state
-//! (`publish.rs`). The SDP is untrusted, but can only affect the client's own connection.
+//! The `a=msid` lines show which track the previous home sent in each section. A section stays
+//! reserved for that track, and is released if the client does not subscribe again. Published
+//! tracks get their mids and SSRCs from the replicated state (`publish.rs`). The SDP is untrusted,
+//! but can only affect the client's own connection.
 //!
 //! Negotiation is suspended until the client's next offer, or until [`Negotiation::restart`] on a
 //! subscriber peer connection.
@@ -20,11 +21,11 @@ use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::{self, Description, Direction, Media, Msid, Parsed, codec, extension};
 use crate::takeover::snapshot::SentStream;
 
-/// How long after a takeover a media section stays reserved for a subscription to its previous
-/// track. A higher value delays releasing the sections of removed tracks.
+/// Time allowed for resubscribing after a takeover. Until it elapses, each media section stays
+/// reserved for the track that it carried before.
 const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long media sections stay reserved after a transparent takeover if the client has not
-/// resumed. Exceeds the time that a participant may stay without a signal connection.
+/// How long restored media sections stay reserved while the new home waits for the client to
+/// resume. This is longer than a participant may stay without a signal connection.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the server's certificate fingerprint from an offer/answer pair.
@@ -54,8 +55,8 @@ impl Negotiation {
         let mut this = Self::new(now, role, limits, rng);
         this.reserved_ssrcs = used.to_vec();
         this.awaiting_resume = true;
-        // Accept offers up to the media section limit, because the number that the previous home
-        // requested is unknown.
+        // This node does not know how many media sections the previous home asked the client to
+        // add. Accept any number up to the limit.
         this.requested_sections_max = limits.sections_max;
         this.negotiate_at = None;
         if let Some((offer, answer)) = descriptions {
@@ -109,14 +110,14 @@ impl Negotiation {
                 assignment.is_negotiated = true;
             }
         }
-        // Keep the restored sections until the client resumes, because its remaining subscriptions
-        // arrive only then.
+        // Keep the restored media sections reserved. The engine learns of the client's remaining
+        // subscriptions only when the client resumes.
         this.resubscribe_deadline = Some(now + RESUME_TIMEOUT);
         Ok(this)
     }
 
-    /// Handles the client's resume on an already restored connection. Returns whether the client's
-    /// offer and answer, if given, have the same media sections as the restored state.
+    /// Handles a client's resume when its connection is already restored. Returns false if the
+    /// offer in `descriptions` is invalid or its mids differ from the restored ones.
     #[must_use]
     pub fn resume_restored(
         &mut self,
@@ -178,7 +179,8 @@ impl Negotiation {
         Ok(())
     }
 
-    /// Restores a connection on which the client offers, by applying its last offer again.
+    /// Restores a connection where the client is the SDP offerer. Applies the client's last offer
+    /// again.
     fn restore_answered(
         &mut self,
         now: Instant,
@@ -227,7 +229,7 @@ impl Negotiation {
         Ok(())
     }
 
-    /// Assigns a section to the track that the previous home sent on it, with new SSRCs.
+    /// Restores the track that the previous home sent on a media section. The track gets new SSRCs.
     fn restore_assignment(&mut self, index: usize, msid: Option<Msid>, rng: &mut impl Rng) {
         let Some(msid) = msid.filter(|msid| !msid.track.is_empty()) else {
             return;
@@ -264,7 +266,7 @@ impl Negotiation {
             .and_then(|section| section.media.kind())
     }
 
-    /// Releases the restored media sections whose track is still not subscribed at
+    /// After a takeover, frees the media sections of tracks that were not resubscribed by
     /// `resubscribe_deadline`.
     pub(super) fn release_unsubscribed(&mut self, now: Instant) {
         if self.resubscribe_deadline.is_none_or(|at| now < at) {
@@ -331,8 +333,8 @@ fn offered_section(ours: sdp::Section) -> Section {
         codecs,
         extensions,
         receive: None,
-        // `since: 0` would mean never used, but the section may have carried a track before the
-        // takeover.
+        // Mark the section as previously used, because it may have carried a track before the
+        // takeover. `since: 0` means never used.
         slot: Slot::Free { since: 1 },
     }
 }

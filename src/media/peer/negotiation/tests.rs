@@ -516,7 +516,7 @@ fn published_track_ends_when_its_media_section_is_stopped() {
     assert_eq!(fixture.negotiation.take_ended(), ["TR_AM".into()]);
     assert!(fixture.negotiation.take_ended().is_empty());
     assert!(fixture.negotiation.receive_sections().is_empty());
-    // An offer with the same client track id (cid) must match the track to its media section again.
+    // The track is received again when a new offer contains its client track id (cid).
     fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(fixture.negotiation.receive_sections().len(), 1);
     assert_eq!(fixture.negotiation.take_changed_encodings().len(), 1);

@@ -38,8 +38,8 @@ pub(super) struct Outgoing {
     state: State,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// Backpressure guards for the newest queued messages. Until dropped, each guard adds its
-    /// message to the sender's count of undelivered bytes.
+    /// Backpressure guards for the newest queued messages. While a guard exists, its message counts
+    /// against the sender's flow control limit.
     shares: VecDeque<Option<Share>>,
     /// Total bytes dequeued.
     written: u64,
@@ -170,7 +170,7 @@ impl Outgoing {
         }
     }
 
-    /// Binds the channel to a stream, pending the client's confirmation.
+    /// Assigns an SCTP stream to the channel. The channel opens when the client confirms it.
     pub(super) fn bind(&mut self, stream: u16) {
         if !self.is_bound_to(stream) {
             self.state = State::Opening(stream);

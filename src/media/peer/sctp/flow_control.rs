@@ -1,12 +1,11 @@
-//! Backpressure on a client that sends faster than its recipients read, or exceeds its message
-//! rate.
+//! Slows down a client that sends faster than its recipients read, or exceeds its message rate.
 //!
-//! The advertised receive window shrinks to zero as the client's [`Backlog`] fills. Messages that
-//! still arrive are forwarded at once, because acknowledged data must survive a crash (`hold`).
+//! The advertised receive window shrinks to zero as the client's [`Backlog`] fills. With a zero
+//! window, a client still sends one packet per SACK (RFC 9260 §6.1, rule A), so SACKs are delayed
+//! too.
 //!
-//! With a zero window, a client still sends one packet per SACK (RFC 9260 §6.1, rule A), so SACKs
-//! are delayed too. Data beyond [`BACKLOG_BYTES_MAX`] is dropped. `Sctp` owns this state and passes each
-//! outgoing packet through it.
+//! Messages that still arrive are forwarded at once, because a crash would lose any message
+//! buffered here. Data beyond [`BACKLOG_BYTES_MAX`] is dropped.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +17,8 @@ use crate::backlog::{Backlog, Share};
 /// Maximum time that flow control delays a SACK. This delay plus the wait for replication
 /// (`SackHold`) must stay below the browsers' 400 ms retransmission timeout.
 const SACK_DELAY_MAX: Duration = Duration::from_millis(200);
-/// Interval at which the sender's undelivered bytes are rechecked while a SACK is delayed. A lower
-/// value unblocks the sender sooner but costs more wakeups.
+/// How often to check whether a delayed SACK can be sent. A lower value unblocks the client sooner
+/// but costs more wakeups.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// A delayed SACK is sent once the client has fewer undelivered message bytes than this.
 const RESUME_BELOW_BYTES: usize = Backlog::FULL / 4 * 3;
@@ -41,8 +40,8 @@ pub(super) struct FlowControl {
     delayed: u64,
 }
 
-/// One period of the message rate limit. Once the quota is reached, the `stop` guard marks the
-/// backlog as full, which blocks the client.
+/// One period of the message rate limit. When the client reaches its quota, `stop` is set. Flow
+/// control blocks the client until `stop` is dropped.
 struct Period {
     began: Instant,
     messages: u32,
@@ -102,8 +101,8 @@ impl FlowControl {
             && wire::chunks(packet).any(|chunk| chunk.kind == DATA)
     }
 
-    /// Returns an outgoing packet with its receive window adjusted. A delayed SACK is returned
-    /// later by [`FlowControl::poll`] instead.
+    /// Adjusts the receive window in an outgoing packet, and returns the packet. Returns `None` if
+    /// the packet is a SACK that must be delayed. [`FlowControl::poll`] returns that SACK later.
     pub(super) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
         self.expire(now);
         let bytes = self.backlog.bytes();
@@ -165,8 +164,8 @@ impl FlowControl {
     }
 }
 
-/// Shrinks the receive window in the packet's SACK linearly as `backlog`, the client's undelivered
-/// bytes, approaches its limit.
+/// Shrinks the receive window in the packet's SACK. The window falls linearly to 0 as `backlog`
+/// approaches its limit. `backlog` counts the client's undelivered bytes.
 fn shrink_window(packet: &[u8], backlog: usize) -> Option<Bytes> {
     let mut out = Packet::with_ports_of(packet, wire::tag(packet)?);
     for chunk in wire::chunks(packet) {

@@ -23,8 +23,8 @@ use super::wire::{self, DATA, IMMEDIATE, INIT, INIT_ACK, Packet, SACK};
 const RATE_WINDOW: Duration = Duration::from_secs(2);
 /// Interval between samples of the client's acknowledged bytes.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Time without newly acknowledged data after which a client with an open receive window counts as
-/// unresponsive.
+/// A client counts as unresponsive if it acknowledges no new data for this long, although its
+/// receive window is open.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Size of a full packet in bytes. A smaller receive window counts as closed.
 const PACKET_BYTES: u32 = 1500;
@@ -140,8 +140,8 @@ impl SlowConsumerDetector {
         out.finish().unwrap_or(packet)
     }
 
-    /// Records that `acked` bytes are acknowledged in total. `is_behind` is true if the send queue
-    /// has messages, and `is_drained` if rtc-sctp's buffer is empty.
+    /// Records the client's progress. `acked` is the total of acknowledged bytes. `is_behind` means
+    /// that the send queue has messages. `is_drained` means that rtc-sctp's buffer is empty.
     pub(super) fn note(&mut self, now: Instant, acked: u64, is_behind: bool, is_drained: bool) {
         let last_progress = self.last_progress.unwrap_or(now);
         if acked != self.acked {
@@ -216,7 +216,8 @@ mod tests {
 
     const BPS: u64 = 80_000;
 
-    /// Acknowledges `bytes` every 100 ms, `times` times, and classifies the client.
+    /// Simulates `times` acknowledgements of `bytes` each, 100 ms apart. Returns the detector's
+    /// resulting state.
     fn acknowledge(
         detector: &mut SlowConsumerDetector,
         now: &mut Instant,

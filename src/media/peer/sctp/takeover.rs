@@ -1,9 +1,10 @@
-//! Keeps a client's data channels open when another node takes its connection over.
+//! Keeps a client's data channels open during a takeover.
 //!
-//! On the previous home, `tracker` records the association's state, and `hold` delays
-//! acknowledgements until other nodes have the messages. On the new home, `restore` continues the
-//! association. `inbound` and `outbound` translate its numbers, `search` finds the client's TSN, and
-//! `refill` fills gaps. If that fails, `restart` restarts the association (RFC 9260 §5.2.4.1).
+//! The previous home records the state of the SCTP association. It delays each SACK until other
+//! nodes have the acknowledged messages.
+//!
+//! The new home restores the association from the recorded state. If that fails, it restarts the
+//! association (RFC 9260 §5.2.4.1).
 
 pub(super) mod hold;
 mod inbound;

@@ -34,7 +34,7 @@ pub(crate) struct Client {
     pub(crate) acknowledged: HashSet<u16>,
     pub(crate) connected: bool,
     answers_opens: bool,
-    /// Server-opened streams that still need a DCEP ACK, which is sent after the handshake.
+    /// Streams that the server opened. The client sends their DCEP ACKs after the handshake.
     unanswered: Vec<u16>,
     /// Number of messages that the client may still read. `None` means unlimited.
     reads: Option<usize>,

@@ -161,7 +161,7 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
             feedback: codec.feedback,
         });
     }
-    // Accept RED only if its blocks have an Opus payload type.
+    // Accept the redundant audio format (RED) only if it carries Opus.
     let opus: Vec<u8> = accepted
         .iter()
         .filter(|codec| codec.format == Format::Opus)
@@ -286,8 +286,7 @@ pub fn narrow(offered: &[Accepted], mime: &str) -> Vec<Accepted> {
         .cloned()
         .collect();
     if mime == Format::Red.mime() && !codecs.is_empty() {
-        // Also accept Opus, because publishers send packets that are too large for RED as plain
-        // Opus.
+        // Also accept plain Opus. Publishers fall back to it when a packet is too large for RED.
         codecs.extend(narrow(offered, Format::Opus.mime()));
     }
     // Put H.264 Baseline first. Phones prefer the High profile, which not every receiver can

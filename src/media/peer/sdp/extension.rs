@@ -17,7 +17,7 @@ pub enum Extension {
     AudioLevel,
     /// Absolute send time, for REMB.
     AbsSendTime,
-    /// Transport-wide sequence number, for transport-cc.
+    /// The transport-wide sequence number used for TWCC feedback.
     TransportCc,
     /// Requested playout delay at the receiver.
     PlayoutDelay,
@@ -75,11 +75,11 @@ impl Extension {
     }
 }
 
-/// Returns the supported extensions of a client's section. Skips ids above 14, which need two-byte
-/// headers.
+/// Returns the supported RTP header extensions of a client's media section. Skips ids above 14,
+/// which need two-byte headers.
 ///
-/// The section's direction is ignored, because it may change and Chromium never offers a rejected
-/// extension again.
+/// Extensions are accepted even if the section's direction does not need them. The direction may
+/// change later, and Chromium never offers a rejected extension again.
 #[must_use]
 pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     let mut accepted: Vec<(Extension, u8)> = Vec::new();

@@ -1,8 +1,8 @@
 //! A strict, bounded parser for clients' SDP.
 //!
-//! A malformed attribute that the engine uses fails the whole description, with its line number.
-//! Other attributes, including candidates, are skipped. Every count and length is limited, and
-//! echoed values cannot contain line breaks.
+//! It reads only the attributes that the engine uses, and skips the others, including candidates.
+//! If an attribute that it reads is malformed, parsing fails with the line number. Every count and
+//! length is limited. Values that the answer repeats cannot contain line breaks.
 
 use super::{
     BYTES_MAX, CANDIDATES_MAX, Codec, Description, Direction, Extmap, Feedback, LINE_BYTES_MAX,

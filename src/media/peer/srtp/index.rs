@@ -3,16 +3,16 @@
 
 use smallvec::{SmallVec, smallvec};
 
-/// Size of the replay window in packets: two seconds at 5 Mbit/s. It limits the age of
-/// retransmissions without RTX, which reuse the original packet index.
+/// Size of the replay window in packets: two seconds at 5 Mbit/s. Without RTX, a retransmission
+/// reuses its original packet index, so older packets cannot be retransmitted.
 const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 /// Usable size of the replay window in packets. It excludes the newest 64-bit bitmap word, which is
 /// only partly filled.
 const SPAN: u64 = WINDOW - 64;
 
-/// A ring bitmap of one SSRC's recent packet indices. Advancing clears words instead of shifting
-/// them, so a packet touches one cache line of the bitmap.
+/// The replay window of one SSRC: a bitmap of recently seen packet indices. The bitmap is a ring
+/// buffer, so each packet touches only one of its cache lines.
 #[derive(Clone, Default)]
 pub(super) struct Window {
     /// Highest index seen, plus one; 0 if none.
@@ -39,8 +39,8 @@ impl Window {
             .unwrap_or(u64::from(sequence))
     }
 
-    /// Returns the packet index for sending `sequence`, or `None` if the nearest one is outside the
-    /// 48-bit range.
+    /// Extends `sequence` to an SRTP packet index for sending. Returns `None` if that index is
+    /// outside the 48-bit range.
     pub(super) fn index_to_send(&self, sequence: u16) -> Option<u64> {
         let Some(highest) = self.highest() else {
             return Some(u64::from(sequence));
@@ -175,7 +175,7 @@ impl<V: Default> Streams<V> {
         self.values.len()
     }
 
-    /// Returns the number of calls to [`Streams::touch`].
+    /// Returns the logical time, which each call to [`Streams::touch`] increments.
     pub(super) const fn clock(&self) -> u64 {
         self.clock
     }
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_window_accepts_only_higher_indices_after_advancing() {
+    fn advancing_the_replay_window_marks_all_indices_up_to_the_target_as_seen() {
         for index in [0, 62, 63, 64, 70_000] {
             let mut window = Window::default();
             window.accept(0);

@@ -178,7 +178,8 @@ fn retransmission_has_the_same_ciphertext_as_the_original() {
         seal(&mut sender, &rtp(1, 1, b"three"));
         assert_eq!(again(&mut sender, &packet), Some(first));
         assert_eq!(again(&mut sender, &rtp(1, 2, b"four")), None);
-        // Retransmitting a packet that was never sent consumes its index.
+        // Sequence number 0 is first sent as a retransmission. A new packet must not reuse its SRTP
+        // index.
         assert!(again(&mut sender, &rtp(1, 0, b"two")).is_some());
         let mut buf = rtp(1, 0, b"2");
         let len = buf.len();
@@ -228,7 +229,7 @@ fn srtp_sender_never_reuses_a_packet_index_across_takeovers() {
                     rtcp: 0,
                 },
             );
-            // Try to send beyond the packet index limit. The sender must refuse.
+            // Try to send more packets than `set_limit` allowed. The sender must refuse the excess.
             for _ in 0..SRTP_INDEX_SKIP + 50 {
                 let packet = rtp(42, sequence, b"audio");
                 let mut buf = packet.clone();

@@ -291,7 +291,7 @@ fn server_sends_client_hello_to_a_passive_client_once_ice_connects() {
     let done = |call: &Call| call.opened.len() == 3;
     assert!(call.run(Duration::from_secs(5), done));
     assert_eq!((call.connections(), call.failure()), (1, None));
-    // The DTLS client's streams have even ids.
+    // The node has the DTLS client role here, so it opens streams with even ids.
     let sctp = call.client.sctp.as_ref().expect("connected");
     let mut streams: Vec<_> = sctp.opened.keys().copied().collect();
     streams.sort_unstable();

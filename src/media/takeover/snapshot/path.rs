@@ -20,14 +20,14 @@ pub(crate) const STREAMS_MAX: usize = 512;
 /// [`crate::peer::ice`].
 const GENERATIONS_MAX: usize = 3;
 
-/// Number of SRTP packet indices that a new home skips on each restored SSRC.
+/// Number of SRTP packet indices that a new home skips on each restored SSRC, to avoid nonce reuse.
 ///
-/// An [index limit](crate::takeover::credit) stops the previous home from using more indices than
-/// this after a takeover checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), so
-/// three takeovers may occur between two received packets.
+/// The previous home may use [at most this many indices](crate::takeover::credit) after a
+/// checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), which leaves room for three
+/// consecutive takeovers.
 pub const SRTP_INDEX_SKIP: u64 = 1 << 13;
 
-/// Number of SRTCP indices that a new home skips.
+/// Number of SRTCP indices that a new home skips, because the previous home may have used them.
 pub const SRTCP_INDEX_SKIP: u32 = 1 << 16;
 
 /// A client's network path, its ICE credentials, and the RTP state of each stream sent to it.
@@ -52,8 +52,8 @@ pub struct PathSnapshot {
     /// checkpoint.
     #[n(5)]
     pub floating_ip: Option<IpAddr>,
-    /// The only node that may restore this ICE and RTP state from a takeover checkpoint. The
-    /// permission is valid only in the given liveness epoch.
+    /// The only node that may restore this ICE and RTP state from a takeover checkpoint. That node
+    /// must still have the given liveness epoch.
     #[n(6)]
     pub successor: Option<(NodeId, LivenessEpoch)>,
 }
@@ -108,16 +108,18 @@ impl PathSnapshot {
         self.kind.local()
     }
 
-    /// Sets the local address index that the floating IP has on the new home.
+    /// Replaces the index of the local UDP socket. The new home may use a different index for the
+    /// same floating IP.
     #[must_use]
     pub fn with_local(mut self, local: Local) -> Self {
         self.kind = PathKind::Udp(local);
         self
     }
 
-    /// Adds `by`, the snapshot's age, to each stream's time since its last packet. Callers should
-    /// overestimate the age, because receivers drop media with RTP timestamps that they have
-    /// already played.
+    /// Adds the snapshot's age `by` to each stream's idle time.
+    ///
+    /// Callers should overestimate the age. If it is too low, RTP timestamps resume in the past and
+    /// receivers drop the media.
     #[must_use]
     pub fn aged(mut self, by: Duration) -> Self {
         let by = u32::try_from(by.as_millis()).unwrap_or(u32::MAX);

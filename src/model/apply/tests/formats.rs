@@ -50,8 +50,8 @@ fn downgrade_is_allowed_until_all_nodes_are_upgraded() {
     assert!(matches!(refused, Rejection::NotPermitted(_)));
 }
 
-/// Generates random commands, node restarts with an old or new software version, and joins that
-/// only the new version can decode.
+/// Generates a random mix of commands. It includes node restarts with the old or new software, and
+/// joins that only the new software can decode.
 fn steps() -> impl Strategy<Value = Vec<Command>> {
     let starts = (1u64..=4, prop::sample::select(&[VERSION, u8::MAX]))
         .prop_map(|(id, log)| Command::PutNode(reading(id, log)));

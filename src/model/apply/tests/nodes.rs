@@ -169,8 +169,8 @@ fn node_that_inherits_a_floating_ip_takes_over_all_participants() {
     let (_, events) = replica.done(release(1));
     assert_eq!(describe(&events), [""; 0]);
 
-    // The successor also inherits the floating IPs that the lost node had taken over. If `NodeLost`
-    // names an invalid successor, participants move to their standbys.
+    // Floating IPs are passed on again when the successor itself is lost. If `NodeLost` names an
+    // invalid successor, participants move to their standbys.
     replica.done(lost_to(1, successor));
     let last = replica
         .state
@@ -190,7 +190,7 @@ fn node_that_inherits_a_floating_ip_takes_over_all_participants() {
 }
 
 #[test]
-fn floating_ip_moves_only_to_a_node_with_its_own_floating_ip() {
+fn node_without_a_floating_ip_never_inherits_one() {
     let mut replica = Replica::new();
     replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     replica.done(join("r", "a", 1));
@@ -239,7 +239,7 @@ fn restarted_node_keeps_its_participants_under_a_new_epoch() {
 }
 
 #[test]
-fn participants_of_a_removed_node_move_unless_no_node_remains() {
+fn removing_a_node_moves_its_participants_if_another_node_exists() {
     let mut replica = Replica::new();
     replica.done(join("r", "b", 2));
     let standby = replica.state.standby(replica.participant("r", "b"));

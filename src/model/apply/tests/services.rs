@@ -255,7 +255,7 @@ fn room_over_its_webhook_quota_drops_only_its_own_new_events() {
 }
 
 #[test]
-fn webhook_url_limit_evicts_per_room_urls_but_not_those_in_node_config() {
+fn only_per_room_webhook_urls_are_evicted_when_there_are_too_many() {
     let mut replica = Replica::new();
     replica.done(configure(NodeId(1), &["main"]));
     for room in 0..130 {

@@ -52,7 +52,8 @@ impl AdminService {
         })
     }
 
-    /// Waits until the Raft log index that `of` selects reaches `wanted`, and returns that index.
+    /// Polls the Raft status until a log position reaches `wanted`, and returns that position. The
+    /// closure `of` extracts the position from the status.
     async fn wait_for_position(
         &self,
         what: &str,

@@ -17,7 +17,7 @@ pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// contains this character merely shifts the page boundary.
 const SEPARATOR: char = '\u{0}';
 
-/// The requested page of a list.
+/// Selects one page of a list, using the request's page size and page token.
 pub(super) struct Pager {
     entries_max: usize,
     after: Option<Vec<String>>,

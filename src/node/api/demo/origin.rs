@@ -40,7 +40,7 @@ pub(super) async fn check(
 struct Pages<'a> {
     /// URLs of the cluster's nodes.
     urls: Vec<&'a str>,
-    /// Ports of this node.
+    /// The ports on which this node serves the demo page.
     ports: [Option<u16>; 2],
 }
 

@@ -1,7 +1,8 @@
-//! The TURN server's UDP port. One task receives for all shards, and each shard sends directly.
+//! The TURN server's UDP port. One task receives all datagrams and passes them to the shards. The
+//! shards send on the socket themselves.
 //!
-//! No state is stored for a client without an allocation. An allocation moves to the shard that its
-//! first relayed datagram addresses.
+//! No state is stored for a client without an allocation. The destination of an allocation's first
+//! relayed datagram determines which shard serves the allocation.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -20,8 +21,8 @@ use crate::shard::ShardCommand;
 use crate::shard::connection::{Connection, Protocol, Transport};
 use crate::shard::turn::{Reservation, TurnClient, TurnServer, TurnStep};
 
-/// Maximum messages per second and source host from clients without a TURN allocation. This limits
-/// reflection attacks with a forged source address.
+/// Rate limit for clients without a TURN allocation, in messages per second per source host. It
+/// limits reflection attacks that forge the source address.
 const UNALLOCATED_MESSAGES_MAX: u32 = 200;
 /// Maximum number of hosts that the rate limiter tracks per second. Further hosts get no response.
 const UNALLOCATED_HOSTS_MAX: usize = 64 * 1024;

@@ -33,7 +33,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for draining a response body, which is read only to keep the connection reusable.
 const BODY_TIMEOUT: Duration = Duration::from_millis(200);
 const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Idle timeout of pooled connections. It is below the 5 s after which common servers close them.
+/// Idle timeout of pooled connections. Common servers close idle connections after 5 s, so this is
+/// shorter.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum age of a webhook event in milliseconds. Older events are dropped.
 const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
@@ -50,8 +51,8 @@ pub struct Poster {
     /// Concurrency limits for per-room webhook URLs: one for healthy receivers and one for failing
     /// receivers.
     room_posts: [Semaphore; 2],
-    /// The HTTP client. It is created on first use, because that loads the system's root
-    /// certificates.
+    /// The HTTP client. Creating it loads the system's root certificates, so creation waits until
+    /// first use.
     client: OnceLock<HttpClient>,
 }
 
@@ -71,8 +72,8 @@ impl Poster {
         })
     }
 
-    /// Acquires a concurrency permit for a per-room webhook URL. URLs from the node's configuration
-    /// are not limited.
+    /// Limits concurrent requests to per-room webhook URLs by acquiring a permit. URLs from the
+    /// node's configuration need no permit.
     pub(super) async fn acquire_permit(
         &self,
         receiver: &Receiver,
@@ -93,8 +94,8 @@ impl Poster {
             .ok()
     }
 
-    /// Posts an event. Returns `Ok` if it is delivered or dropped, otherwise the minimum retry
-    /// delay.
+    /// Posts an event. Returns `Ok` if no retry is needed, because the event was delivered or
+    /// dropped. `Err` holds the minimum delay before a retry.
     pub(super) async fn post(
         &self,
         receiver: &Receiver,

@@ -1,10 +1,8 @@
 //! Backpressure across nodes: pauses a sender of reliable data while remote receivers lag.
 //!
-//! ```text
-//! sender's node ─ Data ─► receivers' node: RemoteSender counts unread bytes
-//!       ▲                        │ high or low watermark crossed
-//!       └──── Backpressure ◄─────┘ the sender's window stays closed until a resume or a timeout
-//! ```
+//! The receivers' node counts each remote sender's unread bytes. At the high watermark, it asks the
+//! sender's node to pause that sender. The pause ends at the low watermark or after a timeout.
+//!
 //! Receivers on the sender's own node apply backpressure directly, through `Share` guards.
 
 use std::collections::BTreeMap;
@@ -18,14 +16,14 @@ use crate::mesh::{Body, proto};
 
 /// High watermark: unread bytes at which a remote sender is paused.
 const HIGH_WATERMARK: usize = Backlog::FULL / 2;
-/// Low watermark: unread bytes at which a remote sender resumes. It is above 0 so that receivers
-/// stay busy while the resume is in flight.
+/// A paused remote sender resumes when its unread bytes fall to this level. The level is above 0,
+/// so that receivers still have data to read until new messages arrive.
 const LOW_WATERMARK: usize = Backlog::FULL / 8;
-/// Interval for repeating a pause request to the sending participant's node, so that the pause does
-/// not expire.
+/// How often this node repeats its request to pause a sender on another node. The pause expires
+/// unless it is repeated.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which a paused sender resumes unless the pause request is repeated. This covers a
-/// failed receiving node and a lost resume request.
+/// A paused sender resumes after this time unless the pause request is repeated. Otherwise a failed
+/// node or a lost resume request would pause the sender forever.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Backpressure state for a sender on another node.
@@ -53,8 +51,8 @@ impl RemoteSender {
         self.backlog.add(bytes)
     }
 
-    /// Returns the backpressure request to send to the sender's node now, if any: true to pause,
-    /// false to resume.
+    /// Returns whether to ask the sender's node to pause (true) or resume (false) the sender.
+    /// Returns `None` if no request is due.
     fn due_update(&mut self, now: Instant) -> Option<bool> {
         let bytes = self.backlog.bytes();
         match self.paused {
@@ -75,18 +73,18 @@ impl RemoteSender {
     }
 }
 
-/// The nodes that apply backpressure to a local participant's data messages.
+/// The nodes that asked this node to pause a local participant's data messages.
 #[derive(Default)]
 pub(super) struct PausedBy {
     backlog: Option<Backlog>,
-    /// For each node that requested a pause: the time of its last request, and a guard that blocks
-    /// the sender until dropped.
+    /// The nodes that asked to pause this participant's data messages. Each entry has the time of
+    /// the last request, and a guard that keeps the participant paused.
     nodes: BTreeMap<NodeId, (Instant, Share)>,
 }
 
 impl PausedBy {
-    /// Stores a handle to the sender's `Backlog`, taken from `share`. Later pause requests block
-    /// the sender by filling that backlog.
+    /// Remembers the sending client's `Backlog`. When another node requests a pause, this backlog
+    /// is marked as full, which blocks the client.
     pub(super) fn note_backlog(&mut self, share: &Share) {
         self.backlog = Some(share.backlog().clone());
     }
@@ -107,7 +105,8 @@ impl PausedBy {
 }
 
 impl Rooms {
-    /// Sends a pause or resume to a remote sender's node if its backlog requires one.
+    /// Asks a remote participant's home to pause or resume that participant's data messages,
+    /// depending on the backlog here.
     pub(super) fn update_backpressure(
         &mut self,
         now: Instant,
@@ -155,7 +154,8 @@ impl Rooms {
         !self.paused_remote.is_empty() || !self.paused_local.is_empty()
     }
 
-    /// Refreshes or ends the pauses of all local and remote senders.
+    /// Rechecks each sender that backpressure has paused, local or remote. Extends or ends the
+    /// pause.
     pub fn poll_backpressure(&mut self, now: Instant) {
         for (name, sid) in std::mem::take(&mut self.paused_remote) {
             self.update_backpressure(now, &name, &sid);

@@ -46,8 +46,8 @@ impl Deferred {
     }
 }
 
-/// Maximum bytes of deferred messages per sending node. Above this limit, the oldest messages are
-/// handled without waiting for their state revision.
+/// Maximum bytes of deferred messages per sending node. A message normally waits until this node
+/// reaches the sender's state revision. Above this limit, the oldest messages stop waiting.
 const DEFERRED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum time to defer a message from another region. That region may fail before this node has
 /// imported the message's revision.
@@ -59,8 +59,9 @@ impl DeferredQueue {
         self.waiting.push_back((now, waiting));
     }
 
-    /// Pops the oldest message if it was sent at or before `revision`, or if the queue exceeds its
-    /// limit. If `now` is given, also pops a message older than [`IMPORT_TIMEOUT`].
+    /// Pops the oldest message once `revision` has reached the state revision at which the message
+    /// was sent. Pops it earlier if the queue is too large, or if [`IMPORT_TIMEOUT`] has passed by
+    /// `now`.
     pub(super) fn pop(&mut self, revision: u64, now: Option<Instant>) -> Option<Deferred> {
         let (since, first) = self.waiting.front()?;
         let is_due = first.revision() <= revision || now >= Some(*since + IMPORT_TIMEOUT);

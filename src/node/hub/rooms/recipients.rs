@@ -15,8 +15,8 @@ use flotilla_signal::data::DataOut;
 use super::{DropCounts, LocalRoom};
 use crate::inbox::Message;
 
-/// Returns the other nodes that need the message: its recipients' homes, or the caller's node for
-/// an RPC response.
+/// Returns the other nodes that need a data message. These are the homes of its recipients. An RPC
+/// response goes to the node that made the call.
 pub(super) fn nodes_of_audience(
     state: &State,
     name: &RoomName,
@@ -39,7 +39,8 @@ pub(super) fn nodes_of_audience(
     nodes
 }
 
-/// Returns the other nodes that are home to a room participant matching `wants`.
+/// Returns the other nodes that serve at least one participant of the room for which `wants` is
+/// true.
 pub(super) fn nodes_for(
     state: &State,
     name: &RoomName,
@@ -59,8 +60,9 @@ pub(super) fn nodes_for(
 
 /// Delivers a data message to its local recipients and returns the drop counts.
 ///
-/// A session that moved here after revision `sent_at` discards the message if it is out of
-/// sequence. The sending node later replays such messages in order.
+/// `sent_at` is the state revision at which the message was sent. A participant that moved here
+/// later may lack earlier messages. Its session then discards this message, and the sending node
+/// replays them all in order.
 pub(super) fn deliver(
     (local, room): (&LocalRoom, Option<&Room>),
     message: &Arc<DataOut>,

@@ -1,11 +1,13 @@
 //! Replays cached reliable messages to participants that join or change home.
 //!
-//! | trigger | messages | replayed by |
-//! |---|---|---|
-//! | join | sent before the sender's home applied the join | the senders' homes |
-//! | move | in flight to the previous home | the new home, and other nodes on request |
-//! | node lost or restarted | from that node, for recently moved participants | all other nodes |
-//! | late message from a lost node | that message | the receiving node |
+//! After a join, each sender's home replays the messages that it sent before it learned of the
+//! join.
+//!
+//! After a move, the new home replays the messages that were in flight to the previous home. It
+//! also requests them from other nodes.
+//!
+//! When a node is lost or restarts, the other nodes replay its messages to recently moved
+//! participants. If a message from a lost node arrives late, the receiving node replays it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +25,8 @@ use super::{LocalSession, Outgoing, Rooms, to_proto};
 use crate::inbox::Message;
 use crate::mesh::{Body, proto};
 
-/// Maximum number of already received sequence ranges that a replay request lists per sender and
-/// cache. Messages in omitted ranges are sent again as duplicates.
+/// A replay request lists the sequence ranges that this node already has. This limits that list,
+/// per sender and cache. Messages in omitted ranges arrive twice.
 const RANGES_PER_SENDER: usize = 16;
 /// Maximum total number of sequence ranges in a replay request.
 const RANGES_MAX: usize = 1024;
@@ -39,11 +41,11 @@ enum ReplayCause {
     /// The participant moved here from the given node, and has already received this node's cached
     /// messages.
     Moved(NodeId),
-    /// The given node is lost. This node has already replayed the messages that it cached from that
-    /// node.
+    /// The given node was declared lost. Its messages in the local cache have already been
+    /// replayed.
     Lost(NodeId),
-    /// The given node has recovered. It was lost when the participant moved, so it got no replay
-    /// request and its messages may be missing.
+    /// The given node has recovered. It got no replay request when the participant moved, because
+    /// it was declared lost at that time. The participant may therefore lack that node's messages.
     Recovered(NodeId),
 }
 
@@ -74,7 +76,7 @@ impl Replayer<'_> {
         }
     }
 
-    /// Sends a message to node `to`, addressed only to participant `only`.
+    /// Sends a cached message to node `to`, for delivery to a single participant (`only`).
     fn send_to_node(
         &mut self,
         name: &RoomName,
@@ -100,12 +102,12 @@ impl Rooms {
         }
     }
 
-    /// Replays to a new participant the data messages that local participants have sent since its
-    /// join, `age` ago.
+    /// Replays missed data messages to a participant that joined `age` ago. Covers only messages
+    /// from local participants.
     ///
-    /// As in LiveKit, older messages are skipped, because a rejoining client already received them.
-    /// Messages from participants that have left are skipped too, because the client cannot
-    /// identify their senders.
+    /// As in LiveKit, messages from before the join are skipped, because a rejoining client already
+    /// received them. Messages from participants that have left are skipped too, because the client
+    /// cannot identify their senders.
     pub(super) fn replay(
         &mut self,
         now: Instant,
@@ -147,8 +149,9 @@ impl Rooms {
         }
     }
 
-    /// Replays cached messages to a client that rejoined `age` ago under an existing sid. Older
-    /// messages are skipped, because the previous client may have received them.
+    /// Replays cached messages to a client that rejoined under an existing sid. `age` is the time
+    /// since the rejoin. Messages from before the rejoin are skipped, because the previous client
+    /// may have received them.
     pub(super) fn replay_rejoined(
         &mut self,
         now: Instant,
@@ -162,8 +165,8 @@ impl Rooms {
         }
     }
 
-    /// Replays the messages that were in flight to a moved participant's previous home. The new
-    /// home replays its own caches and requests the rest. Sessions drop duplicates.
+    /// Replays the data messages that a participant may have missed while it moved. The new home
+    /// replays its own caches and asks other nodes for theirs. The session drops duplicates.
     pub(super) fn replay_moved(
         &mut self,
         now: Instant,
@@ -196,9 +199,11 @@ impl Rooms {
     /// Replays the cached data messages that a participant may have missed while moving away from
     /// node `former`.
     ///
-    /// The new home replays all its caches. So does the previous home, because a sender's home may
-    /// be unreachable but not yet declared lost. Other nodes replay only messages that originated
-    /// locally, at `former`, or at a node that can no longer replay them.
+    /// The new home and the previous home replay everything that they have cached. This covers
+    /// senders on nodes that are unreachable but not yet declared lost.
+    ///
+    /// Every other node replays its own messages, those from `former`, and those from nodes that
+    /// can no longer replay.
     fn replay_cached(
         &mut self,
         now: Instant,
@@ -261,7 +266,7 @@ impl Rooms {
         }
     }
 
-    /// Requests from other nodes the data messages that a local participant may have missed. The
+    /// Asks other nodes to replay the data messages that a local participant may have missed. The
     /// request lists the sequence ranges that this node already has.
     fn request_replay(&mut self, name: &RoomName, moved: &Participant, cause: ReplayCause) {
         let Some(local) = self.rooms.get_mut(name) else {
@@ -338,8 +343,8 @@ impl Rooms {
         self.outgoing.push(Outgoing::new(&state, from, end, true));
     }
 
-    /// Replays cached data messages to participants that joined or moved during the committed
-    /// changes that this node missed.
+    /// Called after this node has missed committed changes. Replays cached data messages to the
+    /// participants that joined or moved since the state `before`.
     pub(super) fn replay_missed(&mut self, now: Instant, wall: UnixMillis, before: &State) {
         let state = Arc::clone(&self.state);
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
@@ -363,8 +368,9 @@ impl Rooms {
         }
     }
 
-    /// Replays the cached messages of a lost or restarted node to recently moved participants. That
-    /// node may already have been down when they requested a replay from it.
+    /// Replays cached data messages on behalf of a lost or restarted node. The recipients are
+    /// recently moved participants, because that node may never have answered their replay
+    /// requests.
     pub(super) fn replay_for_failed_node(&mut self, now: Instant, node: NodeId, before: &State) {
         let state = Arc::clone(&self.state);
         let Some(known) = before.node(node) else {
@@ -393,8 +399,9 @@ impl Rooms {
         }
     }
 
-    /// Forwards a late message from a lost node to recently moved participants. The message arrived
-    /// after their replay, and the lost node cannot replay it.
+    /// Forwards a data message that arrived from a node after the node was declared lost. The
+    /// recipients are participants that recently moved. Their missed messages were already
+    /// replayed, without this one.
     pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &CachedMessage) {
         let recent = self.recently_moved(now);
         let Some(local) = self.rooms.get(name) else {
@@ -415,8 +422,8 @@ impl Rooms {
         }
     }
 
-    /// Requests missed data messages from a recovered node, because no replay requests were sent to
-    /// it while it was lost.
+    /// Asks a recovered node to replay missed data messages. Earlier replay requests skipped the
+    /// node because it was lost.
     fn request_from_recovered(&mut self, now: Instant, node: NodeId) {
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
@@ -443,7 +450,8 @@ impl Rooms {
         found
     }
 
-    /// Replays to a participant the cached data messages from one process incarnation of a node.
+    /// Replays cached data messages to the participant `moved`. Only messages from the node process
+    /// `origin` are included.
     fn replay_of(&mut self, now: Instant, name: &RoomName, moved: &Participant, origin: Origin) {
         let state = Arc::clone(&self.state);
         let Some(local) = self.rooms.get_mut(name) else {
@@ -467,8 +475,9 @@ impl Rooms {
         }
     }
 
-    /// Copies cached messages to the senders' standbys, in rooms that spanned only this node and
-    /// the failed node `gone`. Otherwise those messages would exist on one node only.
+    /// Copies cached messages to the senders' standbys after node `gone` fails. This applies only
+    /// to rooms that now have no other node, because their messages would otherwise have no second
+    /// copy.
     fn copy_to_standbys(&mut self, now: Instant, gone: NodeId, before: &State) {
         let own = self.origin(self.node);
         let is_alone = |name: &&RoomName| {
@@ -519,8 +528,8 @@ impl<'a> SequenceRanges<'a> {
     }
 }
 
-/// Returns whether to replay a message to participant `to`. It must come from another participant,
-/// be addressed to `to`, and be newer than the client's join.
+/// Returns whether to replay a message to participant `to`. The message must come from another
+/// participant, be addressed to `to`, and be newer than the client's join.
 fn is_for(sent: &CachedMessage, to: &Participant, rejoined: Option<Instant>) -> bool {
     sent.message.from != to.sid
         && sent.message.is_for(&to.identity)

@@ -12,13 +12,12 @@ use super::{LocalSession, Rooms};
 use crate::inbox::Message;
 use crate::mesh::proto;
 
-/// The latest outstanding replay request to each node: the process incarnation that it was sent to,
-/// and the request id.
+/// The latest unanswered replay request per node, as the node's boot id and the request id.
 pub(super) type ReplayRequests = BTreeMap<NodeId, (BootId, u64)>;
 
 impl LocalSession {
-    /// Updates the session's outstanding replay requests. Notifies the session when the set becomes
-    /// empty or non-empty.
+    /// Updates the session's outstanding replay requests. Notifies the session when the first
+    /// request is added or the last one is removed.
     pub(super) fn update_replay_requests(&mut self, change: impl FnOnce(&mut ReplayRequests)) {
         let was_waiting = !self.replay_requests.is_empty();
         change(&mut self.replay_requests);
@@ -30,9 +29,9 @@ impl LocalSession {
 }
 
 impl Rooms {
-    /// Completes a replay request. Ignores the response if the node has restarted since the
-    /// request, because its caches are then empty. The request then stays outstanding until the
-    /// restart is committed through Raft.
+    /// Marks a replay request to node `from` as complete. If that node has restarted since the
+    /// request, it had nothing to replay, so its response is ignored. The request then stays open
+    /// until the restart is committed through Raft.
     pub(super) fn complete_replay_request(
         &mut self,
         from: NodeId,
@@ -48,8 +47,10 @@ impl Rooms {
         }
     }
 
-    /// Cancels replay requests to lost or restarted nodes. Callers must first send the replacement
-    /// requests, so that sessions keep buffering out-of-order messages.
+    /// Cancels the replay requests that were sent to nodes now lost or restarted.
+    ///
+    /// Send the replacement requests before this call. A session with no open request stops
+    /// buffering out-of-order messages.
     pub(super) fn cancel_stale_replay_requests(&mut self) {
         let can_answer = |node: NodeId, boot: BootId| {
             let record = self.state.node(node);

@@ -1,4 +1,5 @@
-//! Tests of the replay of recent messages to joining clients. Anna sends from node 1.
+//! Tests that joining clients receive recent data messages. The sender is the participant `anna` on
+//! node 1.
 
 use super::*;
 

@@ -1,9 +1,9 @@
-//! Tests that a standby caches the messages of a room whose participants share one node.
+//! Tests of rooms with all participants on one node. A standby must cache the data messages of such
+//! a room.
 
 use super::*;
 use crate::receipt::Receipt;
 
-/// All participants are on node 1, which fails with undelivered messages.
 #[tokio::test]
 async fn standby_caches_messages_of_a_single_node_room() {
     let mut world = World::new();
@@ -59,8 +59,8 @@ async fn standby_caches_messages_of_a_single_node_room() {
     assert_eq!(data_sent(&mut standby_rooms), [], "the cache has expired");
 }
 
-/// Node 2 caches messages that node 3 replayed to bert. It replays them on his next move, after
-/// node 3 has restarted.
+/// Bert moves to node 2, which caches the messages that node 3 replays to him. Node 3 then
+/// restarts. When Bert moves again, node 2 replays the messages from its cache.
 #[tokio::test]
 async fn replayed_messages_are_replayed_again_after_a_second_takeover() {
     let mut world = World::new();
@@ -100,7 +100,8 @@ async fn replayed_messages_are_replayed_again_after_a_second_takeover() {
     );
 }
 
-/// Messages sent to the failed node before the failure was detected must reach another node.
+/// A node may have failed before it received the latest messages, so the standby needs a copy of
+/// them.
 #[tokio::test]
 async fn messages_are_copied_to_the_standby_when_the_rooms_only_other_node_is_lost() {
     let mut world = World::new();

@@ -218,8 +218,8 @@ async fn connection_task_responds_to_pings_only_while_the_session_is_idle() {
     assert!(matches!(next().await, Ok(Some(Message::LeaseRenewed))));
     assert!(is_request(next().await));
 
-    // Check that a ping right after a request reaches the session, which may still be handling that
-    // request.
+    // The session may still be handling the previous request. The connection task must therefore
+    // pass this ping on instead of answering it.
     client.send(ping(4)).await.expect("sent");
     assert!(is_request(next().await));
 }

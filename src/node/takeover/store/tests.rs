@@ -94,7 +94,7 @@ fn checkpoint_received_after_its_participant_left_expires() {
 }
 
 #[test]
-fn a_checkpoint_expires_except_on_the_home_and_the_standby() {
+fn only_the_home_and_the_standby_keep_old_checkpoints() {
     let (now, world) = (Instant::now(), world());
     let standby = world.state.standbys(participant(&world)).next();
     for id in [1, 2, 3].map(NodeId) {

@@ -269,7 +269,7 @@ fn json_is_compatible_with_the_generated_serde_code() {
     assert_compatible(proto::ListParticipantsRequest { room: "r".into() });
 }
 
-/// A deserializer that captures the field names of a generated message.
+/// A serde deserializer that only collects the field names of a protobuf message type.
 struct Names;
 
 #[derive(Debug)]

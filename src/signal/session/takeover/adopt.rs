@@ -1,15 +1,11 @@
 //! Takes over a session from another node and makes this node the participant's home.
 //!
-//! ```text
-//! client's resume ─ propose Rehome ─ commit ── ParticipantMoved ─ Claim ─ other nodes
-//!                                                                   │
-//!         reconnect, full room state ◄─ live ◄─ Claimed ◄───────────┘
-//!         sync_state or offer ─► peer connections, tracks, subscriptions ─► media
-//! ```
+//! When the client resumes here, the session commits a `Rehome` command through Raft. If the epoch
+//! was stale, it retries with the current epoch. The session then claims its state from the other
+//! nodes and sends the client the full room state.
 //!
-//! The change of home is committed through Raft. A proposal with a stale epoch is retried with the
-//! current epoch. The client keeps its peer connections, so the media engine restores them only
-//! after the client reports their state. Other participants do not see the takeover.
+//! The client keeps its peer connections. The media engine restores them after the client has sent
+//! `SyncState` or an offer. Other participants do not see the takeover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -86,8 +82,8 @@ pub fn may_adopt(
 #[derive(Debug)]
 pub(in crate::session) struct Adoption {
     resuming: Resuming,
-    /// The participant epoch that the latest `Rehome` (change of home) proposal expects. The
-    /// proposal fails if this epoch is stale.
+    /// The participant's epoch when this session last proposed `Rehome`. The proposal fails if the
+    /// epoch has changed since then.
     proposed_epoch: Epoch,
     /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
@@ -176,7 +172,8 @@ impl Session {
         }
     }
 
-    /// Like [`Self::epoch`], but also after the session has ended because its participant has another home.
+    /// Like [`Self::epoch`], but still returns the epoch after a takeover by another node has ended
+    /// this session.
     #[must_use]
     pub fn last_epoch(&self) -> Option<Epoch> {
         match &self.phase {
@@ -227,8 +224,8 @@ impl Adoption {
         result: Result<Reply, CommitError>,
     ) -> Flow {
         match result {
-            // Continue the takeover on the `ParticipantMoved` event instead of this result, because
-            // only the event is ordered with the other room events.
+            // Wait for the `ParticipantMoved` event before continuing the takeover. Unlike this
+            // result, the event arrives in order with the other room events.
             Ok(_) => Flow::Stay,
             Err(CommitError::Rejected(Rejection::StaleEpoch)) => {
                 // Retry with the participant's current epoch. If this node does not know it yet,
@@ -294,8 +291,8 @@ impl Adoption {
         } = change
             && participant.sid == core.sid
         {
-            // Use the event's previous epoch (`replaced`) only if this is the participant's latest
-            // change of home. The room state may already include a later change.
+            // The participant may have moved again since this event. In that case, ignore
+            // `replaced`, the epoch before the event's move.
             let is_last = self
                 .present(core)
                 .is_some_and(|me| me.epoch == participant.epoch);
@@ -440,8 +437,8 @@ impl Live {
         }
         self.buffered_bytes = 0;
         let mut buffered: Vec<_> = std::mem::take(&mut self.buffered).into();
-        // Sort by sequence number, because replayed messages may have arrived after newer ones and
-        // would be dropped as duplicates.
+        // Sort by sequence number. A replayed message can arrive after newer ones, and would
+        // otherwise be dropped as a duplicate.
         buffered.sort_by_key(|message| message.sequence);
         for message in buffered {
             self.handle_room_data(core, &message);

@@ -15,8 +15,8 @@ use crate::token::Claims;
 /// Time for a rejoined client to republish the previous session's tracks.
 pub(in crate::session) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10);
 
-/// Whether a join with this token may take over a participant's sid. The caller checks that the
-/// participant's session is gone.
+/// Returns whether a client that joins with this token may reuse the participant's sid. The caller
+/// must check that the previous session has ended.
 #[must_use]
 pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
     participant.presence.rejoins < REJOINS_MAX

@@ -1,13 +1,9 @@
-//! Reorders reliable data messages for a short time after a takeover.
+//! Puts reliable data messages back in order for a short time after a takeover.
 //!
-//! ```text
-//! sender's node ── new messages ───────┐
-//! other nodes ──── replayed messages ──┴─ session ─ client, in order
-//! ```
-//!
-//! Each node replays in order, but the nodes are not synchronized. A client drops messages older
-//! than its latest, so newer messages are buffered until all nodes have responded. The wait is
-//! bounded, because a missing message may have been addressed to other participants.
+//! Other nodes replay the messages that the client missed, and new messages can overtake them. The
+//! client would then drop the older messages. The session therefore buffers newer messages until
+//! all nodes have finished replaying. The wait is bounded, because a missing message may have been
+//! addressed to other participants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,12 +15,12 @@ use crate::data::DataOut;
 use crate::session::core::Core;
 use crate::session::live::Live;
 
-/// Minimum time after a takeover during which data messages are reordered. It applies even if no
-/// replay is pending, because a failed node's last messages can arrive unrequested.
+/// Minimum time after a takeover to buffer out-of-order data messages. The session waits even if no
+/// replay is pending, because a failed node's last messages may still arrive.
 const REORDER_WINDOW_MIN: Duration = Duration::from_millis(700);
-/// Maximum time after a takeover to buffer out-of-order data messages while other nodes replay the
-/// missing messages. A higher value tolerates slower nodes, but delays delivery if a message never
-/// arrives.
+/// Maximum time to buffer out-of-order data messages after a takeover. Other nodes replay the
+/// missing messages during this time. A higher value tolerates slower nodes, but delays delivery if
+/// a message never arrives.
 const REORDER_WINDOW_MAX: Duration = Duration::from_secs(5);
 
 /// Out-of-order data messages buffered after a takeover.

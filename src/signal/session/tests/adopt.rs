@@ -297,8 +297,8 @@ fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
     assert_eq!(sent(&mut world), [5]);
     world.input(next, message(6));
     assert_eq!(sent(&mut world), [6, 7, 8]);
-    // Messages addressed to other participants leave a gap in the sequence numbers. Later messages
-    // are delivered when the reordering window ends.
+    // Skip 9 and 10, as if they were addressed to other participants. The session delivers 11 and
+    // 12 when it stops waiting for the gap to fill.
     for sequence in [12, 11] {
         world.input(next, message(sequence));
     }
@@ -452,7 +452,7 @@ fn participant_removed_during_takeover_is_disconnected() {
 }
 
 #[test]
-fn takeover_without_quorum_keeps_the_participant_for_a_retry() {
+fn takeover_that_fails_without_a_quorum_can_be_retried() {
     let mut world = World::new();
     world.join_default("alice");
     world.no_quorum = true;

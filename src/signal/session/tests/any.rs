@@ -352,8 +352,8 @@ proptest! {
                 continue;
             };
             if over {
-                // A session may end with its participant still in the room only if it asked the
-                // client to resume.
+                // If the session ended but its participant is still in the room, the session must
+                // have asked the client to resume.
                 prop_assert!(handed_over.contains(&number), "session ended without a handover");
                 continue;
             }

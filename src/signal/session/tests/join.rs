@@ -175,7 +175,7 @@ fn sdp_offer_and_tracks_in_a_join_request_reach_the_media_engine_immediately() {
 }
 
 #[test]
-fn rust_based_sdks_get_ice_candidates_of_the_first_answer_by_trickle() {
+fn initial_ice_candidates_are_trickled_to_rust_based_sdks() {
     use proto::client_info::Sdk;
     const HEAD: &str = "v=0\r\nm=audio 0 x 0\r\na=mid:a\r\nm=video 9 x 96\r\na=mid:b\r\n";
     const CANDIDATE: &str = "candidate:1 1 udp 1 192.0.2.1 7882 typ host";
@@ -648,7 +648,7 @@ fn leaving_session_ends_when_a_room_resync_shows_the_participant_has_left() {
 }
 
 #[test]
-fn room_resync_does_not_cancel_the_rollback_of_a_join_with_unknown_outcome() {
+fn interrupted_join_is_rolled_back_even_after_a_room_resync() {
     let mut world = World::new();
     world.join_default("bob");
     world.no_quorum = true;

@@ -456,8 +456,8 @@ fn participant_update_rate_limit_delays_new_tracks_but_not_departures() {
     }
     let sent = world.clients[bob].take_updates();
     assert!((1..5).contains(&sent.len()), "{} updates", sent.len());
-    // Check that bob's camera subscription starts only after the rate-limited participant update
-    // that contains the track.
+    // The rate limit delays the update that announces the camera. Bob must not be subscribed before
+    // he gets that update.
     world.clients[bob].take_media();
     let camera = world.publish(alice, camera());
     let subscribed = |world: &mut World| {

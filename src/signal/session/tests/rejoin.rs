@@ -1,4 +1,4 @@
-//! Tests of joins that reuse the sid of a session whose node was lost.
+//! Tests of rejoins: a client joins again after its home was lost, and keeps its participant sid.
 
 use flotilla_model::cluster::LossCause;
 use flotilla_model::fixture;
@@ -114,8 +114,8 @@ fn takeover_after_a_rejoin_makes_the_client_retransmit_data_messages() {
     world.rejoin(first);
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
-    // Simulate a node that has only messages from before the rejoin: `last_sequence` is below the
-    // new client's sequence number offset.
+    // Simulate a node that has only messages from before the rejoin. Sequence numbers after the
+    // rejoin start at an offset, and `last_sequence` is below it.
     let acknowledged = crate::session::takeover::rejoin::sequence_offset(alice(&world)) + 9;
     world.input(
         next,
@@ -130,7 +130,7 @@ fn takeover_after_a_rejoin_makes_the_client_retransmit_data_messages() {
 }
 
 #[test]
-fn takeover_marks_the_client_present_if_its_old_home_is_lost_meanwhile() {
+fn client_counts_as_resumed_even_if_its_previous_home_fails_during_takeover() {
     let (mut world, _) = world_with_alice();
     let next = world.begin_adopt("alice", parameters(true));
     world.command(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));

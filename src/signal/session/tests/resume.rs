@@ -154,7 +154,7 @@ fn media_failure_requests_a_resume_with_a_short_timeout() {
 }
 
 #[test]
-fn protocol_12_client_is_made_to_resume_by_closing_its_signal_connection() {
+fn server_closes_the_signal_connection_to_make_a_protocol_12_client_resume() {
     let mut world = World::new();
     let mut old = parameters(false);
     old.client.protocol = 12;

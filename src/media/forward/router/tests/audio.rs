@@ -46,7 +46,7 @@ fn subscribers_get_red_only_if_negotiated() {
 
 #[test]
 fn retransmitted_red_packet_is_identical_to_the_original() {
-    // The check is in the simulated subscribers, which panic if two different packets share a
+    // This test relies on the simulated subscribers. They panic if two different packets share a
     // sequence number.
     let mut world = call(2);
     world.client_network = Network {

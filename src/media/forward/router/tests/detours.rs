@@ -61,8 +61,8 @@ fn relay_uses_a_detour_until_the_direct_link_recovers() {
     assert!(packets_per_second(&mut world) > usual / 2, "directly");
     assert_eq!(transit_packets(&world, 2), transit_before);
 
-    // Recreate the detour several times. The intermediate node must not reject its packets as
-    // replays.
+    // Recreate the detour several times. The intermediate node must not mistake the new detour's
+    // packets for replays.
     for _ in 0..4 {
         world.cut.insert((0, 1));
         detour(&mut world, Some(2));

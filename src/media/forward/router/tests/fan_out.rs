@@ -22,8 +22,8 @@ fn world(capacity: Option<usize>) -> World {
 
 #[test]
 fn fan_out_under_backpressure_loses_and_duplicates_no_packet() {
-    // Limit the transmit queue to one subscriber per millisecond, so that the next frame arrives
-    // before fan-out completes.
+    // Send to only one subscriber per millisecond, so that the next frame arrives before fan-out
+    // completes.
     let mut world = world(Some(1));
     world.run_ms(2_000);
     let mut unlimited = self::world(None);

@@ -19,8 +19,8 @@ fn ssrc_to_layer_mapping_survives_sdp_renegotiation() {
     let now = world.now;
     let router = &mut world.nodes[0].router;
     router.set_receive(now, PeerId(1), vec![section.clone()]);
-    // Add a second track that reorders the SDP media sections, after the client has stopped sending
-    // RID and MID extensions.
+    // Insert a second track's media section before the first. By now, the client has stopped
+    // sending the RID and MID extensions.
     let mut other = section.clone();
     other.mid = "0".to_owned();
     other.track = "TR_other".into();
@@ -42,8 +42,7 @@ fn rtx_without_repaired_rid_is_matched_to_its_layer() {
     };
     let mut publisher = Publisher::video(1, "TR_v", true);
     publisher.sends_repaired_rid = false;
-    // The RTX payload type identifies the only SDP media section, but the router must infer the
-    // simulcast layer.
+    // The RTX packets carry no RID, so the router must infer their simulcast layer.
     world.publish(0, publisher);
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
     world.run_ms(6_000);

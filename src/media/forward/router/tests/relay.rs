@@ -123,7 +123,7 @@ fn relay_pauses_while_the_downstream_node_is_unreachable() {
 }
 
 #[test]
-fn key_frame_of_a_relayed_track_is_requested_sooner_for_a_resumed_subscriber() {
+fn subscriber_resume_shortens_the_key_frame_throttle_of_a_relayed_track() {
     for has_resumed in [false, true] {
         let mut world = World::new(2, 36);
         let publisher = Publisher::single(1, "TR_v");

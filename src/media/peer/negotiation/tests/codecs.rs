@@ -225,8 +225,8 @@ fn takeover_keeps_the_negotiated_codec() {
     assert_eq!(received[0].codecs[0].mime, "video/h264");
 }
 
-/// Publishes an audio track modified by `change`. Returns the answer's codec names, its Opus
-/// parameters and the track's recorded fmtp.
+/// Publishes an audio track modified by `change`. Returns the codec names and Opus parameters from
+/// the SDP answer, and the fmtp stored for the track.
 fn microphone(change: impl Fn(&mut Track), offer: &str) -> (Vec<String>, Vec<String>, String) {
     let mut microphone = track("TR_AM", Kind::Audio, JS_V0_AUDIO_CID, &[Quality::High]);
     change(&mut microphone);
@@ -435,7 +435,7 @@ fn media_section_is_released_when_subscriber_lacks_the_track_codec() {
 }
 
 #[test]
-fn client_can_receive_other_codecs_than_it_publishes() {
+fn client_can_publish_and_receive_different_codecs() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture
         .negotiation

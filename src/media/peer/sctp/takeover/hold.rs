@@ -18,16 +18,16 @@ use crate::reachability::Reachability;
 
 /// Interval at which cluster reachability is rechecked while this node is partitioned.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum extra SACK delay after a network partition heals. TCP backoff can delay replication by
-/// the length of the partition. After a longer partition, nodes reconnect instead.
+/// Maximum extra time that a SACK waits for replication after a network partition heals.
+/// Replication does not continue at once, because TCP has backed off during the partition.
 const EXTENSION_MAX: Duration = Duration::from_secs(3);
 
 /// Outgoing SACK packets that wait for earlier messages to be replicated.
 pub(crate) struct SackHold {
     /// Maximum time that a SACK waits for replication. Zero disables the wait.
     max: Duration,
-    /// Reports whether this node can reach the cluster. A delayed SACK times out only if the
-    /// cluster was reachable after the SACK was queued.
+    /// Reports whether this node can reach the cluster. A delayed SACK does not time out while this
+    /// node is partitioned.
     reachability: Option<Reachability>,
     /// The number that `register` assigned to the most recently received message.
     last_number: u64,
@@ -37,7 +37,7 @@ pub(crate) struct SackHold {
 }
 
 struct HeldSack {
-    /// The packet is released when all messages up to this number are replicated.
+    /// The SACK is sent once all data messages up to this number are replicated.
     after: u64,
     since: Instant,
     deadline: Instant,
@@ -78,7 +78,7 @@ impl SackHold {
         self.unreplicated.clear();
     }
 
-    /// Returns an outgoing packet if it can be sent now. Otherwise [`SackHold::poll`] returns it later.
+    /// Returns `packet` if it can be sent now. Otherwise queues the packet for [`SackHold::poll`].
     pub(crate) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
         if self.unreplicated.is_empty() || !wire::chunks(&packet).any(|chunk| chunk.kind == SACK) {
             return Some(packet);
@@ -110,8 +110,9 @@ impl SackHold {
         self.waiting.front().map(|waiting| waiting.deadline)
     }
 
-    /// Returns whether other nodes may lack the client's latest messages. This is true if a held
-    /// SACK is overdue, or if a message is unreplicated and `was_isolated` is set.
+    /// Returns whether other nodes may lack the client's latest messages. That is the case if a
+    /// SACK has waited too long for replication. With `was_isolated`, any unreplicated message
+    /// counts.
     pub(crate) fn may_lose(&self, now: Instant, was_isolated: bool) -> bool {
         let first = self.waiting.front();
         let is_late = |waiting: &HeldSack| waiting.isolated || waiting.since + self.max < now;
@@ -223,7 +224,7 @@ mod tests {
         hold.handle_timeout(later + MAX);
         assert_eq!(polled(&mut hold), [] as [Bytes; 0]);
         assert_eq!(hold.deadline(), Some(later + MAX + CHECK_INTERVAL));
-        // Replication still releases a SACK while the node is isolated.
+        // Even on an isolated node, a delayed SACK is sent once its data is replicated.
         assert_eq!(
             (hold.register(), hold.pass(later + MAX, sack.clone())),
             (2, None)
@@ -260,8 +261,8 @@ mod tests {
         assert_eq!(polled(&mut hold), std::slice::from_ref(&sack));
         assert!(!hold.may_lose(back + MAX * 10, true));
 
-        // After the partition heals, the SACK must be sent once the message is replicated, or
-        // within three more seconds.
+        // After a long partition heals, the SACK waits at most `EXTENSION_MAX` longer. Replicating
+        // the message releases the SACK at once.
         let sent = back + MAX * 20;
         assert_eq!((hold.register(), hold.pass(sent, sack.clone())), (2, None));
         hold.handle_timeout(sent + MAX);

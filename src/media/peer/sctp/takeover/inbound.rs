@@ -1,10 +1,8 @@
 //! Translates the client's TSNs and SSNs on a restored association into those that rtc-sctp
-//! expects. Chunks are buffered until the client's lowest outstanding TSN is known.
+//! expects.
 //!
-//! ```text
-//! client ─ DATA ─► search for the lowest TSN ─► align to a message start ─► rtc-sctp
-//!                  (buffered, unacknowledged)
-//! ```
+//! DATA chunks are buffered without acknowledgement until the client's lowest outstanding TSN is
+//! known. They are then passed to rtc-sctp, starting with the first chunk that begins a message.
 
 use std::time::{Duration, Instant};
 
@@ -18,26 +16,28 @@ use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
 pub(super) const INITIAL_TSN: u32 = 1 << 30;
 /// Maximum number of tracked client streams. A client normally has three.
 const STREAMS_MAX: usize = 64;
-/// Timeout for finding the client's lowest outstanding TSN, which is inferred from its
-/// retransmissions. Clients retransmit within 3 s, or 4 s if the previous home was isolated.
+/// How long to watch the client's retransmissions for its lowest outstanding TSN. Clients
+/// retransmit within 3 s, or 4 s if the previous home was isolated.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a missing TSN to arrive. LiveKit's SDKs retransmit within 3 s. A chunk still missing
 /// after this timeout was acknowledged by the previous home and will never be resent.
 const GAP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Period in which a new TSN gap is attributed to the takeover. It starts when the first client TSN
-/// to pass to rtc-sctp is determined.
+/// TSN gaps that appear within this period are attributed to the takeover. The period starts when
+/// the base TSN (see `BaseTsn`) is found.
 const TAKEOVER_GAP_PERIOD: Duration = Duration::from_secs(10);
-/// Receive window in bytes that is advertised until rtc-sctp generates the SACKs.
+/// Receive window in bytes for the SACKs that this module builds itself, before rtc-sctp handles
+/// the client's data.
 const WINDOW: u32 = 128 * 1024;
 
-/// Progress in finding the base TSN: the first client TSN that is passed to rtc-sctp after a
-/// takeover.
+/// State of the search for the base TSN after a takeover. The base TSN identifies the first client
+/// chunk that rtc-sctp receives.
 enum BaseTsn {
     /// The client's lowest outstanding TSN is still unknown.
     Searching(TsnSearch),
     /// The next expected TSN is known, but may be in the middle of a message.
     Unaligned(u32),
-    /// This TSN starts a message and is translated to [`INITIAL_TSN`].
+    /// The client's next TSN is known and starts a message. rtc-sctp sees that TSN as
+    /// [`INITIAL_TSN`].
     Aligned(u32),
 }
 
@@ -47,23 +47,24 @@ pub(super) struct Inbound {
     /// The reliable stream's id, and the last `DataPacket.sequence` already forwarded.
     reliable: Option<(u16, u32)>,
     buffered: ChunkBuffer,
-    /// For each ordered stream, its id and the client SSN that is translated to 0.
+    /// Pairs of an ordered stream's id and its SSN offset. The offset is the client's SSN that
+    /// rtc-sctp sees as 0.
     streams: Vec<(u16, u16)>,
-    /// The client's next expected TSN. Valid once the base is `Aligned`.
+    /// The next TSN expected from the client. Valid only after the first message boundary has been
+    /// found (`BaseTsn::Aligned`).
     next: u32,
     /// When the current period of buffering DATA chunks began.
     buffered_since: Option<Instant>,
     aligned_at: Option<Instant>,
-    /// Rebuilds chunks lost during the takeover from messages that the client replays. Dropped
-    /// after [`TAKEOVER_GAP_PERIOD`].
+    /// Uses the messages that the client resends to rebuild the chunks that were lost in the
+    /// takeover. Dropped after [`TAKEOVER_GAP_PERIOD`].
     refill: Option<Refill>,
     /// The cumulative TSN before the current gap, and the time when the gap appeared.
     gap: Option<(u32, Instant)>,
-    /// Cumulative TSN of a pending SACK for chunks that are not passed to rtc-sctp, which therefore
-    /// cannot acknowledge them.
+    /// Cumulative TSN of a pending SACK. That SACK covers the chunks that rtc-sctp never sees.
     acknowledge: Option<u32>,
-    /// Number of messages lost in the takeover, because only the previous home received their first
-    /// fragments.
+    /// Number of messages that were lost in the takeover. Their first fragments reached only the
+    /// previous home.
     truncated: u64,
 }
 
@@ -87,7 +88,7 @@ impl Inbound {
         }
     }
 
-    /// Returns the number of messages of which only the last fragments arrived.
+    /// Returns the number of messages that arrived without their first fragments.
     pub(super) const fn truncated(&self) -> u64 {
         self.truncated
     }
@@ -135,8 +136,8 @@ impl Inbound {
         self.align(now);
     }
 
-    /// Writes the translated chunk to `out`, followed by any chunks that now fill a gap. Returns
-    /// false if the chunk cannot be translated yet.
+    /// Renumbers a client's DATA chunk for rtc-sctp and writes it to `out`. May also write rebuilt
+    /// chunks that fill a TSN gap. Returns false if the chunk cannot be renumbered yet.
     fn deliver(&mut self, data: &Data, chunk: &Chunk<'_>, out: &mut Packet) -> bool {
         let next = self.next;
         let Some(numbers) = self.translate(data) else {
@@ -221,8 +222,8 @@ impl Inbound {
         }
     }
 
-    /// Returns the translated (stream, SSN) pairs of a FORWARD TSN. A stream not seen before is
-    /// omitted from the result, and registered as starting after the skipped SSN.
+    /// Returns the (stream, SSN) pairs of a FORWARD TSN, renumbered for rtc-sctp. An unknown stream
+    /// is left out. Its numbering starts after the skipped SSN.
     fn translate_skipped_streams(&mut self, chunk: &Chunk<'_>) -> Vec<(u16, u16)> {
         let mut known = Vec::new();
         for at in (8..chunk.bytes.len()).step_by(4) {
@@ -267,8 +268,8 @@ impl Inbound {
         if is_before(self.next, next) {
             self.next = next;
         }
-        // Stop filling TSN gaps from replayed messages, because the client has by now retransmitted
-        // the chunks lost in the takeover.
+        // By now, the client has retransmitted the chunks lost in the takeover. Replayed messages
+        // are no longer needed to fill TSN gaps.
         if self
             .aligned_at
             .is_some_and(|at| now >= at + TAKEOVER_GAP_PERIOD)
@@ -282,7 +283,8 @@ impl Inbound {
         }
     }
 
-    /// Moves the buffered chunks that can now be translated into `inbox`.
+    /// Renumbers buffered chunks for rtc-sctp and appends them to `inbox`. Chunks that cannot be
+    /// renumbered yet stay buffered.
     pub(super) fn flush_buffered(&mut self, tag: u32, inbox: &mut impl Extend<Bytes>) {
         if self.buffered.is_empty() || !matches!(self.base, BaseTsn::Aligned(_)) {
             return;
@@ -344,7 +346,7 @@ impl Inbound {
         (since < until).then_some(since)
     }
 
-    /// Advances the first TSN that is passed to rtc-sctp to the start of a message. Earlier
+    /// Skips ahead to the first chunk that starts a message, so that rtc-sctp begins there. Earlier
     /// fragments cannot be reassembled, so they are acknowledged and discarded.
     fn align(&mut self, now: Instant) {
         let BaseTsn::Unaligned(mut next) = self.base else {
@@ -389,9 +391,9 @@ impl Inbound {
         };
     }
 
-    /// Returns whether all reliable messages before this chunk's message were already forwarded, so
-    /// that lower TSNs can be skipped. Returns false if a lower buffered TSN carries a newer
-    /// message, which skipping would lose.
+    /// Returns whether the TSNs below this chunk can be skipped without losing a reliable message.
+    /// All earlier reliable messages must already be forwarded. No buffered chunk with a lower TSN
+    /// may carry a newer message.
     fn follows_forwarded(&self, data: &Data, chunk: &Chunk<'_>) -> bool {
         let Some((stream, forwarded)) = self.reliable else {
             return false;
@@ -419,8 +421,8 @@ impl Inbound {
             .insert(tsn, Bytes::copy_from_slice(chunk.bytes))
     }
 
-    /// Translates a chunk's TSN and SSN. Returns `None` if a stream's first ordered chunk arrives
-    /// out of TSN order, because a lower SSN may follow.
+    /// Translates a chunk's TSN and SSN. Returns `None` while an offset is unknown. A stream's SSN
+    /// offset is learned only from a chunk that arrives in TSN order.
     fn translate(&mut self, data: &Data) -> Option<TranslatedNumbers> {
         let tsn = data.tsn.wrapping_add(self.offset()?);
         let is_next = data.tsn == self.next;

@@ -1,5 +1,5 @@
-//! Translates outgoing TSNs and SSNs on a restored association. They skip ahead of all values that
-//! the previous home may have used since its last checkpoint.
+//! Adds an offset to the outgoing TSNs and SSNs of a restored SCTP association. The offset skips
+//! all numbers that the previous home may have used since its last checkpoint.
 
 use std::cmp::Ordering;
 
@@ -46,7 +46,7 @@ impl Outbound {
         }
     }
 
-    /// Records the skipped TSNs and SSNs in `state`.
+    /// Advances the outbound TSN and SSNs in `state` past the numbers that this takeover skips.
     pub(super) fn skip(&self, state: &mut AssociationState) {
         state.sent = self.skipped_to(0);
         state.pending_skips = state.pending_skips.saturating_add(1);
@@ -57,11 +57,14 @@ impl Outbound {
 
     /// Writes FORWARD TSN chunks that advance the client to this node's first TSN.
     ///
-    /// The first chunk advances to the last DATA sent, because the client may be a whole window
-    /// behind. One chunk follows for each takeover whose FORWARD TSN is unacknowledged. These
-    /// cannot be merged, because a jump of twice [`TSN_SKIP`] or [`SSN_SKIP`] is too large for the
-    /// client. The last chunk is duplicated, because the client acknowledges an outdated FORWARD
-    /// TSN without delay (RFC 3758 §3.6).
+    /// The client may be a whole window behind, so the first chunk advances it to the last DATA
+    /// sent.
+    ///
+    /// Each takeover skips [`TSN_SKIP`] TSNs and [`SSN_SKIP`] SSNs. The client cannot follow two
+    /// skips at once, so each unacknowledged skip gets its own chunk.
+    ///
+    /// The last chunk is sent twice, because a duplicate triggers an immediate SACK (RFC 3758
+    /// §3.6).
     pub(super) fn write_skip(&self, packet: &mut Packet) {
         let last_data = self.skipped_to(self.pending_skips + 1);
         packet.push(wire::FORWARD_TSN, &last_data.to_be_bytes());

@@ -1,14 +1,12 @@
-//! Fills TSN gaps on the reliable stream from messages that the client's SDK replays.
+//! Rebuilds reliable DATA chunks that were lost during a takeover.
 //!
-//! Chunks lost during a takeover may be retransmitted late, because the client's RTO doubled at
-//! each timeout (RFC 9260 §6.3.3). But a resuming SDK at once replays its messages, with new TSNs
-//! and their original `DataPacket.sequence` numbers. This module builds the missing chunks from
-//! these copies. The consumer of the messages drops duplicates by their number.
+//! SCTP may retransmit them late, because the client's RTO doubled at each timeout (RFC 9260
+//! §6.3.3). But a resuming SDK resends its messages at once, with new TSNs and the original
+//! `DataPacket.sequence` numbers. This module fills the TSN gap with copies of those messages.
+//! Duplicates are later dropped by sequence number.
 //!
-//! ```text
-//! TSN      7   8   9  10  11  12  13
-//! number  31   ×   ×  34  32  33  34     8 and 9 become 32 and 33
-//! ```
+//! For example, messages 32 and 33 are lost as TSNs 8 and 9, and resent as TSNs 11 and 12. Chunks 8
+//! and 9 are then built from chunks 11 and 12.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +19,9 @@ use crate::peer::sctp::wire::{self, Chunk, Data};
 /// fill the gap.
 const AFTER_GAP_MAX: usize = 512;
 
-/// Fills TSN gaps on the reliable stream from messages that the client's SDK resends on resume. All
-/// positions are relative to the first client TSN passed to rtc-sctp.
+/// Fills TSN gaps on the reliable stream after a takeover. The missing data comes from messages
+/// that the client's SDK resends when it resumes. TSNs here are relative to the first TSN passed to
+/// rtc-sctp.
 pub(super) struct Refill {
     stream: u16,
     /// Highest `DataPacket.sequence` received before the first TSN gap. `None` after a fragmented
@@ -62,8 +61,8 @@ impl Refill {
         self.stream
     }
 
-    /// Records a chunk at the relative TSN `position`, which must not precede the first gap. Returns
-    /// false if too many chunks are tracked.
+    /// Records a received chunk. `position` is the chunk's relative TSN, and must not be below the
+    /// first missing TSN. Returns false if too many chunks are tracked.
     pub(super) fn note(&mut self, position: u32, data: &Data, chunk: &Chunk<'_>) -> bool {
         let is_ours = data.stream == self.stream && data.is_ordered();
         let number = is_ours.then(|| message_sequence(data, chunk)).flatten();
@@ -75,7 +74,8 @@ impl Refill {
         self.after_gap.len() <= AFTER_GAP_MAX
     }
 
-    /// Returns the first missing relative TSN, given that all before `next` have arrived.
+    /// Advances `next` past the consecutive chunks that have already arrived. Returns the relative
+    /// TSN of the first missing chunk.
     pub(super) fn advance(&mut self, mut next: u32) -> u32 {
         while let Some(first) = self.after_gap.first_entry() {
             if *first.key() > next {
@@ -105,8 +105,8 @@ impl Refill {
         }
     }
 
-    /// Builds the chunks for the whole TSN gap at `next`, an offset from the base TSN `first`.
-    /// Returns no chunks until the client has replayed every missing message.
+    /// Builds the chunks that fill the gap starting at TSN `first + next`. Returns no chunks until
+    /// the client has replayed every missing message.
     pub(super) fn fill(&self, next: u32, first: u32) -> Vec<Vec<u8>> {
         self.try_fill(next, first).unwrap_or_default()
     }
@@ -118,7 +118,8 @@ impl Refill {
         let is_missing = |position: &u32| !self.after_gap.contains_key(position);
         let missing = (next..end).filter(is_missing).take(AFTER_GAP_MAX);
         let missing: Vec<u32> = missing.collect();
-        // If the TSN and SSN gaps are equal, each missing chunk is a whole message of this stream.
+        // TSNs count chunks, and SSNs count messages. If equally many of both are missing, each
+        // missing chunk is one whole message of this stream.
         let messages = usize::from(after.ssn.wrapping_sub(ssn));
         if !after.begins() || missing.is_empty() || missing.len() != messages {
             return None;
@@ -129,8 +130,9 @@ impl Refill {
             .filter_map(|seen| seen.message.as_ref());
         let copies: BTreeMap<u32, &Bytes> =
             copies.map(|(number, chunk)| (*number, chunk)).collect();
-        // Assume that the missing messages have consecutive `DataPacket.sequence` numbers. If some
-        // were replays of older messages, this causes duplicates but no loss.
+        // Assume that the missing messages have consecutive `DataPacket.sequence` numbers. The
+        // assumption is wrong if the client was resending older messages. The result is then a
+        // duplicate, never a loss.
         let chunks = missing.iter().zip(0_u16..).zip(number.checked_add(1)?..);
         let chunks = chunks.map(|((position, at), number)| {
             let mut chunk = copies.get(&number)?.to_vec();

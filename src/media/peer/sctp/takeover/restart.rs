@@ -1,8 +1,8 @@
-//! Restarts an association that the client established with its previous home. On the unexpected
-//! INIT, the client resets its sequence numbers and keeps its channels open (RFC 9260 §5.2).
+//! Restarts a client's SCTP association after a takeover. The new home sends an INIT chunk. The
+//! client then resets its sequence numbers but keeps its channels open (RFC 9260 §5.2).
 //!
-//! rtc-sctp's first retransmission takes a second, which would stall data noticeably. This module
-//! retransmits handshake packets sooner.
+//! rtc-sctp waits a second before its first retransmission, which would stall data noticeably. This
+//! module retransmits handshake packets sooner.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,8 @@ use crate::peer::sctp::{
 const NO_STREAM: u16 = u16::MAX;
 /// Initial retransmission timeout of the handshake. It doubles with each retransmission.
 const RTO_INITIAL: Duration = Duration::from_millis(150);
-/// Maximum retransmission timeout. Beyond it, rtc-sctp's own timer is sufficient.
+/// Once the retransmission timeout exceeds this value, further retransmissions are left to
+/// rtc-sctp's own timer.
 const RTO_MAX: Duration = Duration::from_secs(1);
 
 /// An association restart that is planned or in progress.
@@ -67,8 +68,8 @@ impl AssociationRestart {
         self.retransmit.map(|(at, _)| at)
     }
 
-    /// Stores sent handshake packets and starts the retransmission timer, if `handle` belongs to
-    /// this restart.
+    /// Keeps the handshake packets just sent, and starts their retransmission timer. Ignores
+    /// packets of other associations.
     pub(crate) fn sent<'a>(
         &mut self,
         now: Instant,
@@ -93,8 +94,8 @@ impl AssociationRestart {
 }
 
 impl Sctp {
-    /// Records the channels that the client has open after a takeover, and the previous home's
-    /// association state if available.
+    /// Prepares to restore SCTP after a takeover. Stores the client's open channels and, if
+    /// available, the association state from the previous home.
     pub(crate) fn restore_channels(
         &mut self,
         channels: &[(Channel, u16)],

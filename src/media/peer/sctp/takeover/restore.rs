@@ -28,7 +28,8 @@ use crate::peer::sctp::{
 
 /// Initial retransmission timeout of the FORWARD TSN. It doubles with each retransmission.
 const RTO_INITIAL: Duration = Duration::from_millis(150);
-/// Timeout for the client to acknowledge the FORWARD TSN, after which the association is restarted.
+/// The association is restarted if the client does not acknowledge the FORWARD TSN within this
+/// time.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of packets queued for rtc-sctp until the restore completes. Further packets are
 /// dropped.
@@ -56,7 +57,7 @@ pub(crate) enum Outcome {
 pub(crate) struct PreviousAssociation {
     /// The SCTP association state in the last takeover checkpoint.
     pub(crate) state: AssociationState,
-    /// The `DataPacket.sequence` up to which all nodes have the client's reliable messages.
+    /// All nodes have received the client's reliable messages up to this `DataPacket.sequence`.
     pub(crate) sequence: u32,
 }
 
@@ -79,16 +80,18 @@ pub(crate) struct RestoredAssociation {
     pending: Option<PendingRestore>,
     outbound: Outbound,
     inbound: Inbound,
-    /// Translated packets for rtc-sctp.
+    /// The client's packets, rewritten for the local association and waiting to be passed to
+    /// rtc-sctp.
     inbox: VecDeque<Bytes>,
     /// Packets to send to the client.
     outbox: VecDeque<Bytes>,
 }
 
 impl RestoredAssociation {
-    /// Starts restoring the association and queues a FORWARD TSN. Also returns the association
-    /// state with the skipped TSNs applied. Returns `None` if the local handshake that initializes
-    /// rtc-sctp fails.
+    /// Starts restoring the association and queues a FORWARD TSN. The returned state already
+    /// accounts for the TSNs that this chunk skips.
+    ///
+    /// rtc-sctp is initialized by a local handshake. Returns `None` if that handshake fails.
     pub(crate) fn begin(
         now: Instant,
         previous: PreviousAssociation,
@@ -148,8 +151,8 @@ impl RestoredAssociation {
         self.pending.take().map(|pending| pending.session)
     }
 
-    /// Returns the number of messages lost in the takeover, because only the previous home received
-    /// their first fragments.
+    /// Returns the number of messages that the takeover truncated. Their first fragments reached
+    /// only the previous home, so the messages are lost.
     pub(crate) const fn truncated(&self) -> u64 {
         self.inbound.truncated()
     }
@@ -212,8 +215,8 @@ impl RestoredAssociation {
                     let ids = translate_reset(out.copy(chunk.bytes), 0, requests, offset);
                     ids.iter().for_each(|ids| inbound.reset(ids));
                 }
-                // Resend the COOKIE ACK, because the previous home accepted this cookie but its
-                // response was lost.
+                // The client repeats its COOKIE ECHO if the previous home's COOKIE ACK was lost.
+                // Send that acknowledgement again.
                 wire::COOKIE_ECHO => {
                     let mut answer = Packet::new(self.client_tag);
                     answer.push(wire::COOKIE_ACK, &[]);
@@ -311,8 +314,7 @@ impl RestoredAssociation {
         self.outbox.extend(packet.finish());
     }
 
-    /// Queues a SACK for chunks that are not passed to rtc-sctp, which therefore cannot acknowledge
-    /// them.
+    /// Queues a SACK for the chunks that rtc-sctp never sees.
     fn acknowledge(&mut self) {
         if let Some(sack) = self.inbound.take_acknowledgement() {
             let mut packet = Packet::new(self.client_tag);
@@ -372,7 +374,8 @@ impl Sctp {
         }
     }
 
-    /// Drops the translation state when the association is closed or replaced.
+    /// Discards the state that was restored in a takeover. Called when the association is closed or
+    /// replaced.
     pub(crate) fn abandon_restored(&mut self) {
         if let Some(session) = self.take_restored().and_then(|mut c| c.take_session()) {
             self.forget(&session);

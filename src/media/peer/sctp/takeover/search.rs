@@ -1,9 +1,8 @@
-//! Finds the client's lowest outstanding TSN after a takeover, from the chunks that `inbound`
-//! receives. The previous home acknowledged all lower TSNs. Guessing too high would acknowledge
-//! data that never arrived.
+//! Finds the client's lowest unacknowledged TSN after a takeover. The result must not be too high,
+//! or the new home would acknowledge data that never arrived.
 //!
-//! A sender retransmits its lowest outstanding TSN first (RFC 9260 §6.3.3). So once a
-//! retransmission is detected, the lowest TSN seen is the result.
+//! A sender retransmits its lowest unacknowledged TSN first (RFC 9260 §6.3.3). The search therefore
+//! waits for a retransmission, and then takes the lowest TSN received so far.
 
 use std::time::{Duration, Instant};
 
@@ -103,14 +102,15 @@ impl TsnSearch {
         }
     }
 
-    /// Returns whether `tsn` follows the takeover checkpoint's acknowledged TSN by no more than
-    /// [`AHEAD_MAX`].
+    /// Returns whether `tsn` is 1 to [`AHEAD_MAX`] above the last acknowledged TSN in the takeover
+    /// checkpoint.
     pub(super) const fn is_plausible(&self, tsn: u32) -> bool {
         is_before(self.floor, tsn) && tsn.wrapping_sub(self.floor) <= AHEAD_MAX
     }
 
-    /// Records a plausible TSN whose chunk was just buffered. `is_new` is false for a duplicate.
-    /// Returns the client's lowest outstanding TSN, if now known.
+    /// Records the TSN of a chunk that was just buffered. The TSN must pass `is_plausible`, and
+    /// `is_new` is false for a duplicate. Returns the client's lowest unacknowledged TSN once the
+    /// search has found it.
     pub(super) fn note(
         &mut self,
         now: Instant,
@@ -119,8 +119,9 @@ impl TsnSearch {
         buffered: &ChunkBuffer,
     ) -> Option<u32> {
         let lowest = buffered.lowest()?;
-        // The search ends at the first TSN after the acknowledged `floor`. It also ends at a
-        // duplicate, because clients retransmit their lowest outstanding TSN first.
+        // Two cases reveal the client's lowest outstanding TSN. This chunk may directly follow
+        // `floor`, which is already acknowledged. Or it may be a duplicate, and clients retransmit
+        // their lowest outstanding TSN first.
         if tsn == self.floor.wrapping_add(1) || !is_new {
             return Some(lowest);
         }
@@ -140,10 +141,12 @@ impl TsnSearch {
         self.reorder_deadline
     }
 
-    /// Handles the end of the reordering window. Returns the lowest outstanding TSN, if now known.
+    /// Stops waiting for reordered chunks once the deadline has passed. Returns the client's lowest
+    /// outstanding TSN, if it is now known.
     pub(super) fn handle_timeout(&mut self, now: Instant, buffered: &ChunkBuffer) -> Option<u32> {
         self.reorder_deadline.take_if(|at| *at <= now)?;
-        // Mere reordering would have left no gaps by now, so a gap indicates a retransmission.
+        // Reordered chunks would have arrived by now. If gaps remain, the lowest buffered chunk
+        // must be a retransmission.
         buffered.lowest().filter(|_| buffered.has_gaps())
     }
 }

@@ -1,8 +1,9 @@
-//! Derives the association state from packets, so that a new home can restore it
-//! (`takeover::restore`). rtc-sctp does not export this state.
+//! Tracks the state of an SCTP association, so that a new home can restore it
+//! (`takeover::restore`).
 //!
-//! The tracker sits next to DTLS and sees the packets of both directions with their on-wire
-//! numbers. `Sctp` owns it, and the transport's snapshot carries its state.
+//! rtc-sctp does not export this state, so the tracker derives it from the packets of both
+//! directions. It records the TSNs and SSNs that the client sees. The result is part of the
+//! transport's snapshot.
 
 use std::collections::VecDeque;
 
@@ -15,8 +16,8 @@ use crate::peer::sctp::wire::{
 
 /// Maximum number of streams whose SSNs are tracked. A client normally has three.
 const STREAMS_MAX: usize = 16;
-/// Maximum number of unacknowledged FORWARD TSN chunks from previous homes that a new home resends.
-/// The chunks have up to 20 bytes each and must fit into one packet.
+/// A new home resends the FORWARD TSN chunks that previous homes left unacknowledged, up to this
+/// many. The chunks have up to 20 bytes each and must fit into one packet.
 pub(crate) const PENDING_SKIPS_MAX: u16 = 8;
 /// Maximum number of concurrent handshakes tracked.
 const HANDSHAKES_MAX: usize = 4;
@@ -56,7 +57,8 @@ pub(crate) struct AssociationState {
     /// Stream id and next SSN of each outgoing stream.
     #[n(8)]
     pub(crate) streams: Vec<(u16, u16)>,
-    /// Number of consecutive takeovers whose FORWARD TSN the client has not acknowledged.
+    /// Each takeover sends the client a FORWARD TSN. This counts how many in a row are
+    /// unacknowledged.
     #[cbor(n(9), default, skip_if = "is_zero")]
     pub(crate) pending_skips: u16,
 }
@@ -197,8 +199,8 @@ impl AssociationTracker {
         }
     }
 
-    /// Records the association as established, using the handshake in which the client's
-    /// verification tag is `tag`.
+    /// Marks the association as established. `tag` is the client's verification tag, which
+    /// identifies the handshake that completed.
     fn establish(&mut self, tag: u32) {
         if self.state.as_ref().is_some_and(|s| s.client_tag == tag) {
             return;

@@ -76,7 +76,7 @@ fn unresponsive_client_blocks_no_sender_and_loses_no_message() {
 #[test]
 fn slow_consumer_loses_messages_instead_of_blocking_senders() {
     let mut link = Link::new();
-    // The client reads at half of this threshold.
+    // The client reads at half of `slow_below_bps`, so it counts as a slow consumer.
     let limits = DataLimits {
         slow_below_bps: 800_000,
         ..DataLimits::default()

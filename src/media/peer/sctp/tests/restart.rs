@@ -115,8 +115,8 @@ pub(super) struct Link {
     rng: ChaCha8Rng,
     pub(super) opened: Vec<Channel>,
     pub(super) received: Vec<(Channel, Bytes)>,
-    /// If set, keeps received messages counted in the sender's backlog, to simulate stalled
-    /// recipients.
+    /// If set, collects the delivery tokens instead of dropping them. The messages then count as
+    /// undelivered, as if the recipients had stalled.
     pub(super) retained_tokens: Option<Vec<DeliveryToken>>,
 }
 

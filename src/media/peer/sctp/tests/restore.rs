@@ -250,9 +250,11 @@ fn lost_forward_tsn_is_retransmitted() {
     assert_eq!(link.browser.restarts, 0);
 }
 
-/// Simulates repeated crashes and returns the link to the final server. The first server crashes
-/// with messages in flight. Then `servers` successors each crash before their FORWARD TSN is
-/// acknowledged. Only the first `delivered` FORWARD TSNs reach the client.
+/// Simulates a series of server crashes and returns the link to the final server.
+///
+/// The first server crashes with messages in flight. `servers` is the number of further crashes,
+/// each before the client acknowledges that server's FORWARD TSN. `delivered` is how many of those
+/// FORWARD TSNs reach the client.
 fn after_unacknowledged_skips(servers: u16, delivered: u16) -> Link {
     let mut link = Link::ready();
     link.client_sends(0..3);
@@ -385,10 +387,10 @@ fn numbered(number: u8) -> [u8; 3] {
 }
 
 #[test]
-fn data_packet_sequence_number_identifies_the_lowest_outstanding_tsn() {
+fn numbered_messages_are_delivered_on_first_retransmission_after_takeover() {
     let mut link = Link::taken_over_after_three(4..6);
-    // Expect delivery at the first retransmission, because `DataPacket.sequence` identifies the
-    // client's lowest outstanding TSN without a duplicate chunk.
+    // The client's first retransmission must be delivered. Its `DataPacket.sequence` shows that no
+    // earlier chunk is missing, so the server need not wait for another retransmission.
     link.run(Duration::from_millis(700), |link| link.received.len() == 2);
     assert_eq!(link.received[1].1, numbered(5)[..]);
     assert_eq!(link.browser.restarts, 0);
@@ -421,7 +423,7 @@ fn tsn_gap_is_filled_from_a_message_that_the_client_replays() {
 }
 
 #[test]
-fn reordering_is_not_mistaken_for_retransmission() {
+fn packets_reordered_after_a_takeover_cause_no_message_loss() {
     let mut link = Link::ready();
     let state = link.state();
     link.client_sends(0..20);
@@ -500,8 +502,8 @@ fn association_restarts_if_checkpoint_is_older_than_the_last_takeover() {
     link.kill(state.clone(), 0);
     link.accept();
     link.exchange_messages();
-    // The second server crashes without a checkpoint, so the third restores the first server's
-    // state.
+    // The new home fails before it stores a checkpoint. The next takeover therefore restores the
+    // original checkpoint again.
     link.kill(state, 0);
     link.server.begin(link.now);
     link.run(TIMEOUT, |link| link.opened.len() == 2);
@@ -585,8 +587,8 @@ fn stream_reset_closes_a_restored_channel() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Messages stay in order under random takeovers and packet loss. Without packet loss or an
-    /// association restart, each one reaches at least one server.
+    /// Messages stay in order under random takeovers and packet loss. A message may go missing only
+    /// if packets are lost or the association restarts.
     #[test]
     fn random_takeovers_preserve_messages_and_their_order(
         loss in prop_oneof![Just(0.0), 0.0..0.1],
@@ -605,8 +607,8 @@ proptest! {
                 link.run_until(until);
             }
             next += messages;
-            // With `behind`, keep the stale state of a short-lived server, as if it crashed before
-            // its next takeover checkpoint.
+            // If `behind` is set, a server that ran for at most 500 ms takes no further checkpoint.
+            // The next server then restores stale state.
             if !behind || link.now - begun > Duration::from_millis(500) {
                 state = link.state();
             }
@@ -634,8 +636,8 @@ proptest! {
         }
         first.retain(|number| *number < PROBE);
         prop_assert!(first.is_sorted(), "{:?}", first);
-        // With packet loss, the previous home may selectively acknowledge chunks that the client
-        // then never resends. So this check applies only without loss.
+        // Check this only without packet loss. With loss, the previous home may acknowledge chunks
+        // beyond a gap, and the client never resends those chunks.
         if loss == 0.0 && !behind {
             prop_assert_eq!(link.browser.restarts, 0);
         }

@@ -1,4 +1,4 @@
-//! Tests of lists, the state hash, the health service and authentication.
+//! Tests of the admin API: list RPCs, the state hash, the health service and authentication.
 
 use std::net::SocketAddr;
 
