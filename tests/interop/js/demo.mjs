@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { after, before } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { launch, until } from './chromium.mjs';
 
@@ -15,6 +16,15 @@ before(async () => {
   browser = await launch();
 });
 after(async () => browser?.close());
+
+/** Polls until `condition`, which may be async, is truthy. */
+export async function eventually(what, condition) {
+  const deadline = Date.now() + 40_000;
+  while (!(await condition())) {
+    assert.ok(Date.now() < deadline, what);
+    await sleep(200);
+  }
+}
 
 /**
  * Fetches the cluster state from the demo API. Retries once, because a keep-alive connection may lead to a killed

@@ -7,7 +7,7 @@ import { createInterface } from 'node:readline';
 import { test } from 'node:test';
 
 import { until } from './chromium.mjs';
-import { artefacts, cluster, open, python } from './demo.mjs';
+import { artefacts, cluster, eventually, open, python } from './demo.mjs';
 
 const guest = process.env.FLOTILLA_DEMO_CLIENT;
 assert.ok(guest, 'FLOTILLA_DEMO_CLIENT is the path of demo_client.py');
@@ -28,9 +28,9 @@ const waitForVideo = async (page, identity) => {
 
 /** Waits until the receiver statistics show audio energy from `identity`. */
 const waitForAudio = async (page, identity) => {
-  await until(
-    page,
-    async (identity) => {
+  // `until` cannot poll an async probe, because Playwright treats its promise as truthy.
+  await eventually(`audio of ${identity}`, () =>
+    page.evaluate(async (identity) => {
       const participant = window.flotilla.room.remoteParticipants.get(identity);
       for (const publication of participant?.audioTrackPublications.values() ?? []) {
         const report = await publication.track?.receiver?.getStats();
@@ -39,18 +39,17 @@ const waitForAudio = async (page, identity) => {
         }
       }
       return false;
-    },
-    identity,
-    30,
-    `audio of ${identity}`,
+    }, identity),
   );
 };
 
 test('two pages and a Python client exchange media across three nodes', { timeout: 150_000 }, async () => {
   const room = `harbour-${Date.now()}`;
-  const view = await cluster(room);
-  assert.equal(view.nodes.length, 3);
-  assert.ok(view.leader, 'the cluster view names the leader');
+  let view;
+  await eventually('the cluster view lists three nodes and names the leader', async () => {
+    view = await cluster(room);
+    return view.nodes.length === 3 && view.leader;
+  });
   const [one, two, three] = view.nodes;
 
   const anna = await open(room, 'anna', one.id);

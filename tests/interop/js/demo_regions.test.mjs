@@ -5,22 +5,13 @@ import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
 import { createInterface } from 'node:readline';
 import { test } from 'node:test';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { TokenSource } from 'livekit-client';
 
 import { until } from './chromium.mjs';
-import { artefacts, cluster, open, python, url } from './demo.mjs';
+import { artefacts, cluster, eventually, open, python, url } from './demo.mjs';
 
 const room = 'world';
-
-async function eventually(what, condition) {
-  const deadline = Date.now() + 40_000;
-  while (!(await condition())) {
-    assert.ok(Date.now() < deadline, what);
-    await sleep(200);
-  }
-}
 
 /** Starts an SDK client process, which joins at the URL returned by the token endpoint of `node`. */
 async function agent(context, identity, node, program, script) {
@@ -70,7 +61,12 @@ async function agentGets(lines, sender) {
 }
 
 test('three SDKs talk across three regions, and continue when regions are killed', { timeout: 240_000 }, async (context) => {
-  const [fra, nyc, sin] = (await cluster(room)).nodes;
+  let nodes;
+  await eventually('the cluster view lists three nodes', async () => {
+    ({ nodes } = await cluster(room));
+    return nodes.length === 3;
+  });
+  const [fra, nyc, sin] = nodes;
   assert.deepEqual([fra.region, nyc.region, sin.region], ['fra', 'nyc', 'sin']);
   const anna = await open(room, 'anna', fra.id, '&source=none');
   const ben = await open(room, 'ben', nyc.id);
@@ -88,10 +84,12 @@ test('three SDKs talk across three regions, and continue when regions are killed
   const sids = () => admin('participants', room).participants.map(({ sid }) => sid);
 
   await allFlows();
+  // `allFlows` does not wait for ben's tracks to reach sin, so those routes may appear later.
+  await eventually('all routes exist', () => admin('routes', room).routes.length >= 12);
   const crossings = admin('routes', room).routes.map((route) => `${route.track} ${route.from_region} ${route.to_region}`);
   assert.equal(crossings.length, 12, 'six tracks go to two other regions each');
   assert.equal(new Set(crossings).size, 12);
-  assert.ok(admin('regions').regions[0].round_trips_ms.nyc >= 80, 'the regions are apart');
+  await eventually('the regions are apart', () => admin('regions').regions[0].round_trips_ms.nyc >= 80);
   await until(anna, () => document.querySelector('[data-identity="js"]').textContent.includes('sin'), null, 10, 'the region is shown');
   await until(anna, () => window.flotilla.room.activeSpeakers.length > 0, null, 20, 'speakers of other regions');
   const before = sids();

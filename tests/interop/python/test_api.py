@@ -110,7 +110,7 @@ def test_revoking_can_publish_unpublishes_tracks(cluster, room):
     with_api(cluster, 2, scenario)
 
 
-def test_subscriptions_can_be_changed_by_the_server(cluster, room):
+def test_update_subscriptions_api_subscribes_a_participant_to_a_track_on_another_node(cluster, room):
     async def scenario(client):
         one = await Client(cluster.url(1), room, "one").connect()
         two = await Client(cluster.url(2), room, "two").connect(auto_subscribe=False)

@@ -208,7 +208,7 @@ def test_livekit_config_file_and_flags_start_a_node():
     cluster.check_logs()
 
 
-def test_livekit_key_region_and_turn_flags_are_accepted(tmp_path):
+def test_livekit_command_line_flags_for_api_keys_region_and_turn_are_accepted(tmp_path):
     cluster, keys = Cluster(nodes=1), tmp_path / "keys.yaml"
     subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
     keys.touch(0o600)

@@ -16,6 +16,7 @@ def test_ten_thousand_reliable_messages_arrive_once_and_in_order(cluster, room):
         async with together(one, two, three):
             for client in (two, three):
                 await until(lambda: "one" in client.room.remote_participants, 5, "one is known")
+            await until(lambda: len(one.room.remote_participants) == 2, 5, "both receivers are known")
             for count in range(COUNT):
                 payload = struct.pack(">I", count) + b"x" * 60
                 await one.room.local_participant.publish_data(payload, reliable=True, topic="count")
@@ -84,6 +85,7 @@ def test_text_streams_and_rpc_cross_nodes(cluster, room):
 
             two.room.register_text_stream_handler("greeting", handler)
             await until(lambda: "two" in one.room.remote_participants, 5, "two is known")
+            await until(lambda: "one" in two.room.remote_participants, 5, "one is known")
             await one.room.local_participant.send_text("ahoy " * 10_000, topic="greeting")
             await until(lambda: texts == [("one", "ahoy " * 10_000)], 15, "the text arrives whole")
 

@@ -47,7 +47,7 @@ def test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks(program, cluster):
     run(program, cluster, "^(TestCodecOfEachTrack|TestMutedTrack)$", 180)
 
 
-def test_rapid_rejoins_and_subscription_changes_converge(program, cluster):
+def test_last_request_wins_when_a_go_client_rapidly_rejoins_or_toggles_a_subscription(program, cluster):
     run(program, cluster, "^(TestLeaveAndReturn|TestLastSubscriptionChangeWins)$", 240)
 
 

@@ -13,7 +13,7 @@ from cluster import Cluster
 ENDLESS = """
 import pathlib, subprocess, time
 
-def test_endless():
+def test_fixture_hangs_to_trigger_the_test_timeout():
     child = subprocess.Popen(["sleep", "60"])
     pathlib.Path(__file__).with_name("child").write_text(str(child.pid))
     time.sleep(60)
@@ -32,8 +32,8 @@ def test_timed_out_test_is_reported_and_its_child_processes_are_killed(tmp_path)
     command = [sys.executable, "-m", "pytest", "-p", "deadline", "-p", "no:cacheprovider", "--deadline=2", tmp_path]
     done = subprocess.run(command, cwd=pathlib.Path(__file__).parent, capture_output=True, text=True, check=False)
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
-    assert "test_endless FAILED: timed out after 2 s" in done.stderr
-    assert "line 7 in test_endless" in done.stderr
+    assert "test_fixture_hangs_to_trigger_the_test_timeout FAILED: timed out after 2 s" in done.stderr
+    assert "line 7 in test_fixture_hangs_to_trigger_the_test_timeout" in done.stderr
     Cluster.wait(lambda: has_ended(int((tmp_path / "child").read_text())), 10, "the test's process has ended")
 
 

@@ -34,7 +34,7 @@ def test_node_sdk_exchanges_media_and_data(cluster):
     run("rtc_node.test.mjs", 180, FLOTILLA_NODES=json.dumps(nodes))
 
 
-def test_chromium_negotiates_codecs_and_features(cluster):
+def test_chromium_negotiates_per_track_codecs_stereo_audio_and_data_tracks(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("codecs.test.mjs", 600, FLOTILLA_NODES=json.dumps(nodes))
 

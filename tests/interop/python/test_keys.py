@@ -54,7 +54,7 @@ async def response(socket, *kinds):
             return message
 
 
-def test_config_size_limits_are_enforced(cluster, room):
+def test_config_limits_reject_oversized_names_metadata_and_requests(cluster, room):
     async def scenario():
         async def status(method, **body):
             jwt = signed(video={"roomCreate": True, "roomAdmin": True, "room": room})

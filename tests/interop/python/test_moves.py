@@ -105,7 +105,7 @@ def test_every_node_can_be_drained_and_restarted(own_cluster, room):
     asyncio.run(scenario())
 
 
-def test_calls_continue_without_quorum(own_cluster, room):
+def test_audio_keeps_flowing_while_raft_has_no_quorum(own_cluster, room):
     cluster = own_cluster
 
     async def scenario():

@@ -113,7 +113,7 @@ def test_hidden_participants_are_not_shown(cluster, room):
                 await until(lambda: "three" in one.room.remote_participants, 5, "three is known")
                 assert "ghost" not in one.room.remote_participants
                 assert "ghost" not in three.room.remote_participants
-                assert "one" in ghost.room.remote_participants
+                await until(lambda: "one" in ghost.room.remote_participants, 5, "ghost knows of one")
             finally:
                 await three.close()
 

@@ -66,7 +66,7 @@ def test_webhook_events_of_a_call_arrive_in_order(module_cluster, room):
     asyncio.run(scenario())
 
 
-def test_failed_webhook_delays_only_its_room(module_cluster):
+def test_hanging_webhook_delivery_does_not_block_webhooks_of_other_rooms(module_cluster):
     async def scenario():
         tries, hanging = [], asyncio.Event()
 
