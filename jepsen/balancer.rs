@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn request_line_is_classified_as_resume_or_join() {
+    fn load_balancer_distinguishes_session_resumes_from_joins_by_the_request_url() {
         let line = |target: String| classify(format!("GET {target} HTTP/1.1\r\n").as_bytes());
         assert_eq!(line("/rtc?reconnect=1&sid=x".into()), RequestKind::Resume);
         assert_eq!(line("/rtc?auto_subscribe=1".into()), RequestKind::Join);

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn network_delay_is_reported_as_a_media_gap() {
+    fn latency_spike_without_packet_loss_is_measured_as_a_media_outage() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (10, Some(80))]);
         let found = record.gap_stats(start);
         assert_eq!(

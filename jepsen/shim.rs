@@ -168,7 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn torn_write_stores_some_sectors_and_kills_the_process() -> Result<()> {
+    fn injected_torn_write_fault_writes_only_some_sectors_and_then_kills_the_process() -> Result<()>
+    {
         let folder = tempfile::TempDir::new()?;
         let shim = Shim::build(folder.path())?;
         let page = shim.page(1)?;

@@ -398,7 +398,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pool_keeps_one_channel_per_address_and_traffic_class() {
+    async fn pool_keeps_one_grpc_channel_per_node_for_consensus_and_one_for_bulk_transfers() {
         let channels = Channels::new(ChannelsConfig::new("s"));
         for _ in 0..3 {
             channels.get("127.0.0.1:1", Lane::Consensus).expect("valid");

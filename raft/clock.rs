@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offset_shifts_the_clock_in_both_directions() {
+    fn positive_clock_offset_advances_the_reported_time_and_negative_offset_sets_it_back() {
         let clock = Clock::default();
         let unshifted = clock.now().0;
         clock.set_offset(60_000);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_step_within_the_slew_limit_applies_immediately() {
+    fn small_wall_clock_jump_is_applied_immediately() {
         let start = Instant::now();
         let mut steady = SlewedClock {
             at: start,

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changing_the_tunnel_to_a_node_forces_a_reconnect() {
+    async fn connection_to_a_node_is_aborted_when_its_path_switches_between_direct_and_tunneled() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(async move {

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn change_lookup_returns_the_latest_change_at_or_before_a_log_index() {
+    fn lookup_by_raft_log_index_returns_the_last_state_change_at_or_before_that_index() {
         let (history, _stop, _feed) = setup();
         let at = |log_index| history.at(log_index).map(|change| change.revision.0);
         assert_eq!(at(7), None);
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn change_feed_returns_an_error_after_the_stop_signal() {
+    async fn reading_the_raft_change_feed_after_shutdown_returns_a_stopped_error() {
         let (_history, stop, mut feed) = setup();
         stop.send_replace(true);
         assert_eq!(feed.next().await.expect_err("stopped"), FeedError::Stopped);

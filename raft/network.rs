@@ -569,7 +569,7 @@ mod tests {
     use crate::types::SnapshotMeta;
 
     #[tokio::test]
-    async fn replication_does_not_connect_before_the_first_request() {
+    async fn raft_client_does_not_dial_another_node_until_it_sends_the_first_rpc() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let identity = Identity {
             cluster: None,

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_command_is_removed_when_its_last_caller_stops_waiting() {
+    fn queued_raft_proposal_is_not_sent_once_all_its_callers_stop_waiting() {
         let pending = Arc::new(Pending::default());
         let first = pending.register(&item(1)).expect("not full");
         let second = pending.register(&item(1)).expect("not full");
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn proposal_can_be_cancelled_only_if_every_send_attempt_was_refused() {
+    async fn timed_out_proposal_counts_as_cancelled_only_if_no_leader_can_have_accepted_it() {
         // Each case lists the events before and after the proposal times out: s = sent, r =
         // refused, a = applied.
         for (before, after, is_withdrawn) in [
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_command_is_resent_once_if_not_applied_locally_in_time() {
+    fn proposal_acked_by_the_leader_is_retried_once_if_not_applied_locally_before_a_timeout() {
         let pending = Arc::new(Pending::default());
         let _ticket = pending.register(&item(1)).expect("not full");
         let now = Instant::now();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_proposals_are_limited_by_total_bytes() {
+    fn new_raft_proposal_is_refused_when_pending_proposals_reach_the_total_byte_limit() {
         let pending = Arc::new(Pending::default());
         let large = |n| EncodedCommand {
             request: RequestId(n),

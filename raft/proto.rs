@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_with_an_unknown_voter_is_rejected() {
+    fn raft_membership_fails_to_decode_if_a_voter_is_missing_from_the_member_list() {
         let config = MembershipConfig {
             voters: vec![Voters { ids: vec![1] }],
             members: Vec::new(),

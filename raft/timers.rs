@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn doubled_heartbeat_interval_is_reset_when_a_member_acknowledges_late() {
+    fn leader_sends_heartbeats_at_half_rate_only_while_all_followers_reply_on_time() {
         let start = Instant::now();
         let mut interval = Interval::new(&defaults(), start);
         for (at, silence, next, why) in [
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_detects_a_silent_leader_before_an_election_is_due() {
+    fn raft_heartbeat_interval_may_double_only_if_it_stays_well_below_the_election_timeout() {
         for (heartbeat, least, most, steady) in [
             (50, 150, 300, 100),
             (50, 100, 300, 100),

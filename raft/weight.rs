@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_estimate_of_a_small_update_includes_the_whole_participant() {
+    fn change_feed_memory_estimate_for_a_rename_counts_the_whole_copied_participant_record() {
         let mut state = State::default();
         apply(&mut state, 1, Command::PutNode(node(1)));
         apply(&mut state, 2, join("r", "a", 1));

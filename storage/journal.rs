@@ -23,7 +23,7 @@ use crate::record::{self, HEADER, Kind};
 /// aligned offsets.
 const BLOCK: usize = 4096;
 
-/// Journal file size, in bytes. A larger file means fewer checkpoints, a larger memtable and a
+/// Journal file size, in bytes. A larger file means fewer flushes to sled, a larger memtable and a
 /// longer crash recovery. Tests use a small size to force rotation.
 const SEGMENT: u64 = if cfg!(test) { 64 * 1024 } else { 16 << 20 };
 

@@ -107,7 +107,7 @@ pub enum RecordError {
 impl fmt::Display for RecordError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Missing => write!(f, "it is missing"),
+            Self::Missing => write!(f, "no valid record was found"),
             Self::Short { found } => {
                 write!(f, "it has {found} bytes, but the header needs {HEADER}")
             }
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_record_fails_verification_under_another_key_or_type() {
+    fn stored_record_is_rejected_when_read_with_another_database_key_or_record_type() {
         let record = frame(Kind::Vote, b"here", b"body");
         assert_eq!(verify(Kind::Vote, b"here", &record), Ok(&b"body"[..]));
         assert!(matches!(

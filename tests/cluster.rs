@@ -57,7 +57,7 @@ pub struct NodeSpec {
 }
 
 impl NodeSpec {
-    /// Returns the default environment: loopback in the test's own namespace.
+    /// Returns a spec for a node on loopback, in the test's own network namespace.
     #[must_use]
     pub fn here() -> Self {
         Self {

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_media_gap_is_selected_after_subtracting_machine_stalls() {
+    fn longest_media_gap_is_reported_with_and_without_the_time_the_test_host_was_stalled() {
         let discount = |begin: UnixSeconds, _| if begin < 1.5 { 0.5 } else { 0.0 };
         let found = silence(&[1.0, 1.6, 2.0, 2.3], 1.0, 2.3, discount);
         assert!((found.whole - 0.6).abs() < 1e-9, "{found:?}");

@@ -256,7 +256,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tampered_enroll_request_differs_only_in_the_port() -> Result<()> {
+    fn replay_attack_helper_changes_only_the_port_in_a_captured_cluster_join_request() -> Result<()>
+    {
         let changed = with_other_port(b"\x3a\x0e10.79.0.9:7890\x3a")?;
         assert_eq!(changed[..], b"\x3a\x0e10.79.0.9:7891\x3a"[..]);
         Ok(())

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stall_time_outside_the_measured_interval_is_not_counted() {
+    fn host_machine_pauses_count_only_where_they_overlap_the_measured_interval() {
         let stalls = [(1.0, 2.0), (3.0, 3.5), (9.0, 10.0)];
         assert!((overlap(&stalls, 1.5, 4.0) - 1.0).abs() < 1e-9);
         assert!(overlap(&stalls, 4.0, 8.0) < 1e-9);

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_older_than_the_acknowledged_write_is_a_violation() {
+    fn checker_rejects_a_metadata_value_older_than_the_last_acknowledged_write() {
         let register = |indeterminate| Register {
             name: "a".to_owned(),
             acknowledged: 7,
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_write_outage_includes_the_time_after_the_last_write() {
+    fn time_from_the_last_acknowledged_write_to_the_end_of_a_run_counts_as_an_outage() {
         let written = WriteResults {
             acknowledged: vec![1.0, 2.0],
             ..WriteResults::default()

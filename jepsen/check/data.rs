@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn message_loss_is_allowed_only_around_a_power_loss() {
+    fn checker_tolerates_a_lost_data_message_only_if_sent_within_5_seconds_of_a_power_outage() {
         let second = 1_000_000_000;
         let after = |at: u64| {
             let mut stream = received(&[1, 2, 4]);

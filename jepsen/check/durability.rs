@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_time_counts_only_operations_invoked_after_the_fault() {
+    fn recovery_time_runs_from_a_fault_until_an_operation_invoked_after_it_succeeds() {
         let history = [
             operation(0, Kind::Invoke, "early"),
             operation(10, Kind::Ok, "early"),

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn matching_watch_streams_may_start_at_different_revisions() {
+    fn checker_accepts_watch_streams_that_agree_on_the_revisions_they_both_cover() {
         let progress = FeedMessage {
             revision: 9,
             content: FeedContent::Progress,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_stream_without_the_initial_state_is_a_violation() {
+    fn checker_flags_a_watch_rpc_stream_that_does_not_start_with_the_initial_state() {
         assert!(check_feeds(&[&[change(2, "a")]]).count >= 1);
     }
 }

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn media_gap_is_reported_only_for_time_ranges_that_overlap_it() {
+    fn media_outage_counts_in_full_if_it_overlaps_the_measured_interval_and_not_otherwise() {
         let stream = stream(400, 100..140);
         assert_eq!(stream.gap(500 * MS, 800 * MS), 200 * MS);
         assert_eq!(stream.gap(600 * MS, 650 * MS), 200 * MS);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_each_kind_of_packet_integrity_violation() {
+    fn media_checker_detects_corrupt_duplicate_misnumbered_and_impossibly_early_packets() {
         assert_eq!(check(&[stream(100, 0..0)]).count, 0);
         let mut corrupt = stream(100, 0..0);
         corrupt.arrivals[7].intact = false;

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn both_linearizability_checkers_detect_a_lost_register() {
+    fn reading_no_value_after_an_acknowledged_write_is_a_linearizability_violation() {
         let gone = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),

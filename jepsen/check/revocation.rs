@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn successful_join_of_a_removed_participant_is_a_violation() {
+    fn checker_detects_a_successful_join_with_a_revoked_token() {
         let lines = [
             ("revoke", Kind::Invoke),
             ("revoke", Kind::Ok),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn participant_may_join_if_its_removal_is_concurrent_or_unacknowledged() {
+    fn checker_accepts_a_join_that_starts_before_token_revocation_is_confirmed() {
         let race = [
             ("enter", Kind::Invoke),
             ("revoke", Kind::Invoke),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_extends_the_deadline_to_block_a_removed_participant() {
+    fn checker_tolerates_messages_from_a_removed_participant_for_longer_during_a_partition() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let acknowledged = operations[1].time;
         let forwarded = |after| LastDelivered {

@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sdk_client_output_is_recorded_and_old_entries_are_discarded() -> Result<()> {
+    fn failover_harness_keeps_only_sdk_client_events_from_the_cutoff_time_onward() -> Result<()> {
         let mut seen = Observations::default();
         for line in [
             r#"{"kind":"event","at":5,"name":"reconnected","subject":null,"sid":"PA_x"}"#,

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_fault_targets_each_eligible_node_in_turn() {
+    fn fault_injector_picks_its_target_nodes_round_robin() {
         let hit = |fault: Fault, round| match fault.target(round, 2) {
             FaultScope::Node(id) => id,
             other => panic!("{other:?}"),

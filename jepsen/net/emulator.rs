@@ -515,7 +515,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn emulator_ignores_addresses_outside_its_subnet() {
+    fn network_emulator_ignores_packets_addressed_outside_its_subnet() {
         let mut packet = vec![0; 40];
         packet[0] = 0x45;
         packet[9] = 17;

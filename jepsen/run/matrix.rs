@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn default_matrix_injects_each_fault_20_times_and_has_10_multi_fault_runs() {
+    fn default_jepsen_test_plan_injects_every_kind_of_fault_at_least_20_times() {
         let options = CommandLine::parse_from(["matrix"]).options;
         let plans: Vec<Plan> = options
             .sizes

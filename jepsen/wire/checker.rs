@@ -33,8 +33,8 @@ const TRACE_LENGTH: usize = 12;
 /// 2^13 indices. This threshold is half of that, and exceeds any burst of lost packets.
 const INDEX_JUMP: u64 = 1 << 12;
 
-/// A DTLS sequence number jump of at least this size indicates a takeover. A new home skips 2^24
-/// numbers, which is twice as many.
+/// A DTLS sequence number jump of at least this size indicates a takeover. This threshold is half
+/// of the 2^24 numbers that a new home skips.
 const RECORD_JUMP: u64 = 1 << 23;
 
 /// Packet counts and takeover safety violations found in a packet capture.

@@ -263,7 +263,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn truncated_srtcp_packet_has_no_index() {
+    fn truncated_srtcp_packet_is_classified_as_rtcp_with_an_unknown_srtcp_index() {
         let mut cut = datagram(0.0, 1, 1, true, rtcp(7, 99, &[1; 20]));
         cut.payload.truncate(16);
         assert_eq!(

@@ -131,7 +131,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn admin_watch_output_is_parsed_into_changes_and_home_assignments() {
+    fn participant_moved_event_from_the_admin_api_is_recorded_with_its_home_and_epoch() {
         let position = json!({ "revision": 7, "node": 2 });
         let moved = json!({
             "event": "participant_moved", "room": "a", "room_version": 3,

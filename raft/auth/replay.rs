@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn replays_are_still_rejected_after_the_caller_table_overflows() {
+    fn replayed_rpc_is_rejected_even_when_there_are_too_many_callers_to_track() {
         let mut replay_filter = ReplayFilter::new();
         let challenge = replay_filter.challenge();
         let call = |caller| CallId {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn rpc_id_is_parsed_only_from_well_formed_text() {
+    fn rpc_id_parser_accepts_only_three_hyphen_separated_numbers() {
         let call = CallId {
             challenge: u128::MAX,
             caller: 0,

@@ -215,7 +215,7 @@ async fn rpc_fails_if_the_peer_returns_no_authentication_challenge() {
 }
 
 #[tokio::test]
-async fn hmac_that_covers_only_the_method_path_is_rejected() {
+async fn cluster_rpc_is_rejected_if_its_hmac_signs_only_the_grpc_method_name() {
     let proof = Secret::new("secret").prove(format!("flotilla cluster call 1\n{PATH}").as_bytes());
     let mut request = request("ballot");
     request.headers_mut().insert(PROOF, header(&proof));

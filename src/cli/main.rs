@@ -26,5 +26,30 @@ fn main() -> ExitCode {
 
 #[expect(clippy::print_stderr, reason = "the command line's own output")]
 fn report(error: &anyhow::Error) {
-    eprintln!("flotilla: {error:#}");
+    eprintln!("flotilla: {}", describe(error));
+}
+
+/// Formats an error with its causes. Skips a cause that an outer message already quotes.
+fn describe(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn error_output_shows_each_cause_once() {
+        let error = anyhow::anyhow!("disk full")
+            .context("cannot write: disk full; free some space")
+            .context("cannot start");
+        assert_eq!(
+            super::describe(&error),
+            "cannot start: cannot write: disk full; free some space"
+        );
+    }
 }

@@ -184,7 +184,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn invalid_or_blocked_webhook_is_reported_with_its_config_key() {
+    fn config_with_a_malformed_or_forbidden_webhook_url_fails_to_load_with_a_reason() {
         for (webhook, refusal) in [
             ("urls: ['http://10.9.8.7/hook', 'https://example.org']", ""),
             ("urls: ['example.org']", "http://"),

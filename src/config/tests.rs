@@ -31,7 +31,7 @@ fn livekit_config_loads_and_reports_ignored_keys() {
 }
 
 #[test]
-fn floating_ip_needs_a_dedicated_address_and_a_fixed_port() {
+fn config_rejects_a_floating_ip_that_is_a_node_address_or_has_udp_port_zero() {
     let text = |rtc: &str| format!("bind_addresses: [10.0.0.1]\nrtc:\n  node_ip: 10.0.0.2\n{rtc}");
     let config = load(&text(
         "  floating_ip: 10.0.0.9\n  floating_interface: eth1\n",
@@ -418,7 +418,7 @@ fn documented_limits_match_the_config_keys_and_metric_names() {
 }
 
 #[test]
-fn migration_guide_key_table_is_up_to_date() {
+fn livekit_migration_guide_contains_the_current_table_of_config_keys() {
     let page = include_str!("../../docs/migrating-from-livekit.md");
     let table = super::reference::livekit_table();
     assert!(!table.contains("unknown"), "{table}");

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_retries_a_move_that_did_not_complete() {
+    fn draining_node_retries_moving_participants_that_remain_after_the_retry_interval() {
         let world = loaded_node();
         let mut plan = Plan::new(NodeId(1), 100_000, Duration::ZERO);
         let start = Instant::now();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_for_load_balancers_before_the_first_move() {
+    fn draining_node_moves_no_participant_until_load_balancers_have_had_time_to_notice() {
         let mut world = loaded_node();
         let notice = Duration::from_secs(2);
         let mut plan = Plan::new(NodeId(1), 100_000, notice);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_moves_no_participant_from_a_serving_node_or_the_last_node() {
+    fn participants_are_not_moved_off_a_node_that_is_not_draining_or_is_the_only_node() {
         let mut world = loaded_node();
         let mut plan = Plan::new(NodeId(1), 1000, Duration::ZERO);
         let start = Instant::now();

@@ -116,7 +116,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
-    fn participant_without_a_session_is_reported_after_the_resume_timeout() {
+    fn participant_without_a_session_is_due_for_removal_after_the_resume_timeout() {
         let world = World::new();
         let mut orphans = Orphans::new(NodeId(1), TIMEOUT);
         let start = Instant::now();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn move_to_another_node_cancels_the_resume_timeout() {
+    fn previous_home_does_not_time_out_a_disconnected_participant_after_a_takeover() {
         let mut world = World::new();
         let mut orphans = Orphans::new(NodeId(1), TIMEOUT);
         let start = Instant::now();

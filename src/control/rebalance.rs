@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn rebalancing_pauses_when_clients_return_to_the_same_node() {
+    fn rebalancing_backs_off_when_clients_asked_to_move_remain_on_the_overloaded_node() {
         let world = loaded_node(100);
         let mut plan = Plan::new(NodeId(1), 5, Duration::ZERO);
         let start = Instant::now();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn rebalancing_does_nothing_when_disabled_or_no_other_node_serves() {
+    fn rebalancing_moves_no_participant_when_disabled_or_the_only_other_node_is_draining() {
         let mut world = loaded_node(100);
         let now = Instant::now();
         let mut off = Plan::new(NodeId(1), 0, Duration::ZERO);

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_most_recent_home_may_forward_client_packets_in_a_takeover() {
+    fn takeover_uses_a_former_home_as_media_proxy_only_if_it_was_the_latest_home() {
         let uses = |proxied, replaced: Option<u64>, stored| {
             let trigger = Trigger::Resume {
                 previous: Epoch(17),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn floating_ip_takeover_needs_a_recent_checkpoint_from_the_last_home() {
+    fn floating_ip_takeover_falls_back_to_ice_restart_if_the_checkpoint_is_outdated() {
         let mode = |stored, moved_elsewhere, age| {
             let trigger = Trigger::FloatingIp {
                 moved_elsewhere: Epoch(moved_elsewhere),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn takeover_does_not_use_keys_from_before_a_rejoin() {
+    fn takeover_needs_a_new_dtls_handshake_if_the_checkpoint_predates_a_participant_rejoin() {
         let (later, stored) = (1 << 62, [checkpoint(5, 1)]);
         assert!(Epoch(later).term() > Epoch(5).term());
         assert_eq!(resume(later, &stored), (Mode::Handshake, None));

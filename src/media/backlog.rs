@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_stays_in_the_backlog_until_its_last_guard_is_dropped() {
+    fn data_message_counts_toward_undelivered_bytes_until_its_last_reference_is_dropped() {
         let backlog = Backlog::default();
         let (one, other) = (backlog.add(1000), backlog.add(0));
         let reader = one.clone();

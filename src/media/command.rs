@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
 pub use flotilla_model::media::{Channel, Quirks, Settings};
-use flotilla_model::track::{Kind, Track};
+use flotilla_model::track::Track;
 
 use crate::backlog::Share;
 use crate::peer::sdp::Parsed;
@@ -296,16 +296,4 @@ pub enum Command {
         /// The publisher's epoch. Relay packets with a lower epoch are rejected.
         epoch: Epoch,
     },
-}
-
-/// Returns the MIME type of a track's first codec. The default is Opus for audio and VP8 for video.
-#[must_use]
-pub fn primary_mime(track: &Track) -> &str {
-    track.codecs.first().map_or(
-        match track.kind {
-            Kind::Audio => "audio/opus",
-            Kind::Video => "video/vp8",
-        },
-        |codec| codec.mime.as_str(),
-    )
 }

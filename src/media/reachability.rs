@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reachability_is_confirmed_only_up_to_the_last_recorded_time() {
+    fn node_counts_as_connected_to_the_cluster_up_to_the_send_time_of_its_last_acked_message() {
         let start = crate::test_epoch();
         let reach = Reachability::new(start);
         let at = |ms: u64| start + Duration::from_millis(ms);

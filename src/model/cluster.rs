@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_versions_round_trip_through_the_software_version_string() {
+    fn raft_log_and_node_protocol_versions_round_trip_through_semver_build_metadata() {
         let formats = Formats { log: 7, mesh: 3 };
         for (version, label) in [
             ("1.2.3-rc1", "1.2.3-rc1+log7.mesh3"),

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_limited_to_the_rate_after_the_burst() {
+    fn rate_limiter_allows_an_initial_burst_and_then_only_the_configured_rate() {
         let now = Instant::now();
         let part = Duration::from_millis(100);
         let mut limiter = RateLimiter::new(part * 5);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_limiter_cost_is_the_amount_divided_by_the_rate() {
+    fn rate_limiter_refill_time_is_the_consumed_amount_divided_by_the_rate() {
         assert_eq!(cost(3, 10), Duration::from_millis(300));
         assert_eq!(cost(1 << 20, 1 << 19), Duration::from_secs(2));
         assert_eq!(cost(usize::MAX, 0), Duration::ZERO);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn default_rate_limiter_refills_its_burst_within_one_second() {
+    fn exhausted_rate_limiter_regains_capacity_in_proportion_to_elapsed_time() {
         let (start, mut limiter) = (Instant::now(), RateLimiter::default());
         let mut allowed_at = |ms| {
             let now = start + Duration::from_millis(ms);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn request_cache_evicts_by_count_and_age() {
+    fn request_deduplication_cache_evicts_entries_beyond_its_capacity_or_maximum_age() {
         let mut requests = Requests::default();
         for number in 1..=REQUESTS_MAX as u64 + 100 {
             record(&mut requests, number, 1000);

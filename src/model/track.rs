@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mime_types_are_spelled_as_clients_expect() {
+    fn track_mime_type_uses_uppercase_vp8_and_h264_and_audio_red_for_opus_with_red() {
         let shown = |mime: &str, fmtp: &str| {
             let codec = TrackCodec {
                 mime: mime.to_owned(),

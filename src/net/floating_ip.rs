@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reacquired_floating_ip_keeps_its_socket_number() {
+    fn floating_ip_gets_the_same_table_index_when_removed_and_added_again() {
         let table = FloatingIps::default();
         let address = |last: u8| IpAddr::from([127, 0, 0, last]);
         for number in 1..=3 {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn floating_ip_command_runs_on_assignment_and_release_but_not_on_renewal() {
+    async fn hook_script_runs_only_when_the_node_gains_or_releases_a_floating_ip() {
         let folder = tempfile::tempdir().expect("a folder");
         let program = folder.path().join("move");
         let calls = folder.path().join("told");

@@ -341,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_quotas_fit_the_file_descriptor_limit() {
+    fn connection_limits_of_all_listeners_fit_within_the_file_descriptor_limit() {
         for descriptors in [64, 256, 1024, 4096, 20_000, 1 << 20] {
             let quotas = PortQuotas::of(descriptors, 10_000);
             let all = quotas.http + quotas.cluster + quotas.admin + quotas.metrics;
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn raised_fd_limit_is_at_least_256() {
+    fn raising_the_file_descriptor_limit_allows_at_least_256_open_files() {
         assert!(raise_fd_limit() >= 256);
     }
 }

@@ -100,7 +100,7 @@ mod tests {
     };
 
     #[test]
-    fn writes_beyond_the_burst_allowance_are_paced_at_the_rate_limit() {
+    fn rate_limiter_delays_raft_writes_that_exceed_the_burst_size() {
         let now = Instant::now();
         let mut budget = WriteBudget::new(RATE, now);
         for _ in 0..=100 {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_limiter_delays_writes_that_follow_a_large_write() {
+    fn write_over_the_byte_rate_limit_is_allowed_at_once_but_delays_the_next_write() {
         let now = Instant::now();
         let mut budget = WriteBudget::new(RATE, now);
         assert_eq!(budget.take(now, 15_000), Duration::ZERO);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_rate_disables_the_limit() {
+    fn write_rate_limit_of_zero_means_unlimited() {
         let now = Instant::now();
         let rate = WriteRate {
             changes: 0,

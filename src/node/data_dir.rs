@@ -284,15 +284,26 @@ fn create_folder(path: &Path) -> io::Result<()> {
 }
 
 fn io_error(path: &Path, source: io::Error) -> DataDirError {
-    DataDirError::Io {
-        path: path.to_owned(),
-        source,
+    let path = path.to_owned();
+    // `read_to_string` reports invalid UTF-8 as `InvalidData`.
+    if source.kind() == io::ErrorKind::InvalidData {
+        let reason = source.to_string();
+        return DataDirError::Damaged { path, reason };
     }
+    DataDirError::Io { path, source }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn binary_garbage_in_node_json_is_reported_as_corruption() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        fs::write(directory.path().join(OWNER), [0xff; 8]).expect("the file is written");
+        let error = DataDir::open(directory.path(), "test", 1).expect_err("a corrupt file");
+        assert!(matches!(error, DataDirError::Damaged { .. }), "{error}");
+    }
 
     #[test]
     fn data_dir_reopens_only_for_the_same_node_and_cluster() {

@@ -195,7 +195,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn inbox_drops_lossy_then_reliable_data_before_it_overflows() {
+    async fn nearly_full_session_queue_drops_lossy_then_reliable_data_but_accepts_control_messages()
+    {
         let (inbox, mut receiver) = Inbox::new();
         let mut taken = 0;
         while inbox.offer(Message::Shutdown) {

@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_id_maps_back_to_its_session_and_target() {
+    fn peer_connection_id_encodes_its_session_and_its_publisher_or_subscriber_role() {
         let session = SessionKey(7);
         for target in [Target::Publisher, Target::Subscriber] {
             let peer = session.peer(target);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribe_commands_target_the_peer_connection_that_receives_media() {
+    fn unsubscribe_targets_the_subscriber_peer_connection_except_in_single_connection_mode() {
         let session = SessionKey(1);
         let unsubscribe = |single| {
             let track = "TR_1".into();

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_loses_its_quorum_when_the_majority_stops_responding() {
+    fn raft_leader_reports_quorum_loss_after_seconds_without_an_ack_from_a_majority() {
         let (short, long) = (Duration::from_millis(50), Duration::from_secs(9));
         assert!(!has_lost_quorum(3, Some(short)));
         assert!(has_lost_quorum(3, Some(long)));

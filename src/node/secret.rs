@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn derived_keys_differ_by_purpose() {
+    fn one_secret_yields_different_keys_for_different_key_derivation_labels() {
         assert_ne!(derive("s", "a"), derive("s", "b"));
         assert_eq!(derive("s", "a"), derive("s", "a"));
     }

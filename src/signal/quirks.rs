@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codec_workarounds_depend_on_sdk_os_browser_and_device() {
+    fn red_and_h264_are_disabled_only_for_browsers_and_devices_known_to_mishandle_them() {
         let quirks = |sdk: Sdk, os: &str, browser: &str, device: &str| {
             let client = Client {
                 sdk: sdk as i32,

@@ -206,7 +206,7 @@ async fn store_rejects_all_operations_after_a_failed_fdatasync() {
 }
 
 #[tokio::test]
-async fn raft_snapshot_file_is_kept_when_syncing_its_database_pointer_fails() {
+async fn fdatasync_failure_while_saving_a_raft_snapshot_leaves_the_old_or_new_one_loadable() {
     let mut failures = 0;
     for sync in 0..6 {
         let folder = tempfile::tempdir().expect("a temporary folder");
@@ -325,7 +325,7 @@ async fn raft_group_storage_reopens_only_after_its_last_handle_is_dropped() {
 }
 
 #[tokio::test]
-async fn invalid_appends_are_rejected_and_leave_the_log_unchanged() {
+async fn raft_log_rejects_an_append_with_an_index_gap_or_an_oversized_entry() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe) = open_probe(folder.path());
     fill(&mut probe, 0..3).await;

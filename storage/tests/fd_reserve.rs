@@ -17,7 +17,7 @@ fn open_null() -> std::io::Result<File> {
 
 /// Runs in a child process, because the descriptor limit applies to the whole process.
 #[test]
-fn snapshots_survive_a_lack_of_file_descriptors() {
+fn raft_snapshot_is_saved_even_when_the_process_is_at_its_file_descriptor_limit() {
     if std::env::var_os(IS_CHILD).is_some() {
         return save_without_descriptors();
     }
@@ -26,7 +26,7 @@ fn snapshots_survive_a_lack_of_file_descriptors() {
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(program)
         .args(["--exact", "--test-threads", "1"])
-        .arg("tests::fd_reserve::snapshots_survive_a_lack_of_file_descriptors")
+        .arg("tests::fd_reserve::raft_snapshot_is_saved_even_when_the_process_is_at_its_file_descriptor_limit")
         .env(IS_CHILD, "1")
         .output()
         .expect("it runs");
@@ -86,7 +86,7 @@ fn snapshot_save_retries_after_an_io_error() {
 }
 
 #[test]
-fn closing_the_store_stops_snapshot_retries() {
+fn raft_snapshot_write_that_is_being_retried_fails_when_the_store_is_closed() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     std::fs::remove_dir(folder.path().join("snapshots")).expect("an empty folder");

@@ -83,7 +83,7 @@ fn rename_is_atomic_across_a_power_cut() {
 }
 
 #[test]
-fn process_crash_preserves_unsynced_writes() {
+fn simulated_disk_keeps_unsynced_writes_after_a_process_crash() {
     let (simulated, disk) = disk(1);
     let path = Path::new(FOLDER).join("new");
     let file = disk.create(&path).expect("a file");
@@ -98,7 +98,7 @@ fn process_crash_preserves_unsynced_writes() {
 }
 
 #[test]
-fn scheduled_power_cut_interrupts_the_chosen_operation() {
+fn simulated_disk_loses_power_after_the_configured_number_of_writes() {
     let (simulated, disk) = disk(1);
     let file = disk.create(&Path::new(FOLDER).join("new")).expect("a file");
     simulated.cut_after(2);

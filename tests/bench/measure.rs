@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_compare_corresponding_rounds_of_two_systems() {
+    fn benchmark_computes_throughput_and_p99_ratios_of_two_systems_round_by_round() {
         let round = |per_second: f64, p99: u64| Figures {
             per_second,
             p50: Duration::from_micros(1),

@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn filtering_a_gro_batch_removes_only_rejected_datagrams() {
+    fn dropping_one_datagram_from_a_udp_gro_buffer_keeps_the_others_in_order() {
         let mut buffer = *b"aabbccddxx";
         let kept = retain(&mut buffer, 7, 2, |datagram| datagram != b"bb");
         assert_eq!(&buffer[..kept], b"aaccd");

@@ -187,8 +187,8 @@ fn check_leave_after_resume_request(address: &str, url: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_joins() -> Result<()>
-{
+async fn server_accepts_512_kib_tokens_websocket_compression_cors_and_publish_only_clients()
+-> Result<()> {
     let mut cluster = Cluster::start(1)?;
     let address = cluster.node(1).client_address().to_owned();
     let url = cluster.node(1).url.clone();

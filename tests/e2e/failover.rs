@@ -277,7 +277,7 @@ async fn second_takeover_does_not_proxy_packets_through_the_first_home() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_region_detects_a_frozen_node_and_leaves_idle_mode_on_join() -> Result<()> {
+async fn suspended_node_is_declared_lost_even_in_a_region_without_participants() -> Result<()> {
     let specs = [1, 2, 3].map(|node| NodeSpec {
         address: [127, 0, 0, node].into(),
         ..NodeSpec::here()

@@ -182,7 +182,8 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn media_keeps_flowing_while_the_standby_acknowledges_takeover_checkpoints() -> Result<()> {
+async fn audio_does_not_stall_at_the_per_checkpoint_packet_limit_if_the_standby_is_healthy()
+-> Result<()> {
     let cluster = cluster()?;
     let alice = join(&cluster, 1, "alice").await?;
     let mut bob = join(&cluster, 1, "bob").await?;

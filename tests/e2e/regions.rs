@@ -113,7 +113,8 @@ async fn expect_message(reader: &mut Client, text: &[u8]) -> Result<u32> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn media_data_and_server_api_work_across_regions() -> Result<()> {
+async fn audio_and_data_messages_and_api_updates_reach_participants_in_other_regions() -> Result<()>
+{
     let mut cluster = start(&["fra", "nyc", "nyc", "nyc", "sin"])?;
     let token = token::join(ROOM, "anna", &json!({}));
     let anna = Client::connect(Options::new(&cluster.nodes[0].url, token.clone())).await?;
@@ -319,7 +320,7 @@ async fn rejoin_after_region_loss_keeps_participant_and_track_sids() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejoin_after_restart_of_the_only_node_keeps_the_participant_sid() -> Result<()> {
+async fn participant_keeps_its_sid_when_it_rejoins_a_restarted_single_node_cluster() -> Result<()> {
     let mut cluster = Cluster::start(1)?;
     let sid = |client: Client| client.join.participant.map(|own| own.sid);
     let before = join(&cluster, 1, "anna").await?;
@@ -334,7 +335,8 @@ async fn rejoin_after_restart_of_the_only_node_keeps_the_participant_sid() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn api_update_survives_a_concurrent_resume_in_another_region() -> Result<()> {
+async fn participant_metadata_update_is_kept_if_the_client_concurrently_moves_between_regions()
+-> Result<()> {
     let cluster = start(&["fra", "nyc", "sin"])?;
     let _anna = join(&cluster, 1, "anna").await?;
     let token = token::join(ROOM, "anna", &json!({}));

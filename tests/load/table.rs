@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_excludes_measurements_with_packet_loss_or_a_slow_core() {
+    fn load_test_summary_excludes_runs_with_packet_loss_or_an_unusually_slow_cpu() {
         let mut table = Table::default();
         for (before, lost, calibration) in [
             (2_000, 0, 300.0),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_measurement_reports_its_reason() {
+    fn load_test_result_is_marked_invalid_on_high_packet_loss_or_a_low_publisher_send_rate() {
         assert_eq!(measurement(LIVEKIT, 1_000, 3, 300.0).invalid_reason(), None);
         let lost = measurement(LIVEKIT, 1_000, 5_000, 300.0);
         assert!(lost.to_string().ends_with("5000 packets lost"), "{lost}");

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn verifier_rejects_lost_writes_and_impossible_states() {
+    fn power_cut_check_fails_if_recovered_raft_data_is_incomplete_or_was_never_written() {
         let before = Recovered::default();
         for text in [
             "",
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn verifier_requires_data_from_earlier_runs_to_survive() {
+    fn power_cut_check_fails_if_a_raft_vote_that_survived_the_previous_cut_is_missing() {
         let before = recovered("west vote 4\nwest purged 9 3\nwest entry 10 3");
         let reported = history(&["west begin 0 purge 10 3"]);
         assert_eq!(check(&before, &reported, &before), Ok(()));

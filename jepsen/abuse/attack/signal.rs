@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn large_sdp_offer_is_between_500_kb_and_1_mb() {
+    fn sdp_offer_generated_for_the_abuse_test_is_between_500_kb_and_1_mb() {
         let sdp = large_offer();
         assert!((500_000..1_000_000).contains(&sdp.len()), "{}", sdp.len());
         assert_eq!(sdp.matches("m=video").count(), SECTIONS);

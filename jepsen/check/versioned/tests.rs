@@ -89,7 +89,7 @@ fn accepts_linearizable_histories() {
 
 /// A long run has 200,000 operations. Even a debug build must check them in seconds.
 #[test]
-fn checks_200_000_operations_within_ten_seconds() {
+fn linearizability_check_of_200_000_operations_finishes_within_ten_seconds() {
     let history = linearizable(7, 200_000, 100);
     let begun = std::time::Instant::now();
     assert!(check(&history, Versions::Dense).is_empty());

@@ -64,7 +64,7 @@ fn silence(client: &mut Client, media: Media, sender: &str, from: Ms, to: Ms) {
 }
 
 #[test]
-fn undisturbed_call_has_no_violations() {
+fn failover_checker_reports_no_violation_for_a_call_with_uninterrupted_media_and_data() {
     let analysis = analyze(&window(FaultScope::Node(1)), &pair());
     assert_eq!(analysis.counts, Counts::default());
     assert!(analysis.gaps.iter().all(|gap| gap.ms < 1.0 && !gap.open));
@@ -72,7 +72,7 @@ fn undisturbed_call_has_no_violations() {
 }
 
 #[test]
-fn media_gap_is_classified_by_direction_and_media_kind() {
+fn outage_of_a_clients_outgoing_audio_is_not_reported_for_its_video_or_incoming_audio() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4300.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -89,7 +89,7 @@ fn media_gap_is_classified_by_direction_and_media_kind() {
 }
 
 #[test]
-fn media_gap_before_the_fault_is_ignored() {
+fn failover_checker_ignores_an_audio_outage_that_ends_before_the_injected_fault() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 2000.0, 3900.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -97,7 +97,7 @@ fn media_gap_before_the_fault_is_ignored() {
 }
 
 #[test]
-fn stream_that_never_recovers_is_reported_as_a_lost_track() {
+fn failover_checker_reports_a_track_whose_media_stops_permanently_after_a_fault() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Video, "a", 4000.0, 11_000.0);
     let analysis = analyze(&window(FaultScope::Node(1)), &clients);
@@ -113,7 +113,7 @@ fn stream_that_never_recovers_is_reported_as_a_lost_track() {
 }
 
 #[test]
-fn unsubscribed_track_is_not_reported_as_lost() {
+fn checker_expects_no_media_from_tracks_that_a_client_did_not_subscribe_to() {
     let mut clients = pair();
     clients[1].seen.progress_times.clear();
     clients[1].publishers = Some(Vec::new());
@@ -122,7 +122,7 @@ fn unsubscribed_track_is_not_reported_as_lost() {
 }
 
 #[test]
-fn unexpected_sdk_events_are_reported_only_after_the_fault() {
+fn sdk_join_leave_and_unpublish_events_are_violations_only_if_they_follow_fault_injection() {
     let mut clients = pair();
     for (at, name) in [
         (3000.0, "participant_disconnected"),
@@ -160,7 +160,7 @@ fn lost_and_duplicate_messages_are_counted() {
 }
 
 #[test]
-fn full_reconnects_and_missing_participants_are_counted() {
+fn failover_report_counts_clients_that_rejoined_or_vanished_after_a_node_failure() {
     let mut window = window(FaultScope::Node(1));
     let attempt = |at, request| ConnectAttempt {
         at,
@@ -210,7 +210,7 @@ fn reconnect_time_is_measured_for_clients_of_the_failed_node() {
 }
 
 #[test]
-fn partition_of_two_nodes_affects_only_streams_between_them() {
+fn stream_counts_as_affected_by_a_link_failure_only_if_it_crosses_that_link() {
     let of = |from, to| Path::of(FaultScope::Link(1, 2), from, to);
     assert_eq!((of(1, 2), of(2, 1)), (Path::AcrossLink, Path::AcrossLink));
     assert_eq!((of(1, 3), of(1, 1)), (Path::Untouched, Path::Untouched));
@@ -230,7 +230,7 @@ fn percentiles_use_nearest_rank() {
 }
 
 #[test]
-fn media_stall_that_lasts_as_long_as_a_link_cut_is_a_violation() {
+fn checker_reports_media_that_stays_stalled_throughout_an_inter_node_link_outage() {
     let scope = FaultScope::Link(1, 2);
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4400.0);

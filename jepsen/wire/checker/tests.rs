@@ -48,7 +48,7 @@ fn checker_accepts_a_takeover_that_keeps_the_srtp_keys() {
 }
 
 #[test]
-fn checker_accepts_a_takeover_with_a_new_dtls_handshake() {
+fn capture_checker_allows_srtp_index_reuse_after_a_new_dtls_handshake() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -116,7 +116,7 @@ fn detects_srtcp_index_reuse() {
 }
 
 #[test]
-fn detects_a_previous_home_that_keeps_sending() {
+fn capture_checker_detects_media_sent_by_the_previous_home_after_a_takeover() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -129,7 +129,7 @@ fn detects_a_previous_home_that_keeps_sending() {
 }
 
 #[test]
-fn detects_a_late_dtls_alert_from_the_previous_home() {
+fn dtls_alert_sent_by_the_previous_home_after_a_takeover_is_a_violation() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.extend(connect(2, 5001, "b:y", None));
@@ -157,7 +157,7 @@ fn nodes_that_share_a_floating_ip_are_distinguished_by_mac_address() {
 }
 
 #[test]
-fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
+fn checker_detects_srtp_index_reuse_per_client_ip_if_the_capture_lacks_the_dtls_handshake() {
     let found = run(media(1, 5000, 7, 0..10));
     assert_eq!((found.unattributed, found.generations), (10, 0));
     assert!(found.passed());
@@ -185,7 +185,7 @@ fn srtp_index_reuse_is_checked_per_client_if_the_handshake_was_not_captured() {
 }
 
 #[test]
-fn rtcp_to_an_unknown_client_address_is_not_attributed_to_a_session() {
+fn srtcp_index_reuse_check_skips_packets_to_an_address_with_no_known_session() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.push(datagram(1.0, 1, 5000, true, rtcp(1, 7, &[1; 20])));
     wire.push(datagram(1.0, 1, 4000, true, rtcp(1, 7, &[2; 20])));
@@ -195,7 +195,7 @@ fn rtcp_to_an_unknown_client_address_is_not_attributed_to_a_session() {
 }
 
 #[test]
-fn previous_home_may_forward_packets_for_the_new_home() {
+fn checker_reports_no_violation_when_the_previous_home_proxies_the_new_homes_srtp() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -213,7 +213,7 @@ fn previous_home_may_forward_packets_for_the_new_home() {
 }
 
 #[test]
-fn previous_home_sending_its_own_media_while_forwarding_is_a_violation() {
+fn checker_detects_a_previous_home_that_still_originates_media_after_a_takeover() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -227,7 +227,7 @@ fn previous_home_sending_its_own_media_while_forwarding_is_a_violation() {
 }
 
 #[test]
-fn checker_detects_srtp_index_reuse_across_forwarded_and_direct_packets() {
+fn checker_detects_an_srtp_index_sent_both_via_the_previous_home_and_from_the_new_home() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -239,7 +239,7 @@ fn checker_detects_srtp_index_reuse_across_forwarded_and_direct_packets() {
 }
 
 #[test]
-fn previous_home_may_send_from_a_floating_ip_only_after_skipping_srtp_indices() {
+fn checker_accepts_a_floating_ip_takeover_by_a_former_home_only_if_the_srtp_index_jumps() {
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
             datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
@@ -268,7 +268,7 @@ fn previous_home_may_send_from_a_floating_ip_only_after_skipping_srtp_indices() 
 }
 
 #[test]
-fn previous_home_may_become_the_home_again_after_an_ice_restart() {
+fn capture_checker_treats_a_previous_home_as_current_once_the_client_reconnects_to_it() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -288,7 +288,7 @@ fn previous_home_may_become_the_home_again_after_an_ice_restart() {
 }
 
 #[test]
-fn dtls_sequence_number_jump_identifies_a_floating_ip_takeover() {
+fn checker_accepts_a_new_sender_on_a_floating_ip_only_if_dtls_sequence_numbers_jump() {
     let as_node = |node: u8, mut datagram: Datagram| {
         datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
         datagram
@@ -320,7 +320,7 @@ fn dtls_sequence_number_jump_identifies_a_floating_ip_takeover() {
 }
 
 #[test]
-fn unanswered_ice_check_does_not_change_the_home() {
+fn checker_does_not_count_an_unanswered_ice_check_as_a_takeover() {
     let valid = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 65_000..65_100),
@@ -351,7 +351,7 @@ fn unanswered_ice_check_does_not_change_the_home() {
 /// After a short partition, the client also sends the new ICE session's checks to its previous
 /// home.
 #[test]
-fn node_that_only_forwards_ice_checks_is_not_treated_as_the_home() {
+fn checker_does_not_count_ice_responses_proxied_by_the_previous_home_as_a_takeover() {
     let record = |node: u8, number: u64| {
         let mut bytes = vec![23, 0xfe, 0xfd, 0, 1];
         bytes.extend(&number.to_be_bytes()[2..]);

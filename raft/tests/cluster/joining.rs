@@ -105,7 +105,7 @@ async fn joining_node_retries_with_the_new_leader_if_the_old_leader_lacks_a_quor
 /// While catching up, the wiped node replays an old membership in which it was the only voter. It
 /// must not elect itself.
 #[tokio::test]
-async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
+async fn bootstrap_node_causes_no_election_when_it_rejoins_with_an_empty_disk() {
     let mut cluster = Cluster::new(|_| {});
     cluster.start(1).await;
     cluster.nodes[&1].bootstrap().await;
@@ -159,7 +159,7 @@ async fn wiped_bootstrap_node_rejoins_after_removal_without_an_election() {
 /// Token revocation uses the reported time as its cutoff. If that time followed a slow local clock,
 /// recently issued tokens would stay valid.
 #[tokio::test]
-async fn reported_time_never_precedes_the_last_applied_command_timestamp() {
+async fn node_whose_clock_is_behind_uses_the_last_applied_raft_timestamp_as_the_current_time() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
     let clock = flotilla_raft::Clock::default();

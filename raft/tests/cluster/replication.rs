@@ -33,7 +33,7 @@ async fn every_node_proposes_and_reads_its_own_writes() {
 }
 
 #[tokio::test]
-async fn state_machine_rejection_reaches_the_proposer_on_every_node() {
+async fn command_rejected_by_the_state_machine_returns_an_error_whichever_node_proposed_it() {
     let cluster = Cluster::of(3, |_| {}).await;
     for node in cluster.nodes.values() {
         let command = Command::SetRoomMetadata {
@@ -192,7 +192,7 @@ fn rename(name: &str) -> Command {
 }
 
 #[tokio::test]
-async fn commands_from_a_previous_home_or_session_are_rejected() {
+async fn raft_proposal_is_rejected_unless_from_the_participants_current_home_and_session() {
     let cluster = Cluster::of(1, |_| {}).await;
     join_room(&cluster, "ann").await;
     let node = cluster.any();
@@ -209,7 +209,7 @@ async fn commands_from_a_previous_home_or_session_are_rejected() {
 }
 
 #[tokio::test]
-async fn no_op_command_is_not_appended_to_the_raft_log() {
+async fn update_that_would_change_nothing_succeeds_without_a_new_raft_log_entry() {
     let cluster = Cluster::of(1, |_| {}).await;
     join_room(&cluster, "ann").await;
     let group = cluster.any().group.clone();

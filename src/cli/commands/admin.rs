@@ -137,7 +137,7 @@ enum AdminCommand {
         /// Address of the node's cluster port.
         #[arg(value_name = "HOST:PORT")]
         cluster_address: String,
-        /// Content of the file `incarnation` in the node's data directory.
+        /// Content of the file `raft/incarnation` in the node's data directory.
         incarnation: u64,
     },
     /// Drain a node: refuse joins and move its participants.

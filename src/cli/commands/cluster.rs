@@ -126,7 +126,7 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
                 ));
             }
             print(&format!(
-                "Node {} may join cluster `{}` ({id}).\nStart it with `flotilla start`.\n",
+                "Node {} is enrolled in cluster `{}` ({id}).\nStart it with `flotilla start`.\n",
                 config.node_id, config.cluster.name,
             ));
             Ok(())

@@ -33,7 +33,7 @@ fn detoured(now: Instant) -> Detours {
 }
 
 #[test]
-fn media_takes_a_detour_sooner_than_inter_node_connections_do() {
+fn link_failure_detours_media_packets_first_and_inter_node_tcp_connections_later() {
     let now = Instant::now();
     let mut detours = Detours::new(FAILURE_TIMEOUT);
     assert!(detours.tick(now, &peers(&[(2, 290), (3, 290)])).is_empty());

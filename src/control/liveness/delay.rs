@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn local_process_pause_is_excluded_from_the_failure_timeout() {
+    fn time_this_node_was_suspended_does_not_count_toward_another_nodes_failure_timeout() {
         let start = Instant::now();
         let mut delays = Delays::default();
         delays.tick(start, TICK);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn scheduling_delay_accumulates_over_late_timer_ticks() {
+    fn measured_cpu_scheduling_delay_is_the_total_lateness_of_timer_ticks() {
         let start = Instant::now();
         let mut delays = Delays::default();
         // Every tick is 75 ms late, so three quarters of the time count as local delay.
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn timer_jitter_is_not_recorded_as_scheduling_delay() {
+    fn failure_detector_records_no_process_stall_for_ticks_a_few_milliseconds_late() {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..=100 {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn recent_scheduling_delay_extends_the_failure_timeout() {
+    fn node_recently_starved_of_cpu_waits_longer_before_declaring_other_nodes_lost() {
         let start = Instant::now();
         let mut delays = Delays::default();
         delays.tick(start, TICK);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_recorded_scheduling_delays_is_bounded() {
+    fn history_of_late_failure_detector_ticks_stops_growing_at_its_size_limit() {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..10_000 {

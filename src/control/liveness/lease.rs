@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_renewal_needs_contact_with_a_majority_of_live_voters() {
+    fn node_lease_renewal_needs_a_majority_of_the_voters_not_known_to_have_crashed() {
         let start = Instant::now();
         let now = start + ms(1000);
         let at = |id: u64| (NodeId(id), start + ms(id));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_is_renewed_while_a_majority_is_reachable() {
+    fn node_lease_stays_valid_only_while_the_node_reaches_a_majority_of_voters() {
         let start = Instant::now();
         let mut renewer = held(start);
         for step in 1..100 {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn paused_node_needs_a_linearizable_read_to_reacquire_its_lease() {
+    fn node_suspended_past_its_lease_expiry_regains_the_lease_only_after_a_linearizable_read() {
         let start = Instant::now();
         let mut renewer = held(start);
         let awake = start + Duration::from_secs(10);

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn node_cut_off_from_only_the_leader_is_eventually_lost() {
+    fn node_that_only_the_leader_cannot_reach_is_declared_lost_after_20_failure_timeouts() {
         let silent = |silence| {
             suspicion(
                 PeerStatus::Silent(silence),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn crash_must_be_confirmed_by_another_voter_if_any_is_alive() {
+    fn leader_declares_a_node_crashed_only_if_another_voter_agrees_or_no_other_is_alive() {
         let gone = PeerStatus::Gone;
         let crashed = Some(LossCause::Crashed);
         assert_eq!(suspicion(gone, &[1, 2], &[]).decision(), crashed);

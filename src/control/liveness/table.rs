@@ -453,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_connections_prove_a_crash_only_after_the_ping_stream_broke() {
+    fn node_counts_as_crashed_only_if_its_connection_broke_and_it_refuses_reconnects() {
         let now = Instant::now();
         let mut peer = Liveness::new(now);
         peer.refusals = 5;
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_ping_broken_stream_or_local_pause_ends_the_steady_state() {
+    fn cluster_counts_as_stable_only_if_all_nodes_answer_pings_and_this_node_has_not_stalled() {
         let (start, ms, node) = (Instant::now(), Duration::from_millis, NodeId(2));
         let is_steady = |table: &LivenessTable, at| table.is_steady(start + ms(at), ms(150));
         let answer = |table: &mut LivenessTable, at| {
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_alternate_their_pings() {
+    fn each_of_two_nodes_may_skip_a_liveness_ping_after_being_pinged_by_the_other() {
         let turns = |own, other| {
             [7_000, 7_099, 7_230, 7_301].map(|wall| {
                 let wall = Duration::from_millis(wall);
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn ping_is_skipped_only_while_the_peer_pings_on_schedule() {
+    fn node_skips_a_ping_only_while_it_and_the_other_node_ping_each_other_alternately() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let skips = |table: &LivenessTable, ms| table.peers[&node].may_skip_ping(INTERVAL, at(ms));
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn ack_of_a_ping_reply_updates_last_contact_only_if_valid_and_timely() {
+    fn peer_ack_counts_toward_the_node_lease_only_if_the_peer_recently_answered_a_ping() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = taking_turns(start, 100);
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_skips_pings_until_shortly_before_the_grace_period_ends() {
+    fn idle_node_resumes_pings_shortly_before_the_pause_allowed_by_its_peer_ends() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = in_grace_period(start);
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_resumes_pings_after_a_join_or_an_indirect_ping_or_a_broken_stream() {
+    fn paused_liveness_pings_restart_on_client_join_indirect_ping_or_node_connection_failure() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut tables = [
             in_grace_period(start),
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_skips_pings_only_with_a_healthy_peer_and_a_short_interval() {
+    fn node_keeps_pinging_an_unhealthy_node_even_when_the_region_has_no_participants() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut table = in_grace_period(start);
         assert!(table.wants_grace(INTERVAL) && !table.wants_grace(INTERVAL * 10));
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_timeout_does_not_run_while_a_node_is_allowed_to_skip_pings() {
+    fn agreed_pause_in_pings_between_idle_nodes_does_not_count_toward_the_failure_timeout() {
         let (start, node) = (Instant::now(), NodeId(2));
         let silence = |table: &LivenessTable| {
             table.silence(&table.peers[&node], start + IDLE_GRACE + INTERVAL)
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn region_without_local_participants_is_idle() {
+    fn region_is_reported_idle_when_none_of_its_nodes_serves_a_participant() {
         let mut state = crate::fixture::World::new().state;
         assert!(!is_idle(&state));
         state.nodes.remove(&NodeId(1));
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn indirect_ping_is_pending_until_the_target_status_is_known_or_timeout() {
+    fn request_to_probe_another_node_is_answered_once_its_liveness_is_known_or_on_timeout() {
         let start = Instant::now();
         let ms = Duration::from_millis;
         let request = |boot| IndirectPing {

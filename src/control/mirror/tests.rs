@@ -109,7 +109,7 @@ fn refusal(site: &mut Site, command: impl Into<Command>) -> String {
 }
 
 #[test]
-fn cross_region_move_emits_no_leave_event_in_any_replication_order() {
+fn resuming_in_another_region_emits_no_participant_left_event_in_any_region() {
     for order in [[0, 1], [1, 0]] {
         let mut sites = regions_with_participant();
         assert!(sites[1].resume("r", "a", NodeId(12)));
@@ -125,7 +125,7 @@ fn cross_region_move_emits_no_leave_event_in_any_replication_order() {
 }
 
 #[test]
-fn participant_update_is_refused_outside_its_serving_region() {
+fn region_refuses_to_update_a_participant_whose_home_is_in_another_region() {
     let mut sites = regions_with_participant();
     assert_eq!(
         sites[1].state.serving_region(&rename("a", "x")),
@@ -181,7 +181,7 @@ fn concurrent_metadata_writes_keep_the_later_value_and_record_a_conflict() {
 }
 
 #[test]
-fn region_import_does_not_restore_a_deleted_room_whose_name_is_reused() {
+fn stale_state_from_another_region_does_not_add_old_participants_to_a_recreated_room() {
     let mut sites = regions_with_participant();
     sites[0].done(join("r", "unseen", 1));
     sites[1].done(Command::DeleteRoom { room: "r".into() });
@@ -229,7 +229,7 @@ fn client_leave_in_the_old_region_does_not_undo_a_rejoin_in_another() {
 }
 
 #[test]
-fn recovered_region_restores_a_closed_room_only_if_the_room_has_participants() {
+fn room_closed_by_other_regions_returns_after_a_partition_but_not_after_a_region_restart() {
     for was_down in [true, false] {
         let mut sites = regions_with_participant();
         sites[0].done(metadata("old"));
@@ -268,7 +268,7 @@ fn recovered_region_restores_a_closed_room_only_if_the_room_has_participants() {
 }
 
 #[test]
-fn region_import_fails_on_a_gap_an_old_revision_or_a_wrong_raft_group() {
+fn region_rejects_an_export_that_skips_revisions_is_stale_or_is_from_the_wrong_raft_group() {
     let mut sites = regions_with_participant();
     let (now, name, old) = (Instant::now(), sites[0].name.clone(), export(&sites[0]));
     sites[0].done(join("r", "b", 1));
@@ -354,7 +354,7 @@ fn node_ids_are_unique_across_regions() {
 }
 
 #[test]
-fn room_capacity_reservation_lasts_until_the_join_or_a_timeout() {
+fn pending_join_counts_toward_max_participants_until_it_completes_or_times_out() {
     let mut sites = regions_with_participant();
     let seat = |identity: &str| RegionCommand::ReserveSeat {
         room: "r".into(),
@@ -508,7 +508,7 @@ proptest! {
     }
 
     #[test]
-    fn room_limit_is_enforced_by_the_same_region_until_that_region_is_lost(room in "[a-z]{1,8}", lost in 1..5_u8) {
+    fn region_failure_reassigns_max_participants_checks_only_if_that_region_performed_them(room in "[a-z]{1,8}", lost in 1..5_u8) {
         let mut site = Site::cluster(5).swap_remove(0);
         let (room, lost) = (room.into(), format!("r{lost}"));
         let before = site.state.home_region(&room).cloned().expect("one serves");

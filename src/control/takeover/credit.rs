@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn reserving_more_srtp_indices_needs_a_checkpoint_ack_from_the_standby() {
+    fn home_may_use_more_srtp_indices_only_after_its_standby_acks_a_newer_checkpoint() {
         let tracker = &mut CreditTracker::default();
         assert_eq!(
             push(tracker, 1, Some(2)),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn srtp_index_limit_rises_only_after_a_former_standby_acks_a_checkpoint() {
+    fn home_gets_no_more_srtp_indices_until_its_replaced_standby_acks_a_newer_checkpoint() {
         for next in [Some(3), None] {
             let tracker = &mut CreditTracker::default();
             push(tracker, 1, Some(2));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn srtp_index_limit_rises_without_an_ack_from_a_removed_standby() {
+    fn sending_srtp_stops_waiting_for_a_standbys_checkpoint_ack_once_it_leaves_the_cluster() {
         let tracker = &mut CreditTracker::default();
         push(tracker, 1, Some(2));
         assert_eq!(push(tracker, 2, None), None);

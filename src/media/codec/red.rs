@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn redundant_block_does_not_fit_if_offset_or_length_is_out_of_range() {
+    fn red_block_is_refused_if_its_timestamp_offset_or_length_is_out_of_range() {
         assert!(redundant_block_fits(960, 200, 200));
         assert!(
             !redundant_block_fits(1 << 14, 200, 200),

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hash_spreads_ports_of_one_host_across_buckets() {
+    fn address_table_spreads_clients_that_share_an_ip_across_hash_buckets() {
         let secret = Secret(0x1234_5678_9abc_def1);
         let hash = |port: u16| {
             secret.hash_one(Path::from(std::net::SocketAddr::from((
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn address_table_entry_is_removed_only_by_the_connection_that_owns_it() {
+    fn old_connection_cannot_unregister_a_client_address_that_a_new_connection_now_uses() {
         let mut table = Addresses::new(7);
         let address = Path::from(std::net::SocketAddr::from(([192, 0, 2, 7], 5)));
         table.insert(address, PeerId(1));

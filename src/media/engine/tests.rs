@@ -506,7 +506,7 @@ fn subscriber_connection_is_offered_new_ice_credentials_on_resume() {
 }
 
 #[test]
-fn engine_sends_nothing_while_a_peer_connection_is_suspended() {
+fn subscriber_gets_no_rtp_or_rtcp_while_the_server_suspends_its_peer_connection() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let bob = world.client(0, PeerRole::Single);
@@ -569,7 +569,7 @@ fn spoofed_source_address_does_not_displace_a_connected_peer() {
 }
 
 #[test]
-fn peer_connection_fails_at_the_connection_limit_or_on_sdp_answer_timeout() {
+fn new_peer_connection_fails_if_too_many_exist_or_the_client_sends_no_sdp_answer() {
     let mut world = World::new(1);
     for _ in 0..8 {
         world.client(0, PeerRole::Publisher);
@@ -616,7 +616,7 @@ fn invalid_sdp_offer_is_refused_with_a_reason() {
 }
 
 #[test]
-fn invalid_datagrams_and_commands_leave_the_peer_connected() {
+fn client_stays_connected_despite_garbage_datagrams_and_engine_commands_with_unknown_ids() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
     let from = world.clients[alice].address;

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn quality_off_ranks_below_low() {
+    fn video_qualities_are_ordered_off_low_medium_high() {
         assert_eq!(better(Off, Low), Low);
         assert_eq!(better(High, Off), High);
         assert_eq!(better(Low, Medium), Medium);

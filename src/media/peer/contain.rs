@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn library_panic_is_returned_as_an_error() {
+    fn panic_in_a_third_party_library_call_is_caught_and_returned_as_an_error() {
         assert_eq!(contain("test", || 7), Ok(7));
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| {}));

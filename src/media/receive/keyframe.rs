@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_frame_request_is_retried_until_answered_then_throttled() {
+    fn key_frame_request_repeats_until_a_key_frame_arrives_and_the_next_request_is_throttled() {
         let start = crate::test_epoch();
         let ms = Duration::from_millis;
         let mut requests = KeyFrameRequests::new(Quality::High);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_key_frame_request_shortens_the_throttle_interval_once() {
+    fn urgent_key_frame_request_waits_320_ms_and_the_next_normal_request_waits_a_second() {
         let start = crate::test_epoch();
         let ms = Duration::from_millis;
         let mut requests = KeyFrameRequests::new(Quality::High);

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_burst_too_large_to_track_is_not_nacked() {
+    fn packet_loss_burst_that_exceeds_the_nack_list_capacity_is_not_nacked() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 0, MISSING_MAX as u64 + 1);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_converges_to_the_mean_deviation() {
+    fn rtcp_jitter_converges_to_the_transit_time_difference_between_consecutive_packets() {
         let mut reception = Reception::starting_at(1);
         for sequence in 1..500 {
             reception.received(sequence, Some(if sequence % 2 == 0 { 0 } else { 160 }));

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_start_is_found_only_if_no_packet_is_missing() {
+    fn search_for_the_first_packet_of_a_video_frame_fails_at_a_sequence_number_gap() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         ring.grow(16, now);

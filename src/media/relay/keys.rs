@@ -290,7 +290,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn replay_window_matches_a_hash_set_model(
+        fn anti_replay_window_rejects_only_duplicates_and_packets_older_than_the_window(
             start in 0_u64..1 << 62,
             steps in proptest::collection::vec(-3_000_i64..3_000, 1..200)
         ) {

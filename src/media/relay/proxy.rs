@@ -74,7 +74,7 @@ mod tests {
     use crate::relay::message::{Message, parse, write_proxied};
 
     #[test]
-    fn forwarded_client_datagram_round_trips_with_the_client_address() {
+    fn client_datagram_proxied_between_nodes_decodes_to_its_payload_and_client_address() {
         let mut buffer = [0; 1_200];
         for (direction, address) in [
             (Direction::Up, "192.0.2.7:300"),

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn layer_is_not_lowered_without_a_bandwidth_estimate() {
+    fn congestion_control_keeps_the_video_layer_while_it_has_no_bandwidth_estimate() {
         let mut now = crate::test_epoch();
         let mut congestion = Congestion::default();
         for _ in 0..20 {

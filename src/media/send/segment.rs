@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn sequence_number_offset_maps_between_inbound_and_outbound_numbers() {
+    fn rtp_sequence_numbers_of_forwarded_packets_translate_from_received_to_sent_and_back() {
         let segment = segment(1, 1_000, 1_009, 500);
         assert_eq!(segment.sent(1_003), 503);
         assert_eq!(segment.received(503), Some(1_003));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_newest_sequence_number_mappings_are_kept_for_retransmission() {
+    fn history_of_rtp_sequence_number_rewrites_evicts_its_oldest_ranges_when_full() {
         let mut history = History::default();
         history.push(Segment::empty());
         for index in 0..40_u64 {

@@ -147,7 +147,7 @@ impl Client {
 }
 
 #[test]
-fn only_the_first_valid_allocate_request_succeeds() {
+fn turn_allocate_fails_with_bad_credentials_or_an_existing_allocation() {
     let mut client = Client::new(Carrier::Udp);
     let tcp = Box::new(RequestedTransport {
         protocol: PROTO_TCP,
@@ -175,7 +175,7 @@ fn only_the_first_valid_allocate_request_succeeds() {
 }
 
 #[test]
-fn data_is_relayed_only_to_cluster_addresses_with_a_turn_permission() {
+fn turn_server_forwards_only_to_sfu_media_ports_for_which_the_client_has_a_permission() {
     let mut client = Client::new(Carrier::Udp);
     assert_eq!(client.indicate(MEDIA), Some(AllocationMismatch));
     client.allocate();

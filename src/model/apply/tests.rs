@@ -236,7 +236,7 @@ fn full_room_admits_only_agents_recorders_and_identities_already_present() {
 }
 
 #[test]
-fn put_room_command_updates_options_and_deadline_of_an_existing_room() {
+fn creating_an_existing_room_again_updates_its_options_and_empty_timeout() {
     let mut replica = Replica::new();
     let put = |options: RoomOptions, metadata: &str| Command::PutRoom {
         create: CreateRoom {
@@ -299,7 +299,7 @@ fn put_room_command_updates_options_and_deadline_of_an_existing_room() {
 }
 
 #[test]
-fn data_blobs_are_kept_until_their_participant_leaves() {
+fn data_blob_stored_by_a_participant_is_deleted_when_the_participant_leaves() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     let store = |sid: &str, contents: &[u8]| Command::StoreDataBlob {
@@ -622,7 +622,7 @@ fn commands_from_a_stale_session_or_home_are_refused() {
 }
 
 #[test]
-fn duplicate_request_is_applied_once() {
+fn state_machine_does_not_reapply_a_command_retried_with_the_same_request_id() {
     let mut replica = Replica::new();
     let entry = replica.entry(join("r", "a", 1));
     let first = replica.state.apply(&entry);

@@ -429,7 +429,7 @@ fn encoded_region_export_matches_its_fixture() {
 }
 
 #[test]
-fn encoded_reply_with_data_tracks_matches_its_fixture() {
+fn raft_command_result_listing_a_data_track_encodes_to_the_bytes_of_its_golden_file() {
     let mut replica = Replica::new();
     replica.done(join("hall", "a", 1));
     replica.done(crate::fixture::services::publish_data_track("hall", "a"));
@@ -471,7 +471,7 @@ fn huge_length_prefix_does_not_cause_a_huge_allocation() {
 }
 
 #[test]
-fn state_hash_is_the_sha256_prefix_of_the_raft_snapshot() {
+fn state_hash_is_the_first_8_bytes_of_the_sha256_of_the_raft_snapshot_body() {
     let state = state();
     let digest = Sha256::digest(&encode_snapshot(&state)[1..]);
     let first: [u8; 8] = digest[..8].try_into().expect("has 32 bytes");
@@ -480,7 +480,7 @@ fn state_hash_is_the_sha256_prefix_of_the_raft_snapshot() {
 }
 
 #[test]
-fn decoder_refuses_empty_truncated_overlong_or_newer_version_input() {
+fn raft_snapshot_decoding_fails_on_missing_bytes_trailing_bytes_or_a_newer_format() {
     let snapshot = encode_snapshot(&Replica::new().state);
     assert_eq!(decode_snapshot(&[]), Err(DecodeError::Empty));
     let mut newer = snapshot.clone();
@@ -508,7 +508,7 @@ fn decoder_refuses_empty_truncated_overlong_or_newer_version_input() {
 }
 
 #[test]
-fn raft_snapshot_preserves_rejections_in_the_deduplication_cache() {
+fn retry_of_a_rejected_command_gets_the_same_error_after_restoring_a_raft_snapshot() {
     let mut state = state();
     let refused = entries()
         .into_iter()

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn active_connections_are_not_evicted() {
+    fn new_tcp_connection_is_refused_at_the_connection_limit_if_no_open_one_is_idle() {
         let limiter = limiter(2, 0);
         let busy: Vec<Permit> = (0..2)
             .map(|_| acquire(&limiter, "10.0.0.1").expect("free"))

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn grouping_preserves_datagram_order_per_destination() {
+    fn outgoing_udp_datagrams_keep_their_order_when_batched_by_destination() {
         let mut groups = Groups::default();
         for round in 0..3 {
             let ports: Vec<u16> = (0..500)
@@ -153,7 +153,7 @@ mod tests {
 
     /// Clients behind one NAT must not collide in the hash table.
     #[test]
-    fn hash_spreads_ports_of_one_ip_across_buckets() {
+    fn udp_destinations_that_differ_only_in_port_are_spread_across_hash_buckets() {
         for ip in ["10.0.0.1", "2001:db8::1"] {
             let ip: IpAddr = ip.parse().expect("an address");
             let slots: std::collections::HashSet<u64> = (30_000..30_500)

@@ -126,7 +126,7 @@ fn queued_datagrams_arrive_intact_and_in_order_per_destination() {
 }
 
 #[test]
-fn remaining_datagrams_are_delivered_after_the_handler_stops_early() {
+fn datagrams_left_unread_by_one_udp_receive_call_are_delivered_by_later_calls() {
     for offload in ALL {
         let (mut sender, _, _) = bind("127.0.0.1:0", offload);
         let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
@@ -210,7 +210,7 @@ fn bind_fails_if_the_port_is_in_use() {
 
 /// A socket bound to the wildcard address and a socket bound to a specific IP share one port.
 #[test]
-fn socket_sharing_a_wildcard_port_handles_only_traffic_of_its_own_ip() {
+fn socket_sharing_a_port_with_a_wildcard_socket_receives_only_datagrams_to_its_ip() {
     let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("binds");
     let timeout = Some(Duration::from_secs(5));
     client.set_read_timeout(timeout).expect("is set");
@@ -272,7 +272,7 @@ fn socket_sharing_a_wildcard_port_handles_only_traffic_of_its_own_ip() {
 }
 
 #[test]
-fn queued_datagrams_are_dropped_when_sending_is_not_permitted() {
+fn udp_send_drops_queued_datagrams_when_the_callers_predicate_returns_false() {
     for offload in ALL {
         let (mut sender, _, _) = bind("127.0.0.1:0", offload);
         let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
@@ -289,7 +289,7 @@ fn queued_datagrams_are_dropped_when_sending_is_not_permitted() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn only_receiver_reports_without_nack_or_pli_are_steered_to_the_second_socket() {
+fn rtcp_receiver_reports_without_nack_or_pli_arrive_on_a_dedicated_udp_socket() {
     // Builds an RTCP packet with length field `words`, followed by `trailing` bytes.
     let packet = |first: u8, kind: u8, words: u8, trailing: usize| {
         let mut bytes = vec![first, kind, 0, words];

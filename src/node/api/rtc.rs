@@ -26,8 +26,8 @@ use crate::inbox::connection::{SocketConfig, send_and_close};
 use crate::inbox::{Inbox, Message};
 use crate::telemetry::status_label;
 
-/// A message of up to this many times the size limit is read and then refused with a WebSocket
-/// close code. A larger message aborts the connection.
+/// Ratio of the WebSocket's read limit to the signal message size limit. An oversized message
+/// within the read limit gets a close code. A larger one aborts the connection.
 const MESSAGE_SLACK: usize = 2;
 /// Read buffer size per WebSocket. The library's default of 128 KiB would dominate an idle
 /// participant's memory.

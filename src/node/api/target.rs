@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_without_a_valid_long_query_pass_through_unchanged() {
+    async fn http_request_is_not_rewritten_unless_it_is_a_well_formed_get_with_an_overlong_query() {
         let path = "x".repeat(100_000);
         for text in [
             "",
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn query_is_read_from_the_uri_or_the_header() {
+    fn query_string_is_read_from_a_request_header_only_if_the_uri_has_none() {
         let mut headers = HeaderMap::new();
         assert_eq!(query(None, &headers), "");
         headers.insert(QUERY_HEADER, "a=b".parse().expect("a value"));

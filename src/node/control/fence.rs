@@ -149,7 +149,7 @@ impl Fence {
     fn finish_recovery(&mut self, may_serve: bool) {
         self.recovery_task = None;
         if may_serve && self.decide(Guard::finish_recovery) {
-            info!("the lease holds");
+            info!("lease acquired");
             self.config.metrics.lease_held.set(1);
             self.lease_held = true;
             self.hub.broadcast(|| Message::LeaseRenewed);

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_is_unhealthy_when_most_recent_joins_fail() {
+    fn node_is_unhealthy_when_over_half_of_recent_client_joins_fail() {
         let outcomes = JoinOutcomes::default();
         let start = Instant::now();
         let mut check = HealthCheck::default();

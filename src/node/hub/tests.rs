@@ -216,7 +216,7 @@ async fn joining_client_gets_no_cached_messages_from_senders_that_left() {
 }
 
 #[tokio::test]
-async fn claim_reply_ignores_sessions_that_were_just_taken_over() {
+async fn claim_reply_counts_a_just_moved_client_as_a_data_recipient_only_once_a_message_arrives() {
     let world = World::new();
     let sender = ParticipantSid("PA_x".into());
     let last_sequence = |world: &World| {
@@ -246,7 +246,7 @@ async fn claim_reply_ignores_sessions_that_were_just_taken_over() {
 /// One log entry contains two changes. A data message is sent after the first is dispatched, but
 /// before the second.
 #[tokio::test]
-async fn data_message_carries_the_revision_of_the_last_dispatched_change() {
+async fn data_message_sent_between_two_changes_of_one_raft_entry_has_the_earlier_state_revision() {
     let mut rooms = Rooms::new(NodeId(1));
     let mut world = World::new();
     let _anna = world.join("anna");
@@ -311,7 +311,7 @@ async fn data_message_carries_the_revision_of_the_last_dispatched_change() {
 
 /// All participants move to another node, then one moves back.
 #[tokio::test]
-async fn node_forgets_data_sequence_numbers_after_all_participants_move_away() {
+async fn claim_reply_omits_the_last_data_message_number_if_the_node_stopped_hosting_the_room() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
@@ -350,7 +350,7 @@ async fn node_forgets_data_sequence_numbers_after_all_participants_move_away() {
 
 /// Ben moves to this node. Node 3 applies the move first, so its message for Ben arrives too early.
 #[tokio::test]
-async fn data_message_is_deferred_until_receiver_reaches_senders_revision() {
+async fn data_message_waits_until_the_receiving_nodes_raft_state_is_as_new_as_the_senders() {
     let mut world = World::new();
     let _ben = world.join("ben");
     let _x = world.join("x");
@@ -406,7 +406,7 @@ async fn data_message_is_deferred_until_receiver_reaches_senders_revision() {
 
 /// The sender's home restarts and loses its caches, but this node still has the message.
 #[tokio::test]
-async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
+async fn new_home_delivers_cached_data_messages_even_if_the_senders_node_restarts() {
     for (before, after) in [(false, false), (true, false), (false, true)] {
         let mut world = World::new();
         let _anna = world.join("anna");
@@ -461,7 +461,7 @@ async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
 }
 
 #[tokio::test]
-async fn session_receives_no_data_before_its_join() {
+async fn session_receives_no_data_messages_before_its_participant_has_joined_the_room() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let (inbox, mut receiver) = Inbox::new();
@@ -527,7 +527,8 @@ async fn send_data_calls_are_deduplicated_by_nonce_per_room() {
 }
 
 #[tokio::test]
-async fn session_is_stale_only_while_its_participant_has_another_home() {
+async fn local_session_is_reported_stale_while_raft_state_assigns_its_participant_to_another_node()
+{
     let mut world = World::new();
     let _receiver = world.join("alice");
     let away = world.to("alice", 2);
@@ -541,7 +542,7 @@ async fn session_is_stale_only_while_its_participant_has_another_home() {
 }
 
 #[tokio::test]
-async fn session_is_stale_after_its_participant_leaves_but_not_while_joining() {
+async fn session_still_registered_after_its_participant_left_is_reported_as_stale() {
     let mut world = World::new();
     let _receiver = world.join("alice");
     let present = world.state.clone();
@@ -647,7 +648,7 @@ fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2
 /// Anna (node 1) sends four broadcasts and one direct message to Ben. Ben then moves to node 2,
 /// which already serves Cleo.
 #[tokio::test]
-async fn new_home_requests_replay_of_missing_messages_only() {
+async fn new_home_asks_other_nodes_to_resend_only_the_data_messages_it_has_not_received() {
     let now = Instant::now();
     for (is_ahead, moves_again) in [(false, false), (true, false), (false, true)] {
         let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3), ("cleo", 2)]);
@@ -694,7 +695,7 @@ async fn new_home_requests_replay_of_missing_messages_only() {
 
 /// The sender's home is lost before it responds to the replay request.
 #[tokio::test]
-async fn replay_is_requested_again_when_the_senders_home_is_lost() {
+async fn new_home_requests_missed_data_messages_again_when_the_senders_home_is_lost() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
     send_data(&mut one, now, message("anna", 1, &[]));
@@ -728,7 +729,7 @@ async fn replay_is_requested_again_when_the_senders_home_is_lost() {
 /// Ben moves to node 3 before he receives anna's last message. Anna's home is unreachable, but has
 /// not been declared lost yet.
 #[tokio::test]
-async fn previous_home_replays_messages_when_the_senders_home_is_unreachable() {
+async fn recipients_previous_home_resends_missed_data_when_the_senders_home_is_unreachable() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 2), ("cleo", 3)]);
     send_data(&mut one, now, message("anna", 1, &[]));

@@ -103,7 +103,7 @@ pub enum Refusal {
     },
     /// The cluster-wide settings differ.
     #[error(
-        "settings that must be equal on all nodes differ from this cluster's: compare the keys marked **cluster** in docs/config.md with the other nodes' files"
+        "settings that must be equal on all nodes differ from this cluster's: compare the keys marked `cluster` in docs/config.md with the other nodes' files"
     )]
     Settings,
 }

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_restart_discards_only_frames_addressed_to_the_old_process() {
+    fn restart_of_a_remote_node_discards_only_messages_queued_for_its_previous_process() {
         let mut buffer = SendBuffer::default();
         let (first, second) = (BootId(7), BootId(8));
         let confirmed = Arc::new(AtomicBool::new(false));
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_unacknowledged_frames_are_not_reported_as_delivered() {
+    fn discarding_the_send_buffer_does_not_report_unacked_messages_as_delivered() {
         let mut buffer = SendBuffer::default();
         let is_safe = Arc::new(AtomicBool::new(false));
         let flag = is_safe.clone();
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn send_buffer_is_full_at_the_frame_limit() {
+    fn inter_node_send_buffer_is_full_at_the_maximum_number_of_unacked_messages() {
         let mut buffer = SendBuffer::default();
         for _ in 0..UNACKED_MAX {
             assert!(buffer.has_capacity());

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn send_queue_limits_replayed_messages_to_keep_space_for_new_messages() {
+    async fn inter_node_queue_full_of_resent_data_messages_still_accepts_new_reliable_messages() {
         let (queue, mut waiting) = Queue::new();
         let replayed = (0..1000).take_while(|_| queue.push(data("PA_a", true)));
         let replayed = replayed.count();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn congested_link_applies_backpressure_only_while_connected() {
+    async fn congested_inter_node_link_throttles_data_senders_until_it_empties_or_disconnects() {
         let backlog = flotilla_media::backlog::Backlog::default();
         let (queue, mut waiting) = Queue::new();
         waiting.set_up(true);

@@ -254,7 +254,7 @@ async fn detour_reaches_a_node_through_a_third_node() {
 }
 
 #[tokio::test]
-async fn tunnel_to_an_unknown_node_is_refused() {
+async fn rpc_through_a_detour_fails_if_the_intermediate_node_does_not_know_the_destination() {
     let carrier = TestNode::new(3).await;
     let pool = channels(SECRET);
     let sender = Mesh::new(own(1), pool.clone(), metrics());
@@ -295,7 +295,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn liveness_table_promptly_reflects_a_process_exit_and_restart() {
+async fn node_detects_the_process_exit_of_another_node_within_400_ms() {
     let mut other = TestNode::new(2).await;
     let watcher = Mesh::new(own(1), channels(SECRET), metrics());
     watcher.set_nodes(&BTreeMap::from([(NodeId(2), other.address.clone())]));
@@ -380,7 +380,7 @@ async fn liveness_pings_pause_while_no_node_has_participants() {
 }
 
 #[tokio::test]
-async fn two_nodes_alternate_their_pings() {
+async fn each_of_two_nodes_may_skip_a_liveness_ping_after_being_pinged_by_the_other() {
     let sides = pair().await;
     let interval = FAILURE_TIMEOUT / ping::PINGS_PER_TIMEOUT;
     for (side, other) in sides.iter().zip([2, 1]) {
@@ -396,7 +396,7 @@ async fn two_nodes_alternate_their_pings() {
 }
 
 #[tokio::test]
-async fn ping_reply_requests_an_ack_only_if_the_ping_sets_the_has_turn_flag() {
+async fn node_asks_for_an_ack_of_its_ping_reply_only_if_the_pinging_node_offers_one() {
     let mesh = Mesh::new(own(2), channels(SECRET), metrics());
     let responder = ping::Responder::new(mesh, LocalHealth::default());
     let asks = |has_turn, confirms| {
@@ -471,7 +471,7 @@ fn request() -> EnrollRequest {
 }
 
 #[tokio::test]
-async fn enrollment_returns_the_certificate_to_a_compatible_node() {
+async fn node_joining_the_cluster_receives_the_cluster_id_and_certificate() {
     let side = TestNode::new(2).await;
     let seeds = ["127.0.0.1:1".to_owned(), side.address.clone()];
     let enrolled = enroll::enroll(&channels(SECRET), SECRET, &seeds, &request())
@@ -482,7 +482,7 @@ async fn enrollment_returns_the_certificate_to_a_compatible_node() {
 }
 
 #[tokio::test]
-async fn enrollment_rejects_incompatible_nodes_with_a_reason() {
+async fn cluster_join_error_reports_a_wrong_secret_cluster_or_config_or_a_duplicate_node_id() {
     let side = TestNode::new(2).await;
     let seeds = [side.address.clone()];
     let refused = async |request: EnrollRequest, secret: &'static str| {

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn saturated_client_runtime_does_not_block_the_main_runtime() {
+    async fn main_tokio_runtime_keeps_running_while_all_threads_serving_clients_are_blocked() {
         let clients = ClientRuntime::start().expect("threads");
         let threads = clients.handle().metrics().num_workers();
         let (busy, is_over) = (

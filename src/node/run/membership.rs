@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn enrollment_skips_unresponsive_and_unreachable_nodes() {
+    async fn node_joining_the_cluster_uses_the_first_seed_node_that_responds() {
         assert_eq!(
             first(vec![silent(), unreachable(), responds(Ok(3))]).await,
             Ok(3)

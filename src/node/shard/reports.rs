@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rtcp_read_interval_adapts_to_the_report_rate() {
+    fn rtcp_socket_is_read_more_often_when_receiver_reports_arrive_faster() {
         let mut now = Instant::now();
         let mut schedule = ReadSchedule::new(now);
         for per_second in [100, 5_000, 50_000, 100] {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn nack_or_keyframe_request_suspends_rtcp_batching_temporarily() {
+    fn incoming_rtcp_is_read_without_delay_for_a_period_after_a_nack_or_key_frame_request() {
         let now = Instant::now();
         let mut schedule = ReadSchedule::new(now);
         assert!(!schedule.is_urgent(now));

@@ -51,7 +51,7 @@ async fn engine_panic_notifies_sessions_and_restarts_the_engine() {
 }
 
 #[test]
-fn packets_queued_during_a_process_stall_do_not_mark_a_client_active() {
+fn after_a_process_stall_a_shard_sends_only_to_clients_that_have_sent_a_new_packet() {
     let start = Instant::now();
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
     let mut fenced = Fenced::new(start);
@@ -79,7 +79,7 @@ fn packets_queued_during_a_process_stall_do_not_mark_a_client_active() {
 /// Without a lease, another node may take over the shard's clients. A CPU-throttled shard would
 /// notice that too late, so it must not send.
 #[test]
-fn shard_without_a_lease_sends_nothing_while_cpu_throttled() {
+fn cpu_throttled_shard_sends_nothing_to_clients_after_the_node_lease_expires() {
     // The kernel's CPU quota period. A 2% quota allows 2 ms per period.
     const PERIOD: Duration = Duration::from_millis(100);
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
@@ -108,7 +108,7 @@ fn shard_without_a_lease_sends_nothing_while_cpu_throttled() {
 
 /// A client fails over only after its pings time out, which takes at least 3 s.
 #[test]
-fn shard_without_a_lease_stops_sending_before_the_client_can_fail_over() {
+fn node_with_an_expired_liveness_lease_stops_sending_to_a_client_silent_for_three_seconds() {
     const PING_TIMEOUT: Duration = Duration::from_secs(3);
     // libwebrtc's ICE check interval on an idle candidate pair.
     const CHECK_INTERVAL: Duration = Duration::from_millis(2500);
@@ -126,7 +126,7 @@ fn shard_without_a_lease_stops_sending_before_the_client_can_fail_over() {
 }
 
 #[test]
-fn scheduling_delay_includes_stalls_anywhere_in_the_event_loop() {
+fn event_loop_lag_counts_process_stalls_both_before_and_during_socket_polling() {
     let iteration_start = Instant::now();
     let (wait, stopped) = (Duration::from_millis(20), Duration::from_secs(1));
     // Two cases: the process stalls while polling, or stalls before polling and then polls with a

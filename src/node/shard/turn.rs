@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turn_quota_allows_more_allocations_when_existing_ones_are_idle() {
+    fn turn_allocations_may_reach_four_times_the_quota_if_the_existing_ones_are_idle() {
         let active_at_0 = |count| vec![LastActive::default(); count];
         assert!(!is_quota_reached(&active_at_0(1), 2, 0));
         assert!(is_quota_reached(&active_at_0(2), 2, 39));

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn takeover_snapshot_decrypts_only_for_its_cluster_participant_and_type() {
+    fn snapshot_decryption_fails_with_the_wrong_secret_or_participant_or_snapshot_type() {
         let (alice, bob, sealed) = ("PA_a".into(), "PA_b".into(), seal(WALL_MS));
         assert_eq!(open(&sealed), Some(SessionSnapshot::default()));
         assert_eq!(cipher().open::<SessionSnapshot>(&bob, &sealed), None);

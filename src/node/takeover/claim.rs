@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claim_replies_merge_to_newest_snapshot_and_lowest_data_sequence() {
+    fn new_home_picks_the_newest_snapshot_and_lowest_data_message_number_that_nodes_report() {
         let reply = |epoch, session: &'static str, in_room, last_sequence| ClaimReply {
             epoch,
             session: session.into(),

@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn takeover_completion_is_recorded_once_per_epoch() {
+    fn takeover_history_ignores_a_second_completion_of_the_same_takeover() {
         let takeovers = takeovers();
         takeovers.lock().push(takeover("PA_a", 3), Instant::now());
         takeovers.lock().push(takeover("PA_a", 4), Instant::now());
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn full_takeover_history_drops_old_records_without_reusing_numbers() {
+    fn takeover_history_at_capacity_evicts_its_oldest_records_without_renumbering_the_rest() {
         let takeovers = takeovers();
         let last = TAKEOVERS_MAX as u64 + 4;
         for epoch in 0..=last {

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn client_names_cannot_inject_log_lines() {
+    fn line_breaks_in_participant_names_are_escaped_in_log_output() {
         for line_break in [
             "\n",
             "\r",

@@ -131,7 +131,7 @@ fn rtc_endpoint_reads_join_parameters_from_the_query_string() {
 }
 
 #[test]
-fn publish_only_connection_gets_a_separate_identity() {
+fn publish_query_parameter_is_appended_to_the_participant_identity() {
     let open = |claims: &Claims, query: &str| {
         let token = token::create(claims.clone(), "devkey", "secret").expect("signed");
         let query = format!("access_token={token}&{query}");

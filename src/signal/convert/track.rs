@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn audio_track_without_a_declared_codec_has_one_encoding_and_no_video_layers() {
+    fn add_track_request_for_a_microphone_creates_an_audio_track_without_simulcast_layers() {
         let request = proto::AddTrackRequest {
             cid: "mic".into(),
             source: proto::TrackSource::Microphone as i32,

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_reports_its_highest_contiguous_sequence_number_ranges() {
+    fn data_message_cache_lists_its_sequence_numbers_as_ranges_in_descending_order() {
         let now = crate::session::testing::start();
         let mut cache = Cache::for_takeovers();
         for number in [1, 2, 4, 5, 6, 9] {
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_timestamp_shows_whether_a_data_message_predates_a_join() {
+    fn cached_data_message_predates_a_join_only_if_its_raft_timestamp_is_set_and_earlier() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_takeovers();
         for (sequence, log_time) in [(1, 700), (2, 0), (3, 900), (4, 1000)] {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_nonce_is_detected_until_it_leaves_the_cache() {
+    fn send_data_retry_is_detected_only_while_its_nonce_is_among_the_last_100() {
         let mut nonces = Nonces::default();
         let nonce = |number: u8| Some([number; 16]);
         assert!(nonces.insert(nonce(0)));

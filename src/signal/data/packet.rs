@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn data_packet_destinations_fall_back_to_the_nested_user_packet() {
+    fn data_packet_without_destination_identities_uses_those_of_its_nested_user_packet() {
         let packet = DataPacket {
             value: Some(data_packet::Value::User(UserPacket {
                 destination_identities: vec!["bob".into()],
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_rewrite_sets_server_controlled_fields_and_keeps_unknown_fields() {
+    fn rewritten_data_packet_has_the_senders_identity_and_keeps_unknown_protobuf_fields() {
         let mut bytes = packet().encode_to_vec();
         bytes.extend(UNKNOWN);
         let destinations = [Identity::from("bob")];
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn rewrite_omits_identity_and_sid_of_a_hidden_sender() {
+    fn data_packet_from_a_hidden_participant_is_forwarded_without_sender_identity_or_sid() {
         let out = rewrite(
             &packet().encode_to_vec(),
             &Rewrite {
@@ -461,7 +461,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rewrite_of_arbitrary_bytes_fails_or_yields_a_valid_packet(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+        fn setting_the_sender_fields_of_a_fuzzed_data_packet_fails_or_yields_a_parsable_packet(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
             let seen = inspect(&bytes);
             let out = rewrite(&bytes, &with(&[]));
             if let (Ok(seen), Ok(out)) = (seen, out) {
@@ -473,7 +473,7 @@ mod tests {
         }
 
         #[test]
-        fn rewritten_packets_decode_with_prost(payload in proptest::collection::vec(any::<u8>(), 0..64), sequence in any::<u32>(), sid in "[A-Z_a-z0-9]{0,20}") {
+        fn data_packet_stays_valid_protobuf_after_its_sender_and_sequence_are_rewritten(payload in proptest::collection::vec(any::<u8>(), 0..64), sequence in any::<u32>(), sid in "[A-Z_a-z0-9]{0,20}") {
             let mut packet = packet();
             if let Some(data_packet::Value::User(user)) = &mut packet.value {
                 user.payload.clone_from(&payload);

@@ -59,8 +59,8 @@ pub(super) struct Live {
     pub(super) media_closed: bool,
     /// Time of the client's last resume.
     pub(super) resumed_at: Option<Instant>,
-    /// Time at which to ask the client to resume on another node. Set if this node began to drain
-    /// shortly after the client's last resume.
+    /// Time at which this draining node asks the client to resume elsewhere. The request is
+    /// postponed if the client has only just resumed.
     pub(super) drain_at: Option<Instant>,
     /// Whether media to the client is suspended, because another node may be serving it.
     suspended: bool,

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn quorum_loss_fails_client_requests_but_state_updates_are_retried() {
+    fn quorum_loss_fails_client_initiated_proposals_but_server_initiated_ones_are_retried() {
         let now = testing::start();
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, Purpose::Activate)));
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn proposal_queue_is_bounded_by_bytes() {
+    fn session_refuses_a_raft_proposal_that_would_exceed_the_byte_limit_of_its_queue() {
         let large = || {
             Purpose::Metadata(proto::UpdateParticipantMetadata {
                 metadata: "m".repeat(WAITING_BYTES_MAX / 2),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn full_proposal_queue_refuses_metadata_requests_but_accepts_mutes() {
+    fn full_raft_proposal_queue_refuses_metadata_updates_but_accepts_track_mutes() {
         let mut proposals = Proposals::new(1);
         assert!(proposals.push(proposal(1, metadata())));
         assert!(!proposals.push(proposal(2, metadata())));

@@ -169,7 +169,7 @@ fn all_token_grants_round_trip_with_livekit_json_names() {
 
 /// Checks token payloads as written by older and newer LiveKit SDKs.
 #[test]
-fn claims_with_unknown_or_null_fields_are_accepted() {
+fn jwt_with_unknown_or_null_fields_is_accepted() {
     let read = |claims: serde_json::Value| {
         let mut all = serde_json::json!({
             "iss": "devkey", "sub": "alice", "exp": 2_000_000_000u64,
@@ -231,7 +231,7 @@ fn omitted_token_grants_use_livekit_defaults() {
 }
 
 #[test]
-fn updated_permission_round_trips_through_a_token() {
+fn participant_permission_set_in_a_jwt_is_unchanged_after_signing_and_verifying() {
     let mut permission = claims().permission();
     permission.can_publish = false;
     permission.can_publish_sources.insert(Source::Microphone);

@@ -329,7 +329,8 @@ async fn client_is_asked_to_resume_when_its_turn_node_dies() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn turn_server_shutdown_asks_clients_to_resume_and_keeps_relaying() -> Result<()> {
+async fn sigterm_on_a_turn_node_asks_its_clients_to_reconnect_while_their_audio_continues()
+-> Result<()> {
     let testbed = Testbed::start(&json!({}))?;
     let anna = testbed.join(2, ["room", "anna"], None).await?;
     let tunnel = testbed.login(&anna).await?;

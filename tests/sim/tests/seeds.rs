@@ -53,7 +53,7 @@ fn simulations_with_random_faults_satisfy_all_invariants() {
 }
 
 #[test]
-fn invariants_hold_when_idle_nodes_pause_their_liveness_pings() {
+fn simulation_invariants_hold_when_nodes_without_clients_pause_their_liveness_pings() {
     let mut record = Record::default();
     for seed in 0..SEEDS / 5 {
         let plan = Plan {

@@ -215,7 +215,7 @@ pub(super) fn rooms(rooms: &[proto::Room]) -> String {
         "participants",
         "tracks",
         "relays",
-        "nodes",
+        "node:participants",
         "age",
     ]);
     for room in rooms {

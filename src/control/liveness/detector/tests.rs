@@ -49,7 +49,7 @@ fn node_reachable_through_a_detour_is_not_declared_lost() {
 }
 
 #[test]
-fn node_unreachable_from_only_the_leader_is_lost_after_the_long_timeout() {
+fn node_that_only_the_leader_cannot_reach_is_declared_lost_only_if_the_outage_persists() {
     for reached in [None, Some(LOST_AFTER)] {
         let steps = decide(LOST_AFTER * 3, reached);
         assert!(
@@ -103,7 +103,7 @@ fn node_that_misses_pings_is_not_declared_lost_while_its_messages_arrive() {
 /// A lost node registers again, and the leader applies that entry before the node's first ping
 /// arrives.
 #[test]
-fn failure_timeout_restarts_when_a_node_registers_again() {
+fn lost_node_that_rejoins_is_not_immediately_declared_lost_again() {
     let start = Instant::now();
     let back = start + LOST_AFTER * 2;
     let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);
@@ -148,7 +148,7 @@ fn failure_timeout_restarts_when_a_node_registers_again() {
 /// The suspected node recovers from an expired lease. Pings that it missed before the recovery must
 /// not get it declared lost.
 #[test]
-fn recovered_node_is_not_declared_lost_for_earlier_missed_pings() {
+fn node_is_not_declared_lost_for_pings_that_it_missed_before_it_recovered() {
     let start = Instant::now();
     let now = start + FAILURE_TIMEOUT;
     let mut liveness = table_with_replies_at(start, [SUSPECT, WITNESS]);

@@ -61,7 +61,7 @@ fn lease_stays_valid_when_the_leader_is_reachable_only_by_a_detour() {
 
 /// An isolated node asks its clients to resume elsewhere at most twice per lease expiry.
 #[test]
-fn clients_are_redirected_while_the_lease_stays_expired() {
+fn node_asks_its_clients_to_reconnect_elsewhere_3_seconds_after_its_lease_expires() {
     let start = Instant::now();
     let (leader, other) = (NodeId(1), NodeId(3));
     let voters = BTreeSet::from([leader, NodeId(2), other]);
@@ -121,7 +121,7 @@ fn clients_are_redirected_while_the_lease_stays_expired() {
 /// A node that was unhealthy must stay healthy for `HEALTHY_FOR` before it recovers. A node that
 /// was only unreachable recovers at once.
 #[test]
-fn lost_node_recovers_once_it_is_healthy() {
+fn node_declared_lost_starts_renewing_its_lease_once_its_health_checks_pass() {
     for (cause, after) in [
         (LossCause::Unreachable, Duration::from_millis(50)),
         (LossCause::Stalled, HEALTHY_FOR),

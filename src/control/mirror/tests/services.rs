@@ -53,7 +53,7 @@ fn each_webhook_event_is_queued_by_exactly_one_region() {
 }
 
 #[test]
-fn agent_job_on_a_remote_worker_survives_the_loss_of_the_scheduling_region() {
+fn agent_job_keeps_running_in_another_region_when_the_region_that_dispatched_it_fails() {
     let mut sites = regions_with_participant();
     connect(&mut sites[1], "w");
     sites[0].done(dispatch("r"));
@@ -85,7 +85,7 @@ fn agent_job_on_a_remote_worker_survives_the_loss_of_the_scheduling_region() {
 }
 
 #[test]
-fn forwarded_participant_is_visible_and_removable_in_any_region() {
+fn participant_forwarded_to_a_second_room_is_visible_and_removable_from_other_regions() {
     let mut sites = regions_with_participant();
     sites[0].done(forward("r", "a", "s"));
     sites[0].done(publish("r", "a", track("TR_a")));

@@ -99,19 +99,19 @@ fn assert_call_survives_proxied_takeover(protocol: Protocol) {
 }
 
 #[test]
-fn single_connection_call_survives_takeover_proxied_by_the_previous_home() {
+fn single_peer_connection_call_continues_when_the_previous_home_proxies_to_the_new_home() {
     assert_call_survives_proxied_takeover(Protocol::V1);
 }
 
 #[test]
-fn dual_connection_call_survives_takeover_proxied_by_the_previous_home() {
+fn dual_peer_connection_call_continues_when_the_old_home_proxies_packets_to_the_new_home() {
     assert_call_survives_proxied_takeover(Protocol::V0);
 }
 
 /// A node partitioned from the cluster withholds SCTP acknowledgements, so that the client
 /// retransmits its data messages to the new home.
 #[test]
-fn proxied_takeover_is_refused_while_a_partitioned_node_has_unreplicated_data() {
+fn partitioned_home_refuses_to_proxy_a_client_whose_data_messages_are_not_yet_replicated() {
     let reach = Reachability::new(crate::test_epoch());
     let world = World::with(3, |config| {
         config.data.hold_max = Duration::from_millis(100);
@@ -154,7 +154,7 @@ fn proxied_takeover_is_refused_while_a_partitioned_node_has_unreplicated_data() 
 }
 
 #[test]
-fn takeover_proxy_checks_its_preconditions_and_expires() {
+fn previous_home_stops_proxying_client_packets_to_a_dead_new_home_after_a_timeout() {
     let mut call = Call::new(Protocol::V1);
     let now = call.world.now;
     let alice = peer(call.alice);

@@ -538,7 +538,7 @@ fn previous_and_new_home_never_send_on_the_same_ssrc() {
 }
 
 #[test]
-fn subscriber_that_resumes_late_triggers_a_key_frame_request() {
+fn subscriber_reconnect_after_takeover_triggers_a_key_frame_request_despite_a_recent_one() {
     let mut call = Call::new(Protocol::V0);
     call.play(0..60);
     call.world.dead.push(0);
@@ -567,7 +567,7 @@ fn subscriber_that_resumes_late_triggers_a_key_frame_request() {
 }
 
 #[test]
-fn sdp_media_sections_without_a_subscription_are_released_after_takeover() {
+fn sdp_media_section_becomes_inactive_if_its_track_is_not_resubscribed_after_takeover() {
     for protocol in [Protocol::V0, Protocol::V1] {
         let mut call = Call::new(protocol);
         call.play(0..30);
@@ -639,7 +639,7 @@ fn new_home_sends_no_sdp_offer_before_the_subscriber_resumes() {
 }
 
 #[test]
-fn new_ssrcs_ongoing_traffic_and_export_commands_trigger_takeover_checkpoints() {
+fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle() {
     let mut call = Call::new(Protocol::V1);
     let count = |world: &World, client: usize| {
         world.count_events(
@@ -689,7 +689,7 @@ fn new_ssrcs_ongoing_traffic_and_export_commands_trigger_takeover_checkpoints() 
 }
 
 #[test]
-fn engine_timers_cause_no_extra_wakeups_while_media_flows() {
+fn media_thread_rarely_needs_a_timer_wakeup_while_rtp_packets_keep_arriving() {
     let mut call = Call::new(Protocol::V1);
     call.play(0..100);
     let counts = |world: &World| {

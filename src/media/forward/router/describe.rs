@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn each_codec_change_emits_one_track_described_event() {
+    fn track_update_is_emitted_only_when_its_sdp_section_or_ssrcs_change() {
         let mut track = Track::new("TR_a".into(), Kind::Video);
         let mut events = VecDeque::new();
         merge(
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn track_without_simulcast_gets_no_duplicate_layer_entry() {
+    fn audio_track_described_by_both_add_track_request_and_sdp_has_exactly_one_layer() {
         let mut track = Track::new("TR_a".into(), Kind::Audio);
         let mut events = VecDeque::new();
         merge(

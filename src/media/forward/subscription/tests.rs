@@ -143,7 +143,7 @@ fn forwarding_starts_at_a_key_frame() {
 }
 
 #[test]
-fn dropped_padding_leaves_no_sequence_gap() {
+fn padding_only_packets_are_dropped_without_leaving_a_sequence_number_gap() {
     let mut fixture = Fixture::new(None);
     fixture.receive(1_000, &KEY);
     fixture.receive(1_001, &[]);
@@ -155,7 +155,7 @@ fn dropped_padding_leaves_no_sequence_gap() {
 }
 
 #[test]
-fn padding_after_a_sequence_gap_is_forwarded() {
+fn padding_only_rtp_packet_is_forwarded_if_the_preceding_packet_is_missing() {
     let mut fixture = Fixture::new(None);
     fixture.receive(1_000, &KEY);
     fixture.receive(1_002, &[]);
@@ -169,7 +169,7 @@ fn padding_after_a_sequence_gap_is_forwarded() {
 }
 
 #[test]
-fn late_packet_fills_its_sequence_number_gap_despite_dropped_padding() {
+fn dropping_a_padding_only_packet_does_not_renumber_an_earlier_packet_that_arrives_late() {
     let mut fixture = Fixture::new(None);
     fixture.receive(1_000, &KEY);
     fixture.receive(1_002, &DELTA);

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_triggered_retransmissions_are_bounded() {
+    fn dtls_flight_is_resent_a_limited_number_of_times_when_the_peer_keeps_retransmitting() {
         let start = crate::test_epoch();
         let mut flight = Flight::new(INTERVAL_MIN);
         let mut out = VecDeque::new();

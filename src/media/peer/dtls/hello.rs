@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn srtp_profiles_are_parsed_among_other_extensions() {
+    fn srtp_profiles_are_parsed_from_a_dtls_client_hello_with_several_extensions() {
         let message = hello(&[
             0, 23, 0, 0, 0, 14, 0, 9, 0, 6, 0, 8, 0, 7, 0, 1, 0, 0, 10, 0, 1, 5,
         ]);

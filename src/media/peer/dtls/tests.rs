@@ -560,7 +560,7 @@ fn dtls_server_session_is_restored_on_another_node() {
 }
 
 #[test]
-fn snapshot_matches_the_state_exported_by_rtc_dtls() {
+fn dtls_snapshot_equals_the_dtls_library_state_after_each_sent_record() {
     let mut net = connected(&BOTH, 1200);
     let exported = |net: &Net| {
         let Phase::Connected(endpoint) = &net.server.phase else {

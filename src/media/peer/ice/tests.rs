@@ -247,7 +247,7 @@ fn role_conflict_and_unknown_attributes_are_answered_with_errors() {
 }
 
 #[test]
-fn agent_disconnects_then_fails_when_connectivity_checks_stop() {
+fn ice_state_becomes_disconnected_then_failed_when_the_client_stops_sending_checks() {
     let start = crate::test_epoch();
     let (mut agent, local, _) = agent(start);
     assert_eq!(agent.state(), IceState::Waiting);
@@ -272,7 +272,7 @@ fn agent_disconnects_then_fails_when_connectivity_checks_stop() {
 }
 
 #[test]
-fn agent_fails_after_the_connect_timeout() {
+fn ice_fails_if_no_connectivity_check_arrives_within_30_seconds() {
     let start = crate::test_epoch();
     let (mut agent, _, _) = agent(start);
     assert_eq!(agent.handle_timeout(start + Duration::from_secs(29)), None);
@@ -383,7 +383,7 @@ proptest! {
 }
 
 #[test]
-fn restored_agent_keeps_credentials_and_nominated_candidate_pair() {
+fn ice_credentials_and_nominated_candidate_pair_survive_a_floating_ip_takeover() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     let now = crate::test_epoch();
     let timeouts = IceTimeouts::default();

@@ -139,7 +139,7 @@ const JS_VIDEO_CID: &str = "1c40ce2e-9acf-467d-b58f-8595be7a2456";
 const JS_AUDIO_CID: &str = "bb08be43-dfa6-4423-9113-aa30e25b48f5";
 
 #[test]
-fn offers_captured_from_livekit_sdks_get_matching_answers() {
+fn sdp_answers_accept_every_media_section_of_offers_captured_from_livekit_sdks() {
     for (name, sdp) in captures::ALL
         .iter()
         .filter(|(name, _)| name.ends_with("offer"))
@@ -345,7 +345,7 @@ fn no_media_section_is_requested_for_a_codec_that_the_client_lacks() {
 }
 
 #[test]
-fn codec_set_after_the_answer_needs_no_renegotiation() {
+fn subscribed_track_whose_codec_is_learned_after_the_sdp_answer_needs_no_new_offer() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let sid = TrackSid::from("TR_VC1");
     fixture
@@ -417,7 +417,7 @@ fn track_gets_its_media_section_whether_published_before_or_after_offer() {
 }
 
 #[test]
-fn republishing_a_cid_ends_the_older_track_that_has_no_media_section() {
+fn sdp_offer_keeps_only_the_newer_of_two_pending_tracks_with_the_same_client_track_id() {
     let mut fixture = Fixture::new(PeerRole::Single);
     for sid in ["TR_VC1", "TR_VC2"] {
         let video = track(sid, Kind::Video, JS_VIDEO_CID, &[]);
@@ -477,7 +477,7 @@ fn rids_q_and_h_map_to_low_and_medium_quality() {
 }
 
 #[test]
-fn track_without_matching_msid_is_bound_by_media_kind_after_a_delay() {
+fn track_matching_no_msid_is_assigned_an_sdp_section_of_the_same_kind_after_a_timeout() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.offer(captures::JS_V1_BOTH);
     let unmatched = track("TR_V1", Kind::Video, "some-other-id", &[Quality::High]);
@@ -712,7 +712,7 @@ fn answer_has_extmap_allow_mixed_only_if_offered() {
 }
 
 #[test]
-fn paused_simulcast_layers_are_negotiated() {
+fn sdp_answer_accepts_simulcast_rids_that_the_offer_marks_as_paused() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let all = [Quality::Low, Quality::Medium, Quality::High];
     let video = track("TR_VC", Kind::Video, JS_VIDEO_CID, &all);

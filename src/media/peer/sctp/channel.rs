@@ -212,7 +212,7 @@ mod tests {
     };
 
     #[test]
-    fn full_reliable_queue_rejects_messages() {
+    fn reliable_data_channel_rejects_new_messages_while_its_send_queue_is_full() {
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         for _ in 0..5 {
             assert_eq!(outgoing.push(Bytes::from(vec![0; 136]), None), Ok(()));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn queued_message_applies_backpressure_to_its_sender_until_released() {
+    fn data_message_counts_toward_its_senders_backlog_while_queued_for_a_recipient() {
         let backlog = crate::backlog::Backlog::default();
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         let push = |outgoing: &mut Outgoing, is_shared: bool| {

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn sack_is_delayed_at_the_message_rate_limit() {
+    fn sack_is_withheld_from_a_client_that_reaches_its_data_message_rate_limit() {
         let now = crate::test_epoch();
         let mut flow_control = FlowControl::new(50);
         for round in 0..3 {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequence_number_is_parsed_among_other_protobuf_fields() {
+    fn parser_finds_the_sequence_field_of_a_livekit_data_packet_by_skipping_other_fields() {
         // Fields: kind, identity, a three-byte user packet, sequence 300, and a fixed32.
         let packet = [
             8, 1, 0x22, 2, b'a', b'b', 0x12, 3, 1, 2, 3, 0x80, 1, 0xac, 2, 0x0d, 0, 0, 0, 0,

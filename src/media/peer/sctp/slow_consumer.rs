@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_consumer_is_detected_and_recovers() {
+    fn data_channel_receiver_counts_as_slow_while_it_acks_below_the_minimum_bitrate() {
         let mut now = crate::test_epoch();
         let mut detector = SlowConsumerDetector::new(BPS);
         detector.note(now, 0, true, false);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_client_is_not_a_slow_consumer() {
+    fn client_that_acks_no_data_is_classified_as_slow_only_if_its_receive_window_is_full() {
         let mut now = crate::test_epoch();
         let mut detector = SlowConsumerDetector::new(BPS);
         detector.note(now, 0, true, false);
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn send_buffer_is_limited_to_one_second_of_data_at_the_client_rate() {
+    fn sctp_send_buffer_is_limited_to_the_bytes_that_the_client_acks_in_one_second() {
         let mut now = crate::test_epoch();
         let mut detector = SlowConsumerDetector::new(BPS);
         assert_eq!(detector.buffer_limit(now), BUFFERED_MIN as usize);

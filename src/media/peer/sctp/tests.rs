@@ -368,7 +368,7 @@ fn client_opened_channels_are_identified_by_label() {
 }
 
 #[test]
-fn message_is_acknowledged_after_replication_or_timeout() {
+fn sctp_sack_is_delayed_until_the_data_message_is_replicated_or_a_timeout_expires() {
     let mut net = Net::new(ChannelPlan::Client, 0.0);
     let limits = DataLimits {
         hold_max: Duration::from_millis(100),
@@ -623,7 +623,7 @@ fn reliable_messages_are_queued_until_the_channel_opens() {
 }
 
 #[test]
-fn client_can_start_a_new_association() {
+fn new_sctp_handshake_from_the_client_replaces_the_existing_association() {
     let mut net = Net::opened_by_client(0.0);
     let init = net.seen[0].clone();
     // Late duplicates of the INIT must not disturb the association.
@@ -707,7 +707,7 @@ fn corrupted_packets_do_not_panic() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
     #[test]
-    fn arbitrary_chunks_do_not_panic(
+    fn receiving_arbitrary_sctp_chunks_does_not_panic(
         chunks in proptest::collection::vec(
             (any::<u8>(), any::<u8>(), any::<u16>(), proptest::collection::vec(any::<u8>(), 0..60), any::<bool>()),
             1..5),

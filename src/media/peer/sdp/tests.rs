@@ -146,7 +146,7 @@ fn rid_and_codec_order_is_preserved() {
 }
 
 #[test]
-fn extensions_are_filtered_by_media_kind_and_id() {
+fn sdp_extmap_is_ignored_if_it_is_for_another_media_kind_or_its_id_exceeds_14() {
     let section = |lines: &str| {
         let text = format!("m=audio 9 UDP/TLS/RTP/SAVPF 111\na=mid:0\n{lines}");
         with(&text).expect("a section").sections.remove(0)
@@ -310,7 +310,7 @@ fn parser_enforces_size_limits() {
 }
 
 #[test]
-fn h264_selection_falls_back_to_another_profile() {
+fn another_h264_profile_is_selected_if_the_sdp_lacks_the_requested_profile() {
     let codecs = codec::offer(Kind::Video);
     let pt = |fmtp: &str| {
         let format = Format::from_mime("video/H264", fmtp).expect("H.264");

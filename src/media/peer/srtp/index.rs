@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_window_matches_a_hash_set_model() {
+    fn anti_replay_window_rejects_only_duplicates_and_packets_older_than_the_window() {
         use rand::{Rng, SeedableRng};
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(7);
         let (mut window, mut seen) = (Window::default(), std::collections::HashSet::new());
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn advancing_the_replay_window_marks_all_indices_up_to_the_target_as_seen() {
+    fn srtp_replay_window_advanced_to_an_index_rejects_packets_at_or_below_that_index() {
         for index in [0, 62, 63, 64, 70_000] {
             let mut window = Window::default();
             window.accept(0);

@@ -189,7 +189,7 @@ fn retransmission_has_the_same_ciphertext_as_the_original() {
 }
 
 #[test]
-fn srtp_sender_rejects_ssrcs_used_by_the_previous_home() {
+fn srtp_sender_refuses_to_encrypt_for_ssrcs_marked_as_used_by_the_previous_home() {
     let (mut old, mut receiver) = pair(Profile::Aes128Gcm);
     for sequence in 65_000..65_500 {
         let mut sealed = seal(&mut old, &rtp(7, sequence, b"x"));

@@ -249,7 +249,7 @@ fn remote(client: &dtls::tests::Client) -> RemoteParameters {
 }
 
 #[test]
-fn transport_is_send_and_certificate_is_sync() {
+fn transport_can_move_between_threads_and_its_certificate_can_be_shared_by_threads() {
     fn moves<T: Send>() {}
     fn is_shared<T: Send + Sync>() {}
     moves::<Transport>();
@@ -428,7 +428,7 @@ fn ice_restart_recovers_from_an_ice_timeout() {
 }
 
 #[test]
-fn idle_transport_has_only_the_consent_timer() {
+fn idle_peer_connection_schedules_no_wakeup_before_ice_consent_expires() {
     let mut call = Call::connected(ChannelPlan::Server);
     call.run(Duration::from_secs(9), |_| false);
     call.client.checks = false;
@@ -466,7 +466,7 @@ fn changed_remote_fingerprint_is_rejected() {
 }
 
 #[test]
-fn transport_connects_after_takeover_without_reusing_ssrcs() {
+fn restored_transport_refuses_to_encrypt_rtp_for_ssrcs_used_before_the_takeover() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let mut packet = [0x80, 96, 0, 9, 0, 0, 0, 1, 0, 0, 0, 77, 5, 5, 5, 5].to_vec();
@@ -513,7 +513,7 @@ fn transport_connects_after_takeover_without_reusing_ssrcs() {
 }
 
 #[test]
-fn close_sends_a_dtls_alert_only_if_requested() {
+fn closing_a_transport_sends_dtls_close_notify_only_if_the_alert_flag_is_set() {
     for alert in [true, false] {
         let mut call = Call::connected(ChannelPlan::Client);
         call.server.close(call.now, alert);
@@ -526,7 +526,7 @@ fn close_sends_a_dtls_alert_only_if_requested() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
     #[test]
-    fn arbitrary_datagrams_do_not_disturb_the_connection(datagrams in proptest::collection::vec(
+    fn transport_stays_connected_after_receiving_random_bytes_as_stun_dtls_or_srtp(datagrams in proptest::collection::vec(
         proptest::collection::vec(any::<u8>(), 0..120), 1..10)) {
         thread_local! {
             static CALL: std::cell::RefCell<Option<Call>> = const { std::cell::RefCell::new(None) };

@@ -79,7 +79,7 @@ fn retransmission_of_a_missing_packet_yields_an_rtt_sample() {
 }
 
 #[test]
-fn sequence_number_discontinuity_resets_the_receive_state() {
+fn large_rtp_sequence_number_jump_is_treated_as_a_stream_restart_and_not_nacked() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16| stream.receive(now, &arrival(now, sequence), &DELTA, true);
@@ -96,7 +96,7 @@ fn sequence_number_discontinuity_resets_the_receive_state() {
 }
 
 #[test]
-fn sequence_number_gap_after_an_intentional_pause_is_not_nacked() {
+fn sequence_numbers_skipped_while_a_relay_was_paused_are_not_nacked() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut numbered = arrival(now, 0);
@@ -148,7 +148,7 @@ fn h264_key_frame_starts_at_its_parameter_sets() {
 }
 
 #[test]
-fn ring_buffer_grows_with_the_packet_rate_up_to_its_limit() {
+fn retransmission_buffer_grows_to_its_maximum_size_at_a_high_packet_rate() {
     let start = crate::test_epoch();
     let mut stream = stream();
     let mut now = start;

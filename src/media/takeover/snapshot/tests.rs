@@ -119,7 +119,7 @@ fn sctp_association_encoding_is_stable() {
 }
 
 #[test]
-fn connection_snapshot_encoding_is_stable() {
+fn peer_connection_snapshot_encodes_to_and_decodes_from_golden_cbor_bytes() {
     let settings = record(&[TRUE, &[0x82, 2, 0x80], &[0]]);
     let stream = record(&[
         b"\x64TR_1",
@@ -158,7 +158,7 @@ fn connection_snapshot_encoding_is_stable() {
 }
 
 #[test]
-fn decoding_tolerates_unknown_and_missing_optional_fields() {
+fn takeover_snapshot_decodes_with_unknown_fields_added_or_optional_fields_omitted() {
     let with_new_field = |mut record: Vec<u8>| {
         record[0] += 1;
         record.extend(b"\x82\x63new\x01");

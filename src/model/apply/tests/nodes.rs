@@ -117,7 +117,7 @@ fn addresses(replica: &Replica, id: u64) -> Vec<std::net::IpAddr> {
 }
 
 #[test]
-fn node_that_inherits_a_floating_ip_takes_over_all_participants() {
+fn all_participants_of_a_lost_node_move_to_the_node_that_takes_its_floating_ip() {
     let mut replica = Replica::new();
     for id in 1..=3 {
         replica.done(put_with_ips(id, 1, &[[10, 0, 0, id as u8]]));
@@ -190,7 +190,7 @@ fn node_that_inherits_a_floating_ip_takes_over_all_participants() {
 }
 
 #[test]
-fn node_without_a_floating_ip_never_inherits_one() {
+fn floating_ip_has_no_failover_target_if_no_other_node_is_configured_with_one() {
     let mut replica = Replica::new();
     replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     replica.done(join("r", "a", 1));
@@ -200,7 +200,7 @@ fn node_without_a_floating_ip_never_inherits_one() {
 }
 
 #[test]
-fn participants_without_a_standby_stay_on_the_lost_node() {
+fn participant_stays_assigned_to_a_lost_node_while_all_other_nodes_are_draining() {
     let mut replica = Replica::new();
     for id in [2, 3] {
         replica.done(Command::SetNodeState {
@@ -260,7 +260,7 @@ fn removing_a_node_moves_its_participants_if_another_node_exists() {
 }
 
 #[test]
-fn standby_is_a_serving_node_of_the_same_region() {
+fn draining_nodes_and_nodes_of_other_regions_are_not_chosen_as_standby() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     let mut far = node(2, 1);

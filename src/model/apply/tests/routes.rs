@@ -67,7 +67,7 @@ fn track_is_not_relayed_until_it_is_visible_to_other_participants() {
 }
 
 #[test]
-fn relay_routes_follow_subscription_and_permission_changes() {
+fn track_is_relayed_to_a_node_only_while_it_has_an_authorized_subscriber_there() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
@@ -137,7 +137,7 @@ fn routes_of_a_moved_publisher_use_its_new_home_and_epoch() {
 
 /// Route updates must stay fast in a room with thousands of participants.
 #[test]
-fn routes_stay_correct_in_a_room_of_3000_participants() {
+fn incrementally_updated_routes_match_a_full_recomputation_with_3000_participants() {
     let mut replica = Replica::new();
     for number in 0..3000 {
         replica.done(join("r", &number.to_string(), number % 3 + 1));

@@ -173,7 +173,7 @@ fn agent_job_is_offered_to_the_least_loaded_worker_that_is_not_full() {
 }
 
 #[test]
-fn webhooks_are_queued_in_order_when_a_room_with_only_an_agent_closes() {
+fn webhooks_of_a_room_with_an_agent_are_queued_in_order_from_room_start_to_finish() {
     let mut replica = Replica::with_agent();
     replica.all([
         join("r", "b", 1).with_setup(setup()),
@@ -191,7 +191,7 @@ fn webhooks_are_queued_in_order_when_a_room_with_only_an_agent_closes() {
 }
 
 #[test]
-fn webhook_queue_is_kept_while_any_node_configures_its_url() {
+fn queued_webhook_events_are_dropped_only_when_no_node_has_their_url_in_its_config() {
     let mut replica = Replica::new();
     replica.all([
         configure(NodeId(1), &["u"]),
@@ -211,7 +211,7 @@ fn webhook_queue_is_kept_while_any_node_configures_its_url() {
 }
 
 #[test]
-fn full_webhook_outbox_drops_the_oldest_events_of_the_longest_queue() {
+fn full_webhook_buffer_drops_the_oldest_events_of_the_receiver_with_the_largest_backlog() {
     let mut replica = Replica::with_job();
     let before = queued(&replica.state, "room");
     replica.done(configure(NodeId(1), &["dead"]));
@@ -255,7 +255,7 @@ fn room_over_its_webhook_quota_drops_only_its_own_new_events() {
 }
 
 #[test]
-fn only_per_room_webhook_urls_are_evicted_when_there_are_too_many() {
+fn exceeding_the_webhook_url_limit_drops_queued_events_of_per_room_urls_not_global_ones() {
     let mut replica = Replica::new();
     replica.done(configure(NodeId(1), &["main"]));
     for room in 0..130 {

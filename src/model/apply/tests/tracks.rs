@@ -32,7 +32,7 @@ fn publishing_needs_permission_and_an_unused_track_sid() {
 }
 
 #[test]
-fn track_update_preserves_mute_state_kind_and_source() {
+fn update_track_command_can_rename_a_track_but_not_unmute_it_or_change_kind_or_source() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));

@@ -123,7 +123,7 @@ fn command_with_a_new_field_is_refused_until_all_nodes_are_upgraded() {
 }
 
 #[test]
-fn unset_new_field_changes_neither_encoding_nor_hash() {
+fn adding_an_optional_field_keeps_a_records_encoding_and_hash_until_it_is_set() {
     let (old, mut new) = (OldClient::default(), Client::default());
     assert_eq!(encode(&new), encode(&old));
     assert_eq!(digest(&new), digest(&old));
@@ -170,7 +170,7 @@ fn command_with_a_new_field_is_refused_until_other_regions_are_upgraded() {
 }
 
 #[test]
-fn new_commands_and_fields_raise_the_required_encoding_version() {
+fn command_is_encoded_with_the_lowest_format_version_that_can_represent_it() {
     #[derive(PartialEq, Encode, Decode, Debug)]
     enum NewCommand {
         #[n(4)]
@@ -220,7 +220,7 @@ fn every_new_cbor_field_is_tagged_with_its_encoding_version() {
 
 proptest! {
     #[test]
-    fn field_contents_do_not_affect_the_required_encoding_version(value: (String, u128, i64), bytes: Vec<u8>) {
+    fn encoded_value_requires_a_newer_format_version_only_if_it_sets_a_newly_added_field(value: (String, u128, i64), bytes: Vec<u8>) {
         let value = (value, minicbor::bytes::ByteVec::from(bytes));
         prop_assert_eq!(encode(&value)[0], VERSION_MIN);
         let client = Client { future_field: Some(1), ..Client::default() };

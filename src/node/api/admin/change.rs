@@ -99,7 +99,7 @@ impl AdminService {
         let address = required("cluster_address", &request.cluster_address)?.to_owned();
         if request.incarnation == 0 {
             return Err(Status::invalid_argument(
-                "incarnation is needed: the file `incarnation` in the node's data directory holds it. \
+                "incarnation is needed: the file `raft/incarnation` in the node's data directory holds it. \
                  A node that runs joins by itself (`flotilla cluster join`)",
             ));
         }

@@ -98,7 +98,7 @@ async fn compressed_and_plain_messages_arrive_in_order() {
 }
 
 #[tokio::test]
-async fn oversized_or_corrupt_message_gets_the_matching_close_code() {
+async fn websocket_close_code_tells_whether_a_compressed_message_was_oversized_or_corrupt() {
     for (payload, code) in [
         (deflated(&vec![7; BYTES_MAX + 1]), POLICY),
         (deflated(&vec![7; 1000 * BYTES_MAX]), POLICY),

@@ -169,7 +169,7 @@ async fn port_at_its_connection_limit_responds_503() {
 }
 
 #[tokio::test]
-async fn incomplete_headers_time_out() {
+async fn http_connection_is_closed_when_its_request_headers_do_not_arrive_in_time() {
     let server = Server::start(10, &short_timeouts()).await;
     for begun in ["", "GET / HTT", "GET / HTTP/1.1\r\nhost: x\r\n"] {
         assert_eq!(server.exchange(begun).await, "", "{begun:?}");
@@ -281,7 +281,7 @@ async fn large_headers_count_against_the_request_memory_budget() {
 
 /// A keep-alive client sends its next request on the connection of the refused request.
 #[tokio::test]
-async fn connection_is_reusable_after_a_refused_request() {
+async fn http_connection_is_reusable_after_a_request_is_refused_before_its_body_arrives() {
     let server = Server::start(10, &NodeLimits::default()).await;
     let mut stream = server.connect().await;
     let head = b"POST /refused HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n";

@@ -90,7 +90,7 @@ impl Log {
 const NOTHING: [&str; 0] = [];
 
 #[test]
-fn relay_links_are_updated_when_a_node_restarts_or_is_removed() {
+fn relay_link_is_replaced_when_the_peer_node_restarts_and_closed_when_it_is_removed() {
     let mut log = Log::new(1);
     let actions = log.reconciler.reconcile_all(&log.state.clone());
     assert_eq!(describe(&actions), NOTHING, "already applied");
@@ -102,7 +102,7 @@ fn relay_links_are_updated_when_a_node_restarts_or_is_removed() {
 }
 
 #[test]
-fn relay_is_configured_once_on_its_sending_and_receiving_nodes() {
+fn subscribers_on_the_same_remote_node_share_one_relay_until_the_last_leaves() {
     let (mut origin, mut receiver, mut other) = (Log::new(1), Log::new(2), Log::new(3));
     for log in [&mut origin, &mut receiver, &mut other] {
         assert_eq!(log.join("a", 1), NOTHING);
@@ -140,7 +140,7 @@ fn relays_stop_when_their_publisher_leaves() {
 }
 
 #[test]
-fn links_and_relays_are_reconfigured_after_a_media_engine_restart() {
+fn restarted_shard_is_sent_its_whole_relay_configuration_again() {
     let mut log = Log::new(2);
     log.join("a", 1);
     log.join("b", 2);
@@ -156,7 +156,7 @@ fn links_and_relays_are_reconfigured_after_a_media_engine_restart() {
 }
 
 #[test]
-fn relay_teardown_is_delayed_only_if_the_track_is_still_published() {
+fn relay_lingers_after_its_last_subscriber_moves_but_stops_at_once_if_the_track_ends() {
     let mut log = Log::new(1);
     log.join("alice", 2);
     log.publish("alice");
@@ -217,7 +217,7 @@ fn relay_teardown_is_delayed_only_if_the_track_is_still_published() {
 }
 
 #[test]
-fn inter_shard_links_use_the_new_incarnation_before_the_node_registers() {
+fn restarted_node_links_its_shards_with_its_new_boot_id_before_raft_records_the_restart() {
     let log = Log::new(1);
     let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); 2];
     let restarted = Reconciler::with_addresses(NodeId(1), BootId(2), addresses);

@@ -69,7 +69,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn sender_is_paused_until_remote_receivers_catch_up() {
+async fn data_sender_gets_backpressure_until_a_recipient_on_another_node_reads_its_messages() {
     let mut pair = Pair::new();
     let mut read = 0;
     for _ in 0..3 {
@@ -92,7 +92,7 @@ async fn sender_is_paused_until_remote_receivers_catch_up() {
 }
 
 #[tokio::test]
-async fn backpressure_expires_unless_the_receiving_node_refreshes_it() {
+async fn data_sender_is_unblocked_when_the_receiving_node_stops_repeating_its_pause_request() {
     let mut pair = Pair::new();
     pair.send_until_full();
     for _ in 0..10 {

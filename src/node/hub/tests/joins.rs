@@ -23,7 +23,7 @@ fn numbers(rooms: &mut Rooms) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn joining_client_receives_only_cached_messages_sent_since_its_join() {
+async fn node_that_learns_of_a_join_late_forwards_only_the_data_messages_sent_since_the_join() {
     for (late_ms, expected) in [(0, &[][..]), (1500, &[3]), (2500, &[2, 3])] {
         let mut world = World::new();
         let _anna = world.join("anna");
@@ -51,7 +51,7 @@ async fn rejoining_client_receives_no_messages_from_before_its_rejoin() {
 }
 
 #[tokio::test]
-async fn moved_participant_gets_no_messages_from_before_its_join() {
+async fn data_messages_sent_before_a_participant_joined_are_not_replayed_to_its_new_home() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));

@@ -42,7 +42,7 @@ fn respond_as_boot(boot: u64, one: &mut Rooms, two: &mut Rooms) {
 }
 
 #[tokio::test]
-async fn replay_request_stays_pending_when_a_restarted_node_responds() {
+async fn request_for_missed_data_messages_stays_pending_if_the_responder_has_restarted() {
     for (boot, waits) in [(1, false), (9, true)] {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
         let mut ben = adopt_ben(&mut two);
@@ -60,7 +60,7 @@ async fn replay_request_stays_pending_when_a_restarted_node_responds() {
 }
 
 #[tokio::test]
-async fn replay_completes_only_after_its_deferred_messages_are_delivered() {
+async fn lagging_new_home_delivers_resent_data_before_reporting_that_resending_is_complete() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3)]);
     send_data(&mut one, now, message("anna", 1, &[]));
@@ -85,7 +85,7 @@ async fn replay_completes_only_after_its_deferred_messages_are_delivered() {
 }
 
 #[tokio::test]
-async fn replay_requests_are_reissued_when_a_node_is_lost_or_restarts() {
+async fn new_home_asks_again_for_missed_data_messages_when_another_node_is_lost_or_restarts() {
     let now = Instant::now();
     for restarts in [false, true] {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
@@ -118,7 +118,7 @@ async fn replay_requests_are_reissued_when_a_node_is_lost_or_restarts() {
 }
 
 #[tokio::test]
-async fn late_message_from_a_lost_node_reaches_a_moved_session() {
+async fn data_message_in_flight_from_a_lost_node_reaches_its_recipient_after_a_takeover() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
     send_data(&mut one, now, message("anna", 1, &[]));

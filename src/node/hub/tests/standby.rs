@@ -5,7 +5,7 @@ use super::*;
 use crate::receipt::Receipt;
 
 #[tokio::test]
-async fn standby_caches_messages_of_a_single_node_room() {
+async fn data_messages_are_copied_to_the_senders_standby_if_the_whole_room_is_on_one_node() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let standby = world.state.successor(world.participant("anna"));
@@ -62,7 +62,7 @@ async fn standby_caches_messages_of_a_single_node_room() {
 /// Bert moves to node 2, which caches the messages that node 3 replays to him. Node 3 then
 /// restarts. When Bert moves again, node 2 replays the messages from its cache.
 #[tokio::test]
-async fn replayed_messages_are_replayed_again_after_a_second_takeover() {
+async fn data_messages_recovered_in_one_takeover_are_resent_to_the_new_home_in_the_next() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
@@ -103,7 +103,7 @@ async fn replayed_messages_are_replayed_again_after_a_second_takeover() {
 /// A node may have failed before it received the latest messages, so the standby needs a copy of
 /// them.
 #[tokio::test]
-async fn messages_are_copied_to_the_standby_when_the_rooms_only_other_node_is_lost() {
+async fn data_messages_are_copied_to_the_standby_when_the_only_node_that_received_them_is_lost() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");

@@ -95,7 +95,7 @@ async fn client_is_disconnected_when_its_send_queue_overflows() {
 }
 
 #[tokio::test]
-async fn single_oversized_response_does_not_disconnect_the_client() {
+async fn signal_response_larger_than_the_send_queue_limit_is_delivered_if_the_queue_is_empty() {
     let (mut client, socket) = connect().await;
     let (inbox, _receiver) = Inbox::new();
     let ids = ConnectionIds::default();
@@ -150,7 +150,7 @@ async fn leave_request_is_received_despite_a_connection_reset() {
 }
 
 #[tokio::test]
-async fn leave_request_is_received_while_the_server_closes_the_connection() {
+async fn client_leave_request_reaches_the_session_after_the_server_sent_a_websocket_close() {
     let (mut client, socket) = connect().await;
     let (inbox, mut receiver) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(1 << 20, Budget::new(0)));
@@ -176,7 +176,7 @@ async fn leave_request_is_received_while_the_server_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn connection_task_responds_to_pings_only_while_the_session_is_idle() {
+async fn signaling_ping_is_answered_without_waking_an_idle_session_task() {
     let (mut client, socket) = connect().await;
     let (inbox, mut receiver) = Inbox::new();
     let config = config(1 << 20, Budget::new(0));

@@ -39,7 +39,7 @@ fn participant(world: &World) -> &Participant {
 }
 
 #[test]
-fn store_merges_partial_checkpoints_unless_their_epoch_is_older() {
+fn partial_checkpoint_is_merged_into_the_stored_one_unless_it_has_an_older_epoch() {
     let (now, store) = (Instant::now(), Store::new(NodeId(1)));
     let parts = || store.checkpoint(&sid()).map(|stored| stored.parts);
     store.put(now, checkpoint(2, "keys", ""));
@@ -82,7 +82,7 @@ fn takeover_uses_the_newest_checkpoint_when_the_standby_has_changed() {
 }
 
 #[test]
-fn checkpoint_received_after_its_participant_left_expires() {
+fn checkpoint_of_a_departed_participant_is_deleted_after_10_seconds() {
     let (now, store) = (Instant::now(), Store::new(NodeId(1)));
     store.put(now, checkpoint(1, "keys", ""));
     store.put_claim(now, &sid(), NodeId(2), Epoch(2));
@@ -94,7 +94,7 @@ fn checkpoint_received_after_its_participant_left_expires() {
 }
 
 #[test]
-fn only_the_home_and_the_standby_keep_old_checkpoints() {
+fn checkpoint_expires_after_10_seconds_on_nodes_other_than_the_home_and_standby() {
     let (now, world) = (Instant::now(), world());
     let standby = world.state.standbys(participant(&world)).next();
     for id in [1, 2, 3].map(NodeId) {
@@ -114,7 +114,7 @@ fn only_the_home_and_the_standby_keep_old_checkpoints() {
 /// Node 3 stores a checkpoint from node 1, and receives no checkpoints from the participant's later
 /// homes.
 #[test]
-fn a_checkpoint_is_superseded_once_another_node_may_have_restored_it() {
+fn standby_refuses_to_restore_a_checkpoint_after_the_participant_moved_to_a_third_node() {
     let is_superseded = |homes: &[u64], misses_events: bool| {
         let (store, mut world) = (Store::new(NodeId(3)), world());
         let epoch = participant(&world).epoch;
@@ -140,7 +140,7 @@ fn a_checkpoint_is_superseded_once_another_node_may_have_restored_it() {
 }
 
 #[test]
-fn offered_connection_snapshots_are_returned_once_and_only_to_new_home() {
+fn peer_connection_state_is_handed_over_once_and_only_to_the_node_that_claimed_it_last() {
     let (now, store, sid) = (Instant::now(), Store::new(NodeId(1)), sid());
     let offer = || proto::ProxyOffer {
         epoch: 17,

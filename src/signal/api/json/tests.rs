@@ -190,7 +190,7 @@ where
 }
 
 #[test]
-fn json_is_compatible_with_the_generated_serde_code() {
+fn api_json_codec_and_livekit_protocol_serde_impls_parse_each_others_output() {
     assert_compatible(room());
     assert_compatible(participant());
     assert_compatible(proto::CreateRoomRequest {
@@ -444,7 +444,7 @@ fn unknown_fields_in_list_elements_are_ignored() {
 }
 
 #[test]
-fn unset_message_fields_encode_as_json_null_unless_optional() {
+fn unset_protobuf_submessage_is_null_in_json_but_omitted_if_declared_optional() {
     let mut dispatch = proto::AgentDispatch::default();
     dispatch.state.get_or_insert_default().jobs = vec![proto::Job::default()];
     let job = &written(&dispatch)["state"]["jobs"][0];

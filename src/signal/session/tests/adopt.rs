@@ -165,7 +165,7 @@ fn takeover_with_two_peer_connections_restarts_ice_after_restoring_subscriptions
 }
 
 #[test]
-fn takeover_without_sync_state_creates_new_peer_connections() {
+fn new_home_creates_peer_connections_after_a_timeout_if_the_client_sends_no_sync_state() {
     let mut world = World::new();
     world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
@@ -183,7 +183,7 @@ fn takeover_without_sync_state_creates_new_peer_connections() {
 }
 
 #[test]
-fn late_sync_state_after_a_takeover_restores_data_channels_only_once() {
+fn only_the_first_sync_state_message_after_a_takeover_restores_data_channels() {
     let mut world = World::new();
     world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
@@ -201,7 +201,7 @@ fn late_sync_state_after_a_takeover_restores_data_channels_only_once() {
 }
 
 #[test]
-fn takeover_restores_peer_connections_when_sync_state_follows_the_sdp_offer() {
+fn takeover_restores_peer_connections_if_the_client_sends_its_offer_before_sync_state() {
     let mut world = World::new();
     world.join_default("alice");
     let next = world.adopt("alice", parameters(true));
@@ -310,7 +310,7 @@ fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
 }
 
 #[test]
-fn takeover_buffers_out_of_order_data_until_other_nodes_finish_replaying() {
+fn new_home_buffers_data_after_a_sequence_gap_until_other_nodes_finish_resending() {
     for answers in [true, false] {
         let (mut world, next, from) = begin_takeover_of_alice();
         world.input(next, Input::ReplaysPending(true));
@@ -331,7 +331,7 @@ fn takeover_buffers_out_of_order_data_until_other_nodes_finish_replaying() {
 }
 
 #[test]
-fn replayed_data_messages_are_deduplicated_after_their_sender_has_left() {
+fn resuming_client_gets_no_duplicate_data_messages_even_from_a_sender_that_has_left() {
     let mut world = World::new();
     world.join_default("alice");
     let next = world.begin_adopt("alice", parameters(true));
@@ -391,7 +391,7 @@ fn assert_published_under(now: Epoch, sid: &TrackSid, media: &[media::Command]) 
 }
 
 #[test]
-fn tracks_are_republished_when_the_epoch_changes_on_the_same_home() {
+fn published_tracks_get_their_publishers_new_epoch_even_if_its_home_is_unchanged() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let camera = world.publish(alice, camera());
@@ -414,7 +414,7 @@ fn tracks_are_republished_when_the_epoch_changes_on_the_same_home() {
 }
 
 #[test]
-fn tracks_are_republished_when_a_room_resync_shows_a_new_epoch() {
+fn session_republishes_its_tracks_when_a_room_snapshot_shows_that_its_epoch_increased() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let camera = world.publish(alice, camera());
@@ -580,7 +580,7 @@ fn suspended(world: &mut World, client_id: usize) -> Vec<bool> {
 }
 
 #[test]
-fn draining_node_with_expired_lease_suspends_media_until_the_client_resumes() {
+fn draining_node_with_an_expired_lease_sends_media_only_while_signaling_is_connected() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -606,7 +606,7 @@ fn draining_node_with_expired_lease_suspends_media_until_the_client_resumes() {
 }
 
 #[test]
-fn expired_node_lease_suspends_media_to_clients_without_signal_connection() {
+fn node_with_an_expired_lease_stops_sending_media_to_a_client_whose_websocket_is_closed() {
     const NOTHING: [bool; 0] = [];
     let mut world = World::new();
     let alice = world.join_default("alice");

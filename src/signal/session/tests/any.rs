@@ -322,7 +322,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn sessions_converge_to_the_room_state_after_random_inputs(
+    fn signaling_sessions_agree_with_the_replicated_room_state_after_a_random_event_sequence(
         steps in proptest::collection::vec(step(), 1..80),
         outcome_first in any::<bool>(),
     ) {

@@ -100,7 +100,7 @@ fn invalid_or_oversized_blobs_are_refused() {
 }
 
 #[test]
-fn storing_a_blob_is_refused_when_blobs_are_disabled() {
+fn store_data_blob_request_is_refused_when_data_blobs_are_disabled() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let request = store(0, Some(key("a")), b"x");
@@ -122,7 +122,7 @@ fn reading_a_blob_writes_nothing_to_the_raft_log() {
 }
 
 #[test]
-fn blob_read_waits_for_the_same_clients_pending_write() {
+fn get_data_blob_request_is_answered_after_the_same_clients_earlier_store_request() {
     let mut world = enabled();
     let alice = world.join_default("alice");
     world.clients[alice].take();

@@ -162,7 +162,7 @@ fn unauthorized_and_malformed_data_packets_are_dropped() {
 }
 
 #[test]
-fn sender_identity_in_data_packets_depends_on_agent_and_hidden_permissions() {
+fn agents_can_send_data_as_another_identity_and_hidden_participants_send_anonymously() {
     let mut world = World::new();
     let mut agent = claims("agent");
     agent.kind = "agent".into();
@@ -315,7 +315,7 @@ fn data_received_during_a_join_is_delivered_once_the_join_completes() {
 /// The client does not retransmit a data message that SCTP has acknowledged. The previous home must
 /// therefore forward it even after a takeover.
 #[test]
-fn ended_session_forwards_acknowledged_data_unless_the_sender_was_removed() {
+fn sctp_acked_message_is_delivered_if_its_sender_changed_nodes_but_not_if_it_was_kicked() {
     let (mut world, [alice, bob, carol]) = three();
     world.adopt("alice", parameters(true));
     world.command(remove("carol"));

@@ -11,7 +11,7 @@ fn join_response(replies: &[Message]) -> &proto::JoinResponse {
 }
 
 #[test]
-fn dual_connection_join_makes_the_subscriber_connection_primary() {
+fn join_response_sets_subscriber_primary_for_a_client_with_two_peer_connections() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
     let replies = world.clients[alice].take();
@@ -102,7 +102,7 @@ fn client_publishes_vp8_when_h264_is_disabled_for_its_device() {
 }
 
 #[test]
-fn sdp_offer_in_a_go_sdk_join_request_is_delayed() {
+fn sdp_offer_in_a_go_sdk_join_request_reaches_the_media_engine_only_after_a_delay() {
     let mut world = World::new();
     let mut parameters = parameters(true);
     parameters.client.sdk = proto::client_info::Sdk::Go as i32;
@@ -351,7 +351,7 @@ fn join_rejected_by_the_state_machine_returns_an_http_error() {
 }
 
 #[test]
-fn join_without_quorum_is_refused_and_later_rolled_back() {
+fn join_without_raft_quorum_gets_a_503_and_its_session_closes_once_quorum_returns() {
     let mut world = World::new();
     world.no_quorum = true;
     let alice = world.join_default("alice");
@@ -473,7 +473,7 @@ fn leave_proposal_is_retried_until_raft_has_a_quorum() {
 }
 
 #[test]
-fn metadata_update_response_depends_on_the_clients_permission() {
+fn client_updating_its_own_metadata_gets_ok_or_the_reason_for_the_failure() {
     let mut world = World::new();
     let mut new = parameters(true);
     new.client.protocol = 18;
@@ -591,7 +591,7 @@ fn ping_and_ping_req_get_matching_pongs() {
 }
 
 #[test]
-fn simulated_speaker_update_ends_after_its_duration() {
+fn simulate_scenario_request_makes_the_client_an_active_speaker_for_the_given_duration() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.clients[alice].take();
@@ -623,7 +623,7 @@ fn simulated_speaker_update_ends_after_its_duration() {
 }
 
 #[test]
-fn leaving_session_ends_when_a_room_resync_shows_the_participant_has_left() {
+fn session_with_a_pending_leave_request_closes_once_a_room_snapshot_lacks_its_participant() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.join_default("bob");
@@ -648,7 +648,7 @@ fn leaving_session_ends_when_a_room_resync_shows_the_participant_has_left() {
 }
 
 #[test]
-fn interrupted_join_is_rolled_back_even_after_a_room_resync() {
+fn shutdown_during_a_join_leaves_no_participant_even_if_the_session_reloads_room_state() {
     let mut world = World::new();
     world.join_default("bob");
     world.no_quorum = true;

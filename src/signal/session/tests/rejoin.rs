@@ -84,7 +84,7 @@ fn rejoined_participant_times_out_unless_its_peer_connection_connects() {
 }
 
 #[test]
-fn track_keeps_its_sid_if_republished_soon_after_a_rejoin() {
+fn track_keeps_its_sid_if_republished_within_the_grace_period_after_a_full_reconnect() {
     let (mut world, first) = world_with_alice();
     let kept = world.publish(first, microphone());
     world.publish(first, camera());
@@ -96,7 +96,7 @@ fn track_keeps_its_sid_if_republished_soon_after_a_rejoin() {
 }
 
 #[test]
-fn rejoin_inherits_neither_track_settings_nor_subscription_restrictions() {
+fn rejoining_client_cannot_reuse_a_participant_sid_that_restricted_access_to_its_tracks() {
     let (mut world, first) = world_with_alice();
     let second = world.rejoin(first);
     assert!(world.clients[second].session.take_snapshot_changed());
@@ -109,7 +109,7 @@ fn rejoin_inherits_neither_track_settings_nor_subscription_restrictions() {
 }
 
 #[test]
-fn takeover_after_a_rejoin_makes_the_client_retransmit_data_messages() {
+fn reconnect_response_does_not_acknowledge_data_sequence_numbers_from_before_a_rejoin() {
     let (mut world, first) = world_with_alice();
     world.rejoin(first);
     let next = world.begin_adopt("alice", parameters(true));
@@ -130,7 +130,7 @@ fn takeover_after_a_rejoin_makes_the_client_retransmit_data_messages() {
 }
 
 #[test]
-fn client_counts_as_resumed_even_if_its_previous_home_fails_during_takeover() {
+fn session_resume_on_a_new_home_completes_even_if_the_previous_home_crashes_midway() {
     let (mut world, _) = world_with_alice();
     let next = world.begin_adopt("alice", parameters(true));
     world.command(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));

@@ -13,7 +13,7 @@ fn reconnect(world: &World, client_id: usize) -> Reconnect {
 }
 
 #[test]
-fn resume_sends_the_reconnect_response_and_then_the_full_state() {
+fn resuming_client_receives_the_reconnect_response_before_the_current_room_state() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -116,7 +116,7 @@ fn participant_leaves_one_second_after_its_signal_and_media_connections_close() 
 }
 
 #[test]
-fn media_failure_requests_a_resume_with_a_short_timeout() {
+fn client_whose_peer_connection_fails_is_told_to_resume_and_has_five_seconds_to_do_so() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let target = Target::Publisher;
@@ -227,7 +227,7 @@ fn sync_state_restores_subscriptions_and_rejects_unknown_tracks() {
 }
 
 #[test]
-fn dual_connection_resume_restarts_ice() {
+fn session_resume_restarts_ice_for_a_client_with_two_peer_connections() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
     world.clients[alice].take_media();
@@ -240,7 +240,7 @@ fn dual_connection_resume_restarts_ice() {
 }
 
 #[test]
-fn session_ends_but_participant_stays_when_its_home_node_changes() {
+fn client_is_told_to_resume_and_stays_in_the_room_when_moved_to_another_node() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -336,7 +336,7 @@ fn media_engine_restart_makes_the_client_resume_without_leaving_the_room() {
 }
 
 #[test]
-fn losing_the_peer_connections_forces_a_full_reconnect() {
+fn client_must_fully_reconnect_if_the_media_engine_cannot_restore_its_peer_connections() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.media(alice, media::Event::Lost);

@@ -168,7 +168,7 @@ fn publishers_subscription_permission_restricts_access_to_its_tracks() {
 }
 
 #[test]
-fn subscription_permission_size_is_limited() {
+fn subscription_permission_request_listing_too_many_participants_is_rejected() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
@@ -323,7 +323,7 @@ fn subscriptions_end_when_the_publisher_leaves() {
 }
 
 #[test]
-fn session_requests_missing_sdp_media_sections_from_the_client() {
+fn client_receives_a_media_sections_requirement_when_the_sfu_needs_more_m_lines() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     world.clients[alice].take();

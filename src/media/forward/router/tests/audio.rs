@@ -103,7 +103,7 @@ fn lost_audio_packet_is_recovered_from_a_redundant_red_block() {
 }
 
 #[test]
-fn initially_muted_track_sends_silence_or_padding_until_unmuted() {
+fn subscribers_of_a_track_published_muted_get_a_few_silent_or_padding_only_packets() {
     type Make = fn(u64) -> Subscriber;
     let plain: Make = |peer| Subscriber::new(peer, "TR_a", Kind::Audio, false);
     let red: Make = |peer| Subscriber::red(peer, "TR_a");

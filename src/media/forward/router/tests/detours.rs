@@ -91,7 +91,7 @@ fn detour_survives_a_restart_of_the_intermediate_node() {
 }
 
 #[test]
-fn intermediate_node_refuses_chained_detours_and_unauthenticated_packets() {
+fn detour_node_drops_packets_that_need_a_second_detour_or_fail_authentication() {
     let mut world = world();
     let now = world.now;
     world.nodes[2]

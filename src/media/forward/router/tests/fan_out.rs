@@ -46,7 +46,7 @@ fn fan_out_under_backpressure_loses_and_duplicates_no_packet() {
 }
 
 #[test]
-fn sender_reports_are_batched_with_frames_or_sent_alone_when_idle() {
+fn sender_reports_are_sent_along_with_rtp_packets_and_continue_when_rtp_stops() {
     let mut world = world(None);
     world.run_ms(5_500);
     let subscriber = world.subscriber(2);
@@ -97,7 +97,7 @@ fn unpublishing_a_track_stops_its_fan_out() {
 }
 
 #[test]
-fn pending_video_frame_is_incomplete_until_the_marker_bit() {
+fn router_expects_more_packets_of_a_video_frame_until_one_has_the_rtp_marker_bit() {
     let mut world = world(None);
     world.run_ms(500);
     let (now, node) = (world.now, &mut world.nodes[0]);

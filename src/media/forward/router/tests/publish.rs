@@ -115,7 +115,7 @@ fn audio_levels_are_reported_until_the_track_is_silent() {
 }
 
 #[test]
-fn audio_subscription_starts_immediately_with_continuous_rtp_stream() {
+fn new_audio_subscriber_receives_rtp_within_40_ms_and_without_sequence_number_gaps() {
     let mut world = World::new(1, 25);
     let mut publisher = Publisher::audio(1, "TR_a");
     publisher.audio_level = Some(33);
@@ -161,7 +161,7 @@ fn subscription_created_before_the_track_is_published_receives_media() {
 }
 
 #[test]
-fn subscription_resumes_without_gaps_when_the_publisher_reconnects() {
+fn subscriber_sees_no_rtp_sequence_number_gap_when_the_publisher_reconnects() {
     let mut world = World::new(1, 27);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));

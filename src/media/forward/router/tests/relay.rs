@@ -123,7 +123,7 @@ fn relay_pauses_while_the_downstream_node_is_unreachable() {
 }
 
 #[test]
-fn subscriber_resume_shortens_the_key_frame_throttle_of_a_relayed_track() {
+fn relayed_video_starts_sooner_after_a_session_resume_than_for_a_new_subscriber() {
     for has_resumed in [false, true] {
         let mut world = World::new(2, 36);
         let publisher = Publisher::single(1, "TR_v");
@@ -238,7 +238,7 @@ fn replayed_and_tampered_relay_packets_are_refused() {
 }
 
 #[test]
-fn relay_starts_when_the_upstream_node_learns_the_route_late() {
+fn track_is_relayed_even_if_the_sending_node_learns_the_route_after_the_receiving_node() {
     let mut world = World::new(2, 38);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -335,7 +335,7 @@ fn relay_packets_of_an_unknown_track_create_no_state() {
 /// A router that is recreated after a panic derives the same relay keys, so it must not reuse
 /// packet counters.
 #[test]
-fn relay_packets_of_a_recreated_router_are_not_rejected_as_replays() {
+fn relay_packets_from_a_restarted_node_pass_the_receivers_replay_protection() {
     for seed in 0..8 {
         let mut world = World::new(2, 80 + seed);
         let publisher = Publisher::video(1, "TR_v", true);
@@ -354,7 +354,7 @@ fn relay_packets_of_a_recreated_router_are_not_rejected_as_replays() {
 }
 
 #[test]
-fn idle_router_wakes_only_to_ping_relay_links() {
+fn media_router_without_tracks_sleeps_until_the_next_ping_to_another_node() {
     let mut world = World::new(2, 1);
     world.run_ms(10_300);
     let router = &world.nodes[0].router;

@@ -151,7 +151,7 @@ fn subscriber_keeps_its_layer_when_the_publisher_pauses_all_layers() {
 }
 
 #[test]
-fn publisher_padding_is_dropped_without_sequence_number_gaps() {
+fn dropping_padding_only_packets_leaves_no_sequence_number_gaps_for_the_subscriber() {
     let mut world = World::new(1, 10);
     let mut publisher = Publisher::video(1, "TR_v", false);
     publisher.padding = 2;
@@ -166,7 +166,7 @@ fn publisher_padding_is_dropped_without_sequence_number_gaps() {
 }
 
 #[test]
-fn sender_reports_carry_the_publishers_clock() {
+fn sender_report_ntp_and_rtp_timestamps_stay_in_sync_across_a_layer_switch() {
     let mut world = World::new(1, 11);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -204,7 +204,7 @@ fn low_remb_selects_a_lower_layer() {
 }
 
 #[test]
-fn disabled_subscription_stops_and_resumes_at_a_key_frame() {
+fn video_stops_when_the_subscriber_disables_it_and_restarts_at_a_key_frame_when_enabled() {
     let mut world = World::new(1, 13);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(
@@ -248,7 +248,7 @@ fn disabled_subscription_stops_and_resumes_at_a_key_frame() {
 }
 
 #[test]
-fn unsupported_codec_causes_no_forwarding_or_repeated_plis() {
+fn subscriber_lacking_the_tracks_codec_gets_no_rtp_and_causes_no_pli_flood() {
     let mut world = World::new(1, 14);
     world.publish(0, Publisher::video(1, "TR_v", true));
     let mut subscriber = Subscriber::new(2, "TR_v", Kind::Video, true);
@@ -266,7 +266,7 @@ fn unsupported_codec_causes_no_forwarding_or_repeated_plis() {
 }
 
 #[test]
-fn frequent_settings_changes_cause_a_bounded_number_of_timer_wakeups() {
+fn burst_of_subscriber_track_settings_updates_is_coalesced_into_few_timer_wakeups() {
     let mut world = World::new(1, 15);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));

@@ -86,7 +86,7 @@ fn codec_from_add_track_request_is_selected_regardless_of_offer_order() {
 }
 
 #[test]
-fn answer_keeps_unselected_codecs_if_client_would_not_offer_them_again() {
+fn sdp_answer_lists_unused_codecs_for_clients_that_reoffer_only_answered_codecs() {
     for (mime, order) in [
         ("video/h264", ["H264", "VP8"]),
         ("video/vp8", ["VP8", "H264"]),
@@ -122,7 +122,7 @@ fn answer_omits_h264_for_clients_with_the_no_h264_quirk() {
 }
 
 #[test]
-fn first_offered_codec_is_selected_without_a_preference() {
+fn sdp_answer_uses_the_first_offered_codec_if_the_add_track_request_names_none() {
     for (first, name) in [("96 97", "VP8"), (H264, "H264")] {
         let mut fixture = Fixture::new(PeerRole::Publisher);
         fixture
@@ -162,7 +162,7 @@ fn answer_lists_constrained_baseline_before_high_profile() {
 }
 
 #[test]
-fn codec_requested_after_the_answer_triggers_renegotiation() {
+fn publishing_a_track_with_a_codec_absent_from_the_sdp_answer_triggers_renegotiation() {
     let mut fixture = Fixture::new(PeerRole::Single);
     let (answer, _) = fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(names(&answer.sections[7]), ["VP8"]);
@@ -314,7 +314,7 @@ fn subscribers_are_offered_stereo_and_red() {
 }
 
 #[test]
-fn subscriber_with_the_no_red_quirk_gets_plain_opus() {
+fn subscriber_without_red_support_negotiates_plain_opus_for_a_red_track() {
     let speech = TrackSid::from("TR_SPEECH");
     let subscribe = |fixture: &mut Fixture| {
         let quirks = Quirks {
@@ -435,7 +435,7 @@ fn media_section_is_released_when_subscriber_lacks_the_track_codec() {
 }
 
 #[test]
-fn client_can_publish_and_receive_different_codecs() {
+fn client_publishing_h264_is_asked_for_an_sdp_section_to_receive_another_video_codec() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture
         .negotiation

@@ -282,7 +282,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn corrupted_offers_are_answered_or_rejected(
+    fn randomly_corrupted_sdp_offer_never_produces_a_malformed_answer(
         which in 0..captures::ALL.len(),
         edits in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0_u8..4), 0..6),
         tracks in 0_u8..8,

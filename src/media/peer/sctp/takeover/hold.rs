@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_sack_is_sent_when_replication_times_out() {
+    fn withheld_sctp_sack_is_sent_after_a_timeout_even_if_its_message_is_not_yet_replicated() {
         let now = crate::test_epoch();
         let mut hold = SackHold::new(MAX, None);
         let sack = packet(SACK, 1);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_sack_does_not_time_out_while_the_node_is_partitioned() {
+    fn partitioned_node_withholds_the_sack_for_unreplicated_data_even_after_the_timeout() {
         let now = crate::test_epoch();
         let reachability = Reachability::new(now);
         let mut hold = SackHold::new(MAX, Some(reachability.clone()));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_sack_timeout_is_extended_by_the_partition_duration() {
+    fn sack_waits_longer_for_message_replication_after_a_network_partition_heals() {
         let now = crate::test_epoch();
         let reachability = Reachability::new(now);
         let mut hold = SackHold::new(MAX, Some(reachability.clone()));

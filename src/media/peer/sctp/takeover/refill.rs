@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn tsn_gap_is_filled_once_all_its_messages_are_replayed() {
+    fn lost_sctp_chunks_are_rebuilt_once_the_client_resends_their_messages_with_new_tsns() {
         let mut wire = Harness::new(30);
         wire.receive_message(0, 31);
         wire.receive_message(3, 34);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn tsn_gap_is_filled_even_if_a_replayed_message_was_also_lost() {
+    fn lost_sctp_chunks_are_rebuilt_from_resent_messages_even_if_one_resend_is_lost() {
         let mut wire = Harness::new(0);
         wire.receive_message(0, 1);
         // Messages 2 and 3 and the first replay of 2 are lost.
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn tsn_gap_with_ambiguous_contents_is_not_filled() {
+    fn resent_message_does_not_replace_a_missing_sctp_chunk_that_may_have_held_other_data() {
         // Case: the TSN gap includes a chunk of another stream.
         let mut wire = Harness::new(0);
         wire.receive_message(0, 1);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn tsn_gap_filling_resumes_after_a_fragmented_message() {
+    fn resent_message_fills_its_missing_tsn_even_if_an_earlier_message_was_fragmented() {
         let mut wire = Harness::new(0);
         wire.receive_message(0, 1);
         wire.receive(1, STREAM, 1, wire::BEGIN, 0);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_chunks_tracked_after_a_tsn_gap_is_bounded() {
+    fn sctp_takeover_records_a_limited_number_of_data_chunks_beyond_a_missing_tsn() {
         let mut refill = Refill::new(STREAM, 0);
         let bytes = [
             wire::DATA,

@@ -48,7 +48,7 @@ fn sender_gets_backpressure_while_recipients_do_not_read() {
 }
 
 #[test]
-fn unresponsive_client_blocks_no_sender_and_loses_no_message() {
+fn reliable_messages_to_a_briefly_unresponsive_client_are_queued_without_blocking_senders() {
     const COUNT: u32 = 400;
     let mut link = Link::opened();
     let backlog = Backlog::default();
@@ -159,7 +159,7 @@ fn time_to_read(count: u32, each: Option<Duration>) -> Duration {
 }
 
 #[test]
-fn small_receive_buffer_does_not_slow_a_client_down() {
+fn sctp_delivery_keeps_pace_with_a_client_whose_receive_buffer_is_only_1500_bytes() {
     let time = time_to_read(400, None);
     assert!(time < Duration::from_secs(2), "{time:?}");
     let time = time_to_read(400, Some(Duration::from_millis(20)));

@@ -320,7 +320,7 @@ fn init_collision_establishes_the_association() {
 }
 
 #[test]
-fn unanswered_association_restart_stops_retransmitting() {
+fn server_abandons_an_sctp_restart_if_the_client_never_responds() {
     let mut link = Link::opened();
     link.replace_server();
     link.server.begin(link.now);

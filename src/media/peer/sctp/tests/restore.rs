@@ -171,7 +171,7 @@ fn takeover_from_a_stale_checkpoint_loses_no_message() {
 }
 
 #[test]
-fn idle_client_sends_without_delay_after_takeover() {
+fn first_data_message_from_an_idle_client_after_takeover_arrives_without_extra_delay() {
     let mut link = Link::ready();
     link.exchange_messages();
     link.settle();
@@ -211,7 +211,7 @@ fn association_survives_consecutive_takeovers() {
 }
 
 #[test]
-fn association_is_restored_despite_a_lost_retransmission() {
+fn takeover_needs_no_sctp_restart_when_a_client_retransmission_is_dropped() {
     let mut link = Link::ready();
     let state = link.state();
     link.client_sends(0..5);
@@ -277,7 +277,7 @@ fn after_unacknowledged_skips(servers: u16, delivered: u16) -> Link {
 }
 
 #[test]
-fn new_home_resends_unacknowledged_forward_tsns_of_previous_homes() {
+fn sctp_association_survives_takeovers_that_leave_forward_tsn_chunks_unacknowledged() {
     for servers in 0..=PENDING_SKIPS_MAX {
         for delivered in 0..=servers {
             let mut link = after_unacknowledged_skips(servers, delivered);
@@ -303,7 +303,7 @@ fn too_many_unacknowledged_forward_tsns_restart_the_association() {
 }
 
 #[test]
-fn restore_succeeds_if_checkpoint_overcounts_unacknowledged_forward_tsns() {
+fn sctp_association_survives_takeover_if_the_checkpoint_counts_an_unsent_forward_tsn() {
     let mut link = Link::ready();
     link.exchange_messages();
     link.settle();
@@ -371,7 +371,7 @@ fn abandoned_lossy_messages_do_not_block_reliable_ones() {
 }
 
 #[test]
-fn association_is_restored_when_only_a_lossy_message_is_unacknowledged() {
+fn unacknowledged_lossy_data_message_does_not_force_an_sctp_restart_after_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.browser.send_lossy(LOSSY, &[1]);
@@ -387,7 +387,7 @@ fn numbered(number: u8) -> [u8; 3] {
 }
 
 #[test]
-fn numbered_messages_are_delivered_on_first_retransmission_after_takeover() {
+fn data_packets_with_a_sequence_field_need_only_one_sctp_retransmission_after_takeover() {
     let mut link = Link::taken_over_after_three(4..6);
     // The client's first retransmission must be delivered. Its `DataPacket.sequence` shows that no
     // earlier chunk is missing, so the server need not wait for another retransmission.
@@ -397,7 +397,7 @@ fn numbered_messages_are_delivered_on_first_retransmission_after_takeover() {
 }
 
 #[test]
-fn replay_of_an_older_message_does_not_drop_a_newer_one() {
+fn new_data_message_is_delivered_when_the_client_resends_an_older_one_after_takeover() {
     let mut link = Link::taken_over_after_three(4..5);
     link.client_sends_numbered([5, 4]);
     link.run(Duration::from_millis(700), |link| link.received.len() == 3);
@@ -406,7 +406,7 @@ fn replay_of_an_older_message_does_not_drop_a_newer_one() {
 }
 
 #[test]
-fn tsn_gap_is_filled_from_a_message_that_the_client_replays() {
+fn message_resent_by_the_sdk_after_takeover_is_delivered_without_an_sctp_retransmission() {
     let mut link = Link::taken_over_after_three(4..5);
     link.expect_delivered(0x80..0x81);
     link.losses_up = 1;
@@ -482,7 +482,7 @@ fn association_restarts_if_client_does_not_support_forward_tsn() {
 }
 
 #[test]
-fn association_restarts_if_verification_tag_is_wrong() {
+fn takeover_restarts_the_sctp_association_if_the_checkpoint_has_a_wrong_verification_tag() {
     let mut link = Link::ready();
     let mut state = link.state();
     state.client_tag ^= 1;
@@ -496,7 +496,7 @@ fn association_restarts_if_verification_tag_is_wrong() {
 }
 
 #[test]
-fn association_restarts_if_checkpoint_is_older_than_the_last_takeover() {
+fn sctp_association_restarts_when_a_second_takeover_restores_the_same_checkpoint() {
     let mut link = Link::ready();
     let state = link.state();
     link.kill(state.clone(), 0);
@@ -513,7 +513,7 @@ fn association_restarts_if_checkpoint_is_older_than_the_last_takeover() {
 }
 
 #[test]
-fn new_client_association_replaces_the_restored_one() {
+fn data_channel_works_if_the_client_starts_a_new_sctp_association_after_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.kill(state, 0);
@@ -527,7 +527,7 @@ fn new_client_association_replaces_the_restored_one() {
 }
 
 #[test]
-fn association_restarts_if_client_sends_abort_during_takeover() {
+fn new_home_sends_sctp_init_if_the_client_sends_abort_during_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.kill(state.clone(), 0);
@@ -546,7 +546,7 @@ fn association_restarts_if_client_sends_abort_during_takeover() {
 }
 
 #[test]
-fn association_is_restored_despite_malformed_packets() {
+fn malformed_sctp_packets_during_takeover_cause_no_association_restart_or_message_loss() {
     let mut link = Link::ready();
     let state = link.state();
     link.client_sends(0..3);
@@ -571,7 +571,7 @@ fn association_is_restored_despite_malformed_packets() {
 }
 
 #[test]
-fn stream_reset_closes_a_restored_channel() {
+fn clients_sctp_stream_reset_closes_its_data_channel_after_a_takeover() {
     let mut link = Link::ready();
     let state = link.state();
     link.kill(state, 0);
@@ -650,7 +650,7 @@ proptest! {
 proptest! {
     /// Arbitrary chunks cause neither a panic nor an endless timer loop.
     #[test]
-    fn restored_association_tolerates_arbitrary_chunks(
+    fn receiving_arbitrary_sctp_chunks_after_a_takeover_does_not_panic(
         packets in proptest::collection::vec(
             proptest::collection::vec(
                 (
