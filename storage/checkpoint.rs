@@ -68,7 +68,7 @@ struct Frozen {
 pub(crate) struct CheckpointMark {
     /// Sequence number of the first journal record that the flushed memtable does not include.
     pub(crate) journal: u64,
-    /// For each Raft group, the log index after the last entry that the memtable flush covers.
+    /// The first log index of each Raft group that is not flushed.
     pub(crate) next: BTreeMap<GroupId, u64>,
 }
 

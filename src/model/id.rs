@@ -152,8 +152,8 @@ impl UnixMillis {
         Self(self.0.saturating_add(milliseconds))
     }
 
-    /// Returns the later of this time and `earlier` plus 1 ms. This keeps timestamps increasing
-    /// despite clock skew between regions.
+    /// Returns `max(self, earlier + 1 ms)`. This keeps timestamps increasing despite clock skew
+    /// between regions.
     #[must_use]
     pub fn above(self, earlier: Option<Self>) -> Self {
         earlier.map_or(self, |earlier| self.max(earlier.after(1)))

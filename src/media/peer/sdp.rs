@@ -143,7 +143,7 @@ pub enum Direction {
     /// The endpoint that wrote the SDP sends and receives media. This is the default.
     #[default]
     SendRecv,
-    /// The author only sends.
+    /// The endpoint that wrote the SDP only sends.
     SendOnly,
     /// The endpoint that wrote the SDP only receives.
     RecvOnly,
