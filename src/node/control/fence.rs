@@ -138,7 +138,7 @@ impl Fence {
         }
     }
 
-    fn handle_expiry(&self, reason: &str) {
+    fn handle_expiry(&mut self, reason: &str) {
         warn!(reason, "the lease has expired; this node sends no media");
         self.config.metrics.lease_expirations.inc();
         self.config.metrics.lease_held.set(0);
