@@ -89,6 +89,7 @@ impl World {
             &specs,
             &json!({
                 "cluster": { "voters": if count >= 5 { 5 } else { 3 } },
+                "room": { "revoke_tokens_on_removal": true },
                 "signal": { "ping_interval": 1, "ping_timeout": 3 },
             }),
         )?;

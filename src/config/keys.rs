@@ -298,6 +298,12 @@ const KEYS: &[Key] = &[
         "false",
         "Include the full room in track events, not only its name and sid.",
     ),
+    node(
+        "room.revoke_tokens_on_removal",
+        "true or false",
+        "false",
+        "`RemoveParticipant` without `revoke_token_ts` revokes the identity's earlier tokens for 30 days. Tokens need an accurate `nbf` or `iat`. Use the same value on all nodes.",
+    ),
     map(node(
         "room.room_configurations",
         "map of name to `RoomConfiguration`",

@@ -23,6 +23,8 @@ pub struct Services {
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Whether clients may publish data tracks.
     pub data_tracks: bool,
+    /// Whether `RemoveParticipant` revokes tokens even if the request has no `revoke_token_ts`.
+    pub revoke_tokens_on_removal: bool,
     /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
 }
@@ -58,6 +60,7 @@ pub(crate) struct ServicesFile {
 #[serde(default)]
 struct RoomSection {
     enable_full_room_in_webhooks: bool,
+    revoke_tokens_on_removal: bool,
     room_configurations: BTreeMap<String, RoomConfigClaim>,
 }
 
@@ -125,6 +128,7 @@ impl Services {
             webhooks,
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),
+            revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,
             worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
                 Some(0) => usize::MAX,
                 given => given.unwrap_or(2 << 20),

@@ -95,7 +95,6 @@ pub struct ApiRequest<'a> {
     /// The caller's idempotency key, which is the same for all retries of a call.
     pub request_id: Option<RequestId>,
     /// The current wall clock time, never earlier than the latest timestamp that the node has seen.
-    /// By default, token revocation applies to tokens issued before this time.
     pub now: UnixMillis,
 }
 

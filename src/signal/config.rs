@@ -123,6 +123,8 @@ pub struct SessionConfig {
     pub data_blobs: bool,
     /// Whether clients may publish data tracks.
     pub data_tracks: bool,
+    /// Whether `RemoveParticipant` revokes tokens even if the request has no `revoke_token_ts`.
+    pub revoke_tokens_on_removal: bool,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Codecs that may be published, video first.
@@ -178,6 +180,7 @@ impl SessionConfig {
             remote_unmute: false,
             data_blobs: false,
             data_tracks: true,
+            revoke_tokens_on_removal: false,
             room_presets: BTreeMap::new(),
             enabled_codecs: vec![
                 codec("video/VP8"),

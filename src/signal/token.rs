@@ -215,11 +215,13 @@ impl Claims {
             .map_or("", String::as_str)
     }
 
-    /// Returns the issue time: `nbf`, else `iat`, else 0.
+    /// Returns the issue time: `nbf`, else `iat`, else 0. Ignores `nbf: 0`, which some server SDKs
+    /// write into every token.
     #[must_use]
     pub fn issued_at(&self) -> UnixMillis {
         UnixMillis(
             self.nbf
+                .filter(|nbf| *nbf > 0)
                 .or(self.iat)
                 .unwrap_or_default()
                 .saturating_mul(1000),

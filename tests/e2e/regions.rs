@@ -31,7 +31,10 @@ fn start(regions: &[&'static str]) -> Result<Cluster> {
     let specs: Vec<_> = regions.iter().copied().map(spec).collect();
     Cluster::start_at(
         &specs,
-        &json!({ "cluster": { "region_failure_detection": "3s" } }),
+        &json!({
+            "cluster": { "region_failure_detection": "3s" },
+            "room": { "revoke_tokens_on_removal": true },
+        }),
     )
 }
 

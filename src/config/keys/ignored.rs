@@ -67,7 +67,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "tokens of a removed participant are always revoked, for 30 days",
+        "set room.revoke_tokens_on_removal instead",
         &["token_revocation"],
     ),
     (

@@ -390,6 +390,7 @@ fn session_config(start: &Start) -> SessionConfig {
         remote_unmute: room.enable_remote_unmute,
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,
+        revoke_tokens_on_removal: config.services.revoke_tokens_on_removal,
         room_presets: config.services.room_presets.clone(),
         ..defaults
     }

@@ -190,15 +190,20 @@ pub(super) fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError
     Ok(request.read_state(QueryKind::Participant(room, identity(&body.identity)?)))
 }
 
-/// Handles `RemoveParticipant`, and revokes tokens issued before `revoke_token_ts` (default: now).
-/// It revokes them even if the participant is absent and the response is `not_found`.
+/// Handles `RemoveParticipant`, and revokes tokens issued before `revoke_token_ts`.
+///
+/// Without that field, tokens stay valid unless `room.revoke_tokens_on_removal` is set.
+/// A revocation applies even if the participant is absent and the response is `not_found`.
 pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let body: proto::RoomParticipantIdentity = request.read()?;
     let room = request.require_admin(&body.room)?;
     let identity = identity(&body.identity)?;
     let seconds = match u64::try_from(body.revoke_token_ts) {
-        Ok(0) | Err(_) => request.now.0 / 1000,
-        Ok(seconds) => seconds,
+        Ok(0) | Err(_) => request
+            .config
+            .revoke_tokens_on_removal
+            .then_some(request.now.0 / 1000),
+        Ok(seconds) => Some(seconds),
     };
     let leave = |revoke_before| Command::Leave {
         room: room.clone(),
@@ -211,7 +216,7 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
     let format = request.format;
     Ok(Call::Propose {
         command: leave(None),
-        after: Some(leave(Some(UnixMillis(seconds.saturating_mul(1000))))),
+        after: seconds.map(|seconds| leave(Some(UnixMillis(seconds.saturating_mul(1000))))),
         answer: Responder {
             format,
             kind: ResponseKind::RemoveParticipant,

@@ -153,6 +153,9 @@ fn room_service_lists_updates_mutes_and_removes_participants() {
     let removed = run(&mut world, "RemoveParticipant", target.clone()).expect("removed");
     assert_eq!(removed, json!({}));
     assert!(world.room().participants.is_empty());
+    assert!(world.state.revocations.is_empty());
+    let revoke = json!({"room": "room", "identity": "alice", "revokeTokenTs": WALL.0 / 1000});
+    run(&mut world, "RemoveParticipant", revoke).expect_err("absent, but revoked");
     let (room, alice) = (RoomName::from("room"), Identity::from("alice"));
     assert!(
         world

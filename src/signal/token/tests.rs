@@ -284,3 +284,13 @@ proptest! {
         let _ = verify(&signed_json(HEADER, &payload), &keys(), NOW);
     }
 }
+
+#[test]
+fn issue_time_is_taken_from_iat_if_nbf_is_zero() {
+    let claims = Claims {
+        nbf: Some(0),
+        iat: Some(7),
+        ..Claims::default()
+    };
+    assert_eq!(claims.issued_at(), UnixMillis(7_000));
+}

@@ -1,7 +1,10 @@
 """RoomService calls from LiveKit's Python server SDK to any node of the cluster."""
 
 import asyncio
+import time
 
+import aiohttp
+import jwt
 import pytest
 from livekit import api, rtc
 from media import KEY, SECRET, Client, together, until
@@ -88,6 +91,31 @@ def test_participants_are_listed_changed_muted_and_removed(cluster, room):
             await until(lambda: "one" not in two.room.remote_participants, 5, "two sees one leave")
 
     with_api(cluster, 3, scenario)
+
+
+def test_removed_participant_can_rejoin_unless_its_tokens_are_revoked(cluster, room):
+    now = int(time.time())
+    claims = {"iss": KEY, "sub": "one", "exp": now + 3600, "video": {"roomJoin": True, "room": room}}
+    # Server SDKs differ in how they write a token's issue time.
+    times = [{"nbf": now - 10}, {"nbf": 0}, {}, {"nbf": 0, "iat": now}]
+    tokens = [jwt.encode(claims | issued, SECRET) for issued in times]
+
+    async def scenario(client):
+        async def join_and_remove(token, **options):
+            async with together(Client(cluster.url(1), room, "one", jwt=token)) as (one,):
+                await client.room.remove_participant(api.RoomParticipantIdentity(room=room, identity="one", **options))
+                await until(lambda: one.named("disconnected"), 10, "one is disconnected")
+
+        for token in tokens:
+            await join_and_remove(token)
+        await join_and_remove(tokens[0], revoke_token_ts=now - 5)
+        async with aiohttp.ClientSession() as http:
+            for token in tokens[:3]:
+                with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
+                    await http.ws_connect(f"{cluster.url(2)}/rtc?access_token={token}")
+        await join_and_remove(tokens[3])
+
+    with_api(cluster, 1, scenario)
 
 
 def test_revoking_can_publish_unpublishes_tracks(cluster, room):
