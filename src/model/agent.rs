@@ -111,6 +111,11 @@ pub struct AgentRequest {
 }
 
 impl AgentRequest {
+    /// Returns whether both requests have the same agent name and deployment.
+    pub(crate) fn is_same_agent(&self, other: &Self) -> bool {
+        (&self.agent_name, &self.deployment) == (&other.agent_name, &other.deployment)
+    }
+
     /// Returns whether the workers of `pool` run the requested agent and deployment.
     #[must_use]
     pub fn is_for(&self, pool: &Pool) -> bool {

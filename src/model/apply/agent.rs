@@ -126,14 +126,37 @@ impl State {
         let dispatches = !setup.is_repeated || !self.rooms.contains_key(room);
         let reply = run(self, context)?;
         self.add_room_webhooks(room, &setup.webhooks);
-        for request in &setup.agents {
-            // If the room has reached its limit of agent dispatches, skip the agent instead of
-            // failing the join.
-            if dispatches && self.check_dispatches(room).is_ok() {
-                self.add_dispatch(context, room, &id_of(room, request), request);
-            }
+        if dispatches {
+            self.dispatch_missing_agents(context, room, &setup.agents);
         }
         Ok(reply)
+    }
+
+    /// Dispatches each requested agent that has no unfinished dispatch in the room. Tokens often
+    /// name the same agent with different metadata, and must not start one agent each.
+    fn dispatch_missing_agents(
+        &mut self,
+        context: &mut Context<'_>,
+        room: &RoomName,
+        requests: &[Arc<AgentRequest>],
+    ) {
+        let existing = self
+            .rooms
+            .get(room)
+            .map(|room| room.services.dispatches.clone())
+            .unwrap_or_default();
+        for (index, request) in requests.iter().enumerate() {
+            let is_present = existing
+                .values()
+                .any(|dispatch| dispatch.request.is_same_agent(request) && !is_finished(dispatch));
+            // At the room's dispatch limit, skip the agent instead of failing the join.
+            if is_present || self.check_dispatches(room).is_err() {
+                continue;
+            }
+            let earlier = requests[..index].iter();
+            let instance = earlier.filter(|other| other.is_same_agent(request)).count();
+            self.add_dispatch(context, room, &id_of(room, request, instance), request);
+        }
     }
 
     fn check_dispatches(&self, room: &RoomName) -> Result<(), Rejection> {
@@ -371,7 +394,7 @@ impl State {
         for room in created {
             if self.dispatches_automatically(context.at, command) {
                 let request = Arc::<AgentRequest>::default();
-                self.add_dispatch(context, &room, &id_of(&room, &request), &request);
+                self.add_dispatch(context, &room, &id_of(&room, &request, 0), &request);
             }
         }
         if context.schedules_all {
@@ -429,9 +452,16 @@ impl State {
     }
 }
 
-/// Derives the dispatch id from the request, so that equal requests for one room share a dispatch.
-fn id_of(room: &RoomName, request: &AgentRequest) -> DispatchId {
-    DispatchId(format!("AD_{:016x}", digest(&(room, request))))
+/// Derives a dispatch id from the agent's name and deployment, so that concurrent joins in two
+/// regions create the same dispatch. `instance` numbers an agent that one request lists repeatedly.
+fn id_of(room: &RoomName, request: &AgentRequest, instance: usize) -> DispatchId {
+    let agent = AgentRequest {
+        agent_name: request.agent_name.clone(),
+        deployment: request.deployment.clone(),
+        ..AgentRequest::default()
+    };
+    let id = digest(&(room, &agent)).wrapping_add(instance as u64);
+    DispatchId(format!("AD_{id:016x}"))
 }
 
 fn is_finished(dispatch: &Dispatch) -> bool {

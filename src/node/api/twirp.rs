@@ -176,7 +176,7 @@ async fn answer(
                     .await
                     .map_err(|error| ApiError::from(&error))?;
             }
-            call.finish(&request, &before, &shared.group.state())?
+            call.finish(&request, &before, &shared.group.state())
         }
         Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
         Call::Read(query) => query.run(&*read(shared).await?)?,

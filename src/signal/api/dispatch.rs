@@ -3,7 +3,7 @@
 
 use flotilla_model::State;
 use flotilla_model::agent::{AgentCommand, JobView};
-use flotilla_model::command::{Command, Rejection};
+use flotilla_model::command::Command;
 use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
@@ -86,24 +86,14 @@ pub(super) fn list(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
 
 impl DispatchCall {
     /// Encodes the API response from the replicated state before and after the command.
-    ///
-    /// # Errors
-    ///
-    /// Returns `not_found` if `ListDispatch` requests an unknown agent dispatch.
-    pub fn finish(
-        &self,
-        request: &ApiRequest<'_>,
-        before: &State,
-        after: &State,
-    ) -> Result<Vec<u8>, ApiError> {
+    /// `ListDispatch` returns an empty list for an unknown dispatch id.
+    #[must_use]
+    pub fn finish(&self, request: &ApiRequest<'_>, before: &State, after: &State) -> Vec<u8> {
         let mut found = self.find(request, after);
         if self.command.is_none() {
-            if found.is_empty() && !self.id.0.is_empty() {
-                return Err(ApiError::rejected(&Rejection::DispatchNotFound));
-            }
-            return Ok(request.format.write(&proto::ListAgentDispatchResponse {
+            return request.format.write(&proto::ListAgentDispatchResponse {
                 agent_dispatches: found,
-            }));
+            });
         }
         let dispatch = found.pop().unwrap_or_else(|| {
             let mut deleted = self.find(request, before).pop().unwrap_or_default();
@@ -111,7 +101,7 @@ impl DispatchCall {
             deleted.state.get_or_insert_default().deleted_at = nanos(request.now);
             deleted
         });
-        Ok(request.format.write(&dispatch))
+        request.format.write(&dispatch)
     }
 
     fn find(&self, request: &ApiRequest<'_>, state: &State) -> Vec<proto::AgentDispatch> {

@@ -115,6 +115,7 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room):
                     await server.agent_dispatch.delete_dispatch(dispatch.id, name)
                     await until(lambda: worker.events("ended", name), 30, "the job ends with its dispatch")
                     assert not await server.agent_dispatch.list_dispatch(name)
+                    assert await server.agent_dispatch.get_dispatch(dispatch.id, name) is None
                 await hooks.has("room_finished", name)
                 names = [event.event for event in hooks.of(name) if event.job.id == job["job"]]
                 assert names == ["agent_job_pending", "agent_job_started", "agent_job_ended"]
@@ -174,6 +175,22 @@ class BareWorker:
         job = (await self.expect("availability")).job
         await self.send(availability={"job_id": job.id, **answer})
         return job
+
+
+def test_tokens_that_name_one_agent_with_different_metadata_start_one_job(cluster, room):
+    async def scenario():
+        async with aiohttp.ClientSession() as http, server_api(cluster.url(1)) as server, Receiver().at(PORT):
+            worker = await BareWorker().register(http, cluster.url(1), agent_name="assistant")
+            for visit, identity in enumerate(["ann", "bob", "cy", "ann"]):
+                config = {"agents": [{"agentName": "assistant", "metadata": f"visit {visit}"}]}
+                jwt = join_token(room, identity, roomConfig=config)
+                async with together(Client(cluster.url(visit % 3 + 1), room, identity, jwt=jwt)):
+                    (dispatch,) = await server.agent_dispatch.list_dispatch(room)
+                    assert len(dispatch.state.jobs) == 1
+            assert (await worker.expect("availability")).job.metadata == "visit 0"
+            await server.room.delete_room(api.DeleteRoomRequest(room=room))
+
+    asyncio.run(scenario())
 
 
 def test_agent_dispatch_tolerates_declining_and_faulty_workers(cluster, room):

@@ -283,11 +283,34 @@ fn client_reconnect_does_not_restart_a_finished_agent_job() {
 }
 
 #[test]
+fn join_token_adds_no_second_dispatch_of_an_agent_that_the_room_has() {
+    for first in [dispatch("r"), join("r", "a", 1).with_setup(setup())] {
+        let mut replica = Replica::new();
+        replica.done(first);
+        let mut setup = setup();
+        Arc::make_mut(&mut setup.agents[0]).metadata = "another user".to_owned();
+        replica.done(join("r", "b", 1).with_setup(setup));
+        assert_eq!(replica.room("r").services.dispatches.len(), 1);
+    }
+}
+
+#[test]
+fn agent_listed_twice_in_one_token_is_dispatched_twice() {
+    let mut replica = Replica::new();
+    let mut setup = setup();
+    setup.agents.push(Arc::clone(&setup.agents[0]));
+    for identity in ["a", "b"] {
+        replica.done(join("r", identity, 1).with_setup(setup.clone()));
+        assert_eq!(replica.room("r").services.dispatches.len(), 2);
+    }
+}
+
+#[test]
 fn join_succeeds_when_the_room_is_at_its_agent_dispatch_limit() {
     let mut replica = Replica::new();
     for number in 0..70 {
         let mut setup = setup();
-        Arc::make_mut(&mut setup.agents[0]).metadata = number.to_string();
+        Arc::make_mut(&mut setup.agents[0]).agent_name = number.to_string();
         replica.done(join("r", &number.to_string(), 1).with_setup(setup));
     }
     assert_eq!(replica.room("r").services.dispatches.len(), 64);
