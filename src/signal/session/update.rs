@@ -44,8 +44,8 @@ pub(super) struct LastSent {
     /// Time at which to send a `room_update` with new participant and publisher counts.
     room_at: Option<Instant>,
     room_sent_at: Instant,
-    /// The audio level last sent for each active speaker, in eighths.
-    speaking: BTreeMap<ParticipantSid, u8>,
+    /// For each active speaker, the audio level last sent (in eighths) and the loudest track.
+    speaking: BTreeMap<ParticipantSid, (u8, TrackSid)>,
 }
 
 #[derive(Debug)]
@@ -196,7 +196,7 @@ impl Live {
         reason: LeaveReason,
     ) {
         self.count_changed(core, now);
-        self.sent.speaking.remove(&participant.sid);
+        self.end_speakers(core, |sid, _| *sid == participant.sid);
         if !core.connected {
             // Skip the update while the client is disconnected. When it resumes, it learns which
             // participants have left.
@@ -249,6 +249,7 @@ impl Live {
             send_updates(core, vec![info]);
         } else if self.sent.known.remove(&participant.sid).is_some() {
             // The participant became hidden, so report it as disconnected.
+            self.end_speakers(core, |sid, _| *sid == participant.sid);
             let departed = convert::departed_info(participant, LeaveReason::Unknown);
             send_updates(core, vec![departed]);
         }
@@ -357,6 +358,8 @@ impl Live {
     /// Sends the full participant list to the client, after a resume or missed room events. The
     /// list includes the client's own participant and any departures that the client has missed.
     pub(super) fn send_all_participants(&mut self, core: &mut Core) {
+        // Speakers may have left or stopped meanwhile. The next audio levels restore the others.
+        self.end_speakers(core, |_, _| true);
         self.sent.waiting.clear();
         (self.sent.flush_at, self.sent.batch_at) = (None, None);
         let known = std::mem::take(&mut self.sent.known);
@@ -411,32 +414,53 @@ impl Live {
 
     /// Aggregates track audio levels per visible participant and sends the changes.
     pub(super) fn handle_speakers(&mut self, core: &mut Core, levels: &[(TrackSid, f32)]) {
-        let mut speaker_levels: BTreeMap<ParticipantSid, u8> = BTreeMap::new();
+        if !core.connected {
+            return;
+        }
+        let mut speaker_levels = BTreeMap::new();
         for (track, level) in levels {
             let Some((publisher, _)) = self.room.track(track) else {
                 continue;
             };
             let own = publisher.sid == self.me.sid;
             if own || (self.subscribed.contains(track) && self.is_visible(publisher)) {
-                let level = eighths(*level);
-                let known = speaker_levels.entry(publisher.sid.clone()).or_default();
-                *known = level.max(*known);
+                let candidate = (eighths(*level), track);
+                let loudest = speaker_levels
+                    .entry(publisher.sid.clone())
+                    .or_insert(candidate);
+                *loudest = candidate.max(*loudest);
             }
         }
         let mut changed = Vec::new();
-        for (sid, level) in speaker_levels {
-            let before = self.sent.speaking.get(&sid).copied().unwrap_or(0);
-            if before == level {
-                continue;
-            }
-            changed.push(speaker(&sid, level));
-            if level == 0 {
-                self.sent.speaking.remove(&sid);
+        for (sid, (level, track)) in speaker_levels {
+            let before = if level == 0 {
+                self.sent.speaking.remove(&sid)
             } else {
-                self.sent.speaking.insert(sid, level);
+                self.sent
+                    .speaking
+                    .insert(sid.clone(), (level, track.clone()))
+            };
+            if before.map_or(0, |(level, _)| level) != level {
+                changed.push(speaker(&sid, level));
             }
         }
         send_speakers(core, changed);
+    }
+
+    /// Reports the active speakers that match `is_selected` as inactive. This must precede a
+    /// participant's departure, because SDKs ignore speaker updates for unknown participants.
+    pub(super) fn end_speakers(
+        &mut self,
+        core: &mut Core,
+        is_selected: impl Fn(&ParticipantSid, &TrackSid) -> bool,
+    ) {
+        if core.connected {
+            let ended = self
+                .sent
+                .speaking
+                .extract_if(.., |sid, (_, track)| is_selected(sid, track));
+            send_speakers(core, ended.map(|(sid, _)| speaker(&sid, 0)).collect());
+        }
     }
 
     /// Tells the client that it is an active speaker. Used by `SimulateScenario`.

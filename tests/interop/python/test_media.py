@@ -169,7 +169,7 @@ def test_active_speakers_reach_other_nodes(cluster, room):
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
         async with together(one, two):
-            await one.publish_tone(440)
+            publication = await one.publish_tone(440)
 
             def named():
                 return any(
@@ -178,5 +178,7 @@ def test_active_speakers_reach_other_nodes(cluster, room):
                 )
 
             await until(named, 15, "two is notified that one speaks")
+            await one.room.local_participant.unpublish_track(publication.sid)
+            await until(lambda: two.named("active_speakers_changed")[-1] == ([],), 15, "one no longer speaks")
 
     asyncio.run(scenario())

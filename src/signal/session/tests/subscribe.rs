@@ -378,6 +378,54 @@ fn speaker_levels_are_quantized_and_sent_to_speaker_and_subscribers() {
 }
 
 #[test]
+fn speaker_is_reported_inactive_before_it_disappears_from_the_client() {
+    for cause in [
+        "leave",
+        "unpublish",
+        "unsubscribe",
+        "hide",
+        "leave during a resume",
+    ] {
+        let mut world = World::new();
+        let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+        let track = world.publish(alice, microphone());
+        world.input(bob, Input::Speakers(&[(track.clone(), 0.5)]));
+        world.clients[bob].take();
+        match cause {
+            "leave" => world.command(remove("alice")),
+            "unpublish" => world.command(Command::UnpublishTrack {
+                room: "room".into(),
+                identity: "alice".into(),
+                track,
+            }),
+            "unsubscribe" => world.send_request(bob, subscription(&track, false)),
+            "hide" => {
+                let mut permission = claims("alice").permission();
+                permission.hidden = true;
+                let change = ParticipantUpdate {
+                    permission: Some(permission),
+                    ..ParticipantUpdate::default()
+                };
+                world.command(update("alice", change));
+            }
+            _ => {
+                world.input(bob, Input::SignalClosed);
+                world.command(remove("alice"));
+                world.resume(bob, parameters(true));
+            }
+        }
+        let replies = world.clients[bob].take();
+        let first = replies
+            .iter()
+            .find(|reply| matches!(reply, Message::SpeakersChanged(_) | Message::Update(_)));
+        assert!(
+            matches!(first, Some(Message::SpeakersChanged(changed)) if !changed.speakers[0].active),
+            "{cause}: {replies:?}"
+        );
+    }
+}
+
+#[test]
 fn full_room_state_resynchronizes_a_session_that_missed_room_events() {
     let mut world = World::new();
     let alice = world.join_default("alice");
