@@ -120,6 +120,11 @@ interop: need-root+go setup build ## test LiveKit's SDKs and browsers against re
 livekit-suite: need-root livekit-suite-build setup build ## run the 50 integration tests of LiveKit's server (ONLY=pattern)
 	tests/livekit/run.sh $(TARGET)/livekit-suite $(TARGET)/debug/flotilla artifacts/livekit-suite '$(ONLY)'
 
+differential: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## compare with LiveKit's server (SHORT=1, ONLY=pattern, PLANT=1)
+	tests/setup.sh python
+	LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) PYTHONPATH=tests/interop/python \
+		$(VENV)/bin/python -m differential $(if $(SHORT),--short) $(if $(PLANT),--plant) $(if $(ONLY),'$(ONLY)')
+
 compatibility: need-root setup build ## regenerate docs/compatibility.md from test results
 	mkdir -p artifacts
 	-$(MAKE) --ignore-errors unit unit-system interop livekit-suite 2>&1 | tee artifacts/compatibility.log
@@ -185,7 +190,7 @@ need-%:
 # These system tests leave CPU time unused, so the command in BESIDE runs with them at idle priority.
 # That command may hold Cargo's lock, so the tests must not invoke Cargo.
 test-light: setup build
-	$(if $(BESIDE),tests/beside.sh '$(BESIDE)' )$(MAKE) --old-file=build --old-file=setup powercut interop livekit-suite CUTS=20
+	$(if $(BESIDE),tests/beside.sh '$(BESIDE)' )$(MAKE) --old-file=build --old-file=setup powercut interop livekit-suite differential CUTS=20 SHORT=1
 
 # Installs the Python SDK while Cargo builds.
 test-build: need-rust+node+python page
@@ -198,7 +203,7 @@ build: need-rust page
 	cargo build --workspace --bins --tests
 
 livekit-suite-build: need-go
-	tests/livekit/build.sh $(TARGET)/livekit-suite
+	tests/livekit/build.sh $(TARGET)/livekit-suite $(TARGET)/livekit-server
 
 # Builds `flotilla` without test features and dev-dependencies.
 program: page

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Downloads the integration tests of LiveKit's server 1.13.6, and compiles them into the executable SUITE.
+# Downloads LiveKit's server 1.13.6. Compiles its integration tests into SUITE, and the server itself into SERVER.
 #
-#   tests/livekit/build.sh SUITE
+#   tests/livekit/build.sh SUITE SERVER
 #
 # The tests change in three ways:
 # - flotilla_test.go starts their servers.
@@ -10,8 +10,9 @@
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 suite=$(realpath --canonicalize-missing "$1")
-if [[ $suite -nt $here/flotilla_test.go && $suite -nt $0 ]]; then exit; fi
-echo "downloading LiveKit's server into Go's module cache, and compiling its tests"
+server=$(realpath --canonicalize-missing "$2")
+if [[ $server -nt $0 && $suite -nt $here/flotilla_test.go && $suite -nt $0 ]]; then exit; fi
+echo "downloading LiveKit's server into Go's module cache, and compiling it with its tests"
 mkdir -p "$(dirname "$suite")"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -29,4 +30,7 @@ sed -i '/^func TestSinglePublisher/,/^}/ s/room := s\.RoomManager/return ""; &/'
 sed -i 's/rm := server\.RoomManager.*/rm := server/' test/webhook_test.go
 cp "$here/flotilla_test.go" test/
 # No inlining and no debug data shorten the build. test_go.py uses the same flags, so both share Go's build cache.
-CGO_ENABLED=0 GOGC=400 go test -mod=mod -c -vet=off -trimpath -gcflags='all=-l -dwarf=false' -ldflags='-s -w' -o "$suite" ./test
+export CGO_ENABLED=0 GOGC=400
+flags=(-mod=mod -trimpath -gcflags='all=-l -dwarf=false' -ldflags='-s -w')
+go build "${flags[@]}" -o "$server" ./cmd/server
+go test -c -vet=off "${flags[@]}" -o "$suite" ./test
