@@ -14,7 +14,7 @@ from media import Client, until
 from yarl import URL
 
 from . import protocol
-from .run import PATIENCE
+from .run import TIMEOUT
 
 # The signal responses that directly answer a request.
 ANSWERS = {
@@ -33,7 +33,7 @@ PERIODIC = {"connection_quality_changed", "active_speakers_changed", "room_updat
 
 async def take(queue, kind, condition):
     """Waits for an item `(kind, value)` that meets `condition`. Removes the item, and returns its value."""
-    found = await until(lambda: [item for item in queue if item[0] == kind and condition(item[1])], PATIENCE, kind)
+    found = await until(lambda: [item for item in queue if item[0] == kind and condition(item[1])], TIMEOUT, kind)
     queue.remove(found[0])
     return found[0][1]
 
@@ -88,7 +88,7 @@ class Signal(Socket):
         def is_answered():
             return any(kind == "request_response" and value.request_id == number for kind, value in self.received)
 
-        await until(lambda: is_answered() or (may_close and ("closed", True) in self.received), PATIENCE, "the barrier")
+        await until(lambda: is_answered() or (may_close and ("closed", True) in self.received), TIMEOUT, "the barrier")
         if is_answered():
             await self.next("request_response", lambda response: response.request_id == number)
 
@@ -102,7 +102,7 @@ class Signal(Socket):
         self.take_all(ANSWERS)
         await self.send(**request)
         if wait:
-            await until(lambda: any(kind in ANSWERS for kind, _ in self.received), PATIENCE, f"an answer to {request}")
+            await until(lambda: any(kind in ANSWERS for kind, _ in self.received), TIMEOUT, f"an answer to {request}")
         await self.barrier()
         return self.run.observe(f"{next(iter(request))} {case}", self.take_all(ANSWERS), without=["message"])
 

@@ -15,7 +15,7 @@ from media import until
 from . import compare, protocol
 
 # Seconds until a wait fails.
-PATIENCE = 30
+TIMEOUT = 30
 # The settings of the second pair of servers, which enable the features that are off by default.
 OPTIONAL_FEATURES = {
     "enable_participant_data_blob": True,
@@ -54,7 +54,7 @@ class Run:
 
     async def execute(self):
         try:
-            async with asyncio.timeout(10 * PATIENCE), self.cleanup:
+            async with asyncio.timeout(10 * TIMEOUT), self.cleanup:
                 self.http = await self.cleanup.enter_async_context(aiohttp.ClientSession())
                 await self.scenario.play(self)
         except Exception as error:
@@ -113,7 +113,7 @@ class Run:
 
     async def poll(self, name, condition, /, **fields):
         """Repeats a read until its result meets `condition`, because LiveKit updates its store asynchronously."""
-        deadline = asyncio.get_running_loop().time() + PATIENCE
+        deadline = asyncio.get_running_loop().time() + TIMEOUT
         while isinstance(answer := await self.api(name, **fields), str) or not condition(answer):
             assert asyncio.get_running_loop().time() < deadline, f"timed out: {name} returns {str(answer)[:200]!r}"
             await asyncio.sleep(0.05)
@@ -128,4 +128,4 @@ class Run:
         def is_it(body):
             return (body["event"], body.get("participant", {}).get("identity")) == (event, identity)
 
-        return await until(lambda: next(filter(is_it, self.webhooks()), None), PATIENCE, f"webhook {event} of {identity}")
+        return await until(lambda: next(filter(is_it, self.webhooks()), None), TIMEOUT, f"webhook {event} of {identity}")

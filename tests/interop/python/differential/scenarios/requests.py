@@ -6,7 +6,7 @@ from livekit import rtc
 from media import until
 
 from ..clients import peer, signal
-from ..run import OPTIONAL_FEATURES, PATIENCE, scenario
+from ..run import OPTIONAL_FEATURES, TIMEOUT, scenario
 from .api import ALLOWED
 
 
@@ -78,7 +78,7 @@ async def audio_track(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben", single=False, decodes=True)
     sid = await anna.publish()
     await ben.event("track_subscribed")
-    await until(lambda: ben.client.hears("anna", 440), PATIENCE, "the tone")
+    await until(lambda: ben.client.hears("anna", 440), TIMEOUT, "the tone")
     run.observe("speaker", await ben.next("speakers_changed"), without=["level"])
     run.observe("track_published", await run.webhook("track_published", "anna"))
     await run.call("GetParticipant", "as JSON", identity="anna", as_json=True)
@@ -103,7 +103,7 @@ async def video_track(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben", decodes=True)
     sid = await anna.publish("video")
     await ben.event("track_subscribed")
-    await until(lambda: ben.client.sees_motion("anna", 2), PATIENCE, "video frames")
+    await until(lambda: ben.client.sees_motion("anna", 2), TIMEOUT, "video frames")
     run.observe("published", await anna.info())
     run.observe("track_published", await run.webhook("track_published", "anna"))
     for case in "new", "again":
