@@ -260,14 +260,10 @@ impl State {
                 addresses,
             } => self.release_addresses(context, *node, *boot, addresses),
             Command::CreateRoom(create) => self.create_room(context, create),
-            Command::PutRoom {
-                create,
-                options,
-                setup,
-            } => self.with_setup(
+            Command::PutRoom { create, setup, .. } => self.with_setup(
                 context,
                 (&create.name, setup.as_deref()),
-                |state, context| state.put_room(context, create, options),
+                |state, context| state.create_room(context, create),
             ),
             Command::DeleteRoom { room } => self.delete_room(context, room),
             Command::SetRoomMetadata { room, metadata } => {

@@ -384,13 +384,14 @@ pub enum Command {
     /// Changes nothing, and serves as a barrier in the log.
     #[n(21)]
     Noop,
-    /// Creates a room, or updates the options and metadata of an existing room.
+    /// Creates a room for the server API. An existing room keeps its options and metadata.
     #[n(22)]
     PutRoom {
         /// Parameters to create the room if it does not exist.
         #[n(0)]
         create: CreateRoom,
-        /// Options to change in an existing room. A zero value leaves that option unchanged.
+        /// The options that the caller chose, with zero for the others. They override the defaults
+        /// of a room that another region creates concurrently.
         #[n(1)]
         options: RoomOptions,
         /// Agents and webhooks to add to the room.

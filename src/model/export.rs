@@ -236,7 +236,7 @@ impl State {
 
     /// Whether this region serves a client in a room.
     pub(crate) fn is_occupied(&self, room: &Room) -> bool {
-        let people = room.participants.values().filter(|one| one.job.is_none());
+        let people = room.participants.values().filter(|one| one.needs_seat());
         room.homes
             .keys()
             .any(|home| self.nodes.contains_key(home) || *home == FORWARDED_HOME)

@@ -59,6 +59,7 @@ pub fn permission() -> Permission {
         can_update_metadata: true,
         agent: false,
         can_subscribe_metrics: false,
+        can_manage_agent_session: None,
     }
 }
 

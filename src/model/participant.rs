@@ -170,8 +170,7 @@ pub struct Participant {
     /// that a late packet is not attributed to another track.
     #[n(24)]
     pub last_data_handle: u16,
-    /// The agent job that this participant runs, if any. Such a participant does not prevent its
-    /// room from closing.
+    /// The agent job that this participant runs, if any.
     #[n(25)]
     pub job: Option<JobId>,
     /// The destination room of a pending `MoveParticipant` request.
@@ -241,7 +240,19 @@ impl Participant {
             || self.presence.awaits_client
     }
 
-    /// Whether the participant counts toward the room's `max_participants`.
+    /// Whether the participant has a data track, or a media track that other participants can see.
+    #[must_use]
+    pub fn is_publisher(&self) -> bool {
+        !self.data_tracks.is_empty() || self.tracks.values().any(|track| track.announced)
+    }
+
+    /// Whether the participant records the room, according to its kind or its permission.
+    #[must_use]
+    pub const fn is_recorder(&self) -> bool {
+        self.kind == KIND_EGRESS || self.permission.recorder
+    }
+
+    /// Whether the participant counts toward `max_participants` and keeps its room open.
     #[must_use]
     pub fn needs_seat(&self) -> bool {
         needs_seat(self.kind, &self.permission)
@@ -291,10 +302,49 @@ pub enum LeaveReason {
     /// The room was closed.
     #[n(10)]
     RoomClosed = 10,
+    /// The client left because the called user did not answer.
+    #[cbor(n(11), tag(11))]
+    UserUnavailable = 11,
+    /// The client left because the called user rejected the call.
+    #[cbor(n(12), tag(11))]
+    UserRejected = 12,
+    /// The client left because its SIP trunk failed.
+    #[cbor(n(13), tag(11))]
+    SipTrunkFailure = 13,
     /// The media transport never connected or timed out.
     #[n(14)]
     ConnectionTimeout = 14,
     /// Media transport failed.
     #[n(15)]
     MediaFailure = 15,
+    /// The client is an agent that left after an error.
+    #[cbor(n(16), tag(11))]
+    AgentError = 16,
+}
+
+impl LeaveReason {
+    /// The reasons that a client may give in its `LeaveRequest`.
+    const OF_CLIENTS: [Self; 5] = [
+        Self::ClientInitiated,
+        Self::UserUnavailable,
+        Self::UserRejected,
+        Self::SipTrunkFailure,
+        Self::AgentError,
+    ];
+
+    /// Converts the reason in a client's `LeaveRequest`. Reasons that only a server may give become
+    /// `ClientInitiated`.
+    #[must_use]
+    pub fn from_client(number: i32) -> Self {
+        Self::OF_CLIENTS
+            .into_iter()
+            .find(|reason| *reason as i32 == number)
+            .unwrap_or(Self::ClientInitiated)
+    }
+
+    /// Whether the client asked to leave.
+    #[must_use]
+    pub fn is_client_initiated(self) -> bool {
+        Self::OF_CLIENTS.contains(&self)
+    }
 }

@@ -37,6 +37,10 @@ pub struct Permission {
     /// May receive others' metrics.
     #[n(8)]
     pub can_subscribe_metrics: bool,
+    /// `Some(true)` if the participant may control an agent's session, otherwise `None`. Agents
+    /// enforce this permission.
+    #[cbor(n(9), tag(11))]
+    pub can_manage_agent_session: Option<bool>,
 }
 
 /// A publisher's access list for its tracks (`livekit.SubscriptionPermission`).

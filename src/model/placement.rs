@@ -19,8 +19,13 @@ use crate::track::Track;
 /// participant and be visible in the room. The subscription must be both desired and permitted.
 #[must_use]
 pub fn is_subscribed(subscriber: &Participant, publisher: &Participant, track: &Track) -> bool {
+    may_subscribe(subscriber, publisher, &track.sid) && wants(subscriber, publisher, track)
+}
+
+/// Whether `subscriber` would receive `track` if the permissions allowed it.
+#[must_use]
+pub fn wants(subscriber: &Participant, publisher: &Participant, track: &Track) -> bool {
     subscriber.identity != publisher.identity
-        && may_subscribe(subscriber, publisher, &track.sid)
         && track.announced
         && subscriber
             .subscriptions

@@ -168,6 +168,9 @@ pub struct RoomDetails {
     /// Number of participants that publish tracks.
     #[n(5)]
     pub publishers: u32,
+    /// `Some(true)` if a recorder is in the room, otherwise `None`.
+    #[cbor(n(6), tag(11))]
+    pub is_recorded: Option<bool>,
 }
 
 impl RoomSummary {
@@ -264,7 +267,8 @@ impl Room {
             created_at: self.created_at,
             version: self.version,
             participants: count(Participant::needs_seat),
-            publishers: count(|one| !one.tracks.is_empty()),
+            publishers: count(Participant::is_publisher),
+            is_recorded: (count(Participant::is_recorder) > 0).then_some(true),
         };
         RoomSummary {
             name: self.name.clone(),

@@ -360,7 +360,7 @@ pub(crate) fn job_in_room(view: JobView<'_>, config: &SessionConfig) -> proto::J
     job.participant = view
         .room
         .target_of(view.job)
-        .map(|one| convert::participant_info(one))
+        .map(|one| convert::participant_info(one, &config.region))
         .or(job.participant);
     job
 }

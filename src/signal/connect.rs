@@ -58,7 +58,10 @@ impl From<TokenError> for HttpError {
     /// Creates a 401 error, which clients do not retry.
     fn from(error: TokenError) -> Self {
         Self {
-            status: 401,
+            status: match error {
+                TokenError::NoRoom | TokenError::NoIdentity => 400,
+                _ => 401,
+            },
             text: error.to_string(),
         }
     }

@@ -17,7 +17,7 @@ use crate::connect::JoinParameters;
 
 mod track;
 
-pub use track::{codecs, track_info, track_of};
+pub use track::{codecs, features, track_info, track_of};
 
 /// Converts a room to protobuf. Takes time linear in the number of participants.
 #[must_use]
@@ -46,6 +46,7 @@ pub fn room_summary(summary: &RoomSummary, enabled_codecs: &[EnabledCodec]) -> p
         metadata: room.metadata.clone(),
         num_participants: room.participants,
         num_publishers: room.publishers,
+        active_recording: room.is_recorded.unwrap_or(false),
         version: Some(proto::TimedVersion {
             unix_micro: room.created_at.0.saturating_mul(1000) as i64,
             ticks: room.version.0 as i32,
@@ -68,8 +69,10 @@ pub fn codec(codec: &EnabledCodec) -> proto::Codec {
 }
 
 /// Converts a participant to protobuf. Omits tracks that are not yet visible to other participants.
+/// `own_region` is the region of this node.
 #[must_use]
-pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
+pub fn participant_info(participant: &Participant, own_region: &str) -> proto::ParticipantInfo {
+    let remote_region = participant.presence.imported_from.as_ref();
     let data_tracks = &participant.data_tracks;
     let announced = participant.tracks.values().filter(|track| track.announced);
     proto::ParticipantInfo {
@@ -83,7 +86,8 @@ pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
         name: participant.name.clone(),
         version: participant.version,
         permission: Some(permission_info(&participant.permission)),
-        is_publisher: !participant.tracks.is_empty() || !data_tracks.is_empty(),
+        region: remote_region.map_or_else(|| own_region.to_owned(), ToString::to_string),
+        is_publisher: participant.is_publisher(),
         data_tracks: data_tracks
             .values()
             .filter_map(|track| data_track_info(track))
@@ -112,11 +116,17 @@ pub(crate) fn named_info(identity: &Identity, sid: &ParticipantSid) -> proto::Pa
 
 /// Returns the `ParticipantInfo` of a participant that has left.
 #[must_use]
-pub fn departed_info(participant: &Participant, reason: LeaveReason) -> proto::ParticipantInfo {
+pub fn departed_info(
+    participant: &Participant,
+    reason: LeaveReason,
+    own_region: &str,
+) -> proto::ParticipantInfo {
     proto::ParticipantInfo {
         state: proto::participant_info::State::Disconnected as i32,
         disconnect_reason: reason as i32,
-        ..participant_info(participant)
+        tracks: Vec::new(),
+        data_tracks: Vec::new(),
+        ..participant_info(participant, own_region)
     }
 }
 
@@ -138,7 +148,7 @@ pub fn permission_info(permission: &Permission) -> proto::ParticipantPermission 
         can_update_metadata: permission.can_update_metadata,
         agent: permission.agent,
         can_subscribe_metrics: permission.can_subscribe_metrics,
-        can_manage_agent_session: false,
+        can_manage_agent_session: permission.can_manage_agent_session.unwrap_or(false),
     }
 }
 
@@ -160,6 +170,7 @@ pub fn permission(info: &proto::ParticipantPermission) -> Permission {
         can_update_metadata: info.can_update_metadata,
         agent: info.agent,
         can_subscribe_metrics: info.can_subscribe_metrics,
+        can_manage_agent_session: info.can_manage_agent_session.then_some(true),
     }
 }
 

@@ -272,6 +272,7 @@ impl Claims {
             can_update_metadata: video.can_update_own_metadata.unwrap_or(false),
             agent: video.agent || self.kind.eq_ignore_ascii_case("agent"),
             can_subscribe_metrics: video.can_subscribe_metrics.unwrap_or(false),
+            can_manage_agent_session: video.can_manage_agent_session.filter(|may| *may),
         }
     }
 
@@ -291,6 +292,13 @@ impl Claims {
         video.agent = permission.agent;
         video.can_update_own_metadata = Some(permission.can_update_metadata);
         video.can_subscribe_metrics = Some(permission.can_subscribe_metrics);
+        video.can_manage_agent_session = permission.can_manage_agent_session;
+    }
+
+    /// Whether the token has the `roomCreate` grant.
+    #[must_use]
+    pub fn may_create_rooms(&self) -> bool {
+        self.video.as_ref().is_some_and(|video| video.room_create)
     }
 
     /// Returns the room that the token may join. `requested` is the room in the query, if any.

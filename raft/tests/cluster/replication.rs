@@ -170,6 +170,7 @@ async fn join_room(cluster: &Cluster, identity: &str) {
             can_update_metadata: true,
             agent: false,
             can_subscribe_metrics: false,
+            can_manage_agent_session: None,
         },
         token_issued_at: UnixMillis(0),
         auto_subscribe: true,

@@ -100,12 +100,15 @@ impl Edit<'_> {
             .get_mut(identity)
             .expect("the caller looked it up");
         let participant = Arc::make_mut(present);
-        let deadline = participant.activate_by;
+        let (deadline, had_seat) = (participant.activate_by, participant.needs_seat());
         change(participant);
         let due = Due::Participant(self.room.name.clone(), identity.clone());
         self.deadlines
             .change(due, deadline, participant.activate_by);
         let changed = Arc::clone(present);
+        if changed.needs_seat() != had_seat {
+            self.update_close_at();
+        }
         self.record_forwards(&changed);
         changed
     }
@@ -122,7 +125,7 @@ impl Edit<'_> {
         let participant = Arc::new(participant);
         let due = Due::Participant(self.room.name.clone(), participant.identity.clone());
         self.deadlines.change(due, None, participant.activate_by);
-        if participant.job.is_none() {
+        if participant.needs_seat() {
             self.set_close_at(None);
         }
         self.record_forwards(&participant);
@@ -173,9 +176,8 @@ impl Edit<'_> {
         if participant.state != ParticipantState::Active {
             self.aborted.push(participant.sid.clone());
         }
-        let is_agent = |one: &Arc<Participant>| one.job.is_some();
-        if !is_agent(&participant) && self.room.participants.values().all(is_agent) {
-            self.close_after_departure();
+        if participant.needs_seat() {
+            self.update_close_at();
         }
         let record = Arc::make_mut(&mut participant);
         record.state = ParticipantState::Disconnected;
@@ -265,6 +267,15 @@ impl Edit<'_> {
             (left_at, after.departure_timeout_ms)
         };
         self.set_close_at(Some(UnixMillis(since.saturating_add(timeout))));
+    }
+
+    /// Starts the departure timeout if only agents and recorders remain, and otherwise stops it.
+    fn update_close_at(&mut self) {
+        if self.room.participants.values().any(|one| one.needs_seat()) {
+            self.set_close_at(None);
+        } else {
+            self.close_after_departure();
+        }
     }
 
     /// Starts the departure timeout, after the last participant has left.

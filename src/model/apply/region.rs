@@ -340,18 +340,20 @@ impl State {
                     participant,
                     reason,
                 } => self.put_session_tombstone(at, room, participant, *reason),
+                RoomEvent::Created(_) => {
+                    if let Command::PutRoom {
+                        create, options, ..
+                    } = command
+                    {
+                        self.stamp_request(create, options, (&own, at));
+                    }
+                }
                 RoomEvent::Closed(closed) => self.put_room_tombstone(at, closed, command),
                 _ => {}
             }
         }
-        match command {
-            Command::SetRoomMetadata { room, .. } => {
-                self.stamp(room, (&own, at), |all| &mut all.metadata)
-            }
-            Command::PutRoom {
-                create, options, ..
-            } => self.stamp_request(create, options, (&own, at)),
-            _ => {}
+        if let Command::SetRoomMetadata { room, .. } = command {
+            self.stamp(room, (&own, at), |all| &mut all.metadata);
         }
     }
 
@@ -400,20 +402,21 @@ impl State {
         participant: &Participant,
         reason: LeaveReason,
     ) {
-        let is_final = matches!(
-            reason,
-            LeaveReason::ClientInitiated
-                | LeaveReason::DuplicateIdentity
-                | LeaveReason::ParticipantRemoved
-                | LeaveReason::RoomDeleted
-        );
+        let is_final = reason.is_client_initiated()
+            || matches!(
+                reason,
+                LeaveReason::DuplicateIdentity
+                    | LeaveReason::ParticipantRemoved
+                    | LeaveReason::RoomDeleted
+            );
         if is_final || participant.presence.imported_from.is_none() {
             let term = (!is_final).then(|| participant.epoch.term());
             let tombstone = Tombstone {
                 created_at: participant.joined_at,
-                rejoins: match reason {
-                    LeaveReason::ClientInitiated => participant.presence.rejoins,
-                    _ => u8::MAX,
+                rejoins: if reason.is_client_initiated() {
+                    participant.presence.rejoins
+                } else {
+                    u8::MAX
                 },
                 reason,
                 until: expiry(at, limit::SESSION_TOMBSTONE_MS),

@@ -9,7 +9,7 @@ use crate::event::{Event, RoomEvent};
 use crate::id::{Epoch, RoomName, Version};
 use crate::limit;
 use crate::participant::LeaveReason;
-use crate::room::{Room, RoomOptions};
+use crate::room::Room;
 
 impl State {
     pub(super) fn create_room(
@@ -23,37 +23,6 @@ impl State {
         self.check_new_room(&create.name, create)?;
         self.add_room(context, &create.name, create);
         Ok(room_reply(self.room(&create.name)?))
-    }
-
-    /// Creates a room, or updates an existing room from the request, as LiveKit does. Running
-    /// timeouts keep their start time.
-    pub(super) fn put_room(
-        &mut self,
-        context: &mut Context<'_>,
-        create: &CreateRoom,
-        options: &RoomOptions,
-    ) -> Result<Reply, Rejection> {
-        let name = &create.name;
-        let Some(present) = self.rooms.get(name) else {
-            return self.create_room(context, create);
-        };
-        let options = options.or(&present.options);
-        let metadata = match create.metadata.as_str() {
-            "" => present.metadata.as_str(),
-            given => given,
-        };
-        if options == present.options && *metadata == present.metadata {
-            return Ok(room_reply(present));
-        }
-        limit::check_metadata(metadata)?;
-        limit::check_attributes(&options.tags)?;
-        let metadata = metadata.to_owned();
-        let mut edit = self.edit(name, context.at);
-        edit.set_options(options);
-        edit.room.metadata = metadata;
-        edit.push(RoomEvent::Updated);
-        edit.finish(context);
-        Ok(room_reply(self.room(name)?))
     }
 
     pub(super) fn delete_room(

@@ -236,66 +236,24 @@ fn full_room_admits_only_agents_recorders_and_identities_already_present() {
 }
 
 #[test]
-fn creating_an_existing_room_again_updates_its_options_and_empty_timeout() {
+fn recorder_keeps_no_room_open() {
     let mut replica = Replica::new();
-    let put = |options: RoomOptions, metadata: &str| Command::PutRoom {
-        create: CreateRoom {
-            metadata: metadata.to_owned(),
-            options: options.or(&RoomOptions::default()),
-            ..create("r")
-        },
-        options,
-        setup: None,
-    };
-    let nothing = RoomOptions {
-        empty_timeout_ms: 0,
-        departure_timeout_ms: 0,
-        ..RoomOptions::default()
-    };
-    let (_, events) = replica.done(put(nothing.clone(), "first"));
-    assert_eq!(describe(&events), ["created"]);
-    let created_at = replica.now;
-    replica.advance_ms(1_000);
-    let longer = RoomOptions {
-        empty_timeout_ms: 900_000,
-        max_participants: 5,
-        ..nothing.clone()
-    };
-    let (_, events) = replica.done(put(longer, ""));
-    assert_eq!(describe(&events), ["updated"]);
-    let room = replica.room("r");
-    assert_eq!(room.metadata, "first");
-    assert_eq!(room.options.max_participants, 5);
-    assert_eq!(room.options.departure_timeout_ms, 20_000);
-    assert_eq!(room.close_at, Some(UnixMillis(created_at + 900_000)));
-    let (_, events) = replica.done(put(nothing.clone(), "first"));
-    assert_eq!(events, [], "nothing is new");
-
-    // A new departure timeout also applies to a room that already has a participant.
     replica.done(join("r", "a", 1));
-    let shorter = RoomOptions {
-        departure_timeout_ms: 3_000,
-        ..nothing.clone()
-    };
-    replica.done(put(shorter, ""));
-    assert_eq!(replica.room("r").close_at, None);
-    replica.done(leave("r", "a"));
-    let left_at = replica.now;
-    assert_eq!(
-        replica.room("r").close_at,
-        Some(UnixMillis(left_at + 3_000))
-    );
-    replica.advance_ms(1_000);
-    let longer = RoomOptions {
-        departure_timeout_ms: 8_000,
-        ..nothing
-    };
-    replica.done(put(longer, ""));
-    assert_eq!(
-        replica.room("r").close_at,
-        Some(UnixMillis(left_at + 8_000))
-    );
-    assert_eq!(replica.state.next_deadline(), replica.room("r").close_at);
+    for recorder in [true, false] {
+        let permission = Permission {
+            recorder,
+            ..permission()
+        };
+        replica.done(Command::UpdateParticipant {
+            room: "r".into(),
+            identity: "a".into(),
+            update: ParticipantUpdate {
+                permission: Some(permission),
+                ..Default::default()
+            },
+        });
+        assert_eq!(replica.room("r").close_at.is_some(), recorder);
+    }
 }
 
 #[test]

@@ -114,7 +114,8 @@ fn check(
         UnixMillis(wall_clock_ms()),
     )?;
     let room = room_of(&connect);
-    if !shared.sessions.config.auto_create && !shared.group.state().rooms.contains_key(&room) {
+    let may_create = shared.sessions.config.auto_create || connect.claims.may_create_rooms();
+    if !may_create && !shared.group.state().rooms.contains_key(&room) {
         return Err(HttpError {
             status: 404,
             text: Rejection::RoomNotFound.to_string(),

@@ -12,7 +12,7 @@ use axum::routing::post;
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_raft::ProposeError;
-use flotilla_signal::api::rpc::Rpc;
+use flotilla_signal::api::rpc::{Rpc, RpcFailure};
 use flotilla_signal::api::{self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch};
 use flotilla_signal::id_source::IdSource;
 use flotilla_signal::session::CommitError;
@@ -328,7 +328,7 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
     };
     tokio::select! {
         Ok(packet) = answer => rpc.finish(&packet),
-        () = left => Err(ApiError::new(Code::Unavailable, "the participant has left")),
-        () = sleep(rpc.timeout) => Err(ApiError::new(Code::DeadlineExceeded, "the participant did not answer in time")),
+        () = left => Err(RpcFailure::RecipientDisconnected.into()),
+        () = sleep(rpc.timeout) => Err(RpcFailure::ResponseTimeout.into()),
     }
 }

@@ -33,6 +33,10 @@ pub enum Code {
     Aborted,
     /// A participant did not respond before the timeout.
     DeadlineExceeded,
+    /// An RPC to a participant timed out.
+    Canceled,
+    /// A participant does not support an RPC's version.
+    Unimplemented,
     /// The cluster has no quorum or leader. The caller may retry.
     Unavailable,
     /// An unexpected server error, or a failed RPC to a participant.
@@ -50,7 +54,8 @@ impl Code {
             Self::AlreadyExists | Self::Aborted => 409,
             Self::ResourceExhausted => 429,
             Self::FailedPrecondition => 412,
-            Self::DeadlineExceeded => 408,
+            Self::DeadlineExceeded | Self::Canceled => 408,
+            Self::Unimplemented => 501,
             Self::Unavailable => 503,
             Self::Internal => 500,
         }

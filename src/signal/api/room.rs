@@ -23,6 +23,7 @@ use crate::session::CommitError;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Responder {
     format: Format,
+    region: String,
     kind: ResponseKind,
 }
 
@@ -43,6 +44,7 @@ enum ResponseKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
     format: Format,
+    region: String,
     kind: QueryKind,
 }
 
@@ -89,13 +91,21 @@ impl ApiRequest<'_> {
         Call::Propose {
             command,
             after: None,
-            answer: Responder { format, kind },
+            answer: Responder {
+                format,
+                region: self.config.region.clone(),
+                kind,
+            },
         }
     }
 
     fn read_state(&self, kind: QueryKind) -> Call {
         let format = self.format;
-        Call::Read(Query { format, kind })
+        Call::Read(Query {
+            format,
+            region: self.config.region.clone(),
+            kind,
+        })
     }
 
     fn room_response(&self) -> ResponseKind {
@@ -103,7 +113,7 @@ impl ApiRequest<'_> {
     }
 }
 
-/// Handles `CreateRoom`. If the room exists, the request's fields update it.
+/// Handles `CreateRoom`. An existing room keeps its options and metadata, as in LiveKit.
 pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let body: proto::CreateRoomRequest = request.read()?;
@@ -219,6 +229,7 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
         after: seconds.map(|seconds| leave(Some(UnixMillis(seconds.saturating_mul(1000))))),
         answer: Responder {
             format,
+            region: request.config.region.clone(),
             kind: ResponseKind::RemoveParticipant,
         },
     })
@@ -336,6 +347,14 @@ impl Responder {
     ///
     /// Returns the Twirp error if the command failed.
     pub fn finish(&self, result: Result<&Reply, &CommitError>) -> Result<Vec<u8>, ApiError> {
+        // Muting an absent track succeeds, as in LiveKit, because a track can end at any moment.
+        if let (ResponseKind::Muted, Err(CommitError::Rejected(Rejection::TrackNotFound))) =
+            (&self.kind, result)
+        {
+            return Ok(self
+                .format
+                .write(&proto::MuteRoomTrackResponse { track: None }));
+        }
         let of_participant = matches!(
             self.kind,
             ResponseKind::RemoveParticipant | ResponseKind::Participant
@@ -365,7 +384,7 @@ impl Responder {
                 })
             }
             (ResponseKind::Participant, Outcome::Participant(participant)) => {
-                format.write(&convert::participant_info(participant))
+                format.write(&convert::participant_info(participant, &self.region))
             }
             (ResponseKind::Room(_) | ResponseKind::Muted | ResponseKind::Participant, _) => {
                 let text = "the change had an unexpected outcome";
@@ -397,7 +416,9 @@ impl Query {
                 let room = state.rooms.get(room);
                 let participants = room.into_iter().flat_map(|room| room.participants.values());
                 format.write(&proto::ListParticipantsResponse {
-                    participants: participants.map(|p| convert::participant_info(p)).collect(),
+                    participants: participants
+                        .map(|p| convert::participant_info(p, &self.region))
+                        .collect(),
                 })
             }
             QueryKind::Participant(room, identity) => {
@@ -405,7 +426,7 @@ impl Query {
                 let participant = room
                     .and_then(|room| room.participants.get(identity))
                     .ok_or_else(|| ApiError::rejected(&Rejection::ParticipantNotFound))?;
-                format.write(&convert::participant_info(participant))
+                format.write(&convert::participant_info(participant, &self.region))
             }
         })
     }

@@ -11,7 +11,7 @@ use livekit_protocol as proto;
 use prost::Message as _;
 use proto::data_packet::Value;
 
-use super::{ApiError, ApiRequest, Call, Code, Format, check_size, identity};
+use super::{ApiError, ApiRequest, Call, Code, Format, check_size};
 use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
 use crate::media::Channel;
@@ -21,8 +21,6 @@ const CALLER_PREFIX: &str = "server-rpc:";
 const PAYLOAD_BYTES_MAX: usize = 15 * 1024;
 const TIMEOUT_MS_DEFAULT: u32 = 15_000;
 const TIMEOUT_MS_MAX: u32 = 300_000;
-/// `RpcError.code` of a method that is not registered.
-const UNSUPPORTED_METHOD: u32 = 1400;
 
 /// A decoded `PerformRpc` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,11 +50,17 @@ pub fn caller_of(content: u32, destination: Option<&str>) -> Option<(NodeId, Ide
 
 pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::PerformRpcRequest = request.read()?;
-    let (room, callee) = (
-        request.require_admin(&body.room)?,
-        identity(&body.destination_identity)?,
-    );
-    check_size("payload size", body.payload.len(), PAYLOAD_BYTES_MAX)?;
+    let room = request.require_admin(&body.room)?;
+    if body.destination_identity.is_empty() {
+        return Err(ApiError::new(
+            Code::InvalidArgument,
+            "no destination identity",
+        ));
+    }
+    let callee = Identity(body.destination_identity);
+    if body.payload.len() > PAYLOAD_BYTES_MAX {
+        return Err(RpcFailure::RequestTooLarge.into());
+    }
     check_size("method name length", body.method.len(), PAYLOAD_BYTES_MAX)?;
     let response_timeout_ms = match body.response_timeout_ms {
         0 => TIMEOUT_MS_DEFAULT,
@@ -115,19 +119,50 @@ impl Rpc {
         match response.value.unwrap_or(Payload(String::new())) {
             Payload(payload) => Ok(self.format.write(&proto::PerformRpcResponse { payload })),
             CompressedPayload(_) => Err(unreadable()),
-            Error(error) => Err(ApiError {
-                code: if error.code == UNSUPPORTED_METHOD {
-                    Code::InvalidArgument
-                } else {
-                    Code::Internal
-                },
-                msg: format!("RpcError {}: {}", error.code, error.message),
-                meta: [
-                    ("rpc_code", error.code.to_string()),
-                    ("rpc_data", error.data),
-                ]
-                .into(),
-            }),
+            Error(error) => Err(api_error(error.code, &error.message, error.data)),
         }
+    }
+}
+
+/// An RPC failure that the server detects. It is reported like the same `RpcError` of an SDK.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RpcFailure {
+    /// The request's payload exceeds 15 KiB.
+    RequestTooLarge,
+    /// The participant did not respond in time.
+    ResponseTimeout,
+    /// The participant left before it responded.
+    RecipientDisconnected,
+}
+
+impl From<RpcFailure> for ApiError {
+    fn from(failure: RpcFailure) -> Self {
+        let (number, message) = match failure {
+            RpcFailure::RequestTooLarge => (1402, "Request payload too large"),
+            RpcFailure::ResponseTimeout => (1502, "Response timeout"),
+            RpcFailure::RecipientDisconnected => (1503, "Recipient disconnected"),
+        };
+        api_error(number, message, String::new())
+    }
+}
+
+/// Converts an `RpcError` to the Twirp error that LiveKit's server returns for it.
+fn api_error(number: u32, message: &str, data: String) -> ApiError {
+    let code = match number {
+        // The method is unknown, or the request is too large.
+        1400 | 1402 => Code::InvalidArgument,
+        1401 => Code::NotFound,
+        // The server or the RPC version is not supported.
+        1403 | 1404 => Code::Unimplemented,
+        // The acknowledgement or the response timed out.
+        1501 | 1502 => Code::Canceled,
+        1503 => Code::Unavailable,
+        _ => Code::Internal,
+    };
+    let separator = if data.is_empty() { "" } else { ": " };
+    ApiError {
+        code,
+        msg: format!("RpcError {number}: {message}{separator}{data}"),
+        meta: [("rpc_code", number.to_string()), ("rpc_data", data)].into(),
     }
 }

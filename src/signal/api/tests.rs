@@ -358,20 +358,13 @@ fn api_data_message_reaches_only_its_destinations() {
 }
 
 #[test]
-fn create_room_updates_an_existing_room() {
+fn create_room_leaves_an_existing_room_unchanged() {
     let mut world = World::new();
     let first = json!({"name": "r", "emptyTimeout": 60, "metadata": "first"});
     let first = run(&mut world, "CreateRoom", first).expect("created");
-    let again = run(&mut world, "CreateRoom", json!({"name": "r"}));
-    assert_eq!(again, Ok(first.clone()), "nothing is asked for");
-    let second = json!({"name": "r", "emptyTimeout": 5, "maxParticipants": 3});
-    let second = run(&mut world, "CreateRoom", second).expect("changed");
-    assert_eq!(second["sid"], first["sid"]);
-    assert_eq!(second["metadata"], "first");
-    assert_eq!(
-        (&second["empty_timeout"], &second["max_participants"]),
-        (&json!(5), &json!(3))
-    );
+    let second =
+        json!({"name": "r", "emptyTimeout": 5, "maxParticipants": 3, "metadata": "second"});
+    assert_eq!(run(&mut world, "CreateRoom", second), Ok(first));
 }
 
 /// Checks JSON request bodies as written by current SDKs, by newer SDKs, and by hand.

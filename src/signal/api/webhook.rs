@@ -80,9 +80,11 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
         Notice::RoomStarted => {}
         Notice::RoomDeleted => event.set_room_end_reason(proto::RoomEndReason::RoomEndApiDelete),
         Notice::RoomExpired => event.set_room_end_reason(proto::RoomEndReason::RoomEndIdleTimeout),
-        Notice::Joined(one) => event.participant = Some(convert::participant_info(&one)),
+        Notice::Joined(one) => {
+            event.participant = Some(convert::participant_info(&one, &config.region))
+        }
         Notice::Left(one, reason) | Notice::Aborted(one, reason) => {
-            event.participant = Some(convert::departed_info(&one, reason))
+            event.participant = Some(convert::departed_info(&one, reason, &config.region))
         }
         Notice::Published(identity, sid, track) | Notice::Unpublished(identity, sid, track) => {
             event.participant = Some(convert::named_info(&identity, &sid));

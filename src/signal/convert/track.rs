@@ -1,6 +1,8 @@
 //! Track conversions: from `AddTrackRequest` to the model's `Track`, and from `Track` to
 //! `TrackInfo`.
 
+use std::collections::BTreeSet;
+
 use flotilla_model::track;
 
 use super::{
@@ -57,12 +59,11 @@ pub fn track_info(track: &Track) -> proto::TrackInfo {
 fn codec_info(track: &Track, codec: &TrackCodec) -> proto::SimulcastCodecInfo {
     use proto::video_layer::Mode;
     let mode = match track.kind {
-        Kind::Audio => Mode::Unused,
         Kind::Video if codec.layers.iter().any(|layer| !layer.rid.is_empty()) => {
             Mode::OneSpatialLayerPerStream
         }
         Kind::Video if codec.layers.len() > 1 => Mode::MultipleSpatialLayersPerStream,
-        Kind::Video => Mode::OneSpatialLayerPerStream,
+        Kind::Audio | Kind::Video => Mode::OneSpatialLayerPerStream,
     };
     proto::SimulcastCodecInfo {
         mime_type: codec.mime_type().to_owned(),
@@ -103,11 +104,19 @@ pub fn track_of(
 ) -> Track {
     let kind = kind(request);
     let source = source(request.source);
-    let features = &request.audio_features;
-    let has = |feature: proto::AudioTrackFeature| features.contains(&(feature as i32));
+    let has =
+        |feature: proto::AudioTrackFeature| request.audio_features.contains(&(feature as i32));
+    let implied = [
+        request
+            .stereo
+            .then_some(proto::AudioTrackFeature::TfStereo as i32),
+        request
+            .disable_dtx
+            .then_some(proto::AudioTrackFeature::TfNoDtx as i32),
+    ];
     let codecs = codecs(request, enabled);
     let stream = if request.stream.is_empty() {
-        default_stream(source, &sid)
+        default_stream(source).to_owned()
     } else {
         request.stream.clone()
     };
@@ -131,18 +140,35 @@ pub fn track_of(
         },
         stream,
         features: match kind {
-            Kind::Audio => features,
-            Kind::Video => &request.packet_trailer_features,
-        }
-        .iter()
-        .copied()
-        .take(16)
-        .collect(),
-        backup_codec_policy: request.backup_codec_policy,
+            Kind::Audio => features(
+                request
+                    .audio_features
+                    .iter()
+                    .copied()
+                    .chain(implied.into_iter().flatten()),
+            ),
+            Kind::Video => features(request.packet_trailer_features.iter().copied()),
+        },
+        backup_codec_policy: match (kind, request.backup_codec_policy()) {
+            (Kind::Audio, proto::BackupCodecPolicy::PreferRegression) => {
+                proto::BackupCodecPolicy::Simulcast as i32
+            }
+            _ => request.backup_codec_policy,
+        },
         codecs,
         announced: false,
         sid,
     }
+}
+
+/// Returns the first 16 feature numbers, without duplicates.
+#[must_use]
+pub fn features(numbers: impl Iterator<Item = i32>) -> Vec<i32> {
+    let mut seen = BTreeSet::new();
+    numbers
+        .filter(|number| seen.insert(*number))
+        .take(16)
+        .collect()
 }
 
 fn kind(request: &proto::AddTrackRequest) -> Kind {
@@ -155,11 +181,11 @@ fn kind(request: &proto::AddTrackRequest) -> Kind {
 
 /// Returns a track's default media stream id. Camera and microphone share one id, as do screen
 /// share video and audio, so that receivers synchronize them.
-fn default_stream(source: Source, sid: &TrackSid) -> String {
+fn default_stream(source: Source) -> &'static str {
     match source {
-        Source::Camera | Source::Microphone => "camera".to_owned(),
-        Source::ScreenShare | Source::ScreenShareAudio => "screen_share".to_owned(),
-        Source::Unknown => sid.to_string(),
+        Source::Camera | Source::Microphone => "camera",
+        Source::ScreenShare | Source::ScreenShareAudio => "screen",
+        Source::Unknown => "unknown",
     }
 }
 

@@ -192,9 +192,8 @@ impl Core {
         message: impl Into<String>,
         request: Option<Request>,
     ) {
-        // Skip the success response for requests without an id, and for protocol 14 or older, where
-        // clients expect only failures.
-        if reason == Reason::Ok && (request_id == 0 || self.protocol <= 14) {
+        // Skip the success response for protocol 14 or older, where clients expect only failures.
+        if reason == Reason::Ok && self.protocol <= 14 {
             return;
         }
         if reason == Reason::LimitExceeded {

@@ -54,6 +54,8 @@ impl Pending {
             parameters
                 .attributes
                 .iter()
+                // A join request cannot remove an attribute of the token.
+                .filter(|(_, value)| !value.is_empty())
                 .map(|(key, value)| (key.clone(), value.clone())),
         );
         let claims = &core.claims;
@@ -235,12 +237,7 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
 /// Builds the parameters with which a join creates a missing room. Returns `None` unless
 /// `auto_create` or the token permits room creation.
 fn create_room(core: &mut Core, template: &RoomTemplate) -> Option<CreateRoom> {
-    let may_create = core
-        .claims
-        .video
-        .as_ref()
-        .is_some_and(|video| video.room_create);
-    (core.config.auto_create || may_create)
+    (core.config.auto_create || core.claims.may_create_rooms())
         .then(|| template.room(core.room.clone(), &core.config, &mut core.ids))
 }
 
@@ -254,9 +251,9 @@ impl Live {
                 // This client has published nothing yet. Any tracks in the record come from an
                 // earlier client with the same sid.
                 tracks: Vec::new(),
-                ..convert::participant_info(&self.me)
+                ..convert::participant_info(&self.me, &core.config.region)
             }),
-            other_participants: self.others(),
+            other_participants: self.others(core),
             server_version: config.server_version.clone(),
             ice_servers: ice_servers(core),
             subscriber_primary,

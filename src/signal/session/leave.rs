@@ -48,7 +48,7 @@ impl Leaving {
             sid: Some(sid),
             reason,
             revoke_before: None,
-            epoch: epoch.filter(|_| reason != LeaveReason::ClientInitiated),
+            epoch: epoch.filter(|_| !reason.is_client_initiated()),
         };
         core.propose(command, Purpose::Leave);
         let seen_in_room = epoch.is_some();
@@ -87,6 +87,10 @@ impl Leaving {
 pub(super) fn handle_removed(core: &mut Core, reason: LeaveReason) -> Flow {
     let action = match reason {
         LeaveReason::ClientInitiated
+        | LeaveReason::UserUnavailable
+        | LeaveReason::UserRejected
+        | LeaveReason::SipTrunkFailure
+        | LeaveReason::AgentError
         | LeaveReason::DuplicateIdentity
         | LeaveReason::ParticipantRemoved
         | LeaveReason::RoomDeleted
@@ -225,7 +229,7 @@ impl Live {
                 ..proto::Room::default()
             }),
             token,
-            participant: Some(convert::participant_info(&self.me)),
+            participant: Some(convert::participant_info(&self.me, &core.config.region)),
             other_participants: Vec::new(),
         }));
         send_leave(core, LeaveReason::Migration as i32, Action::Reconnect);

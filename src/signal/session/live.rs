@@ -378,7 +378,7 @@ impl Live {
                 if track.announced {
                     self.notify(core, publisher);
                 }
-                self.handle_track_count(core, now, publisher.tracks.len());
+                self.handle_track_count(core, now, publisher);
             }
             RoomEvent::SubscriptionsChanged { identity } => {
                 if *identity == core.identity {
@@ -389,13 +389,13 @@ impl Live {
                 }
             }
             RoomEvent::SubscriptionPermissionChanged {
-                publisher,
                 subscriber,
                 track,
                 allowed,
+                ..
             } => {
                 if *subscriber == core.identity {
-                    self.notify_subscription_permission(core, publisher, track, *allowed);
+                    self.notify_subscription_permission(core, track, *allowed);
                 }
             }
         }
@@ -418,7 +418,7 @@ impl Live {
             self.notify(core, publisher);
         }
         self.subscribe_to(core, publisher);
-        self.handle_track_count(core, now, publisher.tracks.len());
+        self.handle_track_count(core, now, publisher);
     }
 
     pub(super) fn handle_decided(

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::id::TrackSid;
 use flotilla_model::participant::Participant;
-use flotilla_model::placement;
 use flotilla_model::track::{Kind, Quality, Track, TrackCodec};
 use flotilla_model::unit::Size;
+use flotilla_model::{limit, placement};
 use livekit_protocol as proto;
 use proto::request_response::{Reason, Request};
 use proto::signal_response::Message;
@@ -223,8 +223,11 @@ impl Live {
                 "data is not published as a media track",
             ));
         }
+        if !request.sid.is_empty() && self.published.get(&request.sid.as_str().into()).is_none() {
+            return Err((Reason::NotFound, "no such track"));
+        }
         let limits = &core.config.limits;
-        if request.name.len() > limits.name_bytes_max {
+        if request.name.len() > limit::NAME_BYTES_MAX {
             return Err((Reason::LimitExceeded, "track name is too long"));
         }
         if self.published.tracks.len() >= limits.tracks_max {
@@ -442,8 +445,11 @@ impl Live {
         }
     }
 
-    /// Sends `TrackSubscribed` for each track whose first subscriber is `subscriber`.
+    /// Sends `TrackSubscribed` for each track whose first visible subscriber is `subscriber`.
     pub(super) fn notify_subscribed(&mut self, core: &mut Core, subscriber: &Participant) {
+        if subscriber.permission.hidden {
+            return;
+        }
         for (sid, own) in &mut self.published.tracks {
             let Some(track) = self.me.tracks.get(sid).filter(|_| !own.subscribed_sent) else {
                 continue;

@@ -40,7 +40,9 @@ impl Live {
             Some(ClientMessage::SubscriptionPermission(request)) => {
                 self.handle_subscription_permission(core, &request);
             }
-            Some(ClientMessage::Leave(_)) => return Flow::Leave(LeaveReason::ClientInitiated),
+            Some(ClientMessage::Leave(leave)) => {
+                return Flow::Leave(LeaveReason::from_client(leave.reason));
+            }
             Some(ClientMessage::SyncState(state)) => return self.handle_sync_state(core, &state),
             Some(ClientMessage::Simulate(scenario)) => {
                 return self.handle_simulate(core, now, scenario);
@@ -154,7 +156,7 @@ impl Live {
         let has = |feature: proto::AudioTrackFeature| request.features.contains(&(feature as i32));
         track.stereo = has(proto::AudioTrackFeature::TfStereo);
         track.disable_dtx = has(proto::AudioTrackFeature::TfNoDtx);
-        track.features = request.features.iter().copied().take(16).collect();
+        track.features = convert::features(request.features.iter().copied());
         self.propose_track(core, &sid, Purpose::AudioTrack(request));
     }
 
@@ -216,8 +218,8 @@ impl Live {
                 Flow::Stay
             }
             Some(Scenario::ServerLeave(true)) => {
-                leave::send_leave(core, LeaveReason::Unknown as i32, Action::Disconnect);
-                Flow::Leave(LeaveReason::Unknown)
+                leave::send_leave(core, LeaveReason::ServerShutdown as i32, Action::Disconnect);
+                Flow::Leave(LeaveReason::ServerShutdown)
             }
             Some(Scenario::LeaveRequestFullReconnect(true)) => {
                 leave::force_reconnect(core, LeaveReason::Unknown)

@@ -5,7 +5,7 @@
 //! compares them with the engine's subscriptions and sends the difference. The same step handles
 //! permission changes, track changes and resumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_model::command::Command;
@@ -31,6 +31,8 @@ use crate::media::{self, Settings};
 pub(super) struct Subscribed {
     /// The subscriptions last sent to the media engine.
     sent: BTreeMap<TrackSid, LastSent>,
+    /// The tracks that were last reported to the client as forbidden by their publisher.
+    forbidden: BTreeSet<TrackSid>,
     /// The client's requested settings per track, including tracks that it does not receive yet.
     track_settings: BTreeMap<TrackSid, TrackSettings>,
     /// Whether the client uses adaptive stream. Video then starts at the lowest layer until the
@@ -67,6 +69,7 @@ impl Subscribed {
     pub(super) fn new(adaptive: bool) -> Self {
         Self {
             sent: BTreeMap::new(),
+            forbidden: BTreeSet::new(),
             track_settings: BTreeMap::new(),
             adaptive,
             changed: false,
@@ -181,9 +184,56 @@ impl Live {
                 (true, None) => self.subscribe(core, publisher, track),
                 (true, Some(_)) => self.adjust(core, track),
                 (false, Some(_)) => self.unsubscribe(core, &track.sid),
-                (false, None) => {}
+                (false, None) => self.notify_if_forbidden(core, publisher, track),
             }
         }
+    }
+
+    /// Tells the client once that a publisher forbids a track that the client would receive.
+    fn notify_if_forbidden(
+        &mut self,
+        core: &mut Core,
+        publisher: &Arc<Participant>,
+        track: &Track,
+    ) {
+        if self.me.permission.can_subscribe
+            && placement::wants(&self.me, publisher, track)
+            && !placement::may_subscribe(&self.me, publisher, &track.sid)
+            && !self.subscribed.forbidden.contains(&track.sid)
+            && !self.sent.is_postponed(&publisher.sid)
+        {
+            self.ensure_sent(core, publisher);
+            self.notify_subscription_permission(core, &track.sid, false);
+        }
+    }
+
+    /// Sends a `SubscriptionPermissionUpdate`, if other participants can see the track.
+    pub(super) fn notify_subscription_permission(
+        &mut self,
+        core: &mut Core,
+        sid: &TrackSid,
+        allowed: bool,
+    ) {
+        let room = &self.room;
+        let Some((publisher, _)) = room.track(sid).filter(|(_, track)| track.announced) else {
+            return;
+        };
+        let forbidden = &mut self.subscribed.forbidden;
+        if forbidden.len() > 2 * room.publishers.len() {
+            forbidden.retain(|known| room.publishers.contains_key(known));
+        }
+        if allowed || !core.connected {
+            forbidden.remove(sid);
+        } else {
+            forbidden.insert(sid.clone());
+        }
+        core.reply(Message::SubscriptionPermissionUpdate(
+            proto::SubscriptionPermissionUpdate {
+                participant_sid: publisher.sid.to_string(),
+                track_sid: sid.to_string(),
+                allowed,
+            },
+        ));
     }
 
     fn subscribe(&mut self, core: &mut Core, publisher: &Arc<Participant>, track: &Track) {
@@ -265,8 +315,7 @@ impl Live {
             match self.room.track(&sid) {
                 Some((publisher, _)) if publisher.sid != core.sid => {
                     if request.subscribe && !placement::may_subscribe(&self.me, publisher, &sid) {
-                        let publisher = publisher.sid.to_string();
-                        send_subscription_permission(core, publisher, &sid, false);
+                        self.notify_subscription_permission(core, &sid, false);
                     }
                     tracks.insert(sid, request.subscribe);
                 }
@@ -397,19 +446,4 @@ pub(super) fn send_error(core: &mut Core, track: &TrackSid, error: SubscriptionE
         track_sid: track.to_string(),
         err: error as i32,
     }));
-}
-
-pub(super) fn send_subscription_permission(
-    core: &mut Core,
-    publisher: String,
-    track: &TrackSid,
-    allowed: bool,
-) {
-    core.reply(Message::SubscriptionPermissionUpdate(
-        proto::SubscriptionPermissionUpdate {
-            participant_sid: publisher,
-            track_sid: track.to_string(),
-            allowed,
-        },
-    ));
 }

@@ -20,7 +20,6 @@ use proto::signal_response::Message;
 
 use super::core::Core;
 use super::live::Live;
-use super::subscribe::send_subscription_permission;
 use crate::convert;
 use crate::token;
 
@@ -143,13 +142,13 @@ impl Live {
 
     /// Returns the `ParticipantInfo` of all other visible participants, and records that the client
     /// has received them.
-    pub(super) fn others(&mut self) -> Vec<proto::ParticipantInfo> {
+    pub(super) fn others(&mut self, core: &Core) -> Vec<proto::ParticipantInfo> {
         let room = Arc::clone(&self.room);
         let mut others = Vec::new();
         for participant in room.participants.values() {
             if participant.sid != self.me.sid && self.is_visible(participant) {
                 self.sent.mark_sent(participant);
-                others.push(convert::participant_info(participant));
+                others.push(convert::participant_info(participant, &core.config.region));
             }
         }
         let me = Arc::clone(&self.me);
@@ -163,7 +162,7 @@ impl Live {
         now: Instant,
         participant: &Arc<Participant>,
     ) {
-        self.count_changed(core, now);
+        self.presence_changed(core, now, participant);
         if self.is_large(core) && participant.tracks.is_empty() {
             self.collect(core, now, participant, None);
         } else {
@@ -178,6 +177,11 @@ impl Live {
         participant: &Arc<Participant>,
         before: &Participant,
     ) {
+        if participant.is_recorder() != before.is_recorder() {
+            self.send_room_update(core, now);
+        } else if participant.is_publisher() != before.is_publisher() {
+            self.count_changed(core, now);
+        }
         let waits = self.is_large(core)
             && participant.tracks.is_empty()
             && has_same_details(before, participant);
@@ -195,7 +199,7 @@ impl Live {
         participant: &Arc<Participant>,
         reason: LeaveReason,
     ) {
-        self.count_changed(core, now);
+        self.presence_changed(core, now, participant);
         self.end_speakers(core, |sid, _| *sid == participant.sid);
         if !core.connected {
             // Skip the update while the client is disconnected. When it resumes, it learns which
@@ -218,7 +222,14 @@ impl Live {
             self.collect(core, now, participant, Some(reason));
         } else {
             self.sent.waiting.remove(&participant.sid);
-            send_updates(core, vec![convert::departed_info(participant, reason)]);
+            send_updates(
+                core,
+                vec![convert::departed_info(
+                    participant,
+                    reason,
+                    &core.config.region,
+                )],
+            );
         }
     }
 
@@ -250,7 +261,8 @@ impl Live {
         } else if self.sent.known.remove(&participant.sid).is_some() {
             // The participant became hidden, so report it as disconnected.
             self.end_speakers(core, |sid, _| *sid == participant.sid);
-            let departed = convert::departed_info(participant, LeaveReason::Unknown);
+            let departed =
+                convert::departed_info(participant, LeaveReason::Unknown, &core.config.region);
             send_updates(core, vec![departed]);
         }
     }
@@ -277,7 +289,7 @@ impl Live {
     /// Builds a `ParticipantInfo`, records its version as sent, and deducts its size from the
     /// update rate limit.
     fn info(&mut self, core: &Core, participant: &Participant) -> proto::ParticipantInfo {
-        let info = convert::participant_info(participant);
+        let info = convert::participant_info(participant, &core.config.region);
         let rate = core.config.limits.update_bytes_per_second;
         let known = self.sent.mark_sent(participant);
         known.updates.take(core.now, cost(info.encoded_len(), rate));
@@ -329,7 +341,11 @@ impl Live {
         } in left
         {
             let reason = left.unwrap_or(LeaveReason::Unknown);
-            infos.push(convert::departed_info(&participant, reason));
+            infos.push(convert::departed_info(
+                &participant,
+                reason,
+                &core.config.region,
+            ));
         }
         let room = Arc::clone(&self.room);
         let mut subscribe = Vec::new();
@@ -373,8 +389,8 @@ impl Live {
                 infos.push(departed(&sid, &known));
             }
         }
-        infos.extend(self.others());
-        infos.push(convert::participant_info(&self.me));
+        infos.extend(self.others(core));
+        infos.push(convert::participant_info(&self.me, &core.config.region));
         send_updates(core, infos);
     }
 
@@ -386,6 +402,15 @@ impl Live {
         }));
     }
 
+    /// Updates the room after a join or a departure. Clients learn of a recording immediately.
+    fn presence_changed(&mut self, core: &mut Core, now: Instant, participant: &Participant) {
+        if participant.is_recorder() {
+            self.send_room_update(core, now);
+        } else {
+            self.count_changed(core, now);
+        }
+    }
+
     /// Schedules a room update after the number of participants or publishers changed.
     fn count_changed(&mut self, core: &Core, now: Instant) {
         let earliest = self.sent.room_sent_at + core.config.room_update_interval;
@@ -393,22 +418,20 @@ impl Live {
     }
 
     /// Schedules a room update if a track change may have changed the number of publishers.
-    pub(super) fn handle_track_count(&mut self, core: &Core, now: Instant, tracks: usize) {
-        if tracks <= 1 {
-            self.count_changed(core, now);
-        }
-    }
-
-    pub(super) fn notify_subscription_permission(
+    pub(super) fn handle_track_count(
         &mut self,
-        core: &mut Core,
-        publisher: &Identity,
-        track: &TrackSid,
-        allowed: bool,
+        core: &Core,
+        now: Instant,
+        publisher: &Participant,
     ) {
-        if let Some(publisher) = self.room.participants.get(publisher) {
-            let publisher = publisher.sid.to_string();
-            send_subscription_permission(core, publisher, track, allowed);
+        if publisher
+            .tracks
+            .values()
+            .filter(|track| track.announced)
+            .count()
+            <= 1
+        {
+            self.count_changed(core, now);
         }
     }
 
@@ -499,6 +522,10 @@ impl Live {
         let exp = seconds.saturating_add(core.config.refresh_lifetime.as_secs());
         claims.exp = Some(exp.max(core.claims.exp.unwrap_or(0)));
         core.identity.as_str().clone_into(&mut claims.sub);
+        claims.identity.clone_from(&claims.sub);
+        if claims.kind.is_empty() {
+            "standard".clone_into(&mut claims.kind);
+        }
         claims.rejoins = Some(self.me.presence.rejoins);
         match token::create(claims, key, secret) {
             Ok(token) => core.reply(Message::RefreshToken(token)),

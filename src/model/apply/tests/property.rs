@@ -293,7 +293,8 @@ fn start() -> State {
 fn check_invariants(state: &State) {
     let mut deadlines = Vec::new();
     for room in state.rooms.values() {
-        assert_eq!(room.close_at.is_some(), room.participants.is_empty());
+        let is_occupied = room.participants.values().any(|one| one.needs_seat());
+        assert_eq!(room.close_at.is_none(), is_occupied);
         assert_eq!(room.routes, placement::routes(room));
         deadlines.extend(room.close_at);
         let mut homes = BTreeMap::new();

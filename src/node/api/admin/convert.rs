@@ -352,6 +352,10 @@ fn leave_reason(reason: LeaveReason) -> proto::LeaveReason {
         LeaveReason::ConnectionTimeout => proto::LeaveReason::ConnectionTimeout,
         LeaveReason::MediaFailure => proto::LeaveReason::MediaFailure,
         LeaveReason::Migration => proto::LeaveReason::Migration,
+        LeaveReason::UserUnavailable => proto::LeaveReason::UserUnavailable,
+        LeaveReason::UserRejected => proto::LeaveReason::UserRejected,
+        LeaveReason::SipTrunkFailure => proto::LeaveReason::SipTrunkFailure,
+        LeaveReason::AgentError => proto::LeaveReason::AgentError,
     }
 }
 

@@ -107,12 +107,13 @@ class Signal(Socket):
         return self.run.observe(f"{next(iter(request))} {case}", self.take_all(ANSWERS), without=["message"])
 
     async def sees(self, identity, condition=lambda _: True):
-        """Waits for an update of a participant that meets `condition`, and returns the participant."""
+        """Returns the first update of a participant that meets `condition`, and waits for it if necessary."""
 
-        def matching(update):
-            return [one for one in update.participants if one.identity == identity and condition(one)]
+        def matching():
+            updated = (one for kind, update in self.received if kind == "update" for one in update.participants)
+            return [one for one in updated if one.identity == identity and condition(one)]
 
-        return matching(await self.next("update", matching))[0]
+        return (await until(matching, TIMEOUT, f"an update of {identity}"))[0]
 
     async def joined(self):
         self.join = await self.next("join")

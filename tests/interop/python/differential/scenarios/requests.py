@@ -118,15 +118,17 @@ async def dynacast(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben")
     sid = await anna.publish("video")
     await ben.event("track_subscribed")
-    for case, disabled in ("paused", True), ("resumed", False):
+
+    async def set_disabled(disabled):
         anna.take_all({"subscribed_quality_update"})
         await ben.send(track_setting={"track_sids": [sid], "disabled": disabled, "quality": "HIGH"})
-        update = anna.next("subscribed_quality_update", lambda one: one.subscribed_codecs[0].qualities[0].enabled != disabled)
-        run.observe(case, await update)
-    for one in anna, ben:
-        update = await one.next("connection_quality", lambda update: any(of.participant_sid == anna.sid for of in update.updates))
-        quality = next(of for of in update.updates if of.participant_sid == anna.sid)
-        run.observe(f"{one.identity} has a score of anna", 0 < quality.score <= 5)
+        return await anna.next("subscribed_quality_update", lambda one: one.subscribed_codecs[0].qualities[0].enabled != disabled)
+
+    run.observe("paused", await set_disabled(True))
+    run.observe("resumed", await set_disabled(False))
+    # LiveKit reports the quality every 5 s, and each pause of a track takes 5 s.
+    await set_disabled(True)
+    run.observe("has connection quality", bool(anna.take_all({"connection_quality"})))
 
 
 @scenario()

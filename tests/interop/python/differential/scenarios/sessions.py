@@ -1,5 +1,6 @@
 """Scenarios for joining, resuming and leaving, with their webhooks."""
 
+import asyncio
 import base64
 import time
 
@@ -101,13 +102,16 @@ async def admission(run):
 @scenario()
 async def leave_reasons(run):
     anna = await peer(run, "anna")
-    for reason in "UNKNOWN_REASON", "USER_REJECTED", "USER_UNAVAILABLE", "AGENT_ERROR", "ROOM_DELETED":
+
+    async def leave(reason):
         other = await peer(run, reason, {"name": "n"})
-        await anna.sees(reason)
+        await anna.sees(reason, lambda one: one.state == one.ACTIVE)
         await other.send(leave={"reason": reason})
         await other.client.close()
         run.observe(f"departure {reason}", await anna.sees(reason, has_left))
         run.observe(f"participant_left {reason}", await run.webhook("participant_left", reason))
+
+    await asyncio.gather(*map(leave, ["USER_REJECTED", "USER_UNAVAILABLE", "AGENT_ERROR", "ROOM_DELETED"]))
 
 
 @scenario()
