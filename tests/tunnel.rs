@@ -177,11 +177,19 @@ impl Connection {
     /// # Errors
     /// Same as [`Self::allocate`].
     pub async fn bind(&mut self, peer: SocketAddr) -> Result<()> {
+        self.bind_channel(CHANNEL, peer).await
+    }
+
+    /// Binds the TURN channel `number` to `peer`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a TURN error response.
+    pub async fn bind_channel(&mut self, number: u16, peer: SocketAddr) -> Result<()> {
         let peer = PeerAddress {
             ip: peer.ip(),
             port: peer.port(),
         };
-        self.request(METHOD_CHANNEL_BIND, &[&ChannelNumber(CHANNEL), &peer])
+        self.request(METHOD_CHANNEL_BIND, &[&ChannelNumber(number), &peer])
             .await
     }
 

@@ -53,6 +53,9 @@ pub struct TurnConfig {
     pub bind_addresses: Vec<IpAddr>,
     ttl_seconds: u32,
     per_user_relay_allocation_limit: Option<i32>,
+    /// Maximum permissions per allocation. 0 means no configured limit.
+    #[serde(deserialize_with = "crate::value::limit")]
+    pub per_allocation_permission_limit: usize,
     allow_restricted_peer_cidrs: Vec<Network>,
     deny_peer_cidrs: Vec<Network>,
     proxy_protocol: bool,

@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 pub mod access;
+mod codecs;
 mod connectivity;
 pub mod keys;
 mod limit;
@@ -266,6 +267,10 @@ pub struct Config {
     /// Slow-consumer threshold for reliable data, in bits per second. Slower clients miss messages.
     /// 0 disables the threshold.
     pub slow_data_bps: u64,
+    /// Maximum bytes of reliable data queued for one client. 0 selects the default.
+    pub data_buffered_max: usize,
+    /// The codecs that clients may use, or `None` for all supported codecs.
+    pub enabled_codecs: Option<Vec<flotilla_signal::config::EnabledCodec>>,
     /// Per-node connection, memory and rate limits.
     pub limit: NodeLimits,
     /// How long a draining node fails health checks before the first participant moves.
@@ -333,7 +338,10 @@ struct Rtc {
     floating_interface: Option<String>,
     floating_command: Option<PathBuf>,
     enable_loopback_candidate: Option<bool>,
-    datachannel_slow_threshold: Option<u64>,
+    #[serde(deserialize_with = "value::limit")]
+    datachannel_slow_threshold: usize,
+    #[serde(deserialize_with = "value::limit")]
+    data_channel_max_buffered_amount: usize,
     shards: Option<u16>,
 }
 
@@ -467,11 +475,12 @@ impl Config {
         Self::from_tree(root, ignored)
     }
 
-    fn from_tree(root: Value, ignored: Vec<strict::Ignored>) -> Result<Self, ConfigError> {
+    fn from_tree(root: Value, mut ignored: Vec<strict::Ignored>) -> Result<Self, ConfigError> {
         access::check_not_empty(&root)?;
-        let NodeFile { limit } = deserialize_tree(root.clone())?;
+        let NodeFile { limit, room } = deserialize_tree(root.clone())?;
         limit.check()?;
         let connectivity = Connectivity::new(deserialize_tree(root.clone())?)?;
+        let enabled_codecs = codecs::enabled(deserialize_tree(root.clone())?, &mut ignored);
         let (file, services): (File, _) =
             (deserialize_tree(root.clone())?, deserialize_tree(root)?);
         let mut keys = parse_keys(&file.keys)?;
@@ -491,7 +500,8 @@ impl Config {
             last: None,
         });
         check_ports(udp, shards)?;
-        let cluster = parse_cluster(&file, shards)?;
+        let mut cluster = parse_cluster(&file, shards)?;
+        room.apply(&mut cluster.limit);
         let secret =
             access::cluster_secret(file.cluster.secret, file.cluster.secret_file.as_deref())?;
         let signal_interval = file.signal.ping_interval.unwrap_or(5);
@@ -584,7 +594,9 @@ impl Config {
             demo: file.demo.enabled,
             demo_kill: file.demo.allow_kill,
             participants_max: file.limit.participants_max,
-            slow_data_bps: file.rtc.datachannel_slow_threshold.unwrap_or(100_000),
+            slow_data_bps: file.rtc.datachannel_slow_threshold as u64,
+            data_buffered_max: file.rtc.data_channel_max_buffered_amount,
+            enabled_codecs,
             limit,
             rebalance_per_second: range(
                 "rebalance.participants_per_second",

@@ -11,25 +11,32 @@ use flotilla_net::tcp::Timeouts;
 use serde::{Deserialize, Deserializer};
 
 use super::ConfigError;
-use super::value::Period;
+use super::value::{Period, limit};
 
 /// Cluster-wide size limits. 0 means no limit.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(default)]
 pub struct LimitConfig {
     /// Maximum size of room or participant metadata, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub max_metadata_size: usize,
-    /// Maximum total size of a participant's attributes, in bytes.
+    /// Maximum bytes of the attributes in one token or request, without `lk.` attributes.
+    #[serde(deserialize_with = "limit")]
     pub max_attributes_size: usize,
     /// Maximum length of a room name, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub max_room_name_length: usize,
     /// Maximum length of a participant identity, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub max_participant_identity_length: usize,
     /// Maximum length of a display name, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub max_participant_name_length: usize,
     /// Maximum size of a signal message, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub signal_message_size_limit: usize,
     /// Maximum size of a server API request body, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub max_api_request_body_size: usize,
     /// Maximum participants on this node. Parsed here for [`crate::Config::participants_max`].
     /// Unlike the other fields, it may differ between nodes.
@@ -76,9 +83,35 @@ pub struct NodeLimits {
     /// Maximum bytes of signal responses queued for all clients.
     pub max_unread_memory: usize,
     /// Maximum length of a data blob key, in bytes.
+    #[serde(deserialize_with = "limit")]
     pub max_data_blob_key_length: usize,
     /// Maximum bytes of one participant's data blobs, keys included.
+    #[serde(deserialize_with = "limit")]
     pub max_data_blobs_size: usize,
+    /// Number of published and subscribed tracks at which this node refuses joins.
+    #[serde(deserialize_with = "limit")]
+    pub num_tracks: usize,
+    /// Media bytes per second, received plus sent, at which this node refuses joins.
+    #[serde(deserialize_with = "limit")]
+    pub bytes_per_sec: usize,
+    /// Maximum audio tracks that one participant receives.
+    #[serde(deserialize_with = "limit")]
+    pub subscription_limit_audio: usize,
+    /// Maximum video tracks that one participant receives.
+    #[serde(deserialize_with = "limit")]
+    pub subscription_limit_video: usize,
+    /// Maximum bytes of the `lk.` attributes in one token or request.
+    #[serde(deserialize_with = "limit")]
+    pub max_lk_attributes_size: usize,
+    /// Maximum length of a custom frame or schema encoding's name, in bytes.
+    #[serde(deserialize_with = "limit")]
+    pub max_data_track_custom_encoding_length: usize,
+    /// Maximum data tracks that one participant publishes.
+    #[serde(deserialize_with = "limit")]
+    pub max_data_tracks_per_participant: usize,
+    /// Maximum unfinished agent dispatches per room.
+    #[serde(deserialize_with = "limit")]
+    pub max_agent_dispatches_per_room: usize,
     /// Maximum Raft proposals per second for each session.
     pub session_changes_per_second: u32,
     /// Maximum bytes per second that each session may propose to Raft.
@@ -113,6 +146,14 @@ impl Default for NodeLimits {
             max_unread_memory: 256 * 1024 * 1024,
             max_data_blob_key_length: 256,
             max_data_blobs_size: 64_000,
+            num_tracks: 0,
+            bytes_per_sec: 0,
+            subscription_limit_audio: 0,
+            subscription_limit_video: 0,
+            max_lk_attributes_size: 65_536,
+            max_data_track_custom_encoding_length: 32,
+            max_data_tracks_per_participant: 0,
+            max_agent_dispatches_per_room: 0,
             session_changes_per_second: 50,
             session_change_bytes_per_second: 64 * 1024,
             joins_per_second: 0,
@@ -131,6 +172,34 @@ impl Default for NodeLimits {
 #[serde(default)]
 pub(crate) struct NodeFile {
     pub(crate) limit: NodeLimits,
+    pub(crate) room: RoomLimits,
+}
+
+/// The deprecated `room.*` names of three limits.
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(crate) struct RoomLimits {
+    #[serde(rename = "max_metadata_size", deserialize_with = "limit")]
+    metadata: usize,
+    #[serde(rename = "max_room_name_length", deserialize_with = "limit")]
+    room_name: usize,
+    #[serde(rename = "max_participant_identity_length", deserialize_with = "limit")]
+    identity: usize,
+}
+
+impl RoomLimits {
+    /// Overrides `limits` with each value that is not 0, as LiveKit does.
+    pub(crate) fn apply(&self, limits: &mut LimitConfig) {
+        for (value, target) in [
+            (self.metadata, &mut limits.max_metadata_size),
+            (self.room_name, &mut limits.max_room_name_length),
+            (self.identity, &mut limits.max_participant_identity_length),
+        ] {
+            if value != 0 {
+                *target = value;
+            }
+        }
+    }
 }
 
 impl NodeLimits {

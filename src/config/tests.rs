@@ -461,3 +461,41 @@ fn env_vars_set_list_values_and_unsupported_env_vars_are_reported() {
     .map(|name| Some(strict::ignored_variable(name)?.path));
     assert_eq!(named, [Some("audio".to_owned()), None, None]);
 }
+
+#[test]
+fn limits_accept_the_number_formats_of_livekit_files() {
+    for (text, expected) in [("-1", 0), ("1_000", 1000), ("1.5e3", 1500), ("7", 7)] {
+        let config = load(&format!("limit: {{bytes_per_sec: {text}}}")).expect(text);
+        assert_eq!(config.limit.bytes_per_sec, expected);
+    }
+    assert!(load("limit: {num_tracks: many}").is_err());
+}
+
+#[test]
+fn deprecated_room_limits_override_the_limit_section_unless_zero() {
+    let text = "limit: {max_metadata_size: 1, max_room_name_length: 2}\nroom: {max_metadata_size: 3, max_room_name_length: 0}";
+    let limit = load(text).expect("valid").cluster.limit;
+    assert_eq!(
+        (limit.max_metadata_size, limit.max_room_name_length),
+        (3, 2)
+    );
+}
+
+#[test]
+fn unsupported_codecs_are_skipped_without_disabling_their_media_kind() {
+    for (listed, expected, warnings) in [
+        ("{mime: video/av1}, {mime: video/h264}", "video/h264", 1),
+        (
+            "{mime: video/VP9}, {mime: audio/PCMU}",
+            "video/VP8 audio/opus",
+            2,
+        ),
+        ("{mime: audio/opus}, {mime: video/rtx}", "audio/opus", 0),
+    ] {
+        let config = load(&format!("room: {{enabled_codecs: [{listed}]}}")).expect(listed);
+        let enabled = config.enabled_codecs.iter().flatten();
+        let mimes: Vec<_> = enabled.map(|codec| codec.mime.as_str()).collect();
+        assert_eq!(mimes.join(" "), expected);
+        assert_eq!(config.ignored.len(), warnings);
+    }
+}

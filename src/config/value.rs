@@ -21,6 +21,19 @@ impl<'de> Deserialize<'de> for Period {
     }
 }
 
+/// Deserializes a limit as LiveKit's files write it: `1000`, `1_000` or `1e3`. A negative number
+/// becomes 0, which disables the limit.
+pub(crate) fn limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error> {
+    let number = match serde_norway::Value::deserialize(deserializer)? {
+        serde_norway::Value::String(text) => text.replace('_', "").parse().ok(),
+        other => other.as_f64(),
+    };
+    number
+        .filter(|number| number.is_finite())
+        .map(|number| number.max(0.0).ceil() as usize)
+        .ok_or_else(|| de::Error::custom("a number is expected"))
+}
+
 /// Parses a duration in Go syntax, such as `1h30m`. Returns `None` for invalid input.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {

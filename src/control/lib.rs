@@ -9,6 +9,7 @@ pub mod drain;
 pub mod fixture;
 pub mod floating_ip;
 pub mod liveness;
+pub mod load;
 pub mod mirror;
 pub mod nearest;
 pub mod orphans;

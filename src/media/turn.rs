@@ -70,6 +70,10 @@ pub trait TurnPolicy {
     fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError>;
     /// Returns whether clients may relay to `ip`, and to `port` if it is given.
     fn permits(&self, ip: IpAddr, port: Option<u16>) -> bool;
+    /// Returns the configured maximum of permissions per allocation, if any.
+    fn permissions_max(&self) -> Option<usize> {
+        None
+    }
 }
 
 /// The result of handling a client's message.
@@ -422,6 +426,12 @@ impl Allocation {
             }
             permissions.retain(|(ip, until)| *ip != peer.ip() && now < *until);
             permissions.push((peer.ip(), now + PERMISSION_LIFETIME));
+        }
+        if policy
+            .permissions_max()
+            .is_some_and(|max| permissions.len() > max)
+        {
+            return Err(TurnError::ForbiddenPeer);
         }
         if permissions.len() > PEERS_MAX {
             return Err(TurnError::NoCapacity);

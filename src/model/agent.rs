@@ -341,6 +341,9 @@ pub enum AgentCommand {
         /// The requested agent.
         #[cbor(n(3), with = "adapter")]
         request: Arc<AgentRequest>,
+        /// The proposer's limit on the room's unfinished dispatches.
+        #[cbor(n(4), tag(11))]
+        dispatches_max: Option<u32>,
     },
     /// Deletes an agent dispatch and terminates its jobs.
     #[n(5)]

@@ -42,7 +42,13 @@ pub enum DataTrackChange {
     /// Adds a data track. The number is the handle that identifies the track in the publisher's
     /// packets.
     #[n(0)]
-    Publish(#[n(0)] u16, #[cbor(n(1), with = "adapter")] Arc<DataTrack>),
+    Publish(
+        #[n(0)] u16,
+        #[cbor(n(1), with = "adapter")] Arc<DataTrack>,
+        /// The proposer's limit on the participant's data tracks.
+        #[cbor(n(2), tag(11))]
+        Option<u32>,
+    ),
     /// Removes the data track that this handle identifies in the publisher's packets.
     #[n(1)]
     Unpublish(#[n(0)] u16),

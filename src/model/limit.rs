@@ -77,7 +77,7 @@ pub const REJOINS_MAX: u8 = 63;
 /// Maximum number of agent workers, including those connected to other regions.
 pub const WORKERS_MAX: usize = 4_096;
 /// Maximum number of agent dispatches per room. At the limit, finished dispatches are evicted.
-pub const DISPATCHES_MAX: usize = 64;
+pub const DISPATCHES_MAX: usize = 256;
 /// Maximum number of jobs per agent dispatch.
 pub const JOBS_MAX: usize = 1_024;
 /// Maximum number of webhooks per room or node.
@@ -117,6 +117,12 @@ pub fn check(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
     Err(Rejection::LimitExceeded(format!(
         "{what}: {count}, at most {max}"
     )))
+}
+
+/// Returns the limit that a command carries, if any, but at most the hard limit `max`.
+#[must_use]
+pub fn configured(limit: Option<u32>, max: usize) -> usize {
+    limit.map_or(max, |limit| max.min(limit as usize))
 }
 
 /// Refuses long names, identities, sids and addresses.

@@ -87,6 +87,8 @@ pub struct Shared {
     pub metrics: Arc<Metrics>,
     /// Whether the process accepts new participants; see [`Shared::is_open`].
     pub open: Arc<AtomicBool>,
+    /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
+    pub overloaded: Arc<AtomicBool>,
 }
 
 impl Shared {

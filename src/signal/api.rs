@@ -3,6 +3,8 @@
 //! `flotilla-node` verifies the token and passes the method, body and claims to [`parse`]. It then
 //! executes the returned [`Call`], which also encodes the response. Errors follow Twirp version 7.
 
+use std::collections::HashMap;
+
 use flotilla_model::command::{Command, CreateRoom, Rejection};
 use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
 
@@ -188,6 +190,11 @@ impl ApiRequest<'_> {
 
     fn default_room(&self, name: String, ids: &mut IdSource) -> Result<CreateRoom, ApiError> {
         Ok(RoomTemplate::default().room(self.room_name(name)?, self.config, ids))
+    }
+
+    fn check_attributes(&self, attributes: &HashMap<String, String>) -> Result<(), ApiError> {
+        let mut sizes = self.config.limits.attribute_sizes(attributes).into_iter();
+        sizes.try_for_each(|(bytes, limit)| check_size("attribute size", bytes, limit))
     }
 
     fn check_metadata(&self, metadata: &str) -> Result<(), ApiError> {

@@ -26,16 +26,28 @@ pub struct SessionLimits {
     pub join_request_bytes_max: usize,
     /// Maximum size of room or participant metadata, in bytes.
     pub metadata_bytes_max: usize,
-    /// Maximum total size of a participant's attribute keys and values, in bytes.
+    /// Maximum bytes of attribute keys and values in one token or request, without `lk.` attributes.
     pub attributes_bytes_max: usize,
+    /// Maximum bytes of the attributes whose keys start with `lk.`, in one token or request.
+    pub lk_attributes_bytes_max: usize,
     /// Maximum length of a room name, in bytes.
     pub room_name_bytes_max: usize,
     /// Maximum length of an identity, in bytes.
     pub identity_bytes_max: usize,
-    /// Maximum length of a participant or track name, in bytes.
+    /// Maximum length of a participant name in an update, in bytes.
     pub name_bytes_max: usize,
-    /// Maximum number of published tracks per participant.
+    /// Maximum number of tracks that a participant publishes, and that it receives.
     pub tracks_max: usize,
+    /// Maximum number of audio tracks that a client receives. Further subscriptions are pending.
+    pub audio_subscriptions_max: usize,
+    /// Maximum number of video tracks that a client receives. Further subscriptions are pending.
+    pub video_subscriptions_max: usize,
+    /// Maximum number of data tracks per participant. `None` leaves only the model's hard limit.
+    pub data_tracks_max: Option<u32>,
+    /// Maximum number of unfinished dispatches per room. `None` leaves only the model's hard limit.
+    pub dispatches_max: Option<u32>,
+    /// Maximum length of a custom frame or schema encoding's name, in bytes.
+    pub encoding_name_bytes_max: usize,
     /// Maximum number of pending Raft proposals per session. Further client requests are rejected.
     pub proposals_max: usize,
     /// Maximum bytes queued for a data channel that is not open yet. A full queue drops its oldest
@@ -66,10 +78,16 @@ impl Default for SessionLimits {
             join_request_bytes_max: 1 << 20,
             metadata_bytes_max: 512 << 10,
             attributes_bytes_max: 64 << 10,
+            lk_attributes_bytes_max: 64 << 10,
             room_name_bytes_max: 256,
             identity_bytes_max: 256,
             name_bytes_max: 256,
-            tracks_max: 100,
+            tracks_max: 250,
+            audio_subscriptions_max: usize::MAX,
+            video_subscriptions_max: usize::MAX,
+            data_tracks_max: None,
+            dispatches_max: None,
+            encoding_name_bytes_max: 32,
             proposals_max: 256,
             data_queue_bytes_max: 4 << 20,
             data_message_bytes_max: 256 << 10,
@@ -80,6 +98,28 @@ impl Default for SessionLimits {
             offers_per_second: 10,
             update_bytes_per_second: 16 << 10,
         }
+    }
+}
+
+impl SessionLimits {
+    /// Returns the size and the limit, in bytes, of the ordinary and of the `lk.` attributes.
+    pub(crate) fn attribute_sizes<'a>(
+        &self,
+        attributes: impl IntoIterator<Item = (&'a String, &'a String)>,
+    ) -> [(usize, usize); 2] {
+        let mut sizes = [
+            (0, self.attributes_bytes_max),
+            (0, self.lk_attributes_bytes_max),
+        ];
+        for (key, value) in attributes {
+            sizes[usize::from(key.starts_with("lk."))].0 += key.len() + value.len();
+        }
+        sizes
+    }
+
+    /// Returns whether the name of a custom encoding is neither empty nor too long.
+    pub(crate) fn allows_encoding(&self, name: &str) -> bool {
+        (1..=self.encoding_name_bytes_max).contains(&name.len())
     }
 }
 
@@ -127,7 +167,7 @@ pub struct SessionConfig {
     pub revoke_tokens_on_removal: bool,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
-    /// Codecs that may be published, video first.
+    /// Codecs that may be published.
     pub enabled_codecs: Vec<EnabledCodec>,
     /// How often a client gets a new token.
     pub refresh_interval: Duration,

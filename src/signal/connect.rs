@@ -115,8 +115,6 @@ pub struct JoinParameters {
     pub auto_subscribe_data: bool,
     /// Whether the client requests video quality by the size of its video elements.
     pub adaptive_stream: bool,
-    /// The room named in the query. If set, it must match the token's room.
-    pub room: String,
     /// Participant metadata. Unless empty, it overrides the token's metadata.
     pub metadata: String,
     /// Participant attributes, merged into those of the token.
@@ -167,7 +165,7 @@ pub fn connect(
         .or_else(|| query.get("access_token"))
         .unwrap_or_default();
     let mut claims = token::verify(token, &config.keys, now)?;
-    claims.joinable_room(query.get("room"))?;
+    claims.joinable_room(None)?;
     let mut parameters = parse_parameters(endpoint, &query, config)?;
     check(&claims, &parameters, config)?;
     if let Some(name) = publish_name(&query) {
@@ -231,16 +229,17 @@ fn check(
         claims.identity().len(),
         limits.identity_bytes_max,
     )?;
-    too_long("name", claims.name.len(), limits.name_bytes_max)?;
     let metadata = claims.metadata.len().max(parameters.metadata.len());
     too_long("metadata", metadata, limits.metadata_bytes_max)?;
     let mut attributes = claims.attributes.clone();
     attributes.extend(parameters.attributes.clone());
-    too_long(
-        "attributes",
-        attributes.iter().map(|(k, v)| k.len() + v.len()).sum(),
-        limits.attributes_bytes_max,
-    )?;
+    // A refreshed token has the attributes of all earlier updates, which may exceed the limit of one.
+    if claims.rejoins.is_some() {
+        attributes.clone_from(&parameters.attributes);
+    }
+    for (bytes, limit) in limits.attribute_sizes(&attributes) {
+        too_long("attributes", bytes, limit)?;
+    }
     let changes_itself = !parameters.metadata.is_empty() || !parameters.attributes.is_empty();
     if changes_itself && !claims.permission().can_update_metadata {
         return Err(HttpError {
@@ -269,7 +268,7 @@ fn parse_parameters(
     query: &Query,
     config: &SessionConfig,
 ) -> Result<JoinParameters, HttpError> {
-    let mut parameters = match (query.get("join_request"), endpoint) {
+    Ok(match (query.get("join_request"), endpoint) {
         (Some(text), _) if !text.is_empty() => {
             let request =
                 decode_join_request(text.as_bytes(), config.limits.join_request_bytes_max)?;
@@ -277,12 +276,7 @@ fn parse_parameters(
         }
         (_, Endpoint::V1) => return Err(HttpError::bad_request("join_request is missing")),
         (_, Endpoint::V0) => from_query(query)?,
-    };
-    query
-        .get("room")
-        .unwrap_or_default()
-        .clone_into(&mut parameters.room);
-    Ok(parameters)
+    })
 }
 
 /// Decodes a `join_request` parameter, which is a `WrappedJoinRequest` in base64.
@@ -345,7 +339,6 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
             .as_ref()
             .is_some_and(|s| s.auto_subscribe_data_track()),
         adaptive_stream: settings.as_ref().is_some_and(|s| s.adaptive_stream),
-        room: String::new(),
         metadata: request.metadata,
         attributes: request.participant_attributes.into_iter().collect(),
         add_tracks: request.add_track_requests,

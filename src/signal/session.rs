@@ -383,6 +383,7 @@ impl Session {
             && self.core.connected
             && !is_traffic
         {
+            live.start_pending_subscriptions(&mut self.core);
             live.blob_reads.send_next(&mut self.core);
             live.reconcile_data_tracks(&mut self.core);
             let flow = live.handle_room_move(&mut self.core);

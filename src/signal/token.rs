@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotilla_model::id::UnixMillis;
 use flotilla_model::permission::Permission;
+use flotilla_model::track::Source;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -265,7 +266,8 @@ impl Claims {
             can_publish_sources: video
                 .can_publish_sources
                 .iter()
-                .filter_map(|source| grants::source(source))
+                // An unknown name must stay in the list, because an empty list permits all sources.
+                .map(|source| grants::source(source).unwrap_or(Source::Unknown))
                 .collect(),
             hidden: video.hidden,
             recorder: video.recorder,
@@ -301,7 +303,7 @@ impl Claims {
         self.video.as_ref().is_some_and(|video| video.room_create)
     }
 
-    /// Returns the room that the token may join. `requested` is the room in the query, if any.
+    /// Returns the room that the token may join. `requested` is the room of a session to resume.
     ///
     /// # Errors
     ///
@@ -358,6 +360,10 @@ pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, Token
     }
     let mut payload: Value = parse_part(payload)?;
     drop_nulls(&mut payload);
+    restore_case(&mut payload, CLAIM_NAMES);
+    if let Some(video) = payload.get_mut("video") {
+        restore_case(video, VIDEO_GRANT_NAMES);
+    }
     let claims: Claims = serde_json::from_value(payload).map_err(|_| TokenError::Malformed)?;
     let secret = keys.secret(&claims.iss).ok_or(TokenError::UnknownKey)?;
     let key = DecodingKey::from_secret(secret.as_bytes());
@@ -381,6 +387,29 @@ fn drop_nulls(value: &mut Value) {
     if let Value::Object(object) = value {
         object.retain(|_, value| !value.is_null());
         object.values_mut().for_each(drop_nulls);
+    }
+}
+
+const CLAIM_NAMES: &str = "iss sub jti nbf iat exp identity name kind kindDetails video sip agent \
+    inference observability roomConfig roomPreset metadata attributes";
+const VIDEO_GRANT_NAMES: &str = "roomCreate roomList roomRecord roomAdmin roomJoin room canPublish \
+    canSubscribe canPublishData canPublishSources canUpdateOwnMetadata ingressAdmin hidden recorder \
+    agent canSubscribeMetrics canManageAgentSession destinationRoom";
+
+/// Renames the keys that differ from one of the space-separated `names` only in case. LiveKit
+/// ignores case, so backends that write `RoomJoin` work with it.
+fn restore_case(value: &mut Value, names: &str) {
+    let Value::Object(object) = value else { return };
+    for name in names.split(' ') {
+        if !object.contains_key(name)
+            && let Some(key) = object
+                .keys()
+                .find(|key| key.eq_ignore_ascii_case(name))
+                .cloned()
+            && let Some(value) = object.remove(&key)
+        {
+            object.insert(name.to_owned(), value);
+        }
     }
 }
 

@@ -88,6 +88,12 @@ pub(super) const KEYS: &[Key] = &[
         "32",
         "Allocations of one participant at this node. A client makes one for each URL, interface and peer connection. 0: no limit.",
     ),
+    node(
+        "turn.per_allocation_permission_limit",
+        "number",
+        "0",
+        "Peer IP addresses that one allocation may have permissions for. 0 or less: the upper bound of 31.",
+    ),
     list(node(
         "turn.allow_restricted_peer_cidrs",
         "list of addresses and networks",

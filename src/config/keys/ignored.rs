@@ -59,30 +59,12 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["webhook.url_notifier", "webhook.resource_url_notifier"],
     ),
     (
-        "the key of this name in the section limit is used",
-        &[
-            "room.max_metadata_size",
-            "room.max_room_name_length",
-            "room.max_participant_identity_length",
-        ],
-    ),
-    (
         "set room.revoke_tokens_on_removal instead",
         &["token_revocation"],
     ),
     (
         "the worker with the least load gets a job; recording and HTTP endpoints are not supported",
         &["agents"],
-    ),
-    (
-        "this limit is fixed, or is part of another",
-        &[
-            "limit.max_data_track_custom_encoding_length",
-            "turn.per_allocation_permission_limit",
-            "limit.max_lk_attributes_size",
-            "limit.max_data_tracks_per_participant",
-            "limit.max_agent_dispatches_per_room",
-        ],
     ),
     (
         "logging.level takes a filter for each module, and repeated lines are limited",
@@ -108,7 +90,6 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.reconnect_on_publication_error",
             "rtc.reconnect_on_subscription_error",
             "rtc.reconnect_on_data_channel_error",
-            "rtc.data_channel_max_buffered_amount",
             "rtc.datachannel_lossy_target_latency",
             "rtc.datachannel_data_track_target_latency",
             "rtc.forward_stats",
@@ -130,13 +111,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.congestion_control",
             "audio",
             "video",
-            "room.enabled_codecs",
             "room.playout_delay",
             "room.sync_streams",
-            "limit.num_tracks",
-            "limit.bytes_per_sec",
-            "limit.subscription_limit_video",
-            "limit.subscription_limit_audio",
             "ingress",
             "sip",
             "metric",

@@ -215,13 +215,15 @@ struct Subscription {
     refused: bool,
 }
 
-/// Limits on the media sections and tracks of one peer connection.
+/// Limits on the media sections, tracks and codecs of one peer connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum number of media sections.
     pub sections_max: usize,
     /// Maximum number of tracks. Published and subscribed tracks are counted separately.
     pub tracks_max: usize,
+    /// The formats that may be negotiated.
+    pub formats: codec::FormatSet,
 }
 
 impl Default for Limits {
@@ -229,6 +231,7 @@ impl Default for Limits {
         Self {
             sections_max: crate::peer::sdp::SECTIONS_MAX,
             tracks_max: 250,
+            formats: codec::FormatSet::ALL,
         }
     }
 }

@@ -74,7 +74,7 @@ pub struct DataLimits {
     /// Capacity of the reliable send queue in bytes. A full queue rejects new messages.
     pub reliable_bytes_max: usize,
     /// Slow-consumer threshold in bits per second. Reliable messages to a slower client are
-    /// dropped, so that it does not block their senders. 0 disables dropping.
+    /// dropped, so that it does not block their senders. With 0, they stay queued.
     pub slow_below_bps: u64,
     /// Capacity of each lossy send queue in bytes. A full queue drops its oldest messages.
     pub lossy_bytes_max: usize,
@@ -93,7 +93,7 @@ impl Default for DataLimits {
             message_bytes_max: 256 * 1024,
             messages_per_second: 5_000,
             reliable_bytes_max: 16 * 1024 * 1024,
-            slow_below_bps: 100_000,
+            slow_below_bps: 0,
             lossy_bytes_max: 256 * 1024,
             hold_max: Duration::ZERO,
             reachability: None,
@@ -168,8 +168,8 @@ const LOSSY_BUFFERED_MAX: usize = 64 * 1024;
 /// How often to check whether this client reads too slowly, while its send queue blocks senders.
 /// SACKs also trigger the check, but a stalled client may send none.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of channels with application-defined labels per client.
-const CUSTOM_MAX: usize = 8;
+/// Maximum number of open channels with application-defined labels per client.
+const CUSTOM_MAX: usize = 256;
 /// The channels that a node sends on, ordered by discriminant.
 const CHANNELS: [Channel; 3] = [Channel::Reliable, Channel::Lossy, Channel::DataTrack];
 
@@ -665,6 +665,8 @@ impl Sctp {
                 }
                 // Despite its name, this event reports that the client closed the stream `id`.
                 Event::AssociationLost { id, .. } => {
+                    self.custom.retain(|open| *open != id);
+                    self.tracker.set_custom(&self.custom);
                     if let Some(outgoing) = self.outgoing.iter_mut().find(|o| o.is_bound_to(id)) {
                         outgoing.close();
                     }
@@ -727,11 +729,12 @@ impl Sctp {
             Ok(Message::DataChannelOpen(open)) => {
                 let channel = from_label(&open.label);
                 if channel.is_none() && !self.custom.contains(&id) {
-                    if self.custom.len() == CUSTOM_MAX {
+                    if self.custom.len() >= CUSTOM_MAX {
                         self.dropped_in += 1;
                         return;
                     }
                     self.custom.push(id);
+                    self.tracker.set_custom(&self.custom);
                 }
                 let (unordered, reliability) = match open.channel_type {
                     ChannelType::Reliable => (false, ReliabilityType::Reliable),

@@ -60,9 +60,10 @@ impl State {
                 create,
                 id,
                 request,
+                dispatches_max,
             } => {
                 limit::check_agent(request)?;
-                self.check_dispatches(room)?;
+                self.check_dispatches(room, *dispatches_max)?;
                 match create {
                     Some(create) if create.name == *room => {
                         _ = self.create_room(context, create)?
@@ -150,7 +151,7 @@ impl State {
                 .values()
                 .any(|dispatch| dispatch.request.is_same_agent(request) && !is_finished(dispatch));
             // At the room's dispatch limit, skip the agent instead of failing the join.
-            if is_present || self.check_dispatches(room).is_err() {
+            if is_present || self.check_dispatches(room, None).is_err() {
                 continue;
             }
             let earlier = requests[..index].iter();
@@ -159,14 +160,15 @@ impl State {
         }
     }
 
-    fn check_dispatches(&self, room: &RoomName) -> Result<(), Rejection> {
+    fn check_dispatches(&self, room: &RoomName, max: Option<u32>) -> Result<(), Rejection> {
         let known = self
             .rooms
             .get(room)
             .into_iter()
             .flat_map(|room| room.services.dispatches.values());
         let count = known.filter(|dispatch| !is_finished(dispatch)).count();
-        limit::check("dispatches of a room", count + 1, limit::DISPATCHES_MAX)
+        let max = limit::configured(max, limit::DISPATCHES_MAX);
+        limit::check("dispatches of a room", count + 1, max)
     }
 
     /// Adds an agent dispatch to a room, or restarts a finished one. Does nothing if the dispatch

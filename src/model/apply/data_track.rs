@@ -24,7 +24,7 @@ impl State {
         let (room, before) = self.session(name, identity, sid)?;
         let (before, mut after) = (Arc::clone(before), Participant::clone(before));
         match change {
-            DataTrackChange::Publish(handle, track) => {
+            DataTrackChange::Publish(handle, track, tracks_max) => {
                 if !before.permission.can_publish_data {
                     return Err(Rejection::NotPermitted("may not publish data".to_owned()));
                 }
@@ -36,7 +36,7 @@ impl State {
                 limit::check(
                     "data tracks",
                     after.data_tracks.len() + 1,
-                    limit::TRACKS_MAX,
+                    limit::configured(*tracks_max, limit::TRACKS_MAX),
                 )?;
                 if after
                     .data_tracks

@@ -4,6 +4,7 @@
 //! A join is accepted or rejected before the WebSocket upgrade, because LiveKit's clients expect a
 //! rejection as an HTTP status with plain text.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -129,6 +130,13 @@ fn check(
     if !shared.is_open() {
         return Err(HttpError::unavailable(
             "this node or its region is out of service; connect to another node",
+        ));
+    }
+    // A token that a node refreshed marks a full reconnect or a room move. Some SDKs need a full
+    // reconnect for a takeover, so the load limits must not refuse it.
+    if shared.overloaded.load(Ordering::Relaxed) && connect.claims.rejoins.is_none() {
+        return Err(HttpError::unavailable(
+            "node has exceeded its configured limit",
         ));
     }
     let limit = shared.config.participants_max as usize;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
@@ -46,9 +46,17 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
 async fn call(
     State(shared): State<Arc<Shared>>,
     Path(path): Path<String>,
-    headers: HeaderMap,
+    RawQuery(query): RawQuery,
+    mut headers: HeaderMap,
     body: Body,
 ) -> Response {
+    // As in LiveKit, a request without an `Authorization` header may have its token in the query.
+    let mut pairs = query.as_deref().unwrap_or_default().split('&');
+    if let Some(token) = pairs.find_map(|pair| pair.strip_prefix("access_token="))
+        && let Ok(token) = HeaderValue::from_str(token)
+    {
+        headers.entry(header::AUTHORIZATION).or_insert(token);
+    }
     let started = Instant::now();
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     let (service, method) = (

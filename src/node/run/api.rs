@@ -54,6 +54,7 @@ impl Api<'_> {
             unread_memory: Budget::new(config.limit.max_unread_memory),
             metrics: metrics.clone(),
             open: self.region.open.clone(),
+            overloaded: self.region.overloaded.clone(),
         });
         let acceptor = Arc::new(Acceptor {
             router: api::router(shared),
@@ -110,6 +111,7 @@ impl Api<'_> {
             own,
             peers,
             per_participant: config.per_participant(),
+            permissions_max: config.per_allocation_permission_limit,
             open: self.region.open.clone(),
             limiter: self.admission.limiter.clone(),
             metrics: self.start.metrics.clone(),

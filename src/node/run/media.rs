@@ -8,6 +8,7 @@ use flotilla_control::liveness::lease::Lease;
 use flotilla_media::engine::EngineConfig;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_media::peer::ice::Candidate;
+use flotilla_media::peer::sdp::codec::FormatSet;
 use flotilla_net::udp::{Socket, Waker};
 use tokio::sync::mpsc;
 
@@ -75,6 +76,14 @@ impl Media {
         engine.packets_per_second = config.limit.packets_per_second;
         engine.data.messages_per_second = config.limit.data_messages_per_second;
         engine.data.slow_below_bps = config.slow_data_bps;
+        if config.slow_data_bps == 0 && config.data_buffered_max > 0 {
+            engine.data.reliable_bytes_max = config.data_buffered_max;
+        }
+        if let Some(codecs) = &config.enabled_codecs {
+            engine.limits.formats = codecs.iter().fold(FormatSet::EMPTY, |set, codec| {
+                set.with(&codec.mime, &codec.fmtp)
+            });
+        }
         engine.data.hold_max = ACK_HOLD_MAX;
         engine.data.reachability = Some(lease.reachability().clone());
         if config.floating.is_some() {

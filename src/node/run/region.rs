@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use flotilla_config::Config;
+use flotilla_control::load::LoadLimiter;
 use flotilla_media::path::PathKind;
+use flotilla_media::stats::TrackSource;
 use flotilla_model::cluster::{Node as NodeRecord, NodeState};
 use flotilla_model::id::NodeId;
 use flotilla_model::region::Report;
@@ -36,7 +38,7 @@ use crate::session::Sessions;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
-/// Interval for copying the Raft group's status into the metrics.
+/// Interval for copying the Raft group's status into the metrics, and for sampling the load.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which a single-region cluster checks for a second region.
 const REGIONS_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,6 +48,8 @@ pub(super) struct Region {
     pub(super) sessions: Arc<Sessions>,
     /// Whether the node accepts new participants. Cleared at shutdown.
     pub(super) open: Arc<AtomicBool>,
+    /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
+    pub(super) overloaded: Arc<AtomicBool>,
 }
 
 impl Region {
@@ -82,6 +86,12 @@ impl Region {
         };
         tasks.spawn(follower.run());
         tasks.spawn(observe(group.clone(), shards.clone(), metrics.clone()));
+        let overloaded = Arc::new(AtomicBool::new(false));
+        let (tracks_max, rate_max) = (config.limit.num_tracks, config.limit.bytes_per_sec);
+        if tracks_max > 0 || rate_max > 0 {
+            let limiter = LoadLimiter::new(tracks_max, rate_max);
+            tasks.spawn(watch_load(limiter, shards.clone(), overloaded.clone()));
+        }
 
         let record = record(start, &shards);
         tokio::select! {
@@ -101,7 +111,11 @@ impl Region {
         let health_check = health::watch(group.clone(), outcomes, member.local_health.clone());
         tasks.spawn(infallible(health_check));
         let open = Arc::new(AtomicBool::new(true));
-        let region = Self { sessions, open };
+        let region = Self {
+            sessions,
+            open,
+            overloaded,
+        };
         region.watch_nodes(start, member, record, tasks);
         region.watch_participants(start, tasks);
         Ok(region)
@@ -338,6 +352,33 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
     }
 }
 
+/// Samples the load of all shards, and stores in `overloaded` whether a limit is reached.
+async fn watch_load(
+    mut limiter: LoadLimiter,
+    shards: Arc<Shards>,
+    overloaded: Arc<AtomicBool>,
+) -> anyhow::Result<()> {
+    let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
+    'samples: loop {
+        interval.tick().await;
+        let (mut tracks, mut bytes) = (0, 0);
+        for shard in shards.handles() {
+            let Some(view) = shard.inspect().await else {
+                continue 'samples;
+            };
+            let (router, traffic) = (&view.stats.router, view.stats.router.traffic);
+            let published = router
+                .tracks
+                .iter()
+                .filter(|track| matches!(track.source, TrackSource::Local(_)));
+            tracks += published.count() + router.subscriptions.len();
+            bytes += traffic.received_bytes + traffic.sent_bytes + traffic.relayed_bytes;
+        }
+        let is_reached = limiter.sample(Instant::now(), tracks, bytes);
+        overloaded.store(is_reached, Ordering::Relaxed);
+    }
+}
+
 fn write_rates(config: &Config) -> WriteRates {
     let limit = &config.limit;
     WriteRates {
@@ -361,6 +402,7 @@ fn session_config(start: &Start) -> SessionConfig {
         .collect();
     let (room, limit) = (&config.cluster.room, &config.cluster.limit);
     let unlimited = |bytes: usize| if bytes == 0 { usize::MAX } else { bytes };
+    let optional = |count: usize| u32::try_from(count).ok().filter(|count| *count > 0);
     let defaults = SessionConfig::new(NodeId(config.node_id), Keys::new(keys));
     SessionConfig {
         region: config.region.clone(),
@@ -374,6 +416,12 @@ fn session_config(start: &Start) -> SessionConfig {
             name_bytes_max: unlimited(limit.max_participant_name_length),
             data_blob_key_bytes_max: unlimited(config.limit.max_data_blob_key_length),
             data_blobs_bytes_max: unlimited(config.limit.max_data_blobs_size),
+            lk_attributes_bytes_max: unlimited(config.limit.max_lk_attributes_size),
+            encoding_name_bytes_max: unlimited(config.limit.max_data_track_custom_encoding_length),
+            audio_subscriptions_max: unlimited(config.limit.subscription_limit_audio),
+            video_subscriptions_max: unlimited(config.limit.subscription_limit_video),
+            data_tracks_max: optional(config.limit.max_data_tracks_per_participant),
+            dispatches_max: optional(config.limit.max_agent_dispatches_per_room),
             offers_per_second: config.limit.offers_per_second,
             update_bytes_per_second: config.limit.update_bytes_per_second,
             ..defaults.limits
@@ -387,6 +435,10 @@ fn session_config(start: &Start) -> SessionConfig {
             max_participants: room.max_participants,
             ..RoomOptions::default()
         },
+        enabled_codecs: config
+            .enabled_codecs
+            .clone()
+            .unwrap_or(defaults.enabled_codecs),
         remote_unmute: room.enable_remote_unmute,
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,

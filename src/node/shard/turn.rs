@@ -46,6 +46,8 @@ pub struct TurnSettings {
     pub peers: watch::Receiver<MediaAddresses>,
     /// Maximum allocations per participant, or 0 for no limit.
     pub per_participant: usize,
+    /// Maximum permissions per allocation, or 0 for no limit.
+    pub permissions_max: usize,
     /// The connection limiter. A UDP allocation takes a permit, as a TCP connection does.
     pub limiter: ConnectionLimiter,
     /// Whether new TURN allocations are accepted. Cleared at shutdown.
@@ -237,6 +239,10 @@ impl Drop for Reservation {
 }
 
 impl TurnPolicy for Account {
+    fn permissions_max(&self) -> Option<usize> {
+        Some(self.server.settings.permissions_max).filter(|max| *max > 0)
+    }
+
     fn user(&self, name: &str) -> Option<User> {
         let user = TurnUser::named(name, &self.server.settings.keys)?;
         Some(User {

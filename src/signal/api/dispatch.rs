@@ -8,7 +8,7 @@ use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
-use super::{ApiError, ApiRequest, Call, check_size};
+use super::{ApiError, ApiRequest, Call};
 use crate::agent::{job_in_room, nanos};
 use crate::id_source::IdSource;
 use crate::room_config::agent_request;
@@ -30,16 +30,7 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
     let body: proto::CreateAgentDispatchRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     request.check_metadata(&body.metadata)?;
-    let bytes = body
-        .attributes
-        .iter()
-        .map(|(key, value)| key.len() + value.len())
-        .sum();
-    check_size(
-        "attribute size",
-        bytes,
-        request.config.limits.attributes_bytes_max,
-    )?;
+    request.check_attributes(&body.attributes)?;
     // Derive the dispatch id from the request id, so that a retried request does not create a
     // second dispatch.
     let id = DispatchId(format!(
@@ -50,6 +41,7 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
         room: room.clone(),
         create: Some(request.default_room(body.room, ids)?).filter(|_| request.config.auto_create),
         id: id.clone(),
+        dispatches_max: request.config.limits.dispatches_max,
         request: agent_request(proto::RoomAgentDispatch {
             agent_name: body.agent_name,
             metadata: body.metadata,

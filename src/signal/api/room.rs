@@ -6,6 +6,7 @@
 use flotilla_model::State;
 use flotilla_model::command::{Command, Outcome, ParticipantUpdate, Rejection, Reply};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
+use flotilla_model::limit;
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
@@ -122,6 +123,15 @@ pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Resul
         body.room_preset.clone(),
     );
     request.check_metadata(&body.metadata)?;
+    if body.agents.len()
+        > limit::configured(request.config.limits.dispatches_max, limit::DISPATCHES_MAX)
+    {
+        return Err(ApiError::new(Code::InvalidArgument, "too many agents"));
+    }
+    for agent in &body.agents {
+        request.check_metadata(&agent.metadata)?;
+        request.check_attributes(&agent.attributes)?;
+    }
     let template = RoomTemplate::from(body).with_preset(&preset, request.config);
     let template =
         template.map_err(|unknown| ApiError::new(Code::InvalidArgument, unknown.to_string()))?;
@@ -259,8 +269,7 @@ pub(super) fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
     let limits = &request.config.limits;
     request.check_metadata(&body.metadata)?;
     check_size("name length", body.name.len(), limits.name_bytes_max)?;
-    let bytes = body.attributes.iter().map(|(k, v)| k.len() + v.len()).sum();
-    check_size("attribute size", bytes, limits.attributes_bytes_max)?;
+    request.check_attributes(&body.attributes)?;
     let some = |text: String| (!text.is_empty()).then_some(text);
     let command = Command::UpdateParticipant {
         room,

@@ -166,7 +166,6 @@ fn invalid_websocket_upgrade_requests_return_400_or_401() {
     assert_eq!(status(Endpoint::V0, ""), 401);
     assert_eq!(status(Endpoint::V0, "access_token=x"), 401);
     let good = format!("access_token={token}");
-    assert_eq!(status(Endpoint::V0, &format!("{good}&room=other")), 401);
     assert_eq!(status(Endpoint::V1, &good), 400);
     for join_request in ["%2", "****", "AAAA", "CAUQ"] {
         assert_eq!(

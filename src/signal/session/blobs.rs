@@ -53,10 +53,18 @@ fn check(
     else {
         return invalid("a data blob needs a key");
     };
-    if !is_valid(&key) {
-        return invalid("the data blob's key is empty");
-    }
-    if key.encoded_len() > limits.data_blob_key_bytes_max {
+    let key_bytes = match &key.key {
+        None => return invalid("the data blob's key is empty"),
+        Some(Key::Generic(name)) => name.len(),
+        Some(Key::SchemaId(schema)) => {
+            let encoding = custom_encoding(schema);
+            if encoding.is_some_and(|name| !limits.allows_encoding(name)) {
+                return invalid("the encoding's name is empty or too long");
+            }
+            schema.name.len() + encoding.map_or(0, str::len)
+        }
+    };
+    if key_bytes > limits.data_blob_key_bytes_max {
         return invalid("the data blob's key is too long");
     }
     if contents.is_empty() {
@@ -65,15 +73,11 @@ fn check(
     Ok((key, contents))
 }
 
-/// Returns false for a missing key, or for a custom schema encoding without a name.
-fn is_valid(key: &proto::DataBlobKey) -> bool {
-    match &key.key {
-        None => false,
-        Some(Key::Generic(_)) => true,
-        Some(Key::SchemaId(schema)) => {
-            let encoding = schema.encoding.as_ref().and_then(|it| it.value.as_ref());
-            !matches!(encoding, Some(Value::Custom(name)) if name.is_empty())
-        }
+/// Returns the name of a schema's encoding, unless the encoding is a well-known one.
+pub(super) fn custom_encoding(schema: &proto::DataTrackSchemaId) -> Option<&str> {
+    match schema.encoding.as_ref()?.value.as_ref()? {
+        Value::Custom(name) => Some(name),
+        Value::WellKnown(_) => None,
     }
 }
 

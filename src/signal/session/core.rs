@@ -125,13 +125,18 @@ impl Core {
         self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
     }
 
-    /// Codecs that the client may publish with.
+    /// Codecs that the client may publish with, in LiveKit's order: VP8, other video, audio.
     pub(super) fn publish_codecs(&self) -> Vec<EnabledCodec> {
         let may_publish = |codec: &&EnabledCodec| {
             !self.quirks.no_h264 || !codec.mime.eq_ignore_ascii_case("video/h264")
         };
         let enabled = self.config.enabled_codecs.iter();
-        enabled.filter(may_publish).cloned().collect()
+        let mut codecs: Vec<_> = enabled.filter(may_publish).cloned().collect();
+        codecs.sort_by_key(|codec| {
+            let mime = codec.mime.to_ascii_lowercase();
+            (mime.starts_with("audio/"), mime != "video/vp8")
+        });
+        codecs
     }
 
     pub(super) fn reply(&mut self, message: Message) {

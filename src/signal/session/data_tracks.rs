@@ -18,6 +18,7 @@ use proto::request_response::{Reason, Request};
 use proto::signal_response::Message;
 
 use super::Output;
+use super::blobs::custom_encoding;
 use super::core::Core;
 use super::live::Live;
 use super::proposals::Purpose;
@@ -71,9 +72,10 @@ impl Live {
             sid: info.sid.into(),
             name: info.name,
         };
+        let tracks_max = core.config.limits.data_tracks_max;
         request_change(
             core,
-            DataTrackChange::Publish(handle, Arc::new(track)),
+            DataTrackChange::Publish(handle, Arc::new(track), tracks_max),
             request,
         );
     }
@@ -93,6 +95,13 @@ impl Live {
             .filter(|_| core.proposals.is_empty());
         let own: BTreeMap<_, _> = own.map(|(handle, track)| (*handle, &track.name)).collect();
         let handle = u16::try_from(requested.pub_handle).unwrap_or(0);
+        let frames = requested.frame_encoding.as_ref();
+        let frames = match frames.and_then(|encoding| encoding.value.as_ref()) {
+            Some(proto::data_track_frame_encoding::Value::Custom(name)) => Some(name.as_str()),
+            _ => None,
+        };
+        let schema = requested.schema.as_ref().and_then(custom_encoding);
+        let mut encodings = frames.into_iter().chain(schema);
         let refusals = [
             (
                 !core.config.data_tracks,
@@ -113,6 +122,11 @@ impl Live {
                 !(1..=NAME_BYTES_MAX).contains(&requested.name.len()),
                 Reason::InvalidName,
                 "a name has 1 to 256 bytes",
+            ),
+            (
+                encodings.any(|name| !core.config.limits.allows_encoding(name)),
+                Reason::InvalidRequest,
+                "the encoding's name is empty or too long",
             ),
             (
                 requested.encoded_len() > 4 * NAME_BYTES_MAX,

@@ -10,7 +10,7 @@ use flotilla_model::id::{Epoch, Version};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use flotilla_model::track::Track;
-use livekit_protocol::SubscriptionError;
+use livekit_protocol::{SubscriptionError, UpdateParticipantMetadata};
 
 use super::core::{Core, Flow};
 use super::data::Channels;
@@ -465,6 +465,15 @@ impl Live {
                 }
             }
             Purpose::Metadata(request) => super::request::answer_metadata(core, request, result),
+            Purpose::MergedMetadata { request_ids, .. } => {
+                for request_id in request_ids {
+                    let request = UpdateParticipantMetadata {
+                        request_id,
+                        ..Default::default()
+                    };
+                    super::request::answer_metadata(core, request, result.clone());
+                }
+            }
             Purpose::AudioTrack(request) => {
                 super::request::answer_audio_track(core, request, result);
             }

@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::Command;
+use flotilla_model::encoding::encoded_len;
 use flotilla_model::id::{RequestId, TrackSid};
+use flotilla_model::limit;
 use livekit_protocol as proto;
 use prost::Message as _;
 
@@ -17,6 +19,9 @@ use super::CommitError;
 /// Maximum total size of the client requests in the proposal queue, in bytes. A single larger
 /// request is still accepted.
 const WAITING_BYTES_MAX: usize = 256 << 10;
+/// Maximum number of metadata requests in one proposal. Their responses are sent at once, so they
+/// must fit into the signal connection's queue.
+const MERGED_MAX: usize = 512;
 
 /// The operation that a Raft proposal performs, which determines how its result is handled.
 #[derive(Clone, PartialEq, Debug)]
@@ -41,6 +46,11 @@ pub(super) enum Purpose {
     DataTrack(Option<Box<proto::request_response::Request>>),
     SubscriptionPermission,
     Metadata(proto::UpdateParticipantMetadata),
+    /// Consecutive metadata requests that were merged into one command of `bytes` bytes.
+    MergedMetadata {
+        request_ids: Vec<u32>,
+        bytes: usize,
+    },
     AudioTrack(proto::UpdateLocalAudioTrack),
     VideoTrack(proto::UpdateLocalVideoTrack),
     /// Store a data blob. Holds the client's request id and the key.
@@ -64,6 +74,7 @@ impl Purpose {
             Self::Join
             | Self::Publish { .. }
             | Self::Metadata(_)
+            | Self::MergedMetadata { .. }
             | Self::AudioTrack(_)
             | Self::VideoTrack(_)
             | Self::DataTrack(Some(_))
@@ -76,6 +87,7 @@ impl Purpose {
         match self {
             Self::Publish { request, .. } => request.encoded_len(),
             Self::Metadata(request) => request.encoded_len(),
+            Self::MergedMetadata { bytes, .. } => *bytes,
             _ => 0,
         }
     }
@@ -149,6 +161,9 @@ impl Proposals {
             older.command = proposal.command;
             return true;
         }
+        if self.merge_metadata(&proposal) {
+            return true;
+        }
         if self.is_full_for(&proposal) && !proposal.purpose.is_retried() {
             return false;
         }
@@ -156,9 +171,54 @@ impl Proposals {
         true
     }
 
+    /// Merges a metadata request into the preceding one if the queue is half full. A client can thus
+    /// update faster than its write rate. Returns whether the request was merged.
+    fn merge_metadata(&mut self, proposal: &Proposal) -> bool {
+        let (Purpose::Metadata(request), Command::UpdateParticipant { update: new, .. }) =
+            (&proposal.purpose, &proposal.command)
+        else {
+            return false;
+        };
+        if self.waiting.len() < self.waiting_max / 2
+            && self.waiting_bytes() + request.encoded_len() < WAITING_BYTES_MAX / 2
+        {
+            return false;
+        }
+        let Some(Proposal {
+            command: Command::UpdateParticipant { update, .. },
+            purpose,
+            ..
+        }) = self.waiting.back_mut()
+        else {
+            return false;
+        };
+        let mut request_ids = match purpose {
+            Purpose::Metadata(first) => vec![first.request_id],
+            Purpose::MergedMetadata { request_ids, .. } if request_ids.len() < MERGED_MAX => {
+                request_ids.clone()
+            }
+            _ => return false,
+        };
+        let mut attributes = update.attributes.clone();
+        attributes.extend(new.attributes.clone());
+        if limit::check_attributes(&attributes).is_err() {
+            return false;
+        }
+        update.attributes = attributes;
+        update.name = new.name.clone().or_else(|| update.name.take());
+        update.metadata = new.metadata.clone().or_else(|| update.metadata.take());
+        request_ids.push(request.request_id);
+        let bytes = encoded_len(&*update);
+        *purpose = Purpose::MergedMetadata { request_ids, bytes };
+        true
+    }
+
+    fn waiting_bytes(&self) -> usize {
+        self.waiting.iter().map(|one| one.purpose.size()).sum()
+    }
+
     fn is_full_for(&self, proposal: &Proposal) -> bool {
-        let waiting = self.waiting.iter().map(|waiting| waiting.purpose.size());
-        let bytes = waiting.sum::<usize>();
+        let bytes = self.waiting_bytes();
         self.waiting.len() >= self.waiting_max
             || bytes > 0 && bytes + proposal.purpose.size() > WAITING_BYTES_MAX
     }

@@ -1,7 +1,6 @@
 //! Dispatches the client's signal requests, and handles metadata, track updates and simulated
 //! scenarios.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::{Command, ParticipantUpdate, Reply};
@@ -126,21 +125,8 @@ impl Live {
         if request.name.len() > limits.name_bytes_max {
             return Err((Reason::LimitExceeded, "name is too long"));
         }
-        let mut attributes: BTreeMap<&str, &str> = self
-            .me
-            .attributes
-            .iter()
-            .map(|(key, value)| (key.as_str(), value.as_str()))
-            .collect();
-        for (key, value) in &request.attributes {
-            attributes.insert(key, value);
-        }
-        let bytes: usize = attributes
-            .iter()
-            .filter(|(_, value)| !value.is_empty())
-            .map(|(key, value)| key.len() + value.len())
-            .sum();
-        if bytes > limits.attributes_bytes_max {
+        let sizes = limits.attribute_sizes(&request.attributes);
+        if sizes.iter().any(|(bytes, limit)| bytes > limit) {
             return Err((Reason::LimitExceeded, "attributes are too long"));
         }
         Ok(())

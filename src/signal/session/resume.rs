@@ -174,6 +174,8 @@ impl Live {
         reported: &proto::UpdateSubscription,
     ) {
         let desired = &self.me.subscriptions;
+        // A client may report a pending subscription as unsubscribed, because it has no such track.
+        let admitted = self.subscribed.admitted().filter(|_| !reported.subscribe);
         let changed = reported
             .track_sids
             .iter()
@@ -186,6 +188,7 @@ impl Live {
             .take(core.config.limits.tracks_per_request_max)
             .map(|sid| TrackSid(sid.clone()))
             .filter(|sid| self.room.track(sid).is_some())
+            .filter(|sid| admitted.as_ref().is_none_or(|all| all.contains(sid)))
             .filter(|sid| {
                 let known = desired.explicit.get(sid).copied().unwrap_or(desired.auto);
                 known != reported.subscribe

@@ -3,7 +3,8 @@
 //!
 //! The desired subscriptions come from the room state ([`placement::is_subscribed`]). The session
 //! compares them with the engine's subscriptions and sends the difference. The same step handles
-//! permission changes, track changes and resumes.
+//! permission changes, track changes and resumes. A subscription beyond the client's limits is
+//! pending until another one ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use proto::signal_response::Message;
 use super::core::Core;
 use super::live::Live;
 use super::proposals::Purpose;
+use crate::config::SessionLimits;
 use crate::convert;
 use crate::media::{self, Settings};
 
@@ -38,13 +40,27 @@ pub(super) struct Subscribed {
     /// Whether the client uses adaptive stream. Video then starts at the lowest layer until the
     /// client reports a size.
     adaptive: bool,
-    /// Whether the track settings changed since the last `take_changed`.
+    /// Whether the state for a session snapshot changed since the last `take_changed`.
     changed: bool,
+    pending: Pending,
+    /// The tracks that the previous home forwarded while others were pending. Set only until the
+    /// peer connections exist.
+    inherited: Option<BTreeSet<TrackSid>>,
+}
+
+/// The state of the subscriptions that a limit keeps from starting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Pending {
+    None,
+    Blocked,
+    /// A subscription has ended, so a pending one may fit.
+    Retry,
 }
 
 #[derive(Debug)]
 struct LastSent {
     publisher: ParticipantSid,
+    kind: Kind,
     settings: Settings,
 }
 
@@ -73,6 +89,8 @@ impl Subscribed {
             track_settings: BTreeMap::new(),
             adaptive,
             changed: false,
+            pending: Pending::None,
+            inherited: None,
         }
     }
 
@@ -85,12 +103,27 @@ impl Subscribed {
         self.changed = true;
     }
 
-    /// Forgets the subscriptions sent to the media engine, so that all are sent again.
-    pub(super) fn clear_sent(&mut self) {
-        self.sent.clear();
+    /// Returns the forwarded tracks if a limit keeps others pending, and `None` otherwise.
+    pub(super) fn admitted(&self) -> Option<BTreeSet<TrackSid>> {
+        let own = || (self.pending != Pending::None).then(|| self.sent.keys().cloned().collect());
+        self.inherited.clone().or_else(own)
     }
 
-    /// Returns whether the track settings changed since the last call.
+    /// Stores the previous home's [`Self::admitted`].
+    pub(super) fn inherit(&mut self, admitted: Option<BTreeSet<TrackSid>>) {
+        self.inherited = admitted;
+    }
+
+    fn is_full(&self, kind: Kind, limits: &SessionLimits) -> bool {
+        let max = match kind {
+            Kind::Audio => limits.audio_subscriptions_max,
+            Kind::Video => limits.video_subscriptions_max,
+        };
+        let of_kind = self.sent.values().filter(|sent| sent.kind == kind);
+        self.sent.len() >= limits.tracks_max || self.sent.len() >= max && of_kind.count() >= max
+    }
+
+    /// Returns whether the state for a session snapshot changed since the last call.
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
@@ -158,6 +191,30 @@ fn scale(quality: Quality) -> u32 {
 }
 
 impl Live {
+    /// Starts pending subscriptions if another subscription has ended.
+    pub(super) fn start_pending_subscriptions(&mut self, core: &mut Core) {
+        while self.subscribed.pending == Pending::Retry {
+            self.subscribed.pending = Pending::None;
+            self.subscribed.changed = true;
+            self.subscribe_to_all(core);
+        }
+    }
+
+    /// Sends all subscriptions to the media engine after a takeover. The tracks that the previous
+    /// home forwarded go first, so that a limit selects the same tracks.
+    pub(super) fn restore_subscriptions(&mut self, core: &mut Core) {
+        self.subscribed.sent.clear();
+        let room = Arc::clone(&self.room);
+        for sid in self.subscribed.inherited.take().unwrap_or_default() {
+            if let Some((publisher, track)) = room.track(&sid)
+                && placement::is_subscribed(&self.me, publisher, track)
+            {
+                self.subscribe(core, publisher, track);
+            }
+        }
+        self.subscribe_to_all(core);
+    }
+
     /// Reconciles the media engine's subscriptions for all tracks in the room.
     pub(super) fn subscribe_to_all(&mut self, core: &mut Core) {
         let room = Arc::clone(&self.room);
@@ -242,12 +299,21 @@ impl Live {
             // update. The subscription starts when that update is sent.
             return;
         }
+        if self.subscribed.is_full(track.kind, &core.config.limits) {
+            if self.subscribed.pending == Pending::None {
+                self.subscribed.pending = Pending::Blocked;
+                self.subscribed.changed = true;
+            }
+            return;
+        }
+        self.subscribed.changed |= self.subscribed.pending != Pending::None;
         // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
         // before its media arrives.
         self.ensure_sent(core, publisher);
         let settings = self.subscribed.settings(track);
         let sent = LastSent {
             publisher: publisher.sid.clone(),
+            kind: track.kind,
             settings,
         };
         self.subscribed.sent.insert(track.sid.clone(), sent);
@@ -276,6 +342,9 @@ impl Live {
         self.end_speakers(core, |_, track| track == sid);
         if self.subscribed.sent.remove(sid).is_some() {
             core.media(media::Command::Unsubscribe { track: sid.clone() });
+            if self.subscribed.pending == Pending::Blocked {
+                self.subscribed.pending = Pending::Retry;
+            }
         }
         if self.room.track(sid).is_none() {
             self.subscribed.track_settings.remove(sid);

@@ -161,9 +161,15 @@ impl<'de> Deserialize<'de> for RoomConfigClaim {
     }
 }
 
-/// Deserializes Unix seconds. Truncates fractions, which some JWT libraries write.
+/// Deserializes Unix seconds. Accepts fractions and strings, which some JWT libraries write.
 pub(super) fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    Ok(Option::<f64>::deserialize(deserializer)?.map(|seconds| seconds.max(0.0) as u64))
+    let seconds: Result<Option<f64>, _> = match serde_json::Value::deserialize(deserializer)? {
+        serde_json::Value::String(text) => serde_json::from_str(&text),
+        other => serde_json::from_value(other),
+    };
+    Ok(seconds
+        .map_err(serde::de::Error::custom)?
+        .map(|seconds| seconds.max(0.0) as u64))
 }
 
 /// The values of the `kind` claim, with their `livekit.ParticipantInfo.Kind` numbers.

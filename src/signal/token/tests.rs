@@ -294,3 +294,11 @@ fn issue_time_is_taken_from_iat_if_nbf_is_zero() {
     };
     assert_eq!(claims.issued_at(), UnixMillis(7_000));
 }
+
+#[test]
+fn unknown_publish_source_does_not_permit_all_sources() {
+    let mut claims = claims();
+    claims.video.get_or_insert_default().can_publish_sources = vec!["screenshare".into()];
+    let sources = claims.permission().can_publish_sources;
+    assert_eq!(sources, BTreeSet::from([Source::Unknown]));
+}

@@ -202,7 +202,7 @@ async fn media_and_data_flow_over_ice_tcp_and_turn_on_every_shard() -> Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()> {
     let testbed = Testbed::start(
-        &json!({ "turn": { "per_user_relay_allocation_limit": 2 }, "limit": { "request_timeout": "3s" } }),
+        &json!({ "turn": { "per_user_relay_allocation_limit": 2, "per_allocation_permission_limit": 1 }, "limit": { "request_timeout": "3s" } }),
     )?;
     let anna = testbed.join(1, ["room", "anna"], None).await?;
     let mut tunnel = testbed.login(&anna).await?;
@@ -227,6 +227,10 @@ async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()
     let _second = retry(async || allocate(&tunnel).await).await?;
     refused(allocate(&tunnel).await, "TURN error 486")?;
     line.bind(testbed.media(1)).await?;
+    refused(
+        line.bind_channel(0x4abc, testbed.media(2)).await,
+        "TURN error 403",
+    )?;
     line.send(b"moves the connection to a shard").await?;
     testbed
         .closes(line, &[0x40, 0, 0x20, 0], "frame_too_long")

@@ -85,8 +85,7 @@ def test_config_limits_reject_oversized_names_metadata_and_requests(cluster, roo
             assert [await status("CreateRoom", name="r" * size) for size in (60, 61)] == [200, 400]
             assert [await validate("i" * size) for size in (8, 9)] == [200, 400]
             assert [await status("CreateRoom", name="r", unknown="u" * size) for size in (900, 1000)] == [200, 400]
-            # The length limit for a data blob's key applies to its protobuf encoding, which adds two bytes.
-            assert [await is_stored(*blob) for blob in (("ab", 1), ("abc", 1), ("b", 30))] == [True, False, False]
+            assert [await is_stored(*blob) for blob in (("abcd", 1), ("abcde", 1), ("b", 30))] == [True, False, False]
             assert await register("a" * 150) == aiohttp.WSMsgType.BINARY != await register("a" * 250)
 
     asyncio.run(scenario())

@@ -186,6 +186,12 @@ impl Negotiation {
         let mut codecs = kind
             .map(|kind| codec::accept(&offered, kind))
             .unwrap_or_default();
+        // SDKs offer spare receiving sections of both kinds. If a whole kind is disabled, these stay
+        // inactive, because rejecting the first section would change the BUNDLE transport.
+        let formats = self.limits.formats;
+        if offered.direction.sends() || kind.is_some_and(|kind| formats.can_send(kind, None)) {
+            formats.restrict(&mut codecs);
+        }
         if self.quirks.no_h264 && offered.direction.sends() {
             codecs.retain(|codec| codec.format.mime() != codec::H264);
         }

@@ -222,8 +222,11 @@ impl Negotiation {
         }
     }
 
-    /// Returns false if the client is known to lack the track's codec.
+    /// Returns false if the track's codec is disabled, or if the client is known to lack it.
     pub(super) fn can_play(&self, sub: &Subscription) -> bool {
+        if !self.limits.formats.can_send(sub.kind, sub.format) {
+            return false;
+        }
         if self.role == PeerRole::Subscriber {
             let mime = sub.format.map(Format::mime);
             return mime.is_none_or(|mime| !self.missing_codecs.contains(&mime));

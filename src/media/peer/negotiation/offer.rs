@@ -86,6 +86,7 @@ impl Negotiation {
             if self.sections.len() < self.limits.sections_max {
                 let mid = self.fresh_mid();
                 let mut section = media_section(mid, kind);
+                self.limits.formats.restrict(&mut section.codecs);
                 if self.quirks.no_red {
                     section.remove_red();
                 }

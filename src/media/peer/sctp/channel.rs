@@ -77,7 +77,8 @@ impl Outgoing {
     pub(super) fn push(&mut self, message: Bytes, share: Option<Share>) -> Result<(), SendError> {
         let cost = message.len() + ENTRY_BYTES;
         if self.reliable {
-            if self.queued_bytes + cost > self.bytes_max {
+            // An empty queue accepts any message, because the configured capacity may be small.
+            if self.is_waiting() && self.queued_bytes + cost > self.bytes_max {
                 self.dropped += 1;
                 return Err(SendError::Full);
             }

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | reads at least [`slow_below_bps`](super::DataLimits::slow_below_bps) | kept | get backpressure |
 //! | reads less | dropped | not blocked |
+//! | reads less than 100 kbit/s, and no threshold is set | kept | not blocked |
 //! | is unresponsive with an open window, as in a network change | kept | not blocked |
 //!
 //! Some SCTP stacks send no window update after a zero window, and data beyond the window takes a
@@ -21,6 +22,9 @@ use super::wire::{self, DATA, IMMEDIATE, INIT, INIT_ACK, Packet, SACK};
 /// Duration over which the receive rate is measured. A lower value mistakes short pauses for a slow
 /// consumer.
 const RATE_WINDOW: Duration = Duration::from_secs(2);
+/// Without a configured threshold, a client below this rate stops applying backpressure. A lower
+/// value lets one slow client delay the messages of its whole room.
+const BACKPRESSURE_BPS_MIN: u64 = 100_000;
 /// Interval between samples of the client's acknowledged bytes.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// A client counts as unresponsive if it acknowledges no new data for this long, although its
@@ -44,7 +48,8 @@ const BUFFERED_MAX: u64 = 256 * 1024;
 pub(super) enum ConsumerState {
     /// The client reads fast enough. Its queue applies backpressure to senders.
     Steady,
-    /// The client is temporarily unreachable. Messages stay queued without blocking senders.
+    /// The client is temporarily unreachable, or slow while no threshold is set. Messages stay
+    /// queued without blocking senders.
     Unresponsive,
     /// The client reads too slowly. Its queued messages are dropped.
     Slow,
@@ -190,7 +195,9 @@ impl SlowConsumerDetector {
         let bps = acked * 8 * 1000 / (span.as_millis() as u64).max(1);
         let last_progress = self.last_progress.unwrap_or(now);
         let is_stalled = now.saturating_duration_since(last_progress) > UNRESPONSIVE_TIMEOUT;
-        if is_stalled && !self.is_full() {
+        let is_lagging =
+            self.slow_below_bps == 0 && span >= RATE_WINDOW && bps < BACKPRESSURE_BPS_MIN;
+        if is_lagging || is_stalled && !self.is_full() {
             ConsumerState::Unresponsive
         } else if span >= RATE_WINDOW && bps < self.slow_below_bps {
             ConsumerState::Slow

@@ -57,7 +57,7 @@ impl Format {
 
     /// Returns whether the engine can forward this codec.
     fn is_negotiated(self) -> bool {
-        matches!(self, Self::Opus | Self::Red | Self::Vp8 | Self::H264(_))
+        FORWARDED.contains(&self)
     }
 
     /// Returns the format of an SDP payload type, if recognized.
@@ -96,6 +96,61 @@ impl Format {
         } else {
             None
         }
+    }
+}
+
+/// A set of the formats that the engine forwards, as selected by `room.enabled_codecs`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FormatSet([bool; FORWARDED.len()]);
+
+const FORWARDED: [Format; 7] = [
+    Format::Opus,
+    Format::Red,
+    Format::Vp8,
+    Format::H264(Profile::ConstrainedBaseline),
+    Format::H264(Profile::Baseline),
+    Format::H264(Profile::Main),
+    Format::H264(Profile::High),
+];
+
+impl FormatSet {
+    /// Every format that the engine forwards.
+    pub const ALL: Self = Self([true; FORWARDED.len()]);
+    /// No format.
+    pub const EMPTY: Self = Self([false; FORWARDED.len()]);
+
+    /// Adds the formats of a MIME type. An `fmtp` that names an H.264 profile selects only that one.
+    #[must_use]
+    pub fn with(mut self, mime: &str, fmtp: &str) -> Self {
+        let only = parameter(fmtp, "profile-level-id").and_then(|_| h264(fmtp));
+        for (is_set, format) in self.0.iter_mut().zip(FORWARDED) {
+            *is_set |=
+                mime.eq_ignore_ascii_case(format.mime()) && only.is_none_or(|only| only == format);
+        }
+        self
+    }
+
+    /// Removes the codecs that are not in the set.
+    pub(crate) fn restrict(self, codecs: &mut Vec<Accepted>) {
+        codecs.retain(|codec| self.formats().any(|format| format == codec.format));
+        // RED carries Opus, so it is useless alone.
+        if codecs.iter().all(|codec| codec.format == Format::Red) {
+            codecs.clear();
+        }
+    }
+
+    /// Returns whether a track can be sent in a format of the set, with the fallbacks of [`select`].
+    pub(crate) fn can_send(self, kind: Kind, format: Option<Format>) -> bool {
+        self.formats().any(|own| match (kind, format) {
+            (Kind::Audio, _) => own == Format::Opus,
+            (Kind::Video, None) => own.mime().starts_with("video/"),
+            (Kind::Video, Some(format)) => own.mime() == format.mime(),
+        })
+    }
+
+    fn formats(self) -> impl Iterator<Item = Format> {
+        let flagged = FORWARDED.into_iter().zip(self.0);
+        flagged.filter_map(|(format, is_set)| is_set.then_some(format))
     }
 }
 

@@ -242,7 +242,7 @@ fn room_over_its_webhook_quota_drops_only_its_own_new_events() {
         metadata: metadata.clone(),
     });
     for (metadata, is_dropped) in [(String::new(), false), (metadata, true)] {
-        for _ in 0..70 {
+        for _ in 0..260 {
             let join = crate::command::Join {
                 metadata: metadata.clone(),
                 ..crate::fixture::join_of("r", "b", 1)
@@ -313,7 +313,7 @@ fn join_succeeds_when_the_room_is_at_its_agent_dispatch_limit() {
         Arc::make_mut(&mut setup.agents[0]).agent_name = number.to_string();
         replica.done(join("r", &number.to_string(), 1).with_setup(setup));
     }
-    assert_eq!(replica.room("r").services.dispatches.len(), 64);
+    assert_eq!(replica.room("r").services.dispatches.len(), 256);
     replica.refused(dispatch("r"));
 }
 

@@ -7,7 +7,7 @@
 //! The client keeps its peer connections. The media engine restores them after the client has sent
 //! `SyncState` or an offer. Other participants do not see the takeover.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -55,6 +55,9 @@ pub struct SessionSnapshot {
     /// The client's requested settings per subscribed track.
     #[n(0)]
     track_settings: BTreeMap<TrackSid, TrackSettings>,
+    /// The forwarded tracks, if a subscription limit keeps others pending.
+    #[n(1)]
+    admitted: Option<BTreeSet<TrackSid>>,
 }
 
 /// Returns whether a client with this token may resume this participant's session on a new home.
@@ -151,6 +154,7 @@ impl Session {
         };
         Some(SessionSnapshot {
             track_settings: live.subscribed.track_settings().clone(),
+            admitted: live.subscribed.admitted(),
         })
     }
 
@@ -379,6 +383,7 @@ impl Live {
         let snapshot = claimed.snapshot.unwrap_or_default();
         self.published = Published::of(&self.me);
         self.subscribed.set_track_settings(snapshot.track_settings);
+        self.subscribed.inherit(snapshot.admitted);
         // Restore only the sequence numbers of messages from the client. Messages to the client may
         // have been lost with the previous home, so the client reports those numbers in
         // `SyncState`.
@@ -430,8 +435,7 @@ impl Live {
             restore: Some(Box::new(restore)),
         });
         self.publish_again(core);
-        self.subscribed.clear_sent();
-        self.subscribe_to_all(core);
+        self.restore_subscriptions(core);
         if !core.single {
             core.media(media::Command::RestartIce);
         }

@@ -447,3 +447,39 @@ fn client_publishing_h264_is_asked_for_an_sdp_section_to_receive_another_video_c
         Some(Due::SectionsNeeded { audio: 0, video: 1 })
     );
 }
+
+#[test]
+fn answer_omits_disabled_codecs_and_profiles() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.negotiation.limits.formats = codec::FormatSet::EMPTY
+        .with("audio/opus", "")
+        .with("video/H264", "packetization-mode=1;profile-level-id=42e01f");
+    let camera = camera("TR_VC", JS_VIDEO_CID, "video/vp8");
+    fixture.negotiation.publish(fixture.now, camera);
+    for section in fixture.offer(captures::JS_V1_BOTH).0.sections {
+        let Some(kind) = section.media.kind() else {
+            continue;
+        };
+        let formats: Vec<_> = codec::accept(&section, kind)
+            .iter()
+            .map(|c| c.format)
+            .collect();
+        assert!(
+            matches!(
+                formats[..],
+                [Format::Opus | Format::H264(Profile::ConstrainedBaseline)]
+            ),
+            "{formats:?}"
+        );
+    }
+}
+
+#[test]
+fn answer_rejects_only_the_publishing_section_of_a_disabled_media_kind() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.negotiation.limits.formats = codec::FormatSet::EMPTY.with("audio/opus", "");
+    let (answer, _) = fixture.offer(captures::JS_V1_BOTH);
+    for (index, section) in answer.sections.iter().enumerate() {
+        assert_eq!(section.is_rejected(), index == 7, "{index}");
+    }
+}

@@ -10,12 +10,13 @@ use bytes::Bytes;
 
 use super::refill::{Refill, message_sequence};
 use super::search::{ChunkBuffer, TsnSearch};
+use crate::peer::sctp::CUSTOM_MAX;
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
 
 /// The client's initial TSN as seen by rtc-sctp.
 pub(super) const INITIAL_TSN: u32 = 1 << 30;
 /// Maximum number of tracked client streams. A client normally has three.
-const STREAMS_MAX: usize = 64;
+const STREAMS_MAX: usize = 2 * CUSTOM_MAX;
 /// How long to watch the client's retransmissions for its lowest outstanding TSN. Clients
 /// retransmit within 3 s, or 4 s if the previous home was isolated.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);

@@ -102,6 +102,9 @@ impl Sctp {
         previous: Option<PreviousAssociation>,
     ) {
         self.restart = Some(AssociationRestart::new(channels));
+        if let Some(ids) = previous.as_ref().and_then(|it| it.state.custom.as_ref()) {
+            self.custom.clone_from(ids);
+        }
         self.resumable = previous.filter(|previous| previous.state.is_restorable());
     }
 

@@ -9,13 +9,14 @@ use std::collections::VecDeque;
 
 use minicbor::{Decode, Encode};
 
+use crate::peer::sctp::CUSTOM_MAX;
 use crate::peer::sctp::wire::{
     self, COOKIE_ECHO, Chunk, Data, FORWARD_TSN, INIT, INIT_ACK, RE_CONFIG, RESET_OUTGOING, SACK,
     is_before, is_before_16,
 };
 
 /// Maximum number of streams whose SSNs are tracked. A client normally has three.
-const STREAMS_MAX: usize = 16;
+const STREAMS_MAX: usize = 2 * CUSTOM_MAX;
 /// A new home resends the FORWARD TSN chunks that previous homes left unacknowledged, up to this
 /// many. The chunks have up to 20 bytes each and must fit into one packet.
 pub(crate) const PENDING_SKIPS_MAX: u16 = 8;
@@ -61,6 +62,9 @@ pub(crate) struct AssociationState {
     /// unacknowledged.
     #[cbor(n(9), default, skip_if = "is_zero")]
     pub(crate) pending_skips: u16,
+    /// Stream ids of the open channels with application-defined labels, which `SyncState` omits.
+    #[n(10)]
+    pub(crate) custom: Option<Vec<u16>>,
 }
 
 const fn is_zero(count: &u16) -> bool {
@@ -129,6 +133,13 @@ pub(crate) struct AssociationTracker {
 impl AssociationTracker {
     pub(crate) const fn state(&self) -> Option<&AssociationState> {
         self.state.as_ref()
+    }
+
+    /// Records the stream ids of the open channels with application-defined labels.
+    pub(crate) fn set_custom(&mut self, ids: &[u16]) {
+        if let Some(state) = &mut self.state {
+            state.custom = (!ids.is_empty()).then(|| ids.to_vec());
+        }
     }
 
     /// Continues tracking from a restored state.
@@ -218,7 +229,8 @@ impl AssociationTracker {
             sent: ours.first.wrapping_sub(1),
             acknowledged: handshake.client_first.wrapping_sub(1),
             next_request: ours.first,
-            streams: Vec::with_capacity(STREAMS_MAX),
+            streams: Vec::with_capacity(4),
+            custom: None,
             pending_skips: 0,
         });
     }

@@ -165,3 +165,33 @@ fn sctp_delivery_keeps_pace_with_a_client_whose_receive_buffer_is_only_1500_byte
     let time = time_to_read(400, Some(Duration::from_millis(20)));
     assert!(time < Duration::from_secs(12), "{time:?}");
 }
+
+#[test]
+fn slow_consumer_loses_nothing_and_blocks_no_sender_without_a_threshold() {
+    const COUNT: u32 = 400;
+    let mut link = Link::opened();
+    let (backlog, mut down) = (Backlog::default(), VecDeque::new());
+    for index in 0..COUNT {
+        let (message, share) = (numbered(index).into(), Some(backlog.add(1000)));
+        let sent = link
+            .server
+            .send_shared(link.now, Channel::Reliable, message, share);
+        assert_eq!(sent, Ok(()));
+    }
+    // One packet per 125 ms is about 64 kbit/s.
+    for _ in 0..24 {
+        link.now += Duration::from_millis(125);
+        link.server.handle_timeout(link.now);
+        down.extend(std::iter::from_fn(|| link.server.poll_transmit()));
+        if let Some(packet) = down.pop_front() {
+            link.browser.socket.handle_input(&packet);
+        }
+        for packet in link.browser.drive(link.now) {
+            let _ = link.server.handle(link.now, packet);
+        }
+    }
+    assert_eq!(backlog.bytes(), 0);
+    link.run(Duration::from_secs(60), |link| {
+        link.browser.received.len() == COUNT as usize
+    });
+}

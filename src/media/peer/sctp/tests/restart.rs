@@ -9,7 +9,7 @@ use dcsctp::api::{
 use super::*;
 
 pub(super) const DELAY: Duration = Duration::from_millis(10);
-const DCEP: u32 = 50;
+pub(super) const DCEP: u32 = 50;
 pub(super) const BINARY: u32 = 53;
 
 /// A dcsctp client that stands in for a browser.

@@ -3,7 +3,7 @@
 
 use dcsctp::api::DcSctpSocket;
 
-use super::restart::{BINARY, Browser, DELAY, Link};
+use super::restart::{BINARY, Browser, DCEP, DELAY, Link};
 use super::*;
 use crate::peer::sctp::packet;
 use crate::peer::sctp::takeover::restore::PreviousAssociation;
@@ -707,4 +707,30 @@ fn forward_tsn_packet_has_a_valid_checksum() {
     link.server.begin(link.now);
     let packet = link.server.poll_transmit().expect("FORWARD TSN is sent");
     assert!(packet::has_valid_checksum(&packet));
+}
+
+#[test]
+fn channels_with_custom_labels_survive_two_takeovers() {
+    let mut link = Link::ready();
+    let open = Message::DataChannelOpen(DataChannelOpen {
+        channel_type: ChannelType::Reliable,
+        priority: CHANNEL_PRIORITY_NORMAL,
+        reliability_parameter: 0,
+        label: b"own".to_vec(),
+        protocol: vec![],
+    });
+    for stream in 10..110 {
+        link.browser
+            .send(stream, DCEP, &open.marshal().expect("writes"));
+    }
+    link.settle();
+    for _ in 0..2 {
+        link.take_over(link.state(), 0, Duration::from_millis(100));
+        for stream in 10..110 {
+            link.browser.send(stream, BINARY, b"raw");
+        }
+        link.run(2 * TIMEOUT, |link| link.received.len() == 100);
+        assert!(link.received.iter().all(|one| one.0 == Channel::Custom));
+        link.settle();
+    }
 }

@@ -1,0 +1,121 @@
+// Starts Chromium for a test file, and joins, publishes and receives with livekit-client.
+
+import assert from 'node:assert/strict';
+import { readFile } from 'node:fs/promises';
+import { createServer } from 'node:http';
+import { after, before } from 'node:test';
+import { setTimeout } from 'node:timers/promises';
+
+import { AccessToken } from 'livekit-server-sdk';
+
+import { launch } from './chromium.mjs';
+
+export const nodes = JSON.parse(process.env.FLOTILLA_NODES ?? '[]');
+assert.equal(nodes.length, 3, 'FLOTILLA_NODES names the three nodes');
+
+let browser;
+let server;
+before(async () => {
+  const sdk = await readFile(new URL('node_modules/livekit-client/dist/livekit-client.esm.mjs', import.meta.url));
+  server = createServer((request, response) => {
+    const isSdk = request.url === '/livekit-client.esm.mjs';
+    response.setHeader('content-type', isSdk ? 'text/javascript' : 'text/html');
+    response.end(isSdk ? sdk : '<!doctype html><title>codecs</title><pre id="log"></pre>');
+  });
+  await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+  server?.close();
+});
+
+async function token(room, identity) {
+  const made = new AccessToken('devkey', 'secret', { identity });
+  made.addGrant({ roomJoin: true, room });
+  return made.toJwt();
+}
+
+/** Joins from a new page. `first` is the preferred video MIME type, and `lacking` a disabled one. */
+export async function join(node, room, identity, { single, first = null, lacking = null }) {
+  const page = await browser.newPage();
+  page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
+  await page.goto(`http://127.0.0.1:${server.address().port}/`);
+  await page.evaluate(
+    async ({ url, jwt, single, first, lacking }) => {
+      const arrange = (connection) => {
+        for (const transceiver of connection.getTransceivers()) {
+          if (transceiver.receiver.track.kind !== 'video' || transceiver.stopped) continue;
+          const { codecs } = RTCRtpReceiver.getCapabilities('video');
+          const kept = codecs.filter((codec) => codec.mimeType !== lacking);
+          const rank = (codec) => (codec.mimeType === first ? 0 : 1);
+          transceiver.setCodecPreferences(kept.sort((one, other) => rank(one) - rank(other)));
+        }
+      };
+      for (const name of ['createOffer', 'createAnswer']) {
+        const original = RTCPeerConnection.prototype[name];
+        RTCPeerConnection.prototype[name] = function (...options) {
+          if (first || lacking) arrange(this);
+          return original.apply(this, options);
+        };
+      }
+      const sdk = await import('/livekit-client.esm.mjs');
+      const room = new sdk.Room({ singlePeerConnection: single, adaptiveStream: false, dynacast: false });
+      const failed = [];
+      const log = (text) => (document.getElementById('log').innerText += `${text}\n`);
+      room.on(sdk.RoomEvent.TrackSubscribed, (track, publication) => {
+        log(`subscribed ${publication.trackName} ${publication.mimeType}`);
+        track.attach();
+      });
+      room.on(sdk.RoomEvent.TrackSubscriptionFailed, (sid, _participant, reason) => failed.push({ sid, reason }));
+      room.on(sdk.RoomEvent.Disconnected, (reason) => log(`disconnected ${reason}`));
+      window.call = { sdk, room, failed };
+      await room.connect(url, jwt);
+    },
+    { url: node.url, jwt: await token(room, identity), single, first, lacking },
+  );
+  return page;
+}
+
+/** Publishes the browser's fake camera, and returns the track's sid. */
+export const publishVideo = (page, name, source, videoCodec) =>
+  page.evaluate(
+    async ({ name, source, videoCodec }) => {
+      const video = { width: 320, height: 180, frameRate: 15 };
+      const stream = await navigator.mediaDevices.getUserMedia({ video });
+      const options = { name, source, videoCodec, simulcast: false, backupCodec: false };
+      const { room } = window.call;
+      const publication = await room.localParticipant.publishTrack(stream.getVideoTracks()[0], options);
+      return publication.trackSid;
+    },
+    { name, source, videoCodec },
+  );
+
+/** Waits until a track is decoded. Returns the codec in use and the codec signaled in `TrackInfo`. */
+export async function received(page, name) {
+  const probe = async (name) => {
+    for (const participant of window.call.room.remoteParticipants.values()) {
+      for (const publication of participant.trackPublications.values()) {
+        if (publication.trackName !== name || !publication.track) continue;
+        const report = await publication.track.receiver.getStats();
+        for (const entry of report.values()) {
+          const isPlaying = entry.framesDecoded > 10 || entry.totalAudioEnergy > 0.001;
+          if (entry.type === 'inbound-rtp' && isPlaying) {
+            return { used: report.get(entry.codecId)?.mimeType, announced: publication.mimeType };
+          }
+        }
+      }
+    }
+    return null;
+  };
+  const end = Date.now() + 30_000;
+  for (;;) {
+    const found = await page.evaluate(probe, name);
+    if (found) return found;
+    if (Date.now() > end) {
+      const log = await page.evaluate(() => document.getElementById('log').innerText);
+      throw new Error(`${name} does not arrive within 30 s\npage log:\n${log}`);
+    }
+    await setTimeout(100);
+  }
+}
