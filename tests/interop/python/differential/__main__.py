@@ -82,7 +82,7 @@ parser = argparse.ArgumentParser(prog="differential", description=__doc__)
 parser.add_argument("names", nargs="*", help="scenarios to run, as shell patterns")
 parser.add_argument("--short", action="store_true", help="leave out the slow scenarios")
 parser.add_argument("--plant", action="store_true", help="configure Flotilla differently, so that the run fails")
-parser.add_argument("--jobs", type=int, default=4, help="number of concurrent scenarios")
+parser.add_argument("--jobs", type=int, default=3, help="number of concurrent scenarios")
 for module in pkgutil.iter_modules(scenarios.__path__):
     importlib.import_module(f"{scenarios.__name__}.{module.name}")
 servers.OUTPUT.mkdir(parents=True, exist_ok=True)

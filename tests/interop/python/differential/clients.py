@@ -115,8 +115,8 @@ class Signal(Socket):
 
         return (await until(matching, TIMEOUT, f"an update of {identity}"))[0]
 
-    async def joined(self):
-        self.join = await self.next("join")
+    async def joined(self, condition=lambda _: True):
+        self.join = await self.next("join", condition)
         self.sid, self.identity = self.join.participant.sid, self.join.participant.identity
         self.run.names[self.sid] = self.identity
         return self
@@ -169,7 +169,8 @@ class Peer(Signal):
         self.run.cleanup.push_async_callback(self.client.close)
         await self.client.connect(**options)
         self.local = self.room.local_participant
-        await self.joined()
+        # The SDK may have needed several attempts.
+        await self.joined(lambda join: join.participant.sid == self.local.sid)
         await self.info(lambda one: one.sid == self.sid and one.state == models.ParticipantInfo.ACTIVE)
         return self
 
@@ -203,12 +204,29 @@ class Peer(Signal):
         """Waits until the API's record of this participant meets `condition`, and returns the record."""
         return await self.run.poll("GetParticipant", condition, room=self.join.room.name, identity=self.identity)
 
-    async def publish(self, kind="audio", **options):
-        """Publishes a tone or a video, waits until the API lists the track, and returns its sid."""
-        track = await (self.client.publish_tone(440) if kind == "audio" else self.client.publish_counter(fps=5, **options))
+    async def publish(self, kind="audio"):
+        """Publishes "audio", a "tone" or "video", waits until the API lists the track, and returns its sid."""
+        if kind == "audio":
+            track = await self.publish_sparse_audio()
+        else:
+            track = await (self.client.publish_tone(440) if kind == "tone" else self.client.publish_counter(fps=5))
         self.run.names[track.sid] = f"{kind} of {self.identity}"
         await self.info(lambda one: one.is_publisher and any(own.sid == track.sid and own.mime_type for own in one.tracks))
         return track.sid
+
+    async def publish_sparse_audio(self):
+        """Sends five audio packets a second, which takes a tenth of the CPU time of a tone."""
+        source = sdk.AudioSource(48_000, 1, queue_size_ms=0)
+        track = sdk.LocalAudioTrack.create_audio_track("audio", source)
+        publication = await self.local.publish_track(track, sdk.TrackPublishOptions(source="SOURCE_MICROPHONE", dtx=False))
+
+        async def send():
+            while True:
+                await source.capture_frame(sdk.AudioFrame.create(48_000, 1, 480))
+                await asyncio.sleep(0.1)
+
+        self.client.tasks.append(asyncio.create_task(send()))
+        return publication
 
     async def event(self, name, case=""):
         """Waits for the next SDK event of this name, and observes its arguments."""

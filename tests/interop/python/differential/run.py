@@ -55,7 +55,8 @@ class Run:
     async def execute(self):
         try:
             async with asyncio.timeout(10 * TIMEOUT), self.cleanup:
-                self.http = await self.cleanup.enter_async_context(aiohttp.ClientSession())
+                session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+                self.http = await self.cleanup.enter_async_context(session)
                 await self.scenario.play(self)
         except Exception as error:
             frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "scenarios" in frame.filename]
@@ -116,7 +117,7 @@ class Run:
         deadline = asyncio.get_running_loop().time() + TIMEOUT
         while isinstance(answer := await self.api(name, **fields), str) or not condition(answer):
             assert asyncio.get_running_loop().time() < deadline, f"timed out: {name} returns {str(answer)[:200]!r}"
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.1)
         return answer
 
     def webhooks(self):

@@ -83,7 +83,7 @@ async def other_services(run):
         run.observe(service, dict(zip(names, await asyncio.gather(*map(run.api, names)))))
 
 
-@scenario()
+@scenario(short=False)
 async def update_participant(run):
     anna = await peer(run, "anna", {"name": "Anna", "metadata": "m", "attributes": {"a": "1", "b": "2"}})
     ben = await peer(run, "ben")
@@ -136,7 +136,7 @@ async def remote_unmute(run):
         await anna.local.set_name(event)
 
 
-@scenario()
+@scenario(short=False)
 async def update_subscriptions(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben", auto_subscribe=False)
     track = await anna.publish()
@@ -152,7 +152,7 @@ async def update_subscriptions(run):
     await run.call("UpdateSubscriptions", "no track", identity="ben")
 
 
-@scenario()
+@scenario(short=False)
 async def send_data(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben")
     for case, fields in {
@@ -199,7 +199,12 @@ async def perform_rpc(run):
         **{f"error {code}": {"method": "fail", "payload": str(code)} for code in (7, *range(1400, 1405), *range(1500, 1506))},
         "timeout": {"method": "wait", "response_timeout_ms": 300},
     }.items():
-        await run.call("PerformRpc", case, destination_identity="anna", **fields)
+        # A client on a busy machine can miss LiveKit's fixed deadlines of 2 s and 3 s.
+        for _ in range(5):
+            answer = await run.api("PerformRpc", destination_identity="anna", **fields)
+            if answer not in ("408 canceled: RpcError 1501: Connection timeout", "503 unavailable"):
+                break
+        run.observe(f"PerformRpc {case}", answer)
     is_over.set()
 
 

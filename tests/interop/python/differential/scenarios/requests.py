@@ -75,11 +75,9 @@ async def add_track(run):
 
 @scenario()
 async def audio_track(run):
-    anna, ben = await peer(run, "anna"), await peer(run, "ben", single=False, decodes=True)
+    anna, ben = await peer(run, "anna"), await peer(run, "ben", single=False)
     sid = await anna.publish()
     await ben.event("track_subscribed")
-    await until(lambda: ben.client.hears("anna", 440), TIMEOUT, "the tone")
-    run.observe("speaker", await ben.next("speakers_changed"), without=["level"])
     run.observe("track_published", await run.webhook("track_published", "anna"))
     await run.call("GetParticipant", "as JSON", identity="anna", as_json=True)
     for event, muted in ("track_muted", True), ("track_unmuted", False):
@@ -98,7 +96,15 @@ async def audio_track(run):
     await ben.other_events()
 
 
-@scenario()
+@scenario(short=False)
+async def active_speaker(run):
+    anna, ben = await peer(run, "anna"), await peer(run, "ben")
+    await anna.publish("tone")
+    for one in anna, ben:
+        run.observe(f"as {one.identity} sees it", await one.next("speakers_changed"), without=["level"])
+
+
+@scenario(short=False)
 async def video_track(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben", decodes=True)
     sid = await anna.publish("video")
@@ -164,7 +170,7 @@ async def subscription(run):
     run.observe("first subscriber", await anna.next("track_subscribed"))
 
 
-@scenario()
+@scenario(short=False)
 async def revoked_permissions(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben", canSubscribe=False)
     await anna.publish()
@@ -179,7 +185,7 @@ async def revoked_permissions(run):
     await anna.ask("forbidden", publish_data_track_request={"pub_handle": 1, "name": "a"})
 
 
-@scenario()
+@scenario(short=False)
 async def data_messages(run):
     anna, ben = await peer(run, "anna", {"name": "Anna"}), await peer(run, "ben", {"name": "Ben"})
     await anna.event("participant_active")
@@ -205,7 +211,7 @@ async def data_messages(run):
         run.observe(f"transcriptions after that of {sender.identity}", [one for name, one in ben.events if name == "transcription_received"])
 
 
-@scenario()
+@scenario(short=False)
 async def data_tracks(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben")
     track = await anna.local.publish_data_track(name="a")

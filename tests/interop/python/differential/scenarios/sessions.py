@@ -133,7 +133,7 @@ async def removal(run):
     await try_join(run, "after the revocation", run.token("ben", {"nbf": 1}))
 
 
-@scenario()
+@scenario(short=False)
 async def duplicate_identity(run):
     anna, first = await peer(run, "anna"), await peer(run, "ben", {"name": "first"})
     await anna.event("participant_active")
@@ -159,7 +159,7 @@ async def room_deletion(run):
     run.observe("all webhooks", sorted(body["event"] for body in run.webhooks()))
 
 
-@scenario(short=False)
+@scenario()
 async def room_timeout(run):
     anna = await peer(run, "anna", {"roomConfig": {"departureTimeout": 1}})
     recorder = await peer(run, "recorder", {"kind": "egress"})
@@ -173,12 +173,13 @@ async def room_counts(run):
     anna = await peer(run, "anna")
     await peer(run, "agent", {"kind": "agent"})
     ben = await peer(run, "ben", hidden=True)
-    await ben.local.publish_data_track(name="data")
+    track = await ben.local.publish_data_track(name="data")
     await anna.publish()
     room = (await anna.next("room_update", lambda update: update.room.num_publishers == 2)).room
     run.observe("participants in the update", room.num_participants)
     listed = await run.poll("ListRooms", lambda answer: answer.rooms[0].num_publishers == 2, names=[run.room])
     run.observe("participants in the API", listed.rooms[0].num_participants)
+    await track.unpublish()
 
 
 @scenario()
