@@ -29,6 +29,7 @@ pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usiz
         | Command::UpdateDataTracks { room, identity, .. }
         | Command::MoveParticipant { room, identity, .. }
         | Command::ForwardParticipant { room, identity, .. }
+        | Command::SetCandidateProtocol { room, identity, .. }
         | Command::StoreDataBlob { room, identity, .. } => {
             let room = state.rooms.get(room);
             room.and_then(|room| room.participants.get(identity))

@@ -4,10 +4,13 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use flotilla_media::lossy::TARGET_LATENCY;
 use flotilla_net::network::Network;
+use flotilla_signal::config::FallbackConfig;
 use flotilla_signal::ice_servers::{IceServer, Login};
 use serde::Deserialize;
 
+use super::value::Period;
 use super::{ConfigError, Tls, TlsFiles, access};
 
 /// Default lifetime of credentials for an external TURN server, in seconds, as in LiveKit.
@@ -20,6 +23,12 @@ pub struct Connectivity {
     pub tcp_port: Option<u16>,
     /// Whether to omit UDP candidates, which forces clients to use TCP.
     pub force_tcp: bool,
+    /// Conditions for moving one client from UDP to TCP or TURN/TLS.
+    pub fallback: FallbackConfig,
+    /// Longest wait of a lossy message for a congested client.
+    pub lossy_target_latency: Duration,
+    /// Longest wait of a data track frame for a congested client.
+    pub data_track_target_latency: Duration,
     /// HTTPS port.
     pub tls_port: u16,
     /// Certificates for all TLS ports.
@@ -76,6 +85,11 @@ pub(crate) struct ConnectivityFile {
 struct RtcSection {
     tcp_port: Option<u16>,
     force_tcp: bool,
+    allow_tcp_fallback: Option<bool>,
+    allow_udp_unstable_fallback: bool,
+    tcp_fallback_rtt_threshold: u64,
+    datachannel_lossy_target_latency: Option<Period>,
+    datachannel_data_track_target_latency: Option<Period>,
     turn_servers: Vec<ExternalServer>,
 }
 
@@ -189,6 +203,18 @@ impl Connectivity {
         Ok(Self {
             tcp_port: rtc.tcp_port,
             force_tcp: rtc.force_tcp,
+            fallback: FallbackConfig {
+                on_failure: rtc.allow_tcp_fallback.unwrap_or(true),
+                on_loss: rtc.allow_udp_unstable_fallback,
+                tcp_rtt_max: Some(Duration::from_millis(rtc.tcp_fallback_rtt_threshold))
+                    .filter(|rtt| !rtt.is_zero()),
+            },
+            lossy_target_latency: rtc
+                .datachannel_lossy_target_latency
+                .map_or(TARGET_LATENCY, |period| period.0),
+            data_track_target_latency: rtc
+                .datachannel_data_track_target_latency
+                .map_or(TARGET_LATENCY, |period| period.0),
             tls_port,
             certificates,
             proxies: file.proxy_protocol_trusted_cidrs,

@@ -257,6 +257,36 @@ const KEYS: &[Key] = &[
         "Offer 127.0.0.1 too. For clients on the same machine.",
     ),
     node(
+        "rtc.allow_tcp_fallback",
+        "true or false",
+        "true",
+        "Move a client whose connection fails from UDP to TCP, and then to TURN over TLS. See docs/connectivity.md.",
+    ),
+    node(
+        "rtc.tcp_fallback_rtt_threshold",
+        "milliseconds",
+        "0",
+        "A fallback skips TCP if the signalling RTT is at least this long. 0: no threshold.",
+    ),
+    node(
+        "rtc.allow_udp_unstable_fallback",
+        "true or false",
+        "false",
+        "Also move a client that reports 25% loss for 20 s. Needs `tcp_fallback_rtt_threshold`.",
+    ),
+    node(
+        "rtc.datachannel_lossy_target_latency",
+        "duration",
+        "100ms",
+        "Longest wait of a lossy message in the send queue of a congested client. A short burst may wait 1 s. `0s`: always 1 s.",
+    ),
+    node(
+        "rtc.datachannel_data_track_target_latency",
+        "duration",
+        "100ms",
+        "As `datachannel_lossy_target_latency`, for frames of data tracks.",
+    ),
+    node(
         "rtc.datachannel_slow_threshold",
         "bits per second",
         "0",

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
-pub use flotilla_model::media::{Channel, Quirks, Settings};
+pub use flotilla_model::media::{CandidateProtocol, Channel, Quirks, Settings};
 use flotilla_model::track::Track;
 
 use crate::backlog::Share;
@@ -129,6 +129,14 @@ pub enum Command {
     RestartIce {
         /// The peer connection on which to restart ICE.
         peer: PeerId,
+    },
+    /// Assigns a protocol to the client, which changes its path at the next ICE restart. With TCP,
+    /// offers and answers omit the UDP candidates.
+    SetCandidateProtocol {
+        /// The peer connection to restrict.
+        peer: PeerId,
+        /// The protocol to use.
+        protocol: CandidateProtocol,
     },
     /// Restores data channels late, if the client's list of channels arrives after the takeover of
     /// its connection.

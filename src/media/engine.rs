@@ -618,6 +618,10 @@ impl Engine {
     }
 
     fn drain_transport_events(&mut self, now: Instant, id: PeerId) {
+        let peer = self.peers.get_mut(&id).filter(|peer| !peer.suspended);
+        if let Some(event) = peer.and_then(|peer| peer.transport.poll_path_event()) {
+            self.push_event(Event::Path { peer: id, event });
+        }
         while let Some(event) = self
             .peers
             .get_mut(&id)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_model::id::{NodeId, TrackSid};
+use flotilla_model::media::PathEvent;
 use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
@@ -72,6 +73,13 @@ pub enum Event {
         peer: PeerId,
         /// The cause of the failure.
         reason: &'static str,
+    },
+    /// A report about the client's network path.
+    Path {
+        /// The peer connection that uses the path.
+        peer: PeerId,
+        /// The report.
+        event: PathEvent,
     },
     /// A published track's encodings changed, because its media section was negotiated or an SSRC
     /// was learned.

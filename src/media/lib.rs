@@ -12,6 +12,7 @@ pub mod event;
 pub mod forward;
 pub mod framing;
 pub mod index;
+pub mod lossy;
 pub mod outbox;
 pub mod path;
 pub mod peer;

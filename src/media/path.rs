@@ -7,6 +7,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
+use flotilla_model::media::CandidateProtocol;
+
 /// Index of the local socket or transport that a client sends to; 0 is the main UDP socket. Other
 /// nodes identify a client's network path by this index and the client's address.
 pub type Local = u16;
@@ -97,6 +99,24 @@ impl PathKind {
             Self::Tcp(_) => Some(TCP),
             Self::Turn { peer, .. } => Some(*TURN.start() + peer as Local),
             Self::Proxied { .. } => None,
+        }
+    }
+
+    /// Returns the protocol that the client uses. An external TURN server counts as UDP. An
+    /// allocation on another node counts as TCP, because this node does not know its transport.
+    #[must_use]
+    pub const fn protocol(self) -> CandidateProtocol {
+        match self {
+            Self::Turn {
+                carrier: Carrier::Tls,
+                ..
+            } => CandidateProtocol::Tls,
+            Self::Turn {
+                carrier: Carrier::Udp,
+                ..
+            } => CandidateProtocol::Udp,
+            _ if self.is_connection() => CandidateProtocol::Tcp,
+            _ => CandidateProtocol::Udp,
         }
     }
 

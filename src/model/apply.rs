@@ -9,6 +9,7 @@ mod agent;
 mod data_track;
 mod edit;
 mod expire;
+mod fallback;
 mod forward;
 mod import;
 mod job;
@@ -73,6 +74,9 @@ pub struct State {
     /// Webhook events that await delivery.
     #[n(7)]
     pub outbox: Outbox,
+    /// Recent fallbacks to TCP or TURN/TLS. They outlive the participant and the room.
+    #[cbor(n(8), tag(11))]
+    fallbacks: Option<fallback::Fallbacks>,
     /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
@@ -279,6 +283,11 @@ impl State {
                 identity,
                 sid,
             } => self.activate(context, room, identity, sid),
+            Command::SetCandidateProtocol {
+                room,
+                identity,
+                protocol,
+            } => self.set_candidate_protocol(context, room, identity, *protocol),
             Command::Leave {
                 room,
                 identity,
@@ -490,6 +499,7 @@ fn participant_of(command: &Command) -> Result<(&RoomName, &Identity), Rejection
         | Command::UpdateDataTracks { room, identity, .. }
         | Command::MoveParticipant { room, identity, .. }
         | Command::ForwardParticipant { room, identity, .. }
+        | Command::SetCandidateProtocol { room, identity, .. }
         | Command::StoreDataBlob { room, identity, .. } => Ok((room, identity)),
         _ => Err(Rejection::ParticipantNotFound),
     }

@@ -18,6 +18,7 @@ use crate::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
     TrackSid, UnixMillis, Version,
 };
+use crate::media::CandidateProtocol;
 use crate::participant::{Client, LeaveReason, Participant};
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::region::RegionCommand;
@@ -479,6 +480,20 @@ pub enum Command {
     /// A command for the replicated queue of undelivered webhook events.
     #[n(30)]
     Webhook(#[n(0)] WebhookCommand),
+    /// Assigns a protocol to a participant, and to joins of its identity within
+    /// [`FALLBACK_MS`](crate::limit::FALLBACK_MS). Emits no event.
+    #[cbor(n(31), tag(11))]
+    SetCandidateProtocol {
+        /// The participant's room.
+        #[cbor(n(0), tag(11))]
+        room: RoomName,
+        /// The participant's identity.
+        #[cbor(n(1), tag(11))]
+        identity: Identity,
+        /// The protocol to use. UDP ends the fallback.
+        #[cbor(n(2), tag(11))]
+        protocol: CandidateProtocol,
+    },
 }
 
 impl From<AgentCommand> for Command {

@@ -44,6 +44,10 @@ pub const SUBSCRIPTION_PERMISSIONS_MAX: usize = 16_384;
 pub const MOVES_MAX: usize = 65_536;
 /// Maximum number of token revocations. At the limit, the revocation that expires first is dropped.
 pub const REVOCATIONS_MAX: usize = 65_536;
+/// Time for which a fallback to TCP or TURN/TLS also applies to new joins, as in LiveKit.
+pub const FALLBACK_MS: u64 = 5 * 60 * 1000;
+/// Maximum number of fallbacks kept for new joins. At the limit, the oldest is dropped.
+pub const FALLBACKS_MAX: usize = 1024;
 /// Maximum number of expired deadlines that one `Expire` command processes.
 pub const EXPIRED_MAX: usize = 10_000;
 /// Maximum number of requests in the deduplication cache.

@@ -1,5 +1,7 @@
 //! Media types shared by signalling and the media engine.
 
+use std::time::Duration;
+
 use minicbor::{Decode, Encode};
 
 use crate::track::Quality;
@@ -15,6 +17,46 @@ pub enum Channel {
     DataTrack,
     /// A channel with an application-defined label. The node only receives on it.
     Custom,
+}
+
+impl Channel {
+    /// Returns whether a late message is dropped instead of delivered.
+    #[must_use]
+    pub const fn is_lossy(self) -> bool {
+        matches!(self, Self::Lossy | Self::DataTrack)
+    }
+}
+
+/// The protocol between a client and a node, in fallback order (`livekit.CandidateProtocol`).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug, Default)]
+pub enum CandidateProtocol {
+    /// UDP. A client that is assigned UDP may use every candidate.
+    #[default]
+    #[cbor(n(0), tag(11))]
+    Udp,
+    /// TCP without TLS. A client that is assigned TCP gets only ICE-TCP candidates.
+    #[cbor(n(1), tag(11))]
+    Tcp,
+    /// TURN over TLS.
+    #[cbor(n(2), tag(11))]
+    Tls,
+}
+
+/// The media engine's report about a client's network path. Sessions base fallbacks on it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PathEvent {
+    /// ICE selected a path with this protocol. Repeated after each ICE restart.
+    Selected(CandidateProtocol),
+    /// Connectivity checks keep arriving over this protocol, but the DTLS handshake has not
+    /// completed within four seconds.
+    HandshakeStalled(CandidateProtocol),
+    /// Connectivity checks stopped on a path that depends on no other node.
+    TimedOut,
+    /// The client reported a loss of at least 25% in 20 of the last 32 seconds.
+    Unstable {
+        /// The RTT measured with RTCP.
+        rtt: Duration,
+    },
 }
 
 /// Codec workarounds for clients whose behaviour differs from their SDP.

@@ -10,6 +10,7 @@ use crate::encoding::adapter;
 use crate::id::{
     Epoch, Identity, JobId, NodeId, ParticipantSid, Region, RoomName, RoomSid, TrackSid, UnixMillis,
 };
+use crate::media::CandidateProtocol;
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::track::Track;
 
@@ -64,6 +65,9 @@ pub struct Client {
     /// Whether the client adapts subscriptions to the size of its video elements.
     #[n(8)]
     pub adaptive_stream: bool,
+    /// The protocol that replaces UDP for this client. `Command::SetCandidateProtocol` sets it.
+    #[cbor(n(9), tag(11))]
+    pub fallback: Option<CandidateProtocol>,
     /// A field of a future version, for the rolling upgrade test.
     #[cfg(test)]
     #[cbor(n(32), tag(255))]

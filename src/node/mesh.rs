@@ -23,6 +23,7 @@ use queue::{Queue, Queued};
 mod convert;
 pub mod enroll;
 mod link;
+mod lossy;
 mod ping;
 mod queue;
 mod service;
@@ -219,6 +220,7 @@ impl Mesh {
         receipt: Option<&Receipt>,
     ) -> bool {
         let queued = Queued {
+            at: Instant::now(),
             body,
             reliable,
             boot,

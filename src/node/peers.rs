@@ -151,6 +151,12 @@ pub fn command(
                 .collect(),
             sequence,
         },
+        Command::SetCandidateProtocol(protocol) => {
+            let peers = [Target::Publisher, Target::Subscriber].map(of);
+            return peers
+                .map(|peer| engine::Command::SetCandidateProtocol { peer, protocol })
+                .into();
+        }
         Command::SetSuspended { suspended } => {
             let peers = [Target::Publisher, Target::Subscriber].map(of);
             return peers
@@ -253,6 +259,7 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
                 target: target(peer),
             },
         ),
+        From::Path { peer, event } => (peer, Event::Path(target(peer), event)),
         From::Failed { peer, reason } => (
             peer,
             Event::Failed {

@@ -414,6 +414,9 @@ impl Task {
 
     fn handle_message(&mut self, message: Message) {
         let now = Instant::now();
+        if let Some(connection) = &self.connection {
+            self.session.set_signal_activity(connection.activity());
+        }
         match message {
             Message::Event { change, index } => self.handle_event(now, &change, index),
             Message::Media(event) => {

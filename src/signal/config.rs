@@ -132,6 +132,17 @@ pub struct EnabledCodec {
     pub fmtp: String,
 }
 
+/// Conditions for moving a client from UDP to TCP or TURN/TLS.
+#[derive(Clone, Copy, Debug)]
+pub struct FallbackConfig {
+    /// Whether a failed connection causes a fallback.
+    pub on_failure: bool,
+    /// Whether sustained loss on UDP counts as a failure. Needs `tcp_rtt_max`.
+    pub on_loss: bool,
+    /// The signalling RTT from which a fallback skips ICE-TCP.
+    pub tcp_rtt_max: Option<Duration>,
+}
+
 /// The node settings that sessions and the server API use.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
@@ -147,6 +158,10 @@ pub struct SessionConfig {
     pub keys: Keys,
     /// The TURN servers advertised to clients.
     pub ice_servers: Vec<IceServer>,
+    /// Whether this node offers ICE-TCP candidates.
+    pub has_ice_tcp: bool,
+    /// Conditions for a fallback from UDP.
+    pub fallback: FallbackConfig,
     /// Per-client limits.
     pub limits: SessionLimits,
     /// Interval between client pings. A shorter interval lets clients detect a dead node sooner.
@@ -204,6 +219,12 @@ impl SessionConfig {
             debug_info: String::new(),
             keys,
             ice_servers: Vec::new(),
+            has_ice_tcp: true,
+            fallback: FallbackConfig {
+                on_failure: true,
+                on_loss: false,
+                tcp_rtt_max: None,
+            },
             limits: SessionLimits::default(),
             ping_interval: Duration::from_secs(5),
             ping_timeout: Duration::from_secs(15),

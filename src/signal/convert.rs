@@ -235,6 +235,7 @@ pub fn client(parameters: &JoinParameters) -> Client {
         browser: info.browser.clone(),
         single_peer_connection: parameters.single_peer_connection,
         adaptive_stream: parameters.adaptive_stream,
+        fallback: None,
     }
 }
 

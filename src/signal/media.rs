@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_model::id::{Epoch, TrackSid};
-pub use flotilla_model::media::{Channel, Quirks, Settings};
+pub use flotilla_model::media::{CandidateProtocol, Channel, PathEvent, Quirks, Settings};
 use flotilla_model::track::{Quality, Track, TrackCodec};
 
 /// Identifies one of a client's peer connections.
@@ -70,6 +70,8 @@ pub enum Command {
     /// Sends an SDP offer with new ICE credentials for the subscriber connection (dual peer
     /// connection mode only).
     RestartIce,
+    /// Assigns a protocol to the client, which changes its path at the next ICE restart.
+    SetCandidateProtocol(CandidateProtocol),
     /// Restores the data channels after a takeover in single peer connection mode. Used if the
     /// client's `SyncState` arrives after [`Command::CreatePeers`].
     RestoreChannels {
@@ -201,6 +203,8 @@ pub enum Event {
         /// The cause of the failure.
         reason: &'static str,
     },
+    /// A report about the network path of a peer connection.
+    Path(Target, PathEvent),
     /// The media engine restarted and lost the session's peer connections. They must not be
     /// restored from connection snapshots.
     Lost,

@@ -32,6 +32,7 @@ mod blobs;
 mod core;
 mod data;
 mod data_tracks;
+mod fallback;
 mod join;
 mod leave;
 mod live;
@@ -57,6 +58,7 @@ use proposals::{Completion, Purpose};
 use takeover::adopt::Adoption;
 use takeover::rejoin;
 
+pub use fallback::SignalActivity;
 pub use leave::RESUME_SETTLE;
 pub use resume::refusal as resume_refusal;
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
@@ -352,6 +354,9 @@ impl Session {
             Input::Drain => self.handle_drain(now),
             Input::LeaseExpired => {
                 self.core.lease_expired = true;
+                if let Phase::Live(live) = &mut self.phase {
+                    live.fallback.handle_node_failure();
+                }
                 Flow::Stay
             }
             Input::ReplaysPending(is_pending) => {

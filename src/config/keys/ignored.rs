@@ -41,9 +41,6 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "rtc.use_ice_lite",
             "rtc.use_mdns",
-            "rtc.allow_tcp_fallback",
-            "rtc.tcp_fallback_rtt_threshold",
-            "rtc.allow_udp_unstable_fallback",
             "rtc.host_acceptance_min_wait",
             "rtc.srflx_acceptance_min_wait",
             "rtc.prflx_acceptance_min_wait",
@@ -90,8 +87,6 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.reconnect_on_publication_error",
             "rtc.reconnect_on_subscription_error",
             "rtc.reconnect_on_data_channel_error",
-            "rtc.datachannel_lossy_target_latency",
-            "rtc.datachannel_data_track_target_latency",
             "rtc.forward_stats",
             "rtc.enable_rtp_stream_restart_detection",
             "rtc.strict_acks",

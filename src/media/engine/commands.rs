@@ -46,6 +46,11 @@ impl Engine {
             Command::Offer { peer, id, sdp } => self.handle_offer(now, peer, id, *sdp),
             Command::Answer { peer, id, sdp } => self.handle_answer(now, peer, id, *sdp),
             Command::RestartIce { peer } => self.restart_ice(now, peer),
+            Command::SetCandidateProtocol { peer, protocol } => {
+                if let Some(peer) = self.peers.get_mut(&peer) {
+                    peer.transport.set_protocol(protocol);
+                }
+            }
             Command::RestoreChannels {
                 peer: id,
                 channels,

@@ -7,9 +7,10 @@ use rand::Rng;
 
 use super::EngineConfig;
 use super::addresses::Addresses;
-use crate::command::{PeerId, PeerRole, Quirks, Restore};
+use crate::command::{CandidateProtocol, PeerId, PeerRole, Quirks, Restore};
 use crate::forward::Router;
 use crate::path::Path;
+use crate::peer::ice::Candidate;
 use crate::peer::negotiation::{self, Local, LocalDescription, Negotiation, Offer};
 use crate::peer::sctp::ChannelPlan;
 use crate::peer::sdp::Parsed;
@@ -435,12 +436,18 @@ fn restore_transport(
 
 fn local<'a>(transport: &'a Transport, config: &'a EngineConfig) -> Local<'a> {
     let credentials = transport.local_credentials();
+    // UDP candidates come first. TURN needs them, so only a fallback to TCP omits them.
+    let first_tcp = config
+        .candidates
+        .iter()
+        .position(|one| matches!(one, Candidate::Tcp(_)));
+    let first = first_tcp.filter(|_| transport.protocol() == CandidateProtocol::Tcp);
     Local {
         ufrag: &credentials.ufrag,
         pwd: &credentials.pwd,
         fingerprint: transport.local_fingerprint(),
         setup: transport.setup(),
-        candidates: &config.candidates,
+        candidates: &config.candidates[first.unwrap_or(0)..],
         sctp_port: SCTP_PORT,
         message_bytes_max: config.data.message_bytes_max as u64,
     }

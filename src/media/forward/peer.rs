@@ -15,6 +15,10 @@ use crate::takeover::snapshot::SentStream;
 /// Assumed RTT to a publisher, until the delay between a NACK and its retransmission has been
 /// measured.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
+/// Reported loss in 1/256 from which a second counts as unstable: 25%, as in LiveKit.
+const UNSTABLE_LOSS: u8 = 63;
+/// Number of unstable seconds among the last 32 from which a path is unstable.
+const UNSTABLE_SECONDS: u32 = 20;
 
 /// Routing state of one peer connection.
 pub struct Peer {
@@ -45,6 +49,8 @@ pub struct Peer {
     /// Last REMB estimate sent to the peer, in bits per second.
     pub remb_bps: u64,
     rtt: Option<Duration>,
+    /// One bit for each of the last 32 seconds, set if the loss was high.
+    unstable: u32,
 }
 
 impl Peer {
@@ -65,6 +71,7 @@ impl Peer {
             report_at: now,
             remb_bps: 0,
             rtt: None,
+            unstable: 0,
         }
     }
 
@@ -77,6 +84,17 @@ impl Peer {
     /// Adds a sample to the smoothed RTT.
     pub fn update_rtt(&mut self, sample: Duration) {
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
+    }
+
+    /// Records the reported loss in 1/256; call once a second. Returns true if the path is
+    /// unstable, and then starts a new measurement.
+    pub fn note_loss(&mut self, fraction_lost: u8) -> bool {
+        self.unstable = (self.unstable << 1) | u32::from(fraction_lost >= UNSTABLE_LOSS);
+        let is_unstable = self.unstable.count_ones() >= UNSTABLE_SECONDS;
+        if is_unstable {
+            self.unstable = 0;
+        }
+        is_unstable
     }
 
     /// Returns whether the peer has no media sections in either direction.

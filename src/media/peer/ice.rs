@@ -222,6 +222,16 @@ impl IceAgent {
         }
     }
 
+    /// Invalidates all candidate pairs and all but the newest credentials. Call it after
+    /// [`Self::restart`]. Otherwise a client keeps an old pair that has a higher priority.
+    pub(super) fn abandon_pairs(&mut self) {
+        self.nominated = None;
+        self.remotes.clear();
+        while self.local.len() > 1 {
+            self.retire_oldest();
+        }
+    }
+
     /// Sets the ufrag from the client's SDP and starts the connect timeout.
     pub(super) fn set_remote(&mut self, now: Instant, ufrag: &str) {
         self.remote_ufrag = Some(ufrag.to_owned());

@@ -39,6 +39,7 @@ use rtc_shared::marshal::{Marshal, Unmarshal};
 use crate::backlog::Share;
 use crate::command::Channel;
 use crate::discard::Discard;
+use crate::lossy::TARGET_LATENCY;
 use crate::peer::contain::contain;
 use crate::reachability::Reachability;
 use channel::{Outgoing, from_label, label};
@@ -78,6 +79,10 @@ pub struct DataLimits {
     pub slow_below_bps: u64,
     /// Capacity of each lossy send queue in bytes. A full queue drops its oldest messages.
     pub lossy_bytes_max: usize,
+    /// Longest wait in the send queue of the lossy channel during congestion.
+    pub lossy_target_latency: Duration,
+    /// Longest wait in the send queue of the data track channel during congestion.
+    pub data_track_target_latency: Duration,
     /// Maximum delay of the SACK for a reliable message. The SACK waits until
     /// [`Command::DataReplicated`](crate::command::Command::DataReplicated) confirms that other
     /// nodes have the message. Zero disables the delay.
@@ -94,7 +99,9 @@ impl Default for DataLimits {
             messages_per_second: 5_000,
             reliable_bytes_max: 16 * 1024 * 1024,
             slow_below_bps: 0,
-            lossy_bytes_max: 256 * 1024,
+            lossy_bytes_max: 2 * 1024 * 1024,
+            lossy_target_latency: TARGET_LATENCY,
+            data_track_target_latency: TARGET_LATENCY,
             hold_max: Duration::ZERO,
             reachability: None,
         }
@@ -161,10 +168,6 @@ const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))
 /// Maximum number of concurrent association handshakes. A client starts a new handshake if the INIT
 /// ACK is late or if the client lost its state.
 const PENDING_MAX: usize = 3;
-/// Maximum bytes buffered in rtc-sctp per lossy stream. Data in that buffer can no longer be
-/// dropped in favor of newer messages. For the reliable stream, see
-/// [`SlowConsumerDetector::buffer_limit`].
-const LOSSY_BUFFERED_MAX: usize = 64 * 1024;
 /// How often to check whether this client reads too slowly, while its send queue blocks senders.
 /// SACKs also trigger the check, but a stalled client may send none.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -279,10 +282,11 @@ impl Sctp {
         if message.len() > self.limits.message_bytes_max {
             return Err(SendError::TooLong);
         }
-        self.outgoing
-            .get_mut(channel as usize)
-            .ok_or(SendError::NotOpen)?
-            .push(message, share)?;
+        match self.outgoing.get_mut(channel as usize) {
+            Some(outgoing) if outgoing.is_reliable() => outgoing.push(message, share)?,
+            Some(outgoing) => outgoing.push_lossy(now, message)?,
+            None => return Err(SendError::NotOpen),
+        }
         self.drive(now).map_err(|_| SendError::NotOpen)
     }
 
@@ -791,19 +795,21 @@ impl Sctp {
                 outgoing.close();
                 continue;
             };
-            let buffered_max = if outgoing.is_reliable() {
-                self.slow_consumer.buffer_limit(now)
-            } else {
-                LOSSY_BUFFERED_MAX
-            };
-            while let Ok(buffered) = stream.buffered_amount()
-                && buffered < buffered_max
-                && let Some(len) = outgoing.next_len()
-            {
-                if outgoing.is_reliable() && !self.slow_consumer.has_room(now, buffered, len) {
-                    break;
-                }
-                let Some(message) = outgoing.pop() else {
+            while let Ok(buffered) = stream.buffered_amount() {
+                let next = if outgoing.is_reliable() {
+                    let consumer = &mut self.slow_consumer;
+                    let fits = |len: &usize| {
+                        buffered < consumer.buffer_limit(now)
+                            && consumer.has_room(now, buffered, *len)
+                    };
+                    outgoing
+                        .next_len()
+                        .filter(fits)
+                        .and_then(|_| outgoing.pop())
+                } else {
+                    outgoing.pop_lossy(now, buffered)
+                };
+                let Some(message) = next else {
                     break;
                 };
                 let written = if message.is_empty() {

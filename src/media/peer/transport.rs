@@ -4,6 +4,7 @@
 //! datagrams. For media packets it uses [`Transport::sender`] and [`Transport::receiver`] directly.
 //! An idle transport needs only one timer.
 
+mod monitor;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use flotilla_model::media::{CandidateProtocol, PathEvent};
 use rand::RngCore;
 
 use crate::backlog::Share;
@@ -29,6 +31,7 @@ use crate::peer::srtp::{SrtpReceiver, SrtpSender};
 use crate::prefetch::prefetch;
 use crate::takeover::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
 use crate::takeover::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
+use monitor::PathMonitor;
 
 /// Configuration of a [`Transport`].
 #[derive(Clone, Debug)]
@@ -136,6 +139,13 @@ pub struct Transport {
     /// The SCTP association state received from the previous home.
     association: Option<AssociationState>,
     events: VecDeque<TransportEvent>,
+    /// The protocol that the session assigned to the client.
+    protocol: CandidateProtocol,
+    /// True from a fallback during the handshake until the ICE restart. libwebrtc checks TCP pairs
+    /// only after its UDP pair has been silent for 2.5 s.
+    ignores_checks: bool,
+    monitor: Box<PathMonitor>,
+    path_event: Option<PathEvent>,
 }
 
 impl Transport {
@@ -159,6 +169,10 @@ impl Transport {
             awaits_channels: false,
             association: None,
             events: VecDeque::new(),
+            protocol: CandidateProtocol::Udp,
+            ignores_checks: false,
+            monitor: Box::default(),
+            path_event: None,
         }
     }
 
@@ -339,7 +353,37 @@ impl Transport {
     /// until the client switches, which emits [`TransportEvent::UfragRetired`].
     pub fn restart_ice(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
         self.ice.restart(now, rng);
+        self.ignores_checks = false;
+        if self.must_change_path() {
+            self.ice.abandon_pairs();
+        }
+        *self.monitor = PathMonitor::default();
         self.take_retired();
+    }
+
+    /// Assigns a protocol to the client. An ICE restart then invalidates the old credentials at
+    /// once, if the selected pair's protocol is earlier in the fallback order.
+    pub fn set_protocol(&mut self, protocol: CandidateProtocol) {
+        self.protocol = protocol;
+        self.ignores_checks = self.must_change_path() && !self.dtls.is_connected();
+        *self.monitor = PathMonitor::default();
+    }
+
+    fn must_change_path(&self) -> bool {
+        self.ice
+            .remote()
+            .is_some_and(|path| path.kind.protocol() < self.protocol)
+    }
+
+    /// Returns the protocol assigned to the client.
+    #[must_use]
+    pub const fn protocol(&self) -> CandidateProtocol {
+        self.protocol
+    }
+
+    /// Takes the newest report about the network path. Call it after each input.
+    pub fn poll_path_event(&mut self) -> Option<PathEvent> {
+        self.path_event.take()
     }
 
     /// Applies the transport parameters from the client's SDP.
@@ -378,7 +422,14 @@ impl Transport {
     /// # Errors
     /// [`Discard`] if the message is not a valid connectivity check.
     pub fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
+        if self.ignores_checks {
+            return Err(Discard::StunRefused);
+        }
         let change = self.ice.handle(now, from, bytes)?;
+        let selected = self.ice.remote().unwrap_or(from).kind.protocol();
+        self.path_event = self
+            .monitor
+            .handle_check(now, selected, self.dtls.is_connected());
         match change {
             Some(IceChange::Restarted) if self.dtls.is_connected() && !self.awaits_path => {
                 self.events.push_back(TransportEvent::Connected);
@@ -482,7 +533,10 @@ impl Transport {
 
     /// Handles expired timers. Call it at [`Transport::deadline`]; earlier calls are harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
+        self.path_event = self.monitor.handle_timeout(now, self.dtls.is_connected());
         if self.ice.handle_timeout(now) == Some(IceChange::Failed) {
+            let direct = self.ice.remote().and_then(|path| path.kind.local());
+            self.path_event = direct.map(|_| PathEvent::TimedOut);
             self.events.push_back(TransportEvent::Failed(
                 "connectivity checks of the client stopped",
             ));
@@ -499,6 +553,7 @@ impl Transport {
     pub fn deadline(&self) -> Option<Instant> {
         [
             self.ice.deadline(),
+            self.monitor.deadline(),
             self.dtls.deadline(),
             self.sctp.deadline(),
         ]
@@ -523,8 +578,8 @@ impl Transport {
     }
 
     /// Queues a data channel message. The `share` guard applies backpressure to the original sender
-    /// while the message is queued. The reliable channel accepts messages before it opens. A full
-    /// lossy queue drops its oldest messages.
+    /// while the message is queued. The reliable channel accepts messages before it opens. A lossy
+    /// queue drops its oldest messages by age and size.
     ///
     /// # Errors
     /// [`SendError`] if the message was not queued.

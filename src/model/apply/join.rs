@@ -81,6 +81,7 @@ impl State {
             .tracks
             .retain(|_, track| may_publish(&join.permission, track.source));
         after.presence.rejoins = rejoins;
+        after.client.fallback = before.client.fallback;
         self.begin_term(context.at, &join.room, &mut after);
         after.activate_by = Some(context.at.after(limit::ACTIVATION_MS));
         let mut edit = self.edit(&join.room, context.at);
@@ -145,6 +146,7 @@ impl State {
             .at
             .above(replaced.map(|(_, replaced)| replaced.joined_at));
         let job = Self::job_of(join);
+        let fallback = self.fallback_for(join, context.at);
         let mut edit = self.edit(&join.room, context.at);
         if edit.room.participants.contains_key(&join.identity) {
             edit.remove(&join.identity, LeaveReason::DuplicateIdentity);
@@ -152,6 +154,7 @@ impl State {
         let epoch = edit.new_epoch();
         let mut participant = participant(join, at, epoch);
         participant.job = job;
+        participant.client.fallback = fallback;
         let participant = edit.add(participant);
         edit.finish(context);
         let room = self.rooms.get(&join.room).expect("it was just changed");

@@ -11,11 +11,12 @@ use std::time::Duration;
 use axum::extract::ws::{CloseFrame, Message as Frame, WebSocket};
 use flotilla_model::id::UnixMillis;
 use flotilla_net::memory::{Budget, Share};
-use flotilla_signal::proto::{SignalRequest, SignalResponse};
+use flotilla_signal::proto::{SignalRequest, SignalResponse, signal_request};
+use flotilla_signal::session::SignalActivity;
 use flotilla_signal::wire::{self, Codec};
 use futures_util::SinkExt as _;
 use prost::Message as _;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -60,6 +61,7 @@ enum Outgoing {
 pub struct Connection {
     id: u64,
     outgoing: mpsc::Sender<Outgoing>,
+    activity: watch::Receiver<SignalActivity>,
     unread: Arc<Unread>,
 }
 
@@ -137,6 +139,12 @@ impl Unread {
 }
 
 impl Connection {
+    /// Returns the client's activity, including the pings that bypass the session.
+    #[must_use]
+    pub fn activity(&self) -> SignalActivity {
+        *self.activity.borrow()
+    }
+
     /// Returns the id that distinguishes this connection from the session's other connections.
     #[must_use]
     pub fn id(&self) -> u64 {
@@ -199,6 +207,7 @@ impl ConnectionIds {
         let (outgoing, responses) = mpsc::channel(OUTGOING_MAX);
         let unread = Unread::new(&config);
         let of_pump = unread.clone();
+        let (report, activity) = watch::channel(SignalActivity::default());
         let mut pump = ConnectionTask {
             id,
             socket,
@@ -207,6 +216,7 @@ impl ConnectionIds {
             config,
             unread: unread.clone(),
             ping_bypass_from: None,
+            activity: report,
         };
         tokio::spawn(async move {
             let ended = tokio::select! {
@@ -225,6 +235,7 @@ impl ConnectionIds {
         Connection {
             id,
             outgoing,
+            activity,
             unread,
         }
     }
@@ -247,6 +258,7 @@ struct ConnectionTask {
     /// Time from which the connection task answers pings without waking the session. `None` before
     /// the session's first response and while closing.
     ping_bypass_from: Option<Instant>,
+    activity: watch::Sender<SignalActivity>,
 }
 
 impl ConnectionTask {
@@ -357,6 +369,14 @@ impl ConnectionTask {
         };
         match request {
             Ok(request) => {
+                self.activity.send_modify(|activity| {
+                    activity.last_request = Some(Instant::now().into_std());
+                    if let Some(signal_request::Message::PingReq(ping)) = &request.message
+                        && ping.rtt > 0
+                    {
+                        activity.rtt = Duration::from_millis(ping.rtt.unsigned_abs());
+                    }
+                });
                 // Answer a ping here if possible. If the write fails, pass the ping to the session.
                 // The session's pong then fails too, which closes the connection.
                 if let Some(pong) = self.pong_for(&request)

@@ -17,6 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tracing::{debug, info};
 
+use super::lossy::LossySender;
 use super::proto::mesh_client::MeshClient;
 use super::proto::{Frame, Heartbeat, Hello, LinkReply, LinkRequest, link_reply, link_request};
 use super::queue::{QueueReceiver, Queued};
@@ -276,13 +277,15 @@ impl LinkTask {
         let mut last_response = Instant::now();
         let mut heartbeat = aligned_interval(HEARTBEAT);
         let mut skip_until = started;
+        let mut lossy = LossySender::new();
+        let token = || u64::try_from(started.elapsed().as_micros()).unwrap_or_default();
         loop {
             let has_unsent = self.buffer.sent < self.buffer.frames.len();
             tokio::select! {
                 reply = replies.message() => match reply {
                     Ok(Some(reply)) => {
                         last_response = Instant::now();
-                        self.handle(reply, started);
+                        self.handle(reply, started, &mut lossy);
                     }
                     Ok(None) => return "closed by the other node",
                     Err(_) => return "connection broke",
@@ -295,8 +298,17 @@ impl LinkTask {
                     }
                     Err(_) => return "stream ended",
                 },
+                slot = requests.reserve(), if lossy.is_ready() => match slot {
+                    Ok(slot) => {
+                        if let Some(message) = lossy.poll(Instant::now(), token()) {
+                            slot.send(LinkRequest { message: Some(message) });
+                        }
+                    }
+                    Err(_) => return "stream ended",
+                },
                 next = self.queue.next(), if self.buffer.has_capacity() => match next {
-                    Some(Queued { body, boot, delivery, reliable: true }) => self.buffer.push(boot, delivery, body),
+                    Some(Queued { body, boot, delivery, reliable: true, .. }) => self.buffer.push(boot, delivery, body),
+                    Some(Queued { at, body: Body::Data(data), .. }) => lossy.push(at, data),
                     Some(Queued { body, reliable: false, .. }) => {
                         let frame = Frame { sequence: 0, body: Some(body) };
                         if requests.try_send(request(frame)).is_err() {
@@ -306,6 +318,7 @@ impl LinkTask {
                     None => return "link removed",
                 },
                 _ = heartbeat.tick() => {
+                    self.context.metrics.mesh_dropped.inc_by(lossy.take_dropped());
                     if last_response.elapsed() > IDLE_TIMEOUT {
                         return "no answer";
                     }
@@ -314,9 +327,8 @@ impl LinkTask {
                         continue;
                     }
                     skip_until = now + HEARTBEAT_STEADY;
-                    let token = u64::try_from(started.elapsed().as_micros()).unwrap_or_default();
                     let beat = LinkRequest {
-                        message: Some(link_request::Message::Heartbeat(Heartbeat { token })),
+                        message: Some(link_request::Message::Heartbeat(Heartbeat { token: token() })),
                     };
                     // Skip the heartbeat if the stream's queue is full.
                     let _ = requests.try_send(beat);
@@ -325,13 +337,14 @@ impl LinkTask {
         }
     }
 
-    fn handle(&mut self, reply: LinkReply, started: Instant) {
+    fn handle(&mut self, reply: LinkReply, started: Instant, lossy: &mut LossySender) {
         match reply.message {
             Some(link_reply::Message::Acknowledgement(acknowledgement)) => {
                 self.buffer.acknowledge(acknowledgement.sequence);
                 self.update_health(|health| health.last_response = Some(Instant::now()));
             }
             Some(link_reply::Message::Heartbeat(beat)) => {
+                lossy.handle_echo(Instant::now(), beat.token);
                 let sent = started + Duration::from_micros(beat.token);
                 let took = sent.elapsed();
                 if let Some(boot) = self.boot {

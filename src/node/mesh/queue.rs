@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use flotilla_media::backlog::Share;
 use flotilla_model::id::BootId;
@@ -27,6 +28,7 @@ const BYTES_OVERHEAD: usize = 256;
 
 /// A message in a link's send queue.
 pub(super) struct Queued {
+    pub(super) at: Instant,
     pub(super) body: Body,
     pub(super) reliable: bool,
     /// The boot id that the destination node must have, or `None` if the message stays valid after
@@ -156,6 +158,7 @@ mod tests {
             ..proto::Data::default()
         };
         Queued {
+            at: Instant::now(),
             body: Body::Data(data),
             reliable,
             boot: None,

@@ -76,6 +76,8 @@ impl Media {
         engine.packets_per_second = config.limit.packets_per_second;
         engine.data.messages_per_second = config.limit.data_messages_per_second;
         engine.data.slow_below_bps = config.slow_data_bps;
+        engine.data.lossy_target_latency = config.connectivity.lossy_target_latency;
+        engine.data.data_track_target_latency = config.connectivity.data_track_target_latency;
         if config.slow_data_bps == 0 && config.data_buffered_max > 0 {
             engine.data.reliable_bytes_max = config.data_buffered_max;
         }

@@ -407,6 +407,8 @@ fn session_config(start: &Start) -> SessionConfig {
     SessionConfig {
         region: config.region.clone(),
         ice_servers: config.connectivity.ice_servers(&start.addresses.fixed),
+        fallback: config.connectivity.fallback,
+        has_ice_tcp: start.addresses.ice_tcp_port.is_some(),
         limits: SessionLimits {
             signal_message_bytes_max: unlimited(limit.signal_message_size_limit),
             metadata_bytes_max: unlimited(limit.max_metadata_size),

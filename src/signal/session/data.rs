@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_model::id::{Identity, ParticipantSid};
@@ -36,9 +37,12 @@ pub(super) struct Channels {
 #[derive(Debug, Default)]
 struct Queue {
     open: bool,
-    waiting: VecDeque<Bytes>,
+    waiting: VecDeque<(Instant, Bytes)>,
     bytes: usize,
 }
+
+/// Longest wait of a lossy message for its data channel to open.
+const LOSSY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Size threshold for the map of per-sender sequence numbers. At this size, the session evicts
 /// senders that have left the room.
@@ -284,9 +288,9 @@ impl Live {
             return;
         }
         queue.bytes += payload.len();
-        queue.waiting.push_back(payload);
+        queue.waiting.push_back((core.now, payload));
         while queue.bytes > bytes_max
-            && let Some(oldest) = queue.waiting.pop_front()
+            && let Some((_, oldest)) = queue.waiting.pop_front()
         {
             queue.bytes -= oldest.len();
             core.discards.overflowed_data += 1;
@@ -312,7 +316,11 @@ impl Live {
         );
         queue.open = true;
         queue.bytes = 0;
-        for payload in std::mem::take(&mut queue.waiting) {
+        for (at, payload) in std::mem::take(&mut queue.waiting) {
+            if channel.is_lossy() && at + LOSSY_WAIT_MAX < core.now {
+                core.discards.overflowed_data += 1;
+                continue;
+            }
             core.media(media::Command::SendData { channel, payload });
         }
     }

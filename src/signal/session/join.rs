@@ -121,6 +121,9 @@ impl Pending {
     pub(super) fn handle(&mut self, core: &mut Core, input: Input<'_>) {
         match input {
             Input::Snapshot { room: Some(room) } => self.newest = Some(Arc::clone(room)),
+            Input::Data(message) if message.channel.is_lossy() => {
+                core.discards.overflowed_data += 1
+            }
             Input::Data(message) => {
                 self.data_bytes += message.payload.len();
                 self.data.push_back(message);
@@ -255,10 +258,10 @@ impl Live {
             }),
             other_participants: self.others(core),
             server_version: config.server_version.clone(),
-            ice_servers: ice_servers(core),
+            ice_servers: self.fallback.ice_servers(core),
             subscriber_primary,
             alternative_url: String::new(),
-            client_configuration: Some(client_configuration()),
+            client_configuration: Some(self.fallback.client_configuration()),
             server_region: config.region.clone(),
             ping_timeout: config.ping_timeout.as_secs() as i32,
             ping_interval: config.ping_interval.as_secs() as i32,
@@ -280,6 +283,7 @@ impl Live {
             quirks: core.quirks,
             restore: None,
         });
+        self.fallback.handle_join(core);
         for request in parameters.add_tracks {
             self.add_track(core, request);
         }
@@ -307,19 +311,4 @@ const GO_SDK_ANSWER_DELAY: Duration = Duration::from_millis(100);
 /// Returns whether the client uses negotiated data channels with fixed ids (protocol 18 and later).
 pub(super) fn negotiates_channels(core: &Core) -> bool {
     core.single && PROTOCOL >= 18 && core.protocol >= 18
-}
-
-/// Returns the ICE servers, with fresh TURN credentials.
-pub(super) fn ice_servers(core: &Core) -> Vec<proto::IceServer> {
-    let servers = core.config.ice_servers.iter();
-    servers
-        .filter_map(|server| server.offer(&core.config.keys, &core.sid, core.wall(core.now)))
-        .collect()
-}
-
-pub(super) fn client_configuration() -> proto::ClientConfiguration {
-    proto::ClientConfiguration {
-        resume_connection: proto::ClientConfigSetting::Enabled as i32,
-        ..proto::ClientConfiguration::default()
-    }
 }

@@ -15,6 +15,7 @@ use livekit_protocol::{SubscriptionError, UpdateParticipantMetadata};
 use super::core::{Core, Flow};
 use super::data::Channels;
 use super::data_tracks::DataTracks;
+use super::fallback::Fallback;
 use super::offers::Offers;
 use super::proposals::Purpose;
 use super::publish::Published;
@@ -45,6 +46,7 @@ pub(super) struct Live {
     pub(super) subscribed: Subscribed,
     /// Rate limiter for the client's SDP offers.
     pub(super) offers: Offers,
+    pub(super) fallback: Fallback,
     /// Data channel queues and sequence numbers.
     pub(super) channels: Channels,
     pub(super) data_tracks: DataTracks,
@@ -90,6 +92,7 @@ impl Live {
             published: Published::default(),
             subscribed: Subscribed::new(me.client.adaptive_stream),
             offers: Offers::new(&core.config.limits),
+            fallback: Fallback::new(&core.config, &me.client),
             channels: Channels::new(core.config.limits.data_queue_bytes_max),
             data_tracks: DataTracks::of(&me),
             blob_reads: blobs::BlobReads::default(),
@@ -173,13 +176,19 @@ impl Live {
                 sdp,
                 mid_to_track,
                 target: _,
-            } => self.send_answer(core, id, sdp, mid_to_track),
+            } => {
+                self.fallback.expect_check(now);
+                self.send_answer(core, id, sdp, mid_to_track);
+            }
             Event::Offer {
                 id,
                 sdp,
                 mid_to_track,
                 target: _,
-            } => negotiate::send_offer(core, id, sdp, mid_to_track),
+            } => {
+                self.fallback.expect_check(now);
+                negotiate::send_offer(core, id, sdp, mid_to_track);
+            }
             Event::SectionsNeeded { audio, video } => {
                 use livekit_protocol::{MediaSectionsRequirement, signal_response::Message};
                 core.reply(Message::MediaSectionsRequirement(
@@ -197,6 +206,11 @@ impl Live {
             Event::Failed { reason, target } => {
                 tracing::info!(room = %core.room, participant = %core.sid, ?target, reason, "media failed");
                 return self.handle_failed(core, now);
+            }
+            Event::Path(target, event) => {
+                if self.fallback.handle_path(core, target, event) {
+                    return self.handle_failed(core, now);
+                }
             }
             Event::Lost => return leave::force_reconnect(core, LeaveReason::MediaFailure),
             // After a media engine restart, the client resumes as it does after a node failure.
@@ -429,6 +443,11 @@ impl Live {
     ) {
         match purpose {
             Purpose::Join | Purpose::Adopt | Purpose::Leave | Purpose::Unpublish(_) => {}
+            Purpose::CandidateProtocol => {
+                if let Err(error) = result {
+                    tracing::info!(room = %core.room, participant = %core.sid, %error, "fallback not stored");
+                }
+            }
             Purpose::Activate => self.activating = false,
             Purpose::Publish {
                 track,
@@ -493,6 +512,7 @@ impl Live {
             self.sent.deadline(),
             self.published.deadline(),
             self.offers.deadline(),
+            self.fallback.deadline(),
             self.reorder_buffer
                 .as_ref()
                 .map(|reorder_buffer| reorder_buffer.deadline(core)),
@@ -526,6 +546,9 @@ impl Live {
         self.flush_updates(core, now);
         self.lower_qualities(core, now);
         self.end_inherited_tracks(core, now);
+        if self.fallback.handle_timeout(core) {
+            return self.handle_failed(core, now);
+        }
         Flow::Stay
     }
 }

@@ -126,6 +126,7 @@ impl Live {
     }
 
     pub(super) fn handle_connected(&mut self, core: &mut Core, target: Target) {
+        self.fallback.handle_connected(target);
         self.media_closed &= target != Self::primary(core);
         if target == Self::primary(core) {
             self.activate(core);

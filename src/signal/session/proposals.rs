@@ -30,6 +30,7 @@ pub(super) enum Purpose {
     /// Make this node the participant's home.
     Adopt,
     Activate,
+    CandidateProtocol,
     Leave,
     /// Publish a new track, or add a codec to an existing track.
     Publish {
@@ -72,6 +73,7 @@ impl Purpose {
             | Self::DataTrack(None)
             | Self::SubscriptionPermission => true,
             Self::Join
+            | Self::CandidateProtocol
             | Self::Publish { .. }
             | Self::Metadata(_)
             | Self::MergedMetadata { .. }
@@ -99,6 +101,7 @@ impl Purpose {
                 self,
                 Self::Adopt
                     | Self::Activate
+                    | Self::CandidateProtocol
                     | Self::Leave
                     | Self::Describe(_)
                     | Self::Unpublish(_)
@@ -254,14 +257,16 @@ impl Proposals {
         self.waiting.is_empty() && self.in_flight.is_none()
     }
 
-    /// Drops the queued proposals but keeps the one in flight.
+    /// Drops the queued proposals but keeps the one in flight. Also keeps a change of protocol,
+    /// which applies to the client's next join.
     pub(super) fn clear(&mut self) {
-        self.waiting.clear();
+        self.waiting
+            .retain(|proposal| proposal.purpose == Purpose::CandidateProtocol);
     }
 
     /// Drops all proposals, including the one in flight, and cancels retries.
     pub(super) fn end(&mut self) {
-        self.clear();
+        self.waiting.clear();
         self.in_flight = None;
         self.retry_at = None;
     }

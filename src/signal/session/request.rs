@@ -230,7 +230,11 @@ impl Live {
                 self.disconnect_on_resume = on.then_some(super::resume::Disconnect::AtOnce);
                 Flow::Stay
             }
-            Some(Scenario::SwitchCandidateProtocol(_) | Scenario::SubscriberBandwidth(_)) => {
+            Some(Scenario::SwitchCandidateProtocol(protocol)) => {
+                self.fallback.handle_switch(core, protocol);
+                Flow::Stay
+            }
+            Some(Scenario::SubscriberBandwidth(_)) => {
                 core.respond(
                     0,
                     Reason::UnsupportedType,

@@ -16,7 +16,7 @@ use proto::signal_response::Message;
 use super::core::{Core, Flow};
 use super::live::Live;
 use super::negotiate::REJOIN_GRACE;
-use super::{Phase, Resuming, Session, join, leave};
+use super::{Phase, Resuming, Session, leave};
 use crate::convert;
 use crate::media;
 
@@ -104,10 +104,13 @@ impl Live {
         }
         // The resume request may carry a newer token. Keep the later of the two expiry times.
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
+        let reconnect = resuming.parameters.reconnect.as_ref();
+        self.fallback
+            .handle_resume(core, reconnect.map_or(0, |reconnect| reconnect.reason));
         // Send `ReconnectResponse` first, because clients ignore all messages that precede it.
         core.reply(Message::Reconnect(proto::ReconnectResponse {
-            ice_servers: join::ice_servers(core),
-            client_configuration: Some(join::client_configuration()),
+            ice_servers: self.fallback.ice_servers(core),
+            client_configuration: Some(self.fallback.client_configuration()),
             server_info: Some(convert::server_info(&core.config)),
             last_message_seq: self.channels.last_sequence(),
         }));

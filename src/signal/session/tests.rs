@@ -20,6 +20,7 @@ mod adopt;
 mod any;
 mod blobs;
 mod data;
+mod fallback;
 mod join;
 mod publish;
 mod rejoin;

@@ -213,4 +213,5 @@ async function leave() {
 window.addEventListener('unhandledrejection', ({ reason }) =>
   reporter.event('rejection', { text: String(reason) }),
 );
-window.agent = { version, join, leave, republish, flush: () => reporter.flush(), now: () => performance.now() };
+const simulate = (scenario) => session.room.simulateScenario(scenario);
+window.agent = { version, join, leave, republish, simulate, flush: () => reporter.flush(), now: () => performance.now() };

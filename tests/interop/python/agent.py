@@ -2,6 +2,7 @@
 
 usage: agent.py
 stdin   {"do": "join", "url": …, "token": …, "hears": null or [IDENTITY, …], "pause": MS} | {"do": "leave"} | {"do": "quit"}
+        {"do": "simulate", "scenario": "force-tcp"}
 stdout  events and arrival times, in CLOCK_MONOTONIC milliseconds; arrival times are batched every 250 ms
 
 The audio is a fixed cycle of eight 20 ms tones. A receiver records the time of each step in that cycle.
@@ -267,6 +268,9 @@ async def main():
         command = json.loads(line)
         if command["do"] == "join":
             await agent.join(command["url"], command["token"], command["hears"], command["pause"])
+        elif command["do"] == "simulate":
+            name = "SIMULATE_" + command["scenario"].upper().replace("-", "_")
+            await agent.room.simulate_scenario(rtc.SimulateScenarioKind.Value(name))
         elif command["do"] == "leave":
             await agent.leave()
         else:

@@ -10,6 +10,7 @@ import pytest
 sys.path.insert(0, os.path.dirname(__file__))
 
 from cluster import Cluster  # noqa: E402
+from networks import Networks  # noqa: E402
 
 pytest_plugins = ["deadline"]
 
@@ -39,6 +40,16 @@ def own_cluster():
     """Three nodes for one test, which may stop or kill them."""
     with Cluster.running() as running:
         yield running
+
+
+@pytest.fixture(scope="module")
+def networks(tmp_path_factory):
+    made = Networks(tmp_path_factory.mktemp("networks"))
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
 
 
 @pytest.fixture

@@ -117,7 +117,7 @@ class Networks:
     def clients(self, rules, has_ipv4):
         """Creates a client namespace behind `rules` and a port-randomising NAT. Yields its command prefix."""
         self.run("router", "nft", "-f", "-", text=f"""
-            flush ruleset
+            flush ruleset inet
             table inet wall {{
                 chain outbound {{ {rules}; }}
                 chain passing {{ type filter hook forward priority 0; iifname net2 jump outbound; }}

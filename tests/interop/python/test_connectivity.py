@@ -8,7 +8,6 @@ import time
 import pytest
 from driver import JS, PYTHON, Agent, wait_for_media
 from media import token, until
-from networks import Networks
 from test_go import program  # noqa: F401
 
 SECURE_URLS = ["wss://node1.test", "wss://node2.test"]
@@ -29,16 +28,6 @@ NETWORKS = {
     # Block TCP 443, because a busy Chromium may connect with TURN over TLS first and never switch to UDP.
     "udp-443": ("udp dport 443 accept; tcp dport 7880 accept; drop", "turn-udp"),
 }
-
-
-@pytest.fixture(scope="module")
-def networks(tmp_path_factory):
-    made = Networks(tmp_path_factory.mktemp("networks"))
-    try:
-        made.start()
-        yield made
-    finally:
-        made.stop()
 
 
 @pytest.mark.parametrize("network", NETWORKS)

@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
+use flotilla_model::media::PathEvent;
 use flotilla_model::track::{Kind, Quality};
 use flotilla_model::unit::Bitrate;
 
@@ -458,6 +459,7 @@ impl Router {
             }
             let mut sent = 0;
             let mut fraction_lost = 0;
+            let mut rtt = None;
             // Find the track to downgrade on congestion (highest bitrate), and the track to upgrade
             // on recovery (lowest quality limit).
             let mut highest: Option<(u64, usize)> = None;
@@ -476,6 +478,7 @@ impl Router {
                 };
                 sent += bitrate.0;
                 fraction_lost = fraction_lost.max(subscription.cold.reports.fraction_lost());
+                rtt = rtt.max(subscription.cold.reports.rtt());
                 if kind == Kind::Audio {
                     continue;
                 }
@@ -486,6 +489,12 @@ impl Router {
                 if cap < subscription.settings.quality && lowest.is_none_or(|(l, _)| cap < l) {
                     lowest = Some((cap, key));
                 }
+            }
+            if peer.note_loss(fraction_lost)
+                && let Some(rtt) = rtt
+            {
+                let event = PathEvent::Unstable { rtt };
+                self.events.push_back(Event::Path { peer: *id, event });
             }
             let is_lowered = lowest.is_some();
             let advice = peer

@@ -1,16 +1,19 @@
 //! The send queue and open state of one data channel.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::{DataLimits, SendError};
 use crate::backlog::Share;
 use crate::command::Channel;
+use crate::lossy::{ENTRY_BYTES, Fragment, LossyQueue, SendWindow};
 
-/// Bytes of overhead added to each queued message's size, so that empty messages also use queue
-/// capacity.
-const ENTRY_BYTES: usize = 64;
+/// Bounds on the bytes of a lossy stream in rtc-sctp. A higher maximum allows bursts that overflow
+/// a client's socket buffer.
+const LOSSY_WINDOW_MIN: usize = 8 * 1024;
+const LOSSY_WINDOW_MAX: usize = 128 * 1024;
 
 /// Returns the channel's DCEP label.
 pub(super) const fn label(channel: Channel) -> &'static str {
@@ -31,9 +34,10 @@ pub(super) fn from_label(text: &[u8]) -> Option<Channel> {
 
 /// The send side of one data channel.
 pub(super) struct Outgoing {
-    reliable: bool,
-    /// Queue capacity in bytes. When full, a reliable queue rejects new messages and a lossy queue
-    /// drops the oldest.
+    channel: Channel,
+    /// The queue of a lossy channel, which uses none of the reliable queue's fields.
+    lossy: Option<(LossyQueue<Bytes>, SendWindow)>,
+    /// Capacity of the reliable queue in bytes. A full queue rejects new messages.
     bytes_max: usize,
     state: State,
     queue: VecDeque<Bytes>,
@@ -56,15 +60,16 @@ enum State {
 
 impl Outgoing {
     pub(super) fn new(channel: Channel, limits: &DataLimits) -> Self {
-        let reliable = channel == Channel::Reliable;
-        let bytes_max = if reliable {
-            limits.reliable_bytes_max
-        } else {
-            limits.lossy_bytes_max
+        let target = match channel {
+            Channel::Reliable | Channel::Custom => None,
+            Channel::Lossy => Some(limits.lossy_target_latency),
+            Channel::DataTrack => Some(limits.data_track_target_latency),
         };
+        let window = SendWindow::new(LOSSY_WINDOW_MIN, LOSSY_WINDOW_MAX);
         Self {
-            reliable,
-            bytes_max,
+            channel,
+            lossy: target.map(|target| (LossyQueue::new(target, limits.lossy_bytes_max), window)),
+            bytes_max: limits.reliable_bytes_max,
             state: State::Closed,
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -74,29 +79,40 @@ impl Outgoing {
         }
     }
 
+    /// Queues a message of a lossy channel.
+    pub(super) fn push_lossy(&mut self, now: Instant, message: Bytes) -> Result<(), SendError> {
+        let (State::Open(_), Some((queue, _))) = (self.state, &mut self.lossy) else {
+            return Err(SendError::NotOpen);
+        };
+        let fragment = Fragment::of(0, &message).filter(|_| self.channel == Channel::DataTrack);
+        let len = message.len();
+        queue.push(now, message, len, fragment);
+        self.dropped += queue.take_dropped();
+        Ok(())
+    }
+
+    /// Returns the next lossy message, if it may be sent while `buffered` bytes are unacknowledged.
+    pub(super) fn pop_lossy(&mut self, now: Instant, buffered: usize) -> Option<Bytes> {
+        let (queue, window) = self.lossy.as_mut()?;
+        window.handle_ack(now, buffered);
+        let message = window.has_room().then(|| queue.pop(now))?;
+        self.dropped += queue.take_dropped();
+        // An empty message is sent as one byte (RFC 8831 §6.6).
+        message.inspect(|message| window.handle_write(now, message.len().max(1)))
+    }
+
+    /// Queues a message of the reliable channel.
     pub(super) fn push(&mut self, message: Bytes, share: Option<Share>) -> Result<(), SendError> {
         let cost = message.len() + ENTRY_BYTES;
-        if self.reliable {
-            // An empty queue accepts any message, because the configured capacity may be small.
-            if self.is_waiting() && self.queued_bytes + cost > self.bytes_max {
-                self.dropped += 1;
-                return Err(SendError::Full);
-            }
-            // Keep the backpressure guard only if the channel is open, so that an unopened channel
-            // cannot block senders.
-            if self.is_open() && (share.is_some() || !self.shares.is_empty()) {
-                self.shares.push_back(share);
-            }
-        } else {
-            if !self.is_open() {
-                return Err(SendError::NotOpen);
-            }
-            if cost > self.bytes_max {
-                return Err(SendError::TooLong);
-            }
-            while self.queued_bytes + cost > self.bytes_max && self.pop().is_some() {
-                self.dropped += 1;
-            }
+        // An empty queue accepts any message, because the configured capacity may be small.
+        if self.is_waiting() && self.queued_bytes + cost > self.bytes_max {
+            self.dropped += 1;
+            return Err(SendError::Full);
+        }
+        // Keep the backpressure guard only if the channel is open, so that an unopened channel
+        // cannot block senders.
+        if self.is_open() && (share.is_some() || !self.shares.is_empty()) {
+            self.shares.push_back(share);
         }
         self.queued_bytes += cost;
         self.queue.push_back(message);
@@ -145,7 +161,7 @@ impl Outgoing {
     }
 
     pub(super) const fn is_reliable(&self) -> bool {
-        self.reliable
+        self.lossy.is_none()
     }
 
     pub(super) const fn dropped(&self) -> u64 {
@@ -187,14 +203,10 @@ impl Outgoing {
         false
     }
 
-    /// Closes the channel. Reliable messages stay queued for a new stream; lossy ones are dropped.
+    /// Closes the channel. Messages stay queued for a new stream, lossy ones until they expire.
     pub(super) fn close(&mut self) {
         self.state = State::Closed;
         self.shares.clear();
-        if !self.reliable {
-            self.queue.clear();
-            self.queued_bytes = 0;
-        }
     }
 }
 
@@ -208,6 +220,8 @@ mod tests {
         reliable_bytes_max: 1000,
         slow_below_bps: 0,
         lossy_bytes_max: 1000,
+        lossy_target_latency: crate::lossy::TARGET_LATENCY,
+        data_track_target_latency: crate::lossy::TARGET_LATENCY,
         hold_max: std::time::Duration::ZERO,
         reachability: None,
     };
@@ -251,25 +265,6 @@ mod tests {
         outgoing.skip();
         assert_eq!((backlog.bytes(), outgoing.is_waiting()), (0, false));
         assert_eq!(outgoing.dropped(), 2);
-    }
-
-    #[test]
-    fn full_lossy_queue_drops_the_oldest_message() {
-        let mut outgoing = Outgoing::new(Channel::Lossy, &LIMITS);
-        assert_eq!(
-            outgoing.push(Bytes::from_static(b"x"), None),
-            Err(SendError::NotOpen)
-        );
-        outgoing.bind(3);
-        assert!(outgoing.confirm());
-        for index in 0..8_u8 {
-            assert_eq!(outgoing.push(Bytes::from(vec![index; 136]), None), Ok(()));
-        }
-        assert_eq!(outgoing.dropped(), 3);
-        assert_eq!(outgoing.pop(), Some(Bytes::from(vec![3; 136])));
-        outgoing.close();
-        assert_eq!(outgoing.pop(), None);
-        assert_eq!(outgoing.queued_bytes, 0);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! without DTLS.
 
 mod backpressure;
+mod latency;
 mod restart;
 mod restore;
 

@@ -340,6 +340,9 @@ impl Adoption {
                 self.newest = Some(Arc::clone(room));
                 self.handle_moved(core, None);
             }
+            Input::Data(message) if message.channel.is_lossy() => {
+                core.discards.overflowed_data += 1
+            }
             Input::Data(message) => {
                 self.data_bytes += message.payload.len();
                 self.data.push_back(message);
@@ -398,8 +401,12 @@ impl Live {
     }
 
     /// Buffers a data message after a takeover, until the client has reported which messages it
-    /// already received.
+    /// already received. Drops a lossy message, because that wait can take seconds.
     pub(in crate::session) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
+        if message.channel.is_lossy() {
+            core.discards.overflowed_data += 1;
+            return;
+        }
         self.buffered_bytes += message.payload.len();
         self.buffered.push_back(message);
         while self.buffered_bytes > core.config.limits.data_queue_bytes_max
@@ -434,6 +441,7 @@ impl Live {
             quirks: core.quirks,
             restore: Some(Box::new(restore)),
         });
+        self.fallback.restrict_peers(core);
         self.publish_again(core);
         self.restore_subscriptions(core);
         if !core.single {

@@ -1,0 +1,86 @@
+//! Tests of the age of lossy messages behind a link with a limited rate.
+
+use super::*;
+
+/// Payload size at which LiveKit's SDKs split a frame.
+const PACKET_BYTES: usize = 16_000;
+
+/// A link to the client that never drops packets.
+struct Link {
+    kbps: u64,
+    rtt_ms: u64,
+}
+
+/// Sends a frame every `interval_ms` for ten seconds. Returns the sorted ages of complete frames
+/// in milliseconds.
+fn ages(link: &Link, channel: Channel, frame_bytes: usize, interval_ms: u16) -> Vec<u16> {
+    let mut net = Net::opened_by_client(0.0);
+    let (start, packets) = (net.now, frame_bytes.div_ceil(PACKET_BYTES));
+    let (mut free_at, mut in_flight) = (start, VecDeque::new());
+    let (mut arrived, mut ages) = (HashMap::<u16, usize>::new(), Vec::new());
+    for ms in 0..12_000_u16 {
+        let now = start + Duration::from_millis(ms.into());
+        for index in (0..packets).filter(|_| ms < 10_000 && ms % interval_ms == 0) {
+            let mut packet = vec![0; frame_bytes / packets];
+            packet[0] = (u8::from(index == 0) << 4) | (u8::from(index + 1 == packets) << 3);
+            packet[6..8].copy_from_slice(&ms.to_be_bytes());
+            net.server.send(now, channel, packet.into()).expect("open");
+        }
+        while let Some(packet) = net.server.poll_transmit() {
+            free_at =
+                free_at.max(now) + Duration::from_micros(packet.len() as u64 * 8000 / link.kbps);
+            in_flight.push_back((free_at + Duration::from_millis(link.rtt_ms), packet));
+        }
+        while let Some((_, packet)) = in_flight.pop_front_if(|(at, _)| *at <= now) {
+            net.client.handle(now, packet);
+        }
+        net.client.handle_timeout(now);
+        for packet in net.client.out.drain(..) {
+            net.server.handle(now, packet).expect("valid");
+        }
+        net.server.handle_timeout(now);
+        for (_, packet) in net.client.received.drain(..) {
+            let sent = u16::from_be_bytes([packet[6], packet[7]]);
+            let count = arrived.entry(sent).or_default();
+            *count += 1;
+            ages.extend((*count == packets).then_some(ms - sent));
+        }
+    }
+    ages.sort_unstable();
+    ages
+}
+
+#[test]
+fn lossy_messages_stay_fresh_and_fill_a_narrow_link() {
+    let link = Link {
+        kbps: 800,
+        rtt_ms: 20,
+    };
+    for (channel, bytes, interval_ms, median_max) in [
+        (Channel::Lossy, 200, 1, 400),
+        (Channel::Lossy, 4000, 20, 400),
+        (Channel::DataTrack, 4000, 20, 400),
+        (Channel::DataTrack, 40_000, 50, 1000),
+    ] {
+        let ages = ages(&link, channel, bytes, interval_ms);
+        assert!(ages[ages.len() / 2] <= median_max, "{bytes}: {ages:?}");
+        assert!(ages.len() * bytes > 750_000, "{bytes}: {}", ages.len());
+    }
+}
+
+#[test]
+fn link_with_spare_capacity_delivers_every_frame() {
+    for (kbps, rtt_ms, channel, bytes, interval_ms) in [
+        (8000, 20, Channel::DataTrack, 600_000, 1000),
+        (50_000, 100, Channel::DataTrack, 600_000, 1000),
+        (50_000, 20, Channel::Lossy, 300_000, 2000),
+        (5000, 100, Channel::DataTrack, 4000, 20),
+    ] {
+        let ages = ages(&Link { kbps, rtt_ms }, channel, bytes, interval_ms);
+        assert_eq!(
+            ages.len(),
+            usize::from(10_000 / interval_ms),
+            "{kbps} kbit/s, {rtt_ms} ms: {ages:?}"
+        );
+    }
+}
