@@ -4,12 +4,13 @@
 //! The transport passes in datagrams and polls for datagrams and events. This wrapper adds:
 //! - record validation and handshake reassembly (`record`);
 //! - retransmission timers (`flight`);
-//! - SRTP profile selection by the node's preference, where rtc-dtls would follow the client's.
+//! - a server handshake without cookie exchange (`passive`).
 
 mod active;
 mod certificate;
 mod flight;
-mod hello;
+mod message;
+mod passive;
 mod record;
 mod snapshot;
 
@@ -21,7 +22,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use aws_lc_rs::digest;
 use bytes::{Bytes, BytesMut};
 use rtc_dtls::endpoint::{Endpoint, EndpointEvent};
 use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
@@ -34,6 +34,7 @@ pub use snapshot::DtlsSnapshot;
 
 use active::{Active, drain_transmits};
 use flight::Flight;
+use passive::Passive;
 use record::{ContentType, Reassembly, Record};
 
 use crate::discard::Discard;
@@ -48,10 +49,13 @@ const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum encrypted bytes accepted before the handshake completes.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
-/// Maximum encrypted handshake records accepted after the handshake completes.
-const LATE_HANDSHAKES_MAX: u32 = 32;
 /// Maximum application data records buffered before the fingerprint is verified.
 const UNVERIFIED_RECORDS_MAX: usize = 16;
+/// The SRTP profiles in order of preference. AES-GCM needs a quarter of the CPU time.
+const SRTP_PROFILES: [SrtpProtectionProfile; 2] = [
+    SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm,
+    SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80,
+];
 /// Exporter label for SRTP keying material (RFC 5764 §4.2).
 const EXPORTER_LABEL: &str = "EXTRACTOR-dtls_srtp";
 
@@ -71,8 +75,10 @@ pub(super) enum DtlsEvent {
 enum Phase {
     /// No complete ClientHello yet.
     Listening,
-    /// The handshake is in progress.
-    Handshaking(Box<Endpoint>),
+    /// The handshake is in progress, and the node is the DTLS server.
+    Accepting(Box<Passive>),
+    /// The handshake is in progress, and the node is the DTLS client.
+    Connecting(Box<Endpoint>),
     /// Handshake done, but the client's fingerprint is not known or not checked yet.
     Unverified(Box<Endpoint>),
     /// Established and verified.
@@ -94,7 +100,8 @@ pub(super) struct Dtls {
     /// Sequence counter for the plaintext records passed to rtc-dtls.
     records_in: u64,
     early_bytes: usize,
-    late_handshakes: u32,
+    /// Encrypted records that arrived before the server handshake could process them.
+    early_records: Vec<Vec<u8>>,
     /// Application data buffered until the client's fingerprint is verified.
     unverified_data: Vec<Bytes>,
     handshake_deadline: Option<Instant>,
@@ -116,7 +123,7 @@ impl Dtls {
             active: None,
             records_in: 0,
             early_bytes: 0,
-            late_handshakes: 0,
+            early_records: Vec::new(),
             unverified_data: Vec::new(),
             handshake_deadline: None,
             session: None,
@@ -135,22 +142,9 @@ impl Dtls {
         skip: u32,
     ) -> Result<Self, Discard> {
         let session = snapshot.skip(skip);
-        let bytes = session.write().ok_or(Discard::LimitReached)?;
-        let mut state = State::new(certificate.provider(), session.is_active());
-        let restored = contain("dtls", || {
-            state.unmarshal_binary(&bytes).is_ok().then_some(state)
-        });
-        let state = restored
-            .map_err(|_| Discard::DtlsRefused)?
-            .ok_or(Discard::Malformed)?;
-
-        let mut endpoint = Endpoint::new(PEER, TransportProtocol::UDP, None);
-        let config = certificate.config_for(None);
-        endpoint
-            .connect(now, PEER, config, Some(state))
-            .map_err(|_| Discard::Malformed)?;
+        let endpoint = endpoint_for(now, &certificate, &session)?;
         let mut this = Self::new(certificate);
-        this.phase = Phase::Connected(Box::new(endpoint));
+        this.phase = Phase::Connected(endpoint);
         this.fingerprint = Some(session.client());
         this.active = session.is_active().then(Active::default);
         this.sequence = session.sequence();
@@ -236,21 +230,16 @@ impl Dtls {
             (0, _) if established => Err(Discard::DtlsRefused),
             (0, ContentType::Handshake) => self.handle_handshake(now, record.payload),
             (0, ContentType::ChangeCipherSpec) if record.payload == [1] => {
-                let bytes = self.plain_record(ContentType::ChangeCipherSpec, record.payload);
-                self.feed(now, &bytes)?;
+                // The server handshake changes keys after CertificateVerify, without this record.
+                if self.is_active() {
+                    let bytes = self.plain_record(ContentType::ChangeCipherSpec, record.payload);
+                    self.feed(now, &bytes)?;
+                }
                 Ok(false)
             }
             (0, ContentType::Alert) => self.handle_plain_alert(record.payload),
             // As the DTLS client, ignore retransmissions of the DTLS server's final flight.
-            (1, ContentType::Handshake) if established && self.is_active() => Ok(false),
-            (1, ContentType::Handshake) if established => {
-                self.late_handshakes += 1;
-                if self.late_handshakes > LATE_HANDSHAKES_MAX {
-                    return Err(Discard::LimitReached);
-                }
-                self.feed(now, record.bytes)?;
-                Ok(false)
-            }
+            (1, ContentType::Handshake) if established => Ok(!self.is_active()),
             (1, ContentType::Handshake | ContentType::Alert | ContentType::ApplicationData) => {
                 if !established {
                     self.early_bytes += record.bytes.len();
@@ -258,7 +247,7 @@ impl Dtls {
                         return Err(Discard::LimitReached);
                     }
                 }
-                self.feed(now, record.bytes)?;
+                self.handle_encrypted(now, record)?;
                 Ok(false)
             }
             _ => Err(Discard::DtlsRefused),
@@ -267,37 +256,98 @@ impl Dtls {
 
     fn handle_handshake(&mut self, now: Instant, payload: &[u8]) -> Result<bool, Discard> {
         // A client that chose `a=setup:passive` must not send a ClientHello.
-        if self.is_active() && hello::is_client_hello(payload) {
+        if self.is_active() && payload.first() == Some(&message::CLIENT_HELLO) {
             return Err(Discard::DtlsRefused);
         }
         let repeated = self.reassembly.push(payload)?;
         while let Some(message) = self.reassembly.pop() {
-            if matches!(self.phase, Phase::Listening) {
-                self.start(now, &message)?;
+            if self.is_active() {
+                let bytes = self.plain_record(ContentType::Handshake, &message);
+                self.feed(now, &bytes)?;
+            } else if let Err(reason) = self.accept_message(now, &message) {
+                return Err(self.refuse(reason));
             }
-            let bytes = self.plain_record(ContentType::Handshake, &message);
-            self.feed(now, &bytes)?;
         }
         Ok(repeated)
     }
 
-    /// Selects the SRTP profile from the first ClientHello and creates the rtc-dtls endpoint.
-    fn start(&mut self, now: Instant, message: &[u8]) -> Result<(), Discard> {
-        let offered = hello::srtp_profiles(message).ok_or(Discard::Malformed)?;
-        let profile = [Profile::Aes128Gcm, Profile::Aes128CmSha1_80]
-            .into_iter()
-            .find(|profile| offered.contains(&hello::profile_number(*profile)));
-        let config = self.certificate.config_for(profile);
-        let endpoint = Endpoint::new(PEER, TransportProtocol::UDP, Some(config));
-        self.phase = Phase::Handshaking(Box::new(endpoint));
-        self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
+    /// Passes a plaintext message to the server handshake.
+    fn accept_message(&mut self, now: Instant, message: &[u8]) -> Result<(), &'static str> {
+        match &mut self.phase {
+            Phase::Listening => {
+                let (passive, flight) = Passive::accept(&self.certificate, message)?;
+                self.phase = Phase::Accepting(Box::new(passive));
+                self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
+                self.send_flight(now, flight);
+            }
+            Phase::Accepting(passive) => {
+                contain("dtls", || {
+                    passive.handle_message(&self.certificate, message)
+                })
+                .unwrap_or(Err(passive::INTERNAL))?;
+                self.retry_early_records(now);
+            }
+            _ => {}
+        }
         Ok(())
+    }
+
+    /// Passes an encrypted record to rtc-dtls, or to the server handshake while it is in progress.
+    fn handle_encrypted(&mut self, now: Instant, record: &Record<'_>) -> Result<(), Discard> {
+        let is_handshake = record.content == ContentType::Handshake;
+        let passive = match &mut self.phase {
+            Phase::Accepting(passive) if is_handshake && passive.has_keys() => passive,
+            Phase::Accepting(_) => {
+                self.early_records.push(record.bytes.to_vec());
+                return Ok(());
+            }
+            // A buffered duplicate of the client's Finished.
+            Phase::Unverified(_) | Phase::Connected(_) if is_handshake => return Ok(()),
+            _ => return self.feed(now, record.bytes),
+        };
+        let Some(finished) = passive.decrypt(record.bytes)? else {
+            return Ok(());
+        };
+        let (session, flight) = passive
+            .finish(&finished)
+            .map_err(|reason| self.refuse(reason))?;
+        let endpoint = endpoint_for(now, &self.certificate, &session);
+        let endpoint = endpoint.map_err(|_| self.refuse(passive::INTERNAL))?;
+        self.send_flight(now, flight);
+        self.flight.mark_last();
+        self.establish(now, endpoint, session);
+        self.retry_early_records(now);
+        Ok(())
+    }
+
+    fn retry_early_records(&mut self, now: Instant) {
+        let buffered = std::mem::take(&mut self.early_records);
+        for record in buffered
+            .iter()
+            .flat_map(|bytes| record::split(bytes))
+            .flatten()
+        {
+            // Ignore the error, which serves only to count discarded packets on arrival.
+            let _ = self.handle_encrypted(now, &record);
+        }
+    }
+
+    fn send_flight(&mut self, now: Instant, datagram: Bytes) {
+        self.flight.begin(now, std::slice::from_ref(&datagram));
+        self.transmits.push_back(datagram);
+    }
+
+    /// Fails the server handshake with an alert. Returns the discard reason for the datagram.
+    fn refuse(&mut self, reason: &'static str) -> Discard {
+        self.transmits.push_back(passive::failure_alert());
+        self.fail(reason);
+        Discard::DtlsRefused
     }
 
     /// Fails the handshake on a fatal plaintext alert. Discards other plaintext alerts.
     fn handle_plain_alert(&mut self, payload: &[u8]) -> Result<bool, Discard> {
         match payload {
-            [2, _] if matches!(self.phase, Phase::Handshaking(_)) => {
+            [2, _] if matches!(self.phase, Phase::Accepting(_) | Phase::Connecting(_)) => {
                 self.fail("the client refused the DTLS handshake");
                 Ok(false)
             }
@@ -316,16 +366,16 @@ impl Dtls {
     /// Passes one record to rtc-dtls and collects the resulting datagrams and events.
     fn feed(&mut self, now: Instant, record: &[u8]) -> Result<(), Discard> {
         let (endpoint, handshaking) = match &mut self.phase {
-            Phase::Handshaking(endpoint) => (endpoint, true),
+            Phase::Connecting(endpoint) => (endpoint, true),
             Phase::Unverified(endpoint) | Phase::Connected(endpoint) => (endpoint, false),
-            Phase::Listening => return Err(Discard::DtlsRefused),
+            Phase::Listening | Phase::Accepting(_) => return Err(Discard::DtlsRefused),
             Phase::Closed => return Err(Discard::NotConnected),
         };
         let read = contain("dtls", || {
             endpoint.read(now, PEER, None, BytesMut::from(record))
         });
         let Ok(read) = read else {
-            self.fail("internal DTLS error");
+            self.fail(passive::INTERNAL);
             return Err(Discard::DtlsRefused);
         };
         let mut sent = drain_transmits(endpoint);
@@ -362,18 +412,10 @@ impl Dtls {
     fn handle_event(&mut self, now: Instant, event: EndpointEvent) {
         match event {
             EndpointEvent::HandshakeComplete => {
-                if self.is_active() {
-                    self.flight.end();
-                } else {
-                    self.flight.mark_last();
+                match std::mem::replace(&mut self.phase, Phase::Closed) {
+                    Phase::Connecting(endpoint) => self.finish_active(now, endpoint),
+                    other => self.phase = other,
                 }
-                self.reassembly = Reassembly::default();
-                self.handshake_deadline = None;
-                self.phase = match std::mem::replace(&mut self.phase, Phase::Closed) {
-                    Phase::Handshaking(endpoint) => Phase::Unverified(endpoint),
-                    other => other,
-                };
-                self.verify(now);
             }
             EndpointEvent::ApplicationData(data) if self.is_connected() => {
                 // Stop retransmitting, because application data proves that the client received our
@@ -398,17 +440,22 @@ impl Dtls {
         }
     }
 
+    /// Ends a successful handshake in either role.
+    fn establish(&mut self, now: Instant, endpoint: Box<Endpoint>, session: DtlsSnapshot) {
+        self.reassembly = Reassembly::default();
+        self.handshake_deadline = None;
+        self.sequence = self.sequence.max(session.sequence());
+        self.session = Some(session);
+        self.phase = Phase::Unverified(endpoint);
+        self.verify(now);
+    }
+
     /// Verifies the client's certificate against its SDP fingerprint.
     fn verify(&mut self, now: Instant) {
-        let (Phase::Unverified(endpoint), Some(expected)) = (&self.phase, self.fingerprint) else {
+        let (Phase::Unverified(_), Some(expected)) = (&self.phase, self.fingerprint) else {
             return;
         };
-        let state = endpoint.get_connection_state(PEER);
-        let certificate = state.and_then(|state| state.peer_certificates.first());
-        let matches = certificate.is_some_and(|certificate| {
-            digest::digest(&digest::SHA256, certificate).as_ref() == expected.0
-        });
-        if !matches {
+        if self.session.as_ref().map(DtlsSnapshot::client) != Some(expected) {
             self.close(now, true);
             self.events.push_back(DtlsEvent::Failed(
                 "the client's certificate does not match its SDP fingerprint",
@@ -416,12 +463,6 @@ impl Dtls {
             return;
         }
         if let Phase::Unverified(endpoint) = std::mem::replace(&mut self.phase, Phase::Closed) {
-            self.session = endpoint
-                .get_connection_state(PEER)
-                .and_then(|state| state.marshal_binary().ok())
-                .and_then(|bytes| DtlsSnapshot::read(&bytes, expected));
-            let sent = self.session.as_ref().map_or(0, DtlsSnapshot::sequence);
-            self.sequence = self.sequence.max(sent);
             self.phase = Phase::Connected(endpoint);
             self.events.push_back(DtlsEvent::Connected);
             self.events
@@ -456,7 +497,7 @@ impl Dtls {
     /// Closes the connection. Sends close_notify if `alert` is set; a takeover closes silently.
     pub(super) fn close(&mut self, now: Instant, alert: bool) {
         let phase = std::mem::replace(&mut self.phase, Phase::Closed);
-        if let Phase::Handshaking(mut endpoint)
+        if let Phase::Connecting(mut endpoint)
         | Phase::Unverified(mut endpoint)
         | Phase::Connected(mut endpoint) = phase
             && alert
@@ -496,4 +537,27 @@ impl Dtls {
             self.fail("the DTLS handshake timed out");
         }
     }
+}
+
+/// Creates the rtc-dtls endpoint that protects the records of an established session.
+fn endpoint_for(
+    now: Instant,
+    certificate: &Certificate,
+    session: &DtlsSnapshot,
+) -> Result<Box<Endpoint>, Discard> {
+    let bytes = session.write().ok_or(Discard::LimitReached)?;
+    let mut state = State::new(certificate.provider(), session.is_active());
+    let restored = contain("dtls", || {
+        state.unmarshal_binary(&bytes).is_ok().then_some(state)
+    });
+    let state = restored
+        .map_err(|_| Discard::DtlsRefused)?
+        .ok_or(Discard::Malformed)?;
+
+    let mut endpoint = Endpoint::new(PEER, TransportProtocol::UDP, None);
+    let config = certificate.config();
+    endpoint
+        .connect(now, PEER, config, Some(state))
+        .map_err(|_| Discard::Malformed)?;
+    Ok(Box::new(endpoint))
 }

@@ -30,6 +30,7 @@ class Agent:
         self.process = None
         self.reader = None
         self.events = []
+        self.first = {}
         self.last = {}
         self.numbers = {}
 
@@ -53,6 +54,7 @@ class Agent:
             if report["kind"] == "event":
                 self.events.append(report)
             elif report["kind"] == "stamps":
+                self.first.setdefault((report["media"], report["sender"]), report["at"][0])
                 self.last[report["media"], report["sender"]] = report["at"][-1]
             elif report["kind"] == "data":
                 self.last["data", report["sender"]] = report["at"][-1]

@@ -39,6 +39,10 @@ def test_chromium_negotiates_per_track_codecs_stereo_audio_and_data_tracks(clust
     run("codecs.test.mjs", 600, FLOTILLA_NODES=json.dumps(nodes))
 
 
+def test_slow_werift_clients_connect(cluster):
+    run("werift.test.mjs", 180, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2)]))
+
+
 def test_demo_page_plays_media_across_nodes(tmp_path):
     run_demo(tmp_path, "demo_page.test.mjs")
 

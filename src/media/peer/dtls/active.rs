@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use rtc_dtls::endpoint::Endpoint;
 use rtc_shared::TransportProtocol;
 
-use super::{Dtls, HANDSHAKE_TIMEOUT, PEER, Phase, record};
+use super::{Dtls, DtlsSnapshot, Fingerprint, HANDSHAKE_TIMEOUT, PEER, Phase, record};
 use crate::peer::contain::contain;
 
 /// Maximum number of times that rtc-dtls re-encodes a handshake flight for retransmission. Later
@@ -54,7 +54,7 @@ impl Dtls {
             return;
         }
         let mut endpoint = Endpoint::new(PEER, TransportProtocol::UDP, None);
-        let config = self.certificate.active_config();
+        let config = self.certificate.config();
         let begun = contain("dtls", || endpoint.connect(now, PEER, config, None));
         if !matches!(begun, Ok(Ok(()))) {
             self.fail("cannot start the DTLS handshake");
@@ -64,10 +64,23 @@ impl Dtls {
         let mut active = Active::default();
         active.begin_flight(&mut sent);
         self.active = Some(active);
-        self.phase = Phase::Handshaking(Box::new(endpoint));
+        self.phase = Phase::Connecting(Box::new(endpoint));
         self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
         self.flight.begin(now, &sent);
         self.transmits.extend(sent);
+    }
+
+    /// Extracts the session from an endpoint that has completed its handshake.
+    pub(super) fn finish_active(&mut self, now: Instant, endpoint: Box<Endpoint>) {
+        self.flight.end();
+        let session = endpoint.get_connection_state(PEER).and_then(|state| {
+            let client = Fingerprint::of(state.peer_certificates.first()?);
+            DtlsSnapshot::read(&state.marshal_binary().ok()?, client)
+        });
+        match session {
+            Some(session) => self.establish(now, endpoint, session),
+            None => self.fail("the DTLS handshake failed"),
+        }
     }
 
     /// Returns whether the node is the DTLS client.
@@ -87,7 +100,7 @@ impl Dtls {
             return;
         };
         let mut flight = Vec::from(datagrams);
-        if let Phase::Handshaking(endpoint) = &mut self.phase
+        if let Phase::Connecting(endpoint) = &mut self.phase
             && active.rebuilds < REBUILDS_MAX
         {
             active.rebuilds += 1;

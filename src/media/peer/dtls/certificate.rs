@@ -8,16 +8,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest;
-use rtc_crypto::RTCCryptoProvider;
 use rtc_crypto::providers::AwsLcRsProvider;
-use rtc_dtls::config::{ClientAuthType, ConfigBuilder, ExtendedMasterSecretType, HandshakeConfig};
-use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
+use rtc_crypto::{RTCCryptoProvider, SignatureScheme};
+use rtc_dtls::config::{ConfigBuilder, ExtendedMasterSecretType, HandshakeConfig};
 
-use crate::peer::srtp::Profile;
+use super::SRTP_PROFILES;
 
 /// SHA-256 of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
+
+impl Fingerprint {
+    /// Hashes a DER-encoded certificate.
+    pub(super) fn of(der: &[u8]) -> Self {
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(digest::digest(&digest::SHA256, der).as_ref());
+        Self(bytes)
+    }
+}
 
 impl fmt::Display for Fingerprint {
     /// Formats as in `a=fingerprint:sha-256`: colon-separated upper-case hexadecimal bytes.
@@ -77,13 +85,7 @@ pub struct Certificate {
     inner: rtc_dtls::crypto::Certificate,
     provider: Arc<dyn RTCCryptoProvider>,
     fingerprint: Fingerprint,
-    /// One DTLS server configuration per SRTP profile, so that this node controls which profile is
-    /// negotiated.
-    gcm: Arc<HandshakeConfig>,
-    cm: Arc<HandshakeConfig>,
-    data_only: Arc<HandshakeConfig>,
-    /// Configuration for the DTLS client role.
-    active: Arc<HandshakeConfig>,
+    config: Arc<HandshakeConfig>,
 }
 
 impl Certificate {
@@ -157,18 +159,20 @@ impl Certificate {
         self.provider.clone()
     }
 
-    /// Returns the server handshake configuration for an SRTP profile, or for data channels only.
-    pub(super) fn config_for(&self, profile: Option<Profile>) -> Arc<HandshakeConfig> {
-        match profile {
-            Some(Profile::Aes128Gcm) => self.gcm.clone(),
-            Some(Profile::Aes128CmSha1_80) => self.cm.clone(),
-            None => self.data_only.clone(),
-        }
+    /// Returns the DER encoding of the certificate.
+    pub(super) fn der(&self) -> &[u8] {
+        &self.inner.certificate[0]
     }
 
-    /// Returns the handshake configuration for the DTLS client role.
-    pub(super) fn active_config(&self) -> Arc<HandshakeConfig> {
-        self.active.clone()
+    /// Signs a message with ECDSA and SHA-256.
+    pub(super) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+        let key = &self.inner.private_key.signing_key;
+        key.sign(SignatureScheme::EcdsaP256Sha256, message).ok()
+    }
+
+    /// Returns the rtc-dtls configuration for the DTLS client role and for imported sessions.
+    pub(super) fn config(&self) -> Arc<HandshakeConfig> {
+        self.config.clone()
     }
 
     fn prepare(
@@ -177,47 +181,24 @@ impl Certificate {
     ) -> Result<Self, CertificateError> {
         let der = inner.certificate.first();
         let der = der.ok_or_else(|| CertificateError::Pem("no certificate".to_owned()))?;
-        let digest = digest::digest(&digest::SHA256, der);
-        let mut fingerprint = [0; 32];
-        fingerprint
-            .iter_mut()
-            .zip(digest.as_ref())
-            .for_each(|(to, from)| *to = *from);
-
-        let config = |profiles: Vec<SrtpProtectionProfile>, is_active: bool| {
-            ConfigBuilder::default()
-                .with_crypto_provider(provider.clone())
-                .with_certificates(vec![inner.clone()])
-                .with_srtp_protection_profiles(profiles)
-                .with_client_auth(ClientAuthType::RequireAnyClientCert)
-                // Skip certificate chain validation, because the SDP fingerprint is verified after
-                // the handshake.
-                .with_insecure_skip_verify(true)
-                .with_extended_master_secret(ExtendedMasterSecretType::Require)
-                // The name is arbitrary, because WebRTC authenticates by fingerprint.
-                .with_server_name("flotilla".to_owned())
-                // `Flight` decides when to retransmit. With this short interval, rtc-dtls
-                // retransmits whenever its timeout handler is called.
-                .with_flight_interval(Duration::from_millis(1))
-                .build(is_active, None)
-                .map(Arc::new)
-                .map_err(|error| CertificateError::Unusable(error.to_string()))
-        };
+        let config = ConfigBuilder::default()
+            .with_crypto_provider(provider.clone())
+            .with_certificates(vec![inner.clone()])
+            .with_srtp_protection_profiles(SRTP_PROFILES.to_vec())
+            // Skip certificate chain validation, because the SDP fingerprint is verified after
+            // the handshake.
+            .with_insecure_skip_verify(true)
+            .with_extended_master_secret(ExtendedMasterSecretType::Request)
+            // The name is arbitrary, because WebRTC authenticates by fingerprint.
+            .with_server_name("flotilla".to_owned())
+            // `Flight` decides when to retransmit. With this short interval, rtc-dtls
+            // retransmits whenever its timeout handler is called.
+            .with_flight_interval(Duration::from_millis(1))
+            .build(true, None)
+            .map_err(|error| CertificateError::Unusable(error.to_string()))?;
         Ok(Self {
-            gcm: config(vec![SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm], false)?,
-            cm: config(
-                vec![SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80],
-                false,
-            )?,
-            data_only: config(Vec::new(), false)?,
-            active: config(
-                vec![
-                    SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm,
-                    SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80,
-                ],
-                true,
-            )?,
-            fingerprint: Fingerprint(fingerprint),
+            config: Arc::new(config),
+            fingerprint: Fingerprint::of(der),
             inner,
             provider,
         })

@@ -3,12 +3,13 @@
 
 use std::collections::VecDeque;
 
+use super::message::{self, HEADER_LEN as HANDSHAKE_HEADER_LEN};
 use crate::discard::Discard;
 
 /// Length of a DTLS record header in bytes.
-const HEADER_LEN: usize = 13;
-/// Length of a DTLS handshake header in bytes.
-const HANDSHAKE_HEADER_LEN: usize = 12;
+pub(super) const HEADER_LEN: usize = 13;
+/// The record number with epoch 1 and sequence number 0.
+pub(super) const FIRST_ENCRYPTED: u64 = 1 << 48;
 /// Maximum handshake message length in bytes. Certificate chains have a few kB.
 const MESSAGE_LEN_MAX: usize = 32 * 1024;
 /// Size of the reordering window for handshake messages.
@@ -105,10 +106,11 @@ fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
 }
 
 /// Encodes a plaintext record. `payload` is at most [`MESSAGE_LEN_MAX`] plus a handshake header.
+/// `number` has the epoch in its upper 16 bits, and the sequence number in the rest.
 pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEADER_LEN + payload.len());
-    record.extend_from_slice(&[content.number(), 0xfe, 0xfd, 0, 0]);
-    record.extend_from_slice(&number.to_be_bytes()[2..]);
+    record.extend_from_slice(&[content.number(), 0xfe, 0xfd]);
+    record.extend_from_slice(&number.to_be_bytes());
     record.extend_from_slice(&(payload.len() as u16).to_be_bytes());
     record.extend_from_slice(payload);
     record
@@ -145,6 +147,14 @@ struct PartialMessage {
 }
 
 impl Reassembly {
+    /// Creates a buffer whose first message has the `message_seq` `next`.
+    pub(super) const fn starting_at(next: u16) -> Self {
+        Self {
+            next,
+            messages: VecDeque::new(),
+        }
+    }
+
     /// Adds the fragments of a handshake record. Returns true if any fragment belongs to a message
     /// that `pop` already returned, which indicates a retransmission.
     pub(super) fn push(&mut self, mut payload: &[u8]) -> Result<bool, Discard> {
@@ -211,16 +221,7 @@ impl Reassembly {
         let message = self.messages.pop_front()??;
         let sequence = self.next;
         self.next = self.next.checked_add(1)?;
-
-        let len = (message.bytes.len() as u32).to_be_bytes();
-        let mut bytes = Vec::with_capacity(HANDSHAKE_HEADER_LEN + message.bytes.len());
-        bytes.push(message.kind);
-        bytes.extend_from_slice(&len[1..]);
-        bytes.extend_from_slice(&sequence.to_be_bytes());
-        bytes.extend_from_slice(&[0, 0, 0]);
-        bytes.extend_from_slice(&len[1..]);
-        bytes.extend_from_slice(&message.bytes);
-        Some(bytes)
+        Some(message::write(message.kind, sequence, &message.bytes))
     }
 }
 

@@ -9,6 +9,7 @@ use rkyv::rancor;
 use zeroize::Zeroize;
 
 use super::Fingerprint;
+use super::passive::CIPHER_SUITE;
 
 /// Highest DTLS record sequence number, which has 48 bits (RFC 6347 §4.1).
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
@@ -76,6 +77,25 @@ impl Drop for LibraryState {
 }
 
 impl DtlsSnapshot {
+    /// Describes the session after a server handshake, whose Finished has used sequence number 0.
+    pub(super) fn accepted(
+        master_secret: &[u8; 48],
+        (client_random, server_random): ([u8; 32], [u8; 32]),
+        srtp_profile: Option<u16>,
+        client: Fingerprint,
+    ) -> Self {
+        Self {
+            cipher_suite: CIPHER_SUITE,
+            srtp_profile: srtp_profile.unwrap_or(0),
+            server_random,
+            client_random,
+            master_secret: *master_secret,
+            sequence: 1,
+            client: client.0,
+            is_active: false,
+        }
+    }
+
     /// Parses the state that rtc-dtls exports for an established connection.
     pub(super) fn read(exported: &[u8], client: Fingerprint) -> Option<Self> {
         let mut aligned = rkyv::util::AlignedVec::<16>::with_capacity(exported.len());

@@ -60,8 +60,7 @@ impl Client {
                 .expect("generates");
         }
         let certificate = CERTIFICATE.with(Clone::clone);
-        let digest = digest::digest(&digest::SHA256, &certificate.certificate[0]);
-        let fingerprint = Fingerprint(digest.as_ref().try_into().expect("32 bytes"));
+        let fingerprint = Fingerprint::of(&certificate.certificate[0]);
         let config = ConfigBuilder::default()
             .with_crypto_provider(Arc::new(AwsLcRsProvider::new()))
             .with_certificates(vec![certificate])
@@ -132,7 +131,7 @@ impl Client {
     }
 }
 
-fn certificate() -> Arc<Certificate> {
+pub(super) fn certificate() -> Arc<Certificate> {
     thread_local! {
         static CERTIFICATE: Arc<Certificate> = Arc::new(Certificate::generate().expect("generates"));
     }
@@ -256,7 +255,7 @@ fn connected(profiles: &[SrtpProtectionProfile], mtu: usize) -> Net {
 /// Checks the 99th percentile of handshake time at each loss rate.
 #[test]
 fn handshake_as_dtls_server_completes_despite_packet_loss() {
-    for (percent, p99_max) in [(0, 150), (5, 450), (10, 700), (20, 1000)] {
+    for (percent, p99_max) in [(0, 100), (5, 450), (10, 700), (20, 1000)] {
         let mut times = Vec::new();
         for seed in 0..200 {
             let now = crate::test_epoch();
@@ -385,7 +384,10 @@ fn server_prefers_the_gcm_srtp_profile() {
             .endpoint
             .get_connection_state(PEER)
             .expect("connected");
-        let number = profile.map(hello::profile_number);
+        let number = profile.map(|profile| match profile {
+            Profile::Aes128CmSha1_80 => 1,
+            Profile::Aes128Gcm => 7,
+        });
         let agreed = state.srtp_protection_profile();
         assert_eq!(Some(agreed as u16).filter(|_| profile.is_some()), number);
         assert_eq!(net.server.srtp().is_some(), profile.is_some());
@@ -419,6 +421,35 @@ fn fragmented_handshake_is_reassembled() {
                 .iter()
                 .any(|e| matches!(e, DtlsEvent::Data(data) if data == "hello"))
         );
+    }
+}
+
+#[test]
+fn reordered_client_flight_needs_no_retransmission() {
+    let now = crate::test_epoch();
+    let mut client = Client::new(now, &BOTH, 100);
+    let mut server = server(now, &client);
+    for _ in 0..2 {
+        while let Some(datagram) = client.out.pop_back() {
+            server.handle(now, &datagram).expect("is valid");
+            server.handle(now, &datagram).expect("is a duplicate");
+        }
+        while let Some(datagram) = server.poll_transmit() {
+            client.handle(now, &datagram);
+        }
+    }
+    assert!(client.connected && server.is_connected());
+}
+
+#[test]
+fn handshake_takes_two_round_trips_on_slow_paths() {
+    for delay in [50, 400, 3000].map(Duration::from_millis) {
+        let now = crate::test_epoch();
+        let client = Client::new(now, &BOTH, 1200);
+        let server = server(now, &client);
+        let mut net = Net::new(now, client, server, 0.0, 1);
+        net.delay = delay;
+        assert_eq!(net.connect(), Some(4 * delay));
     }
 }
 

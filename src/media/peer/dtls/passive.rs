@@ -1,0 +1,418 @@
+//! The node's DTLS server handshake, without a cookie exchange. ICE has already verified the
+//! client's address (RFC 6347 §4.2.1), but rtc-dtls always sends a HelloVerifyRequest.
+//!
+//! ```text
+//! ClientHello                                      ->
+//!     <-  ServerHello, Certificate, ServerKeyExchange, CertificateRequest, ServerHelloDone
+//! Certificate, ClientKeyExchange, CertificateVerify, Finished  ->
+//!     <-  Finished
+//! ```
+//! No other sequence is accepted. The result is a [`DtlsSnapshot`], which rtc-dtls imports as in a
+//! takeover. See `docs/adr/2026-12-29-dtls-without-cookie.md`.
+
+use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
+use aws_lc_rs::tls_prf::{P_SHA256, Secret};
+use aws_lc_rs::{constant_time, digest};
+use bytes::Bytes;
+use rtc_crypto::{ActiveKeyExchange, KeyExchangeAlgorithm};
+use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
+use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
+
+use super::message::{self, ClientHello, parse_vector, take_u16, take_vector, vector};
+use super::record::{self, ContentType, Reassembly};
+use super::{Certificate, DtlsSnapshot, Fingerprint, SRTP_PROFILES};
+use crate::discard::Discard;
+
+/// `TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256`, which all WebRTC endpoints support (RFC 8827 §6.5).
+pub(super) const CIPHER_SUITE: u16 = 0xc02b;
+/// Key exchange groups and their IANA identifiers, in order of preference.
+const GROUPS: [(u16, KeyExchangeAlgorithm); 3] = [
+    (29, KeyExchangeAlgorithm::X25519),
+    (SECP256R1, KeyExchangeAlgorithm::P256),
+    (24, KeyExchangeAlgorithm::P384),
+];
+const SECP256R1: u16 = 23;
+/// The `ECCurveType` of a named group (RFC 8422 §5.4).
+const NAMED_CURVE: u8 = 3;
+/// The client certificate types `ecdsa_sign` and `rsa_sign`.
+const CERTIFICATE_TYPES: [u8; 2] = [64, 1];
+const ECDSA_SHA256: u16 = 0x0403;
+/// Signature schemes accepted from clients. In DTLS 1.2, an ECDSA scheme does not fix the curve.
+static SCHEMES: [(u16, &[&dyn VerificationAlgorithm]); 6] = [
+    (
+        ECDSA_SHA256,
+        &[
+            &signature::ECDSA_P256_SHA256_ASN1,
+            &signature::ECDSA_P384_SHA256_ASN1,
+        ],
+    ),
+    (
+        0x0503,
+        &[
+            &signature::ECDSA_P384_SHA384_ASN1,
+            &signature::ECDSA_P256_SHA384_ASN1,
+        ],
+    ),
+    (0x0401, &[&signature::RSA_PKCS1_2048_8192_SHA256]),
+    (0x0501, &[&signature::RSA_PKCS1_2048_8192_SHA384]),
+    (0x0601, &[&signature::RSA_PKCS1_2048_8192_SHA512]),
+    (0x0807, &[&signature::ED25519]),
+];
+/// The `message_seq` of the client's Finished.
+const CLIENT_FINISHED_SEQUENCE: u16 = 4;
+/// The `message_seq` of the node's Finished, and the number of plaintext records sent before it.
+const SERVER_FINISHED_SEQUENCE: u16 = 5;
+
+/// The reason for a failed handshake.
+type Failure = &'static str;
+const UNEXPECTED: Failure = "the client sent a malformed or unexpected DTLS handshake message";
+pub(super) const INTERNAL: Failure = "internal DTLS error";
+
+/// A handshake in the server role, from the ClientHello until the client's Finished.
+pub(super) struct Passive {
+    /// All handshake messages so far, unfragmented (RFC 6347 §4.2.6).
+    transcript: Vec<u8>,
+    client_random: [u8; 32],
+    server_random: [u8; 32],
+    srtp_profile: Option<u16>,
+    extended_master_secret: bool,
+    expected: Expected,
+}
+
+/// The client's next handshake message, with the state needed to process it.
+enum Expected {
+    Certificate(Box<dyn ActiveKeyExchange>),
+    ClientKeyExchange(Box<dyn ActiveKeyExchange>, ClientIdentity),
+    CertificateVerify(Secret, ClientIdentity),
+    Finished(Keys),
+    /// The handshake has failed.
+    Nothing,
+}
+
+struct ClientIdentity {
+    fingerprint: Fingerprint,
+    public_key: Vec<u8>,
+}
+
+/// The keys shared with a client that has proved possession of its certificate's private key.
+struct Keys {
+    client: Fingerprint,
+    master_secret: Secret,
+    cipher: Box<dyn CipherSuite>,
+    /// Reassembles the Finished message, from encrypted records only.
+    reassembly: Reassembly,
+}
+
+impl Passive {
+    /// Answers a ClientHello. Returns the handshake and the datagram with the node's first flight.
+    pub(super) fn accept(
+        certificate: &Certificate,
+        first: &[u8],
+    ) -> Result<(Self, Bytes), Failure> {
+        let hello = message::body(message::CLIENT_HELLO, first).and_then(ClientHello::parse);
+        let hello = hello.ok_or(UNEXPECTED)?;
+        if hello.version > message::DTLS_1_2 || !hello.cipher_suites.contains(&CIPHER_SUITE) {
+            return Err("the client lacks DTLS 1.2 or WebRTC's mandatory cipher suite");
+        }
+        let provider = certificate.provider();
+        let offered = hello.groups.as_deref().unwrap_or(&[SECP256R1]);
+        let group = GROUPS.into_iter().find(|(id, _)| offered.contains(id));
+        let (group, algorithm) = group.ok_or("the client supports no DTLS key exchange group")?;
+        let exchange = provider.crypto().start_key_exchange(algorithm);
+        let exchange = exchange.or(Err(INTERNAL))?;
+        let mut random = [0; 32];
+        provider.random().fill(&mut random).or(Err(INTERNAL))?;
+        let mut profiles = SRTP_PROFILES.into_iter().map(|profile| profile as u16);
+        let srtp_profile = profiles.find(|profile| hello.srtp_profiles.contains(profile));
+
+        let mut key_exchange = vec![NAMED_CURVE];
+        key_exchange.extend(group.to_be_bytes());
+        key_exchange.extend(vector(1, exchange.public_key()));
+        let signed = [&hello.random[..], &random, &key_exchange].concat();
+        key_exchange.extend(ECDSA_SHA256.to_be_bytes());
+        key_exchange.extend(vector(2, &certificate.sign(&signed).ok_or(INTERNAL)?));
+        let server_hello = hello.server_hello(&random, CIPHER_SUITE, srtp_profile);
+        let chain = vector(3, &vector(3, certificate.der()));
+        let flight = [
+            (message::SERVER_HELLO, server_hello),
+            (message::CERTIFICATE, chain),
+            (message::SERVER_KEY_EXCHANGE, key_exchange),
+            (message::CERTIFICATE_REQUEST, certificate_request()),
+            (message::SERVER_HELLO_DONE, Vec::new()),
+        ];
+        // The flight has about 750 bytes, so it needs no fragmentation.
+        let (mut transcript, mut datagram) = (first.to_vec(), Vec::new());
+        for (sequence, (kind, body)) in (0..).zip(flight) {
+            let bytes = message::write(kind, sequence, &body);
+            datagram.extend(record::write(
+                ContentType::Handshake,
+                sequence.into(),
+                &bytes,
+            ));
+            transcript.extend(bytes);
+        }
+        let this = Self {
+            transcript,
+            client_random: hello.random,
+            server_random: random,
+            srtp_profile,
+            extended_master_secret: hello.extended_master_secret,
+            expected: Expected::Certificate(exchange),
+        };
+        Ok((this, datagram.into()))
+    }
+
+    /// Handles the client's next plaintext handshake message.
+    pub(super) fn handle_message(
+        &mut self,
+        certificate: &Certificate,
+        bytes: &[u8],
+    ) -> Result<(), Failure> {
+        let body = |kind| message::body(kind, bytes).ok_or(UNEXPECTED);
+        let previous_len = self.transcript.len();
+        self.transcript.extend_from_slice(bytes);
+        self.expected = match std::mem::replace(&mut self.expected, Expected::Nothing) {
+            Expected::Certificate(exchange) => {
+                let client = ClientIdentity::parse(body(message::CERTIFICATE)?);
+                let client = client.ok_or("the client sent no valid DTLS certificate")?;
+                Expected::ClientKeyExchange(exchange, client)
+            }
+            Expected::ClientKeyExchange(exchange, client) => {
+                let key = parse_vector(body(message::CLIENT_KEY_EXCHANGE)?, 1).ok_or(UNEXPECTED)?;
+                let premaster = exchange.complete(key).or(Err(UNEXPECTED))?;
+                Expected::CertificateVerify(self.master_secret(premaster.as_ref())?, client)
+            }
+            Expected::CertificateVerify(master_secret, client) => {
+                client.verify(
+                    body(message::CERTIFICATE_VERIFY)?,
+                    &self.transcript[..previous_len],
+                )?;
+                let mut cipher = cipher_suite_for_id(CIPHER_SUITE.into()).or(Err(INTERNAL))?;
+                let (provider, secret) = (certificate.provider(), master_secret.as_ref());
+                cipher
+                    .init(
+                        provider,
+                        secret,
+                        &self.client_random,
+                        &self.server_random,
+                        false,
+                    )
+                    .or(Err(INTERNAL))?;
+                Expected::Finished(Keys {
+                    client: client.fingerprint,
+                    master_secret,
+                    cipher,
+                    reassembly: Reassembly::starting_at(CLIENT_FINISHED_SEQUENCE),
+                })
+            }
+            Expected::Finished(_) | Expected::Nothing => return Err(UNEXPECTED),
+        };
+        Ok(())
+    }
+
+    /// Derives the master secret (RFC 5246 §8.1, RFC 7627 §4).
+    fn master_secret(&self, premaster: &[u8]) -> Result<Secret, Failure> {
+        if self.extended_master_secret {
+            let hash = digest::digest(&digest::SHA256, &self.transcript);
+            prf(premaster, "extended master secret", hash.as_ref(), 48)
+        } else {
+            let randoms = [self.client_random, self.server_random];
+            prf(premaster, "master secret", randoms.as_flattened(), 48)
+        }
+    }
+
+    /// Returns whether the handshake has the keys for [`Self::decrypt`].
+    pub(super) const fn has_keys(&self) -> bool {
+        matches!(self.expected, Expected::Finished(_))
+    }
+
+    /// Decrypts a handshake record. Returns the message for [`Self::finish`] once it is complete.
+    pub(super) fn decrypt(&mut self, record: &[u8]) -> Result<Option<Vec<u8>>, Discard> {
+        let Expected::Finished(keys) = &mut self.expected else {
+            return Err(Discard::DtlsRefused);
+        };
+        let plaintext = keys.cipher.decrypt(record).or(Err(Discard::Malformed))?;
+        let payload = plaintext.get(record::HEADER_LEN..);
+        keys.reassembly.push(payload.ok_or(Discard::Malformed)?)?;
+        Ok(keys.reassembly.pop())
+    }
+
+    /// Verifies the client's Finished. Returns the session and the datagram with the last flight.
+    pub(super) fn finish(&mut self, received: &[u8]) -> Result<(DtlsSnapshot, Bytes), Failure> {
+        let Expected::Finished(mut keys) = std::mem::replace(&mut self.expected, Expected::Nothing)
+        else {
+            return Err(UNEXPECTED);
+        };
+        let secret = keys.master_secret.as_ref();
+        let expected = self.append_finished(secret, "client finished", CLIENT_FINISHED_SEQUENCE)?;
+        constant_time::verify_slices_are_equal(&expected, received)
+            .or(Err("the client's DTLS Finished message is wrong"))?;
+
+        let finished = self.append_finished(secret, "server finished", SERVER_FINISHED_SEQUENCE)?;
+        let plaintext = record::write(ContentType::Handshake, record::FIRST_ENCRYPTED, &finished);
+        let header = RecordLayerHeader::unmarshal(&mut &plaintext[..]).or(Err(INTERNAL))?;
+        let number = SERVER_FINISHED_SEQUENCE.into();
+        let mut datagram = record::write(ContentType::ChangeCipherSpec, number, &[1]);
+        datagram.extend(keys.cipher.encrypt(&header, &plaintext).or(Err(INTERNAL))?);
+        let session = DtlsSnapshot::accepted(
+            secret.try_into().or(Err(INTERNAL))?,
+            (self.client_random, self.server_random),
+            self.srtp_profile,
+            keys.client,
+        );
+        Ok((session, datagram.into()))
+    }
+
+    /// Computes a Finished message (RFC 5246 §7.4.9), and appends it to the transcript.
+    fn append_finished(
+        &mut self,
+        secret: &[u8],
+        label: &str,
+        sequence: u16,
+    ) -> Result<Vec<u8>, Failure> {
+        let hash = digest::digest(&digest::SHA256, &self.transcript);
+        let verify_data = prf(secret, label, hash.as_ref(), 12)?;
+        let finished = message::write(message::FINISHED, sequence, verify_data.as_ref());
+        self.transcript.extend_from_slice(&finished);
+        Ok(finished)
+    }
+}
+
+impl ClientIdentity {
+    /// Parses the first certificate of a Certificate message. The chain is not validated, because
+    /// WebRTC authenticates by the SDP fingerprint.
+    fn parse(body: &[u8]) -> Option<Self> {
+        let der = take_vector(&mut parse_vector(body, 3)?, 3)?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        Some(Self {
+            fingerprint: Fingerprint::of(der),
+            public_key: certificate.public_key().subject_public_key.data.to_vec(),
+        })
+    }
+
+    /// Verifies the signature in the body of a CertificateVerify message (RFC 5246 §7.4.8).
+    fn verify(&self, mut body: &[u8], transcript: &[u8]) -> Result<(), Failure> {
+        let scheme = take_u16(&mut body).ok_or(UNEXPECTED)?;
+        let signature = parse_vector(body, 2).ok_or(UNEXPECTED)?;
+        let (_, algorithms) = SCHEMES
+            .iter()
+            .find(|(id, _)| *id == scheme)
+            .ok_or(UNEXPECTED)?;
+        algorithms
+            .iter()
+            .map(|algorithm| UnparsedPublicKey::new(*algorithm, &self.public_key))
+            .find_map(|key| key.verify(transcript, signature).ok())
+            .ok_or("the client's DTLS signature does not match its certificate")
+    }
+}
+
+/// Returns a datagram with a fatal `handshake_failure` alert.
+pub(super) fn failure_alert() -> Bytes {
+    record::write(
+        ContentType::Alert,
+        SERVER_FINISHED_SEQUENCE.into(),
+        &[2, 40],
+    )
+    .into()
+}
+
+fn certificate_request() -> Vec<u8> {
+    let schemes = SCHEMES.map(|(id, _)| id.to_be_bytes());
+    let any_authority = vector(2, &[]);
+    [
+        vector(1, &CERTIFICATE_TYPES),
+        vector(2, schemes.as_flattened()),
+        any_authority,
+    ]
+    .concat()
+}
+
+/// Derives `len` bytes with the TLS 1.2 pseudorandom function (RFC 5246 §5).
+fn prf(secret: &[u8], label: &str, seed: &[u8], len: usize) -> Result<Secret, Failure> {
+    Secret::new(&P_SHA256, secret)
+        .and_then(|secret| secret.derive(label.as_bytes(), seed, len))
+        .or(Err(INTERNAL))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::dtls::tests::{Client, certificate};
+
+    /// A handshake that has answered a ClientHello, and the client's second flight.
+    struct Started {
+        server: Passive,
+        /// Certificate, ClientKeyExchange and CertificateVerify.
+        messages: Vec<Vec<u8>>,
+        encrypted_finished: Vec<u8>,
+    }
+
+    impl Started {
+        fn new() -> Self {
+            let now = crate::test_epoch();
+            let mut client = Client::new(now, &SRTP_PROFILES, 1200);
+            let hello = client.out.pop_front().expect("a ClientHello");
+            let (server, flight) =
+                Passive::accept(&certificate(), &hello[record::HEADER_LEN..]).expect("is valid");
+            assert!(flight.len() < 1000);
+            client.handle(now, &flight);
+            let sent = client.out.make_contiguous().concat();
+            let records: Vec<_> = record::split(&sent).flatten().collect();
+            Self {
+                server,
+                messages: records[..3]
+                    .iter()
+                    .map(|record| record.payload.to_vec())
+                    .collect(),
+                encrypted_finished: records[4].bytes.to_vec(),
+            }
+        }
+
+        fn deliver(&mut self, order: &[usize]) -> Result<(), Failure> {
+            let mut messages = order.iter().map(|index| &self.messages[*index]);
+            messages.try_for_each(|message| self.server.handle_message(&certificate(), message))
+        }
+    }
+
+    #[test]
+    fn keys_require_all_client_messages_in_order() {
+        for number in 0..27 {
+            for len in 1..=3 {
+                let order = &[number % 3, number / 3 % 3, number / 9][..len];
+                let mut started = Started::new();
+                assert_eq!(started.deliver(order).is_ok(), [0, 1, 2].starts_with(order));
+                let decrypted = started.server.decrypt(&started.encrypted_finished);
+                assert_eq!(decrypted.is_ok(), order == [0, 1, 2], "{order:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn modified_client_message_fails_the_signature_check() {
+        for index in 0..3 {
+            let mut started = Started::new();
+            *started.messages[index].last_mut().expect("has a body") ^= 1;
+            let failure = "the client's DTLS signature does not match its certificate";
+            assert_eq!(started.deliver(&[0, 1, 2]), Err(failure));
+        }
+    }
+
+    #[test]
+    fn client_without_certificate_is_rejected() {
+        let mut started = Started::new();
+        started.messages[0] = message::write(message::CERTIFICATE, 1, &vector(3, &[]));
+        assert!(started.deliver(&[0]).is_err());
+    }
+
+    #[test]
+    fn wrong_verify_data_is_rejected() {
+        for flipped in [0, 1] {
+            let mut started = Started::new();
+            started.deliver(&[0, 1, 2]).expect("is valid");
+            let decrypted = started.server.decrypt(&started.encrypted_finished);
+            let mut finished = decrypted.expect("decrypts").expect("is complete");
+            finished[message::HEADER_LEN] ^= flipped;
+            assert_eq!(started.server.finish(&finished).is_ok(), flipped == 0);
+        }
+    }
+}
