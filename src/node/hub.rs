@@ -14,6 +14,7 @@ use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, Trac
 use flotilla_raft::Change;
 use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
+use flotilla_signal::session::Departure;
 use tokio::sync::{Notify, oneshot};
 
 use crate::clock::wall_clock_ms;
@@ -137,6 +138,12 @@ impl Hub {
     #[must_use]
     pub fn has_session(&self, room: &RoomName, sid: &ParticipantSid) -> bool {
         self.lock().has_session(room, sid)
+    }
+
+    /// Returns the recent departures from a room, newest first.
+    #[must_use]
+    pub fn departures(&self, room: &RoomName) -> Vec<Departure> {
+        self.lock().departures.of(room)
     }
 
     /// Links to other nodes.

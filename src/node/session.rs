@@ -361,6 +361,7 @@ impl Task {
                     self.claim = None;
                     self.transports = transports;
                     self.session.handle(Instant::now(), Input::Claimed(Box::new(claimed)));
+                    self.repeat_departures(Instant::now());
                 }
                 result = finish(&mut self.read) => {
                     self.read = None;
@@ -548,6 +549,12 @@ impl Task {
             old.close();
         }
         self.session.handle(now, Input::Resume(resuming));
+        self.repeat_departures(now);
+    }
+
+    fn repeat_departures(&mut self, now: Instant) {
+        let departures = self.node.hub.departures(self.session.room());
+        self.session.handle(now, Input::Departures(&departures));
     }
 
     fn lose_connection(&mut self, now: Instant) {

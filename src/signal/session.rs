@@ -33,6 +33,7 @@ mod core;
 mod data;
 mod data_tracks;
 mod fallback;
+mod departures;
 mod join;
 mod leave;
 mod live;
@@ -59,6 +60,7 @@ use takeover::adopt::Adoption;
 use takeover::rejoin;
 
 pub use fallback::SignalActivity;
+pub use departures::{Departure, Departures};
 pub use leave::RESUME_SETTLE;
 pub use resume::refusal as resume_refusal;
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
@@ -130,6 +132,8 @@ pub enum Input<'a> {
     /// Audio levels of the room's local and remote tracks, from 0 (silent) to 1. A track that
     /// becomes silent reports 0 once.
     Speakers(&'a [(TrackSid, f32)]),
+    /// The room's recent departures. Pass it after each [`Self::Resume`] and [`Self::Claimed`].
+    Departures(&'a [Departure]),
     /// The client resumes on a new signal connection, which replaces the old one. Check
     /// [`Session::is_resumable_by`] first. If it returns false, send [`resume_refusal`] and close.
     Resume(Box<Resuming>),

@@ -16,6 +16,7 @@ use flotilla_model::id::{
 use flotilla_raft::Change;
 use flotilla_signal::data::{Cache, CachedMessage, DataOut, Nonces, nonce};
 use flotilla_signal::media::Channel;
+use flotilla_signal::session::Departures;
 use tokio::sync::oneshot;
 
 use crate::inbox::{Inbox, Message};
@@ -98,6 +99,7 @@ pub struct Rooms {
     /// Id of the last replay request that this node sent.
     last_request_id: u64,
     outgoing: Vec<Outgoing>,
+    pub(super) departures: Departures,
     malformed: u64,
     /// Drop counts since the last call of [`Rooms::take_drop_counts`].
     missed: DropCounts,
@@ -245,6 +247,7 @@ impl Rooms {
             deferred: BTreeMap::new(),
             last_request_id: 0,
             outgoing: Vec::new(),
+            departures: Departures::default(),
             malformed: 0,
             missed: DropCounts::default(),
             paused_remote: BTreeSet::new(),
@@ -438,6 +441,7 @@ impl Rooms {
                     });
                 }
             }
+            self.departures.record(change.at, name, event);
             self.handle_room_event((now, wall), name, event, before);
         }
         if change.events.iter().any(Event::is_node_event) {

@@ -148,6 +148,10 @@ impl Live {
                 self.handle_speakers(core, levels);
                 Flow::Stay
             }
+            Input::Departures(departures) => {
+                self.handle_departures(core, departures);
+                Flow::Stay
+            }
             Input::Read(result) => {
                 self.blob_reads.handle_read(core, &result);
                 Flow::Stay

@@ -339,7 +339,7 @@ impl Live {
     }
 
     pub(super) fn unsubscribe(&mut self, core: &mut Core, sid: &TrackSid) {
-        self.end_speakers(core, |_, track| track == sid);
+        self.end_speakers(core, |_, speaker| speaker.track == *sid);
         if self.subscribed.sent.remove(sid).is_some() {
             core.media(media::Command::Unsubscribe { track: sid.clone() });
             if self.subscribed.pending == Pending::Blocked {

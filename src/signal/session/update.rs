@@ -28,6 +28,10 @@ use crate::token;
 /// [`update_bytes_per_second`](crate::config::SessionLimits::update_bytes_per_second).
 const UPDATES_BURST: Duration = Duration::from_secs(8);
 
+/// A speaker becomes inactive after this time without an audio level. Its node may have failed, or
+/// the message with level 0 may have been dropped.
+const SPEAKER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The state last sent to the client, and the updates queued for it.
 #[derive(Debug)]
 pub(super) struct LastSent {
@@ -43,8 +47,16 @@ pub(super) struct LastSent {
     /// Time at which to send a `room_update` with new participant and publisher counts.
     room_at: Option<Instant>,
     room_sent_at: Instant,
-    /// For each active speaker, the audio level last sent (in eighths) and the loudest track.
-    speaking: BTreeMap<ParticipantSid, (u8, TrackSid)>,
+    speaking: BTreeMap<ParticipantSid, ActiveSpeaker>,
+}
+
+#[derive(Debug)]
+pub(super) struct ActiveSpeaker {
+    /// The audio level last sent, in eighths.
+    level: u8,
+    /// The participant's loudest track.
+    pub(super) track: TrackSid,
+    expires: Instant,
 }
 
 #[derive(Debug)]
@@ -91,7 +103,8 @@ impl LastSent {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.flush_at.into_iter().chain(self.room_at).min()
+        let expiries = self.speaking.values().map(|speaker| speaker.expires);
+        expiries.chain(self.flush_at).chain(self.room_at).min()
     }
 
     fn mark_sent(&mut self, participant: &Participant) -> &mut SentParticipant {
@@ -136,7 +149,7 @@ impl LastSent {
 }
 
 impl Live {
-    fn is_visible(&self, participant: &Participant) -> bool {
+    pub(super) fn is_visible(&self, participant: &Participant) -> bool {
         !participant.permission.hidden || participant.sid == self.me.sid
     }
 
@@ -330,6 +343,16 @@ impl Live {
 
     /// Sends the participant and room updates that are due.
     pub(super) fn flush_updates(&mut self, core: &mut Core, now: Instant) {
+        self.end_speakers(core, |_, speaker| speaker.expires <= now);
+        // A disconnected client keeps its expired speakers until it resumes.
+        for speaker in self
+            .sent
+            .speaking
+            .values_mut()
+            .filter(|speaker| speaker.expires <= now)
+        {
+            speaker.expires = now + SPEAKER_TIMEOUT;
+        }
         let (left, present): (Vec<_>, Vec<_>) = self
             .sent
             .take_due(now)
@@ -459,11 +482,14 @@ impl Live {
             let before = if level == 0 {
                 self.sent.speaking.remove(&sid)
             } else {
-                self.sent
-                    .speaking
-                    .insert(sid.clone(), (level, track.clone()))
+                let speaker = ActiveSpeaker {
+                    level,
+                    track: track.clone(),
+                    expires: core.now + SPEAKER_TIMEOUT,
+                };
+                self.sent.speaking.insert(sid.clone(), speaker)
             };
-            if before.map_or(0, |(level, _)| level) != level {
+            if before.map_or(0, |before| before.level) != level {
                 changed.push(speaker(&sid, level));
             }
         }
@@ -475,13 +501,13 @@ impl Live {
     pub(super) fn end_speakers(
         &mut self,
         core: &mut Core,
-        is_selected: impl Fn(&ParticipantSid, &TrackSid) -> bool,
+        is_selected: impl Fn(&ParticipantSid, &ActiveSpeaker) -> bool,
     ) {
         if core.connected {
             let ended = self
                 .sent
                 .speaking
-                .extract_if(.., |sid, (_, track)| is_selected(sid, track));
+                .extract_if(.., |sid, active| is_selected(sid, active));
             send_speakers(core, ended.map(|(sid, _)| speaker(&sid, 0)).collect());
         }
     }
@@ -556,7 +582,7 @@ fn departed(sid: &ParticipantSid, known: &SentParticipant) -> proto::Participant
 
 /// Sends participant updates in messages of limited size. One `ParticipantInfo` is never split
 /// across messages.
-fn send_updates(core: &mut Core, infos: Vec<proto::ParticipantInfo>) {
+pub(super) fn send_updates(core: &mut Core, infos: Vec<proto::ParticipantInfo>) {
     let bytes_max = core.config.limits.update_bytes_max;
     let mut participants = Vec::new();
     let mut bytes = 0;
@@ -583,7 +609,7 @@ fn eighths(level: f32) -> u8 {
     ((level.min(1.0) * 8.0).round() as u8).max(1)
 }
 
-fn speaker(sid: &ParticipantSid, level: u8) -> proto::SpeakerInfo {
+pub(super) fn speaker(sid: &ParticipantSid, level: u8) -> proto::SpeakerInfo {
     proto::SpeakerInfo {
         sid: sid.to_string(),
         level: f32::from(level) / 8.0,
@@ -591,7 +617,7 @@ fn speaker(sid: &ParticipantSid, level: u8) -> proto::SpeakerInfo {
     }
 }
 
-fn send_speakers(core: &mut Core, speakers: Vec<proto::SpeakerInfo>) {
+pub(super) fn send_speakers(core: &mut Core, speakers: Vec<proto::SpeakerInfo>) {
     if !speakers.is_empty() {
         core.reply(Message::SpeakersChanged(proto::SpeakersChanged {
             speakers,

@@ -37,12 +37,12 @@ async function token(room, identity) {
 }
 
 /** Joins from a new page. `first` is the preferred video MIME type, and `lacking` a disabled one. */
-export async function join(node, room, identity, { single, first = null, lacking = null }) {
+export async function join(node, room, identity, { single, first = null, lacking = null, rsa = false }) {
   const page = await browser.newPage();
   page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
   await page.goto(`http://127.0.0.1:${server.address().port}/`);
   await page.evaluate(
-    async ({ url, jwt, single, first, lacking }) => {
+    async ({ url, jwt, single, first, lacking, rsa }) => {
       const arrange = (connection) => {
         for (const transceiver of connection.getTransceivers()) {
           if (transceiver.receiver.track.kind !== 'video' || transceiver.stopped) continue;
@@ -70,9 +70,12 @@ export async function join(node, room, identity, { single, first = null, lacking
       room.on(sdk.RoomEvent.TrackSubscriptionFailed, (sid, _participant, reason) => failed.push({ sid, reason }));
       room.on(sdk.RoomEvent.Disconnected, (reason) => log(`disconnected ${reason}`));
       window.call = { sdk, room, failed };
-      await room.connect(url, jwt);
+      const publicExponent = new Uint8Array([1, 0, 1]);
+      const key = { name: 'RSASSA-PKCS1-v1_5', hash: 'SHA-256', modulusLength: 2048, publicExponent };
+      const certificates = rsa ? [await RTCPeerConnection.generateCertificate(key)] : undefined;
+      await room.connect(url, jwt, { rtcConfig: { certificates } });
     },
-    { url: node.url, jwt: await token(room, identity), single, first, lacking },
+    { url: node.url, jwt: await token(room, identity), single, first, lacking, rsa },
   );
   return page;
 }

@@ -39,6 +39,10 @@ def test_chromium_negotiates_per_track_codecs_stereo_audio_and_data_tracks(clust
     run("codecs.test.mjs", 600, FLOTILLA_NODES=json.dumps(nodes))
 
 
+def test_chromium_lists_no_departed_speaker_or_participant(cluster):
+    run("session.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
+
+
 def test_slow_werift_clients_connect(cluster):
     run("werift.test.mjs", 180, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2)]))
 

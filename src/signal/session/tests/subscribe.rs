@@ -384,6 +384,7 @@ fn speaker_is_reported_inactive_before_it_disappears_from_the_client() {
         "unpublish",
         "unsubscribe",
         "hide",
+        "timeout",
         "leave during a resume",
     ] {
         let mut world = World::new();
@@ -399,6 +400,7 @@ fn speaker_is_reported_inactive_before_it_disappears_from_the_client() {
                 track,
             }),
             "unsubscribe" => world.send_request(bob, subscription(&track, false)),
+            "timeout" => world.advance(Duration::from_secs(3)),
             "hide" => {
                 let mut permission = claims("alice").permission();
                 permission.hidden = true;

@@ -1,0 +1,179 @@
+//! Repeats recent departures to a client that has resumed.
+//!
+//! Updates written to a broken signal connection are lost. The participant list that follows a
+//! resume does not repair this, because the JavaScript SDK removes only participants reported as
+//! disconnected. Every node records the departures from all rooms, so a new home can repeat them.
+
+use std::collections::VecDeque;
+
+use flotilla_model::event::RoomEvent;
+use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::participant::LeaveReason;
+use flotilla_model::track::Kind;
+use livekit_protocol as proto;
+
+use super::core::Core;
+use super::live::Live;
+use super::update::{send_speakers, send_updates, speaker};
+
+/// How long a departure is kept, in milliseconds. It exceeds the ping and resume timeouts together.
+const AGE_MS_MAX: u64 = 120_000;
+/// Maximum departures kept for all rooms together. A full queue drops the oldest.
+const KEPT_MAX: usize = 16_384;
+/// Maximum departures repeated after one resume.
+const REPEATED_MAX: usize = 1024;
+
+/// A visible participant that left its room or became hidden.
+#[derive(Clone, Debug)]
+pub struct Departure {
+    sid: ParticipantSid,
+    identity: Identity,
+    version: u32,
+    reason: LeaveReason,
+    at: UnixMillis,
+}
+
+/// The recent departures from all rooms, oldest first.
+#[derive(Default, Debug)]
+pub struct Departures(VecDeque<(RoomName, Departure)>);
+
+impl Departures {
+    /// Records `event` if it is a departure. `at` is the timestamp of its log entry.
+    pub fn record(&mut self, at: UnixMillis, room: &RoomName, event: &RoomEvent) {
+        let expired = self
+            .0
+            .partition_point(|(_, old)| old.at.after(AGE_MS_MAX) < at);
+        self.0.drain(..expired);
+        let (participant, reason) = match event {
+            RoomEvent::ParticipantLeft {
+                participant,
+                reason,
+            } if !participant.permission.hidden => (participant, *reason),
+            RoomEvent::ParticipantUpdated {
+                participant,
+                before,
+            } if participant.permission.hidden && !before.permission.hidden => {
+                (participant, LeaveReason::Unknown)
+            }
+            _ => return,
+        };
+        if self.0.len() == KEPT_MAX {
+            self.0.pop_front();
+        }
+        let departure = Departure {
+            sid: participant.sid.clone(),
+            identity: participant.identity.clone(),
+            version: participant.version,
+            reason,
+            at,
+        };
+        self.0.push_back((room.clone(), departure));
+    }
+
+    /// Returns a room's departures for [`Input::Departures`](super::Input::Departures), newest first.
+    #[must_use]
+    pub fn of(&self, room: &RoomName) -> Vec<Departure> {
+        let of_room = self.0.iter().rev().filter(|(name, _)| name == room);
+        of_room
+            .take(REPEATED_MAX)
+            .map(|(_, departure)| departure.clone())
+            .collect()
+    }
+}
+
+impl Live {
+    /// Ends the active speakers and removes the participants that the client may wrongly still list.
+    pub(super) fn handle_departures(&self, core: &mut Core, departures: &[Departure]) {
+        // SDKs remove participants by identity, so skip identities that have returned.
+        let missed = departures.iter().filter(|departure| {
+            let present = self.room.participants.get(&departure.identity);
+            departure.at >= self.me.joined_at && !present.is_some_and(|one| self.is_visible(one))
+        });
+        // The next audio levels restore the participants that still speak.
+        let audible = self.room.participants.values().filter(|one| {
+            self.is_visible(one) && one.tracks.values().any(|track| track.kind == Kind::Audio)
+        });
+        let silent = audible
+            .map(|one| &one.sid)
+            .chain(missed.clone().map(|one| &one.sid));
+        send_speakers(core, silent.map(|sid| speaker(sid, 0)).collect());
+        let infos = missed.map(|departure| proto::ParticipantInfo {
+            sid: departure.sid.to_string(),
+            identity: departure.identity.to_string(),
+            state: proto::participant_info::State::Disconnected as i32,
+            version: departure.version,
+            disconnect_reason: departure.reason as i32,
+            ..proto::ParticipantInfo::default()
+        });
+        send_updates(core, infos.collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proto::signal_response::Message;
+
+    use super::*;
+    use crate::session::Input;
+    use crate::session::testing::{World, claims, parameters};
+
+    fn left(world: &World, identity: &str) -> RoomEvent {
+        RoomEvent::ParticipantLeft {
+            participant: world.room().participants[&Identity::from(identity)].clone(),
+            reason: LeaveReason::Unknown,
+        }
+    }
+
+    #[test]
+    fn resumed_client_learns_only_of_absent_participants_that_it_could_see() {
+        let (mut world, mut departures) = (World::new(), Departures::default());
+        let mut visit = |world: &mut World, identity: &str| {
+            let mut claims = claims(identity);
+            claims.video.get_or_insert_default().hidden = identity == "hidden";
+            let visitor = world.join(claims, parameters(true));
+            departures.record(world.wall(), &"room".into(), &left(world, identity));
+            world.send_request(
+                visitor,
+                proto::signal_request::Message::Leave(proto::LeaveRequest::default()),
+            );
+            world.advance(Duration::from_millis(10));
+        };
+        visit(&mut world, "earlier");
+        let alice = world.join_default("alice");
+        for identity in ["hidden", "returned", "missed"] {
+            visit(&mut world, identity);
+        }
+        world.join_default("returned");
+        world.clients[alice].take();
+        world.input(alice, Input::Departures(&departures.of(&"room".into())));
+        let replies = world.clients[alice].take();
+        let [Message::SpeakersChanged(_), Message::Update(update)] = &replies[..] else {
+            panic!("unexpected replies: {replies:?}");
+        };
+        assert!(
+            update
+                .participants
+                .iter()
+                .map(|one| &one.identity)
+                .eq(["missed"])
+        );
+    }
+
+    #[test]
+    fn departures_are_bounded_in_number_and_age() {
+        let (mut world, mut departures) = (World::new(), Departures::default());
+        world.join_default("alice");
+        let (event, room) = (left(&world, "alice"), RoomName::from("room"));
+        for _ in 0..=KEPT_MAX {
+            departures.record(UnixMillis(0), &room, &event);
+        }
+        assert_eq!(
+            (departures.0.len(), departures.of(&room).len()),
+            (KEPT_MAX, REPEATED_MAX)
+        );
+        departures.record(UnixMillis(AGE_MS_MAX + 1), &"other".into(), &event);
+        assert!(departures.of(&room).is_empty());
+    }
+}
