@@ -125,6 +125,10 @@ differential: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build)
 	LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) PYTHONPATH=tests/interop/python \
 		$(VENV)/bin/python -m differential $(if $(SHORT),--short) $(if $(PLANT),--plant) $(if $(ONLY),'$(ONLY)')
 
+bench-join: need-root livekit-suite-build setup build ## measure the time to first audio beside LiveKit (RTT=100)
+	mkdir -p artifacts
+	$(VENV)/bin/python tests/interop/python/join_latency.py $(TARGET)/livekit-server --rtt $(or $(RTT),100) 2>artifacts/bench-join.log
+
 compatibility: need-root setup build ## regenerate docs/compatibility.md from test results
 	mkdir -p artifacts
 	-$(MAKE) --ignore-errors unit unit-system interop livekit-suite 2>&1 | tee artifacts/compatibility.log

@@ -30,9 +30,9 @@ use crate::telemetry::status_label;
 /// Ratio of the WebSocket's read limit to the signal message size limit. An oversized message
 /// within the read limit gets a close code. A larger one aborts the connection.
 const MESSAGE_SLACK: usize = 2;
-/// Read buffer size per WebSocket. The library's default of 128 KiB would dominate an idle
-/// participant's memory.
-const READ_BUFFER: usize = 4 * 1024;
+/// Size of a WebSocket's read and write buffers. The library's default of 128 KiB would dominate an
+/// idle participant's memory.
+const BUFFER_LEN: usize = 4 * 1024;
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -163,7 +163,8 @@ async fn open(
     };
     let limit = shared.sessions.config.limits.signal_message_bytes_max;
     let upgrade = upgrade
-        .read_buffer_size(READ_BUFFER)
+        .read_buffer_size(BUFFER_LEN)
+        .write_buffer_size(BUFFER_LEN)
         .max_message_size(limit.saturating_mul(MESSAGE_SLACK))
         .max_frame_size(limit.saturating_mul(MESSAGE_SLACK));
     match admit(&shared, endpoint, query, headers).await {

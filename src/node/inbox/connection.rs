@@ -282,7 +282,7 @@ impl ConnectionTask {
                         drop(reservation);
                         let begun = Instant::now();
                         self.ping_bypass_from.get_or_insert(begun + PING_BYPASS_DELAY);
-                        if !self.write(&response).await {
+                        if !self.write(&response, responses.is_empty()).await {
                             return self.drain_after_error().await;
                         }
                         if begun.elapsed() > SLOW_WRITE {
@@ -380,7 +380,7 @@ impl ConnectionTask {
                 // Answer a ping here if possible. If the write fails, pass the ping to the session.
                 // The session's pong then fails too, which closes the connection.
                 if let Some(pong) = self.pong_for(&request)
-                    && self.write(&pong).await
+                    && self.write(&pong, true).await
                 {
                     return None;
                 }
@@ -431,11 +431,20 @@ impl ConnectionTask {
         "connection broke"
     }
 
-    async fn write(&mut self, response: &SignalResponse) -> bool {
+    /// Writes a response. Without `flush`, it may share a TCP segment with the next one. The
+    /// responses to a join then fit into the initial congestion window more often (RFC 6928).
+    async fn write(&mut self, response: &SignalResponse, flush: bool) -> bool {
         let frame = encode(&self.codec, response);
         let writing = &self.unread.writing;
         writing.store(self.unread.now(), Ordering::Relaxed);
-        let written = tokio::time::timeout(WRITE_TIMEOUT, self.socket.send(frame)).await;
+        let sending = async {
+            if flush {
+                self.socket.send(frame).await
+            } else {
+                self.socket.feed(frame).await
+            }
+        };
+        let written = tokio::time::timeout(WRITE_TIMEOUT, sending).await;
         writing.store(0, Ordering::Relaxed);
         matches!(written, Ok(Ok(())))
     }

@@ -3,13 +3,13 @@
 //! Updates written to a broken signal connection are lost. The participant list that follows a
 //! resume does not repair this, because the JavaScript SDK removes only participants reported as
 //! disconnected. Every node records the departures from all rooms, so a new home can repeat them.
+//! A node misses the departures that it receives only as part of a Raft snapshot.
 
 use std::collections::VecDeque;
 
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_model::track::Kind;
 use livekit_protocol as proto;
 
 use super::core::Core;
@@ -90,9 +90,11 @@ impl Live {
             departure.at >= self.me.joined_at && !present.is_some_and(|one| self.is_visible(one))
         });
         // The next audio levels restore the participants that still speak.
-        let audible = self.room.participants.values().filter(|one| {
-            self.is_visible(one) && one.tracks.values().any(|track| track.kind == Kind::Audio)
-        });
+        let audible = self
+            .room
+            .participants
+            .values()
+            .filter(|one| self.is_visible(one) && one.permission.can_publish);
         let silent = audible
             .map(|one| &one.sid)
             .chain(missed.clone().map(|one| &one.sid));

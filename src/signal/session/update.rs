@@ -403,15 +403,17 @@ impl Live {
         (self.sent.flush_at, self.sent.batch_at) = (None, None);
         let known = std::mem::take(&mut self.sent.known);
         let room = Arc::clone(&self.room);
-        let mut infos = Vec::new();
+        let (mut infos, mut silent) = (Vec::new(), Vec::new());
         for (sid, known) in known {
             let present = room.participants.get(&known.identity);
             let is_present = present.is_some_and(|p| p.sid == sid && self.is_visible(p));
             let is_replaced = present.is_some() && core.protocol > 11;
             if !is_present && !is_replaced {
                 infos.push(departed(&sid, &known));
+                silent.push(speaker(&sid, 0));
             }
         }
+        send_speakers(core, silent);
         infos.extend(self.others(core));
         infos.push(convert::participant_info(&self.me, &core.config.region));
         send_updates(core, infos);

@@ -302,7 +302,7 @@ impl ClientIdentity {
             .iter()
             .map(|algorithm| UnparsedPublicKey::new(*algorithm, &self.public_key))
             .find_map(|key| key.verify(transcript, signature).ok())
-            .ok_or("the client's DTLS signature does not match its certificate")
+            .ok_or("the client's DTLS signature is wrong, or its RSA key has under 2048 bits")
     }
 }
 
@@ -392,7 +392,8 @@ mod tests {
         for index in 0..3 {
             let mut started = Started::new();
             *started.messages[index].last_mut().expect("has a body") ^= 1;
-            let failure = "the client's DTLS signature does not match its certificate";
+            let failure =
+                "the client's DTLS signature is wrong, or its RSA key has under 2048 bits";
             assert_eq!(started.deliver(&[0, 1, 2]), Err(failure));
         }
     }
