@@ -14,6 +14,9 @@ use serde::Deserialize;
 
 use super::{ApiKey, ConfigError, access};
 
+/// LiveKit's open server does not send these events, and a receiver may fail on an unknown one.
+const AGENT_JOB_EVENTS: [&str; 3] = ["agent_job_pending", "agent_job_started", "agent_job_ended"];
+
 /// Settings for webhooks, room presets, data tracks and agents.
 #[derive(Clone, Debug)]
 pub struct Services {
@@ -40,6 +43,7 @@ pub struct Webhooks {
     pub api_key: String,
     urls: Vec<String>,
     filter_params: FilterParams,
+    agent_job_events: bool,
     allow_own_addresses: Option<bool>,
     block_private_addresses: bool,
     blocked_cidrs: Vec<Network>,
@@ -73,7 +77,9 @@ struct LimitSection {
 impl Services {
     pub(crate) fn new(file: ServicesFile, keys: &[ApiKey]) -> Result<Self, ConfigError> {
         let mut webhooks = file.webhook;
-        webhooks.allow_own_addresses.get_or_insert(file.development);
+        if file.development {
+            webhooks.allow_own_addresses.get_or_insert(true);
+        }
         for url in std::mem::take(&mut webhooks.urls) {
             // Leave the signing key empty, so that the Raft leader uses its configured API key when
             // sending. Queued events then survive a key rotation.
@@ -82,8 +88,11 @@ impl Services {
                 signing_key: String::new(),
                 filter_params: webhooks.filter_params.clone(),
             };
-            let webhook =
+            let mut webhook =
                 Webhook::try_from(config).map_err(|why| ConfigError::value("webhook.urls", why))?;
+            if !webhooks.agent_job_events {
+                webhook.exclude.extend(AGENT_JOB_EVENTS.map(str::to_owned));
+            }
             webhooks.all.insert(Webhook {
                 has_full_room: file.room.enable_full_room_in_webhooks,
                 ..webhook
@@ -103,10 +112,15 @@ impl Services {
         let room_presets: BTreeMap<_, _> = presets
             .map(|(name, given)| (name, RoomTemplate::from(&given)))
             .collect();
-        let of_rooms = room_presets
-            .values()
-            .map(|preset| ("room.room_configurations", &preset.setup.webhooks));
-        for (path, all) in of_rooms.chain([("webhook.urls", &webhooks.all)]) {
+        let for_rooms = webhooks.for_rooms();
+        let of_rooms = room_presets.values().map(|preset| {
+            (
+                "room.room_configurations",
+                &preset.setup.webhooks,
+                &for_rooms,
+            )
+        });
+        for (path, all, policy) in of_rooms.chain([("webhook.urls", &webhooks.all, &webhooks)]) {
             limit::check_webhooks(all).map_err(|why| ConfigError::value(path, why.to_string()))?;
             for Webhook { receiver, .. } in all {
                 if !is_known(&receiver.api_key) {
@@ -120,7 +134,7 @@ impl Services {
                     .parse()
                     .ok()
                     .and_then(|url| Webhooks::literal_address(&url));
-                ip.map_or(Ok(()), |ip| webhooks.check(ip, &[]))
+                ip.map_or(Ok(()), |ip| policy.check(ip, &[]))
                     .map_err(|why| ConfigError::value(path, why))?;
             }
         }
@@ -142,6 +156,24 @@ impl Webhooks {
     #[must_use]
     pub fn literal_address(url: &Uri) -> Option<IpAddr> {
         url.host()?.trim_matches(['[', ']']).parse().ok()
+    }
+
+    /// Returns the settings for per-room URLs. Tokens can set those, so they may not point to this
+    /// node's own addresses by default.
+    #[must_use]
+    pub fn for_rooms(&self) -> Self {
+        Self {
+            allow_own_addresses: self.allow_own_addresses.or(Some(false)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether [`Self::check`] can fail for any address.
+    #[must_use]
+    pub fn blocks_addresses(&self) -> bool {
+        self.allow_own_addresses == Some(false)
+            || self.block_private_addresses
+            || !self.blocked_cidrs.is_empty()
     }
 
     /// Checks whether webhooks may be sent to `ip`. `own` lists this node's external addresses,
@@ -173,7 +205,7 @@ impl Webhooks {
             Err(format!(
                 "{ip} is refused by webhook.block_private_addresses"
             ))
-        } else if self.allow_own_addresses != Some(true) && is_own() {
+        } else if self.allow_own_addresses == Some(false) && is_own() {
             Err(format!(
                 "{ip} is this node's own or a link-local address; webhook.allow_own_addresses permits it"
             ))
@@ -188,15 +220,36 @@ mod tests {
     use crate::Config;
 
     #[test]
+    fn agent_job_webhooks_are_excluded_unless_they_are_enabled() {
+        for (setting, is_excluded) in [("", true), (", agent_job_events: true", false)] {
+            let text = format!(
+                "{{keys: {{key: a-long-secret}}, webhook: {{urls: ['http://a']{setting}}}}}"
+            );
+            let config = Config::load(None, Some(&text), &[], |_| None).expect("the text is valid");
+            let webhook = config.services.webhooks.all.first().expect("it has a URL");
+            assert_eq!(webhook.exclude.contains("agent_job_ended"), is_excluded);
+        }
+    }
+
+    #[test]
     fn config_with_a_malformed_or_forbidden_webhook_url_fails_to_load_with_a_reason() {
         for (webhook, refusal) in [
             ("urls: ['http://10.9.8.7/hook', 'https://example.org']", ""),
             ("urls: ['example.org']", "http://"),
             ("api_key: other", "webhook.api_key"),
-            ("urls: ['http://127.0.0.1:7891']", "allow_own_addresses"),
-            ("urls: ['http://[::1]']", "allow_own_addresses"),
-            ("urls: ['http://169.254.0.1']", "allow_own_addresses"),
-            ("urls: ['http://127.0.0.1'], allow_own_addresses: true", ""),
+            (
+                "urls: ['http://127.0.0.1:7891'], allow_own_addresses: false",
+                "allow_own_addresses",
+            ),
+            (
+                "urls: ['http://[::1]'], allow_own_addresses: false",
+                "allow_own_addresses",
+            ),
+            (
+                "urls: ['http://169.254.0.1'], allow_own_addresses: false",
+                "allow_own_addresses",
+            ),
+            ("urls: ['http://127.0.0.1']", ""),
             (
                 "urls: ['http://10.9.8.7'], block_private_addresses: true",
                 "block_private_addresses",

@@ -1,7 +1,7 @@
 //! The outbox of webhook events that await delivery.
 //!
 //! [`crate::apply`] queues each event atomically with the change that causes it. The region's
-//! leader posts the events and proposes [`WebhookCommand::Confirm`].
+//! leader posts the events and proposes [`WebhookCommand::Confirm`] or [`WebhookCommand::Refuse`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use crate::track::Track;
 /// Maximum bytes of one room's events in one receiver's queue. Further events of that room are
 /// dropped, so that they cannot evict the events of other rooms.
 const ROOM_BYTES_MAX: usize = OUTBOX_BYTES_MAX / 4;
+/// Maximum total size of a region's refused events. The oldest are dropped first.
+const REFUSED_BYTES_MAX: usize = 8 << 20;
 
 /// The destination of webhook events.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
@@ -187,6 +189,45 @@ pub struct EventQueue {
     bytes_by_room: Map<RoomName, usize>,
 }
 
+/// An event that is no longer retried. It is kept so that an operator can resend it.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+pub struct RefusedEvent {
+    /// The receiver that did not accept the event.
+    #[cbor(n(0), tag(11))]
+    pub receiver: Receiver,
+    /// The event as it was queued.
+    #[cbor(n(1), tag(11), with = "adapter")]
+    pub event: Arc<QueuedEvent>,
+    /// The HTTP status or the error of the last attempt.
+    #[cbor(n(2), tag(11))]
+    pub reason: String,
+}
+
+impl RefusedEvent {
+    fn size(&self) -> usize {
+        self.event.size()
+            + self.receiver.url.len()
+            + self.receiver.api_key.len()
+            + self.reason.len()
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
+struct RefusedEvents {
+    #[cbor(n(0), tag(11), with = "adapter")]
+    events: Map<u64, Arc<RefusedEvent>>,
+    #[cbor(n(1), tag(11))]
+    bytes: usize,
+}
+
+impl RefusedEvents {
+    fn remove(&mut self, number: u64) {
+        if let Some(event) = self.events.remove(&number) {
+            self.bytes = self.bytes.saturating_sub(event.size());
+        }
+    }
+}
+
 /// The replicated queues of undelivered webhook events.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Outbox {
@@ -200,11 +241,13 @@ pub struct Outbox {
     /// Total size of the queued events.
     #[n(2)]
     pub bytes: usize,
-    /// Number of events dropped because the outbox was full.
+    /// Number of events dropped because the outbox or the list of refused events was full.
     #[n(3)]
     pub dropped: u64,
     #[n(4)]
     last_number: u64,
+    #[cbor(n(5), tag(11))]
+    refused: Option<RefusedEvents>,
 }
 
 impl Outbox {
@@ -221,7 +264,9 @@ impl Outbox {
             .unwrap_or(0)
     }
 
-    fn is_configured(&self, receiver: &Receiver) -> bool {
+    /// Returns whether any node's configuration lists the receiver.
+    #[must_use]
+    pub fn is_configured(&self, receiver: &Receiver) -> bool {
         self.configured
             .values()
             .flat_map(|all| &**all)
@@ -292,18 +337,66 @@ impl Outbox {
         }
     }
 
-    /// Sets a node's webhooks, and drops the queues of receivers that no node configures any more.
+    /// Sets a node's webhooks, and drops the events of receivers that no node configures any more.
     pub(crate) fn configure(&mut self, node: NodeId, webhooks: &BTreeSet<Webhook>) {
         let before = self.configured.remove(&node).unwrap_or_default();
         if !webhooks.is_empty() {
             self.configured.insert(node, Arc::new(webhooks.clone()));
         }
         for Webhook { receiver, .. } in &*before {
-            if !self.is_configured(receiver)
-                && let Some(queue) = self.queues.remove(receiver)
-            {
+            if self.is_configured(receiver) {
+                continue;
+            }
+            if let Some(queue) = self.queues.remove(receiver) {
                 self.bytes = self.bytes.saturating_sub(queue.bytes);
             }
+            if let Some(refused) = &mut self.refused {
+                for (number, one) in &refused.events.clone() {
+                    if one.receiver == *receiver {
+                        refused.remove(*number);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the refused events with their sequence numbers, oldest first.
+    pub fn refused(&self) -> impl Iterator<Item = (u64, &RefusedEvent)> {
+        let events = self.refused.iter().flat_map(|refused| &refused.events);
+        events.map(|(number, event)| (*number, &**event))
+    }
+
+    pub(crate) fn refuse(&mut self, receiver: &Receiver, number: u64, reason: &str) {
+        let queue = self.queues.get(receiver);
+        let Some(event) = queue.and_then(|queue| queue.events.get(&number).cloned()) else {
+            return;
+        };
+        self.remove(receiver, &[number]);
+        let event = RefusedEvent {
+            receiver: receiver.clone(),
+            event,
+            reason: reason.to_owned(),
+        };
+        let refused = self.refused.get_or_insert_default();
+        refused.bytes += event.size();
+        refused.events.insert(number, Arc::new(event));
+        while refused.bytes > REFUSED_BYTES_MAX
+            && let Some(&(oldest, _)) = refused.events.get_min()
+        {
+            refused.remove(oldest);
+            self.dropped += 1;
+        }
+    }
+
+    pub(crate) fn resend(&mut self, number: u64) {
+        let refused = self.refused.as_ref();
+        if let Some(one) = refused.and_then(|refused| refused.events.get(&number).cloned())
+            && self.bytes + one.event.size() <= OUTBOX_BYTES_MAX
+            && self.bytes_of(&one.receiver, &one.event.room) + one.event.size() <= ROOM_BYTES_MAX
+            && let Some(refused) = &mut self.refused
+        {
+            refused.remove(number);
+            self.push(&one.receiver, Arc::clone(&one.event));
         }
     }
 }
@@ -314,7 +407,16 @@ pub enum WebhookCommand {
     /// Sets the webhooks from a node's configuration.
     #[n(0)]
     Configure(#[n(0)] NodeId, #[n(1)] BTreeSet<Webhook>),
-    /// Removes events by sequence number, once they are delivered or will not be retried.
+    /// Removes events by sequence number, once they are delivered.
     #[n(1)]
     Confirm(#[n(0)] Receiver, #[n(1)] Vec<u64>),
+    /// Moves events from the queue to the list of refused events. Each number has its reason.
+    #[cbor(n(2), tag(11))]
+    Refuse(
+        #[cbor(n(0), tag(11))] Receiver,
+        #[cbor(n(1), tag(11))] Vec<(u64, String)>,
+    ),
+    /// Queues refused events again, under new numbers. An event stays refused if it does not fit.
+    #[cbor(n(3), tag(11))]
+    Resend(#[cbor(n(0), tag(11))] Vec<u64>),
 }

@@ -30,7 +30,9 @@ impl Network {
         }
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// Parses an IP address, or a network such as `10.0.0.0/8`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         let (address, bits) = match text.split_once('/') {
             Some((address, bits)) => (address, Some(bits.parse().ok()?)),
             None => (text, None),

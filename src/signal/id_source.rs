@@ -92,15 +92,19 @@ impl IdSource {
 
     /// Generates a sid with the given prefix, such as `DTR_`.
     pub fn sid(&mut self, prefix: &str) -> String {
-        let mut sid = String::with_capacity(prefix.len() + SID_LETTERS);
-        sid.push_str(prefix);
-        let mut bits = self.next_u64();
-        for _ in 0..SID_LETTERS {
-            sid.push(char::from(ALPHABET[(bits & 31) as usize]));
-            bits >>= 5;
-        }
-        sid
+        format_sid(prefix, self.next_u64())
     }
+}
+
+/// Writes the lowest 60 of `bits` as a sid with the given prefix.
+pub(crate) fn format_sid(prefix: &str, mut bits: u64) -> String {
+    let mut sid = String::with_capacity(prefix.len() + SID_LETTERS);
+    sid.push_str(prefix);
+    for _ in 0..SID_LETTERS {
+        sid.push(char::from(ALPHABET[(bits & 31) as usize]));
+        bits >>= 5;
+    }
+    sid
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ func (node *flotilla) launch(settings *config.Config, id int, prepare string) {
 	orPanic(err)
 	flags := fmt.Sprintf(" --node-id %d --data-dir %s/%d --port %d --udp-port %d --rtc.tcp_port %d"+
 		" --cluster.bind 127.0.0.1:%d --admin.bind 127.0.0.1:%d --cluster.secret the-secret-of-the-suite"+
-		" --cluster.failure_detection 2s --webhook.allow_own_addresses", id, node.folder, id, port, port+1, port+2, port+5, port+6)
+		" --cluster.failure_detection 2s", id, node.folder, id, port, port+1, port+2, port+5, port+6)
 	// Pass these two settings as flags, because yaml.Marshal omits zero and false values.
 	flags += fmt.Sprintf(" --limit.signal_message_size_limit %d --room.auto_create=%t", settings.Limit.SignalMessageSizeLimit, settings.Room.AutoCreate)
 	command := func(words string) *exec.Cmd {

@@ -100,6 +100,23 @@ enum AdminCommand {
     },
     /// List the participant takeovers that the queried node has recorded.
     Takeovers,
+    /// List undelivered webhook events, both queued and refused.
+    Webhooks {
+        /// Show only the events of this room.
+        room: Option<String>,
+    },
+    /// Send refused webhook events again.
+    ResendWebhooks {
+        /// Event numbers, as `webhooks` lists them.
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        numbers: Vec<u64>,
+        /// Resend all refused events.
+        #[arg(long)]
+        all: bool,
+        /// Resend only events of this room.
+        #[arg(long)]
+        room: Option<String>,
+    },
     /// Print a hash of the replicated state, for comparison between nodes.
     Hash {
         /// Hash the state at this Raft log index instead of the latest state.
@@ -261,6 +278,20 @@ async fn execute(
             let list = client.takeovers().await?;
             (json::takeovers(&list), table::takeovers(&list.entries))
         }
+        AdminCommand::Webhooks { room } => {
+            let list = client.webhooks(room.as_deref().unwrap_or_default()).await?;
+            (json::webhooks(&list), table::webhooks(&list.entries))
+        }
+        AdminCommand::ResendWebhooks { numbers, all, room } => {
+            let room = room.unwrap_or_default();
+            let request = proto::ResendWebhooksRequest { numbers, all, room };
+            let done = client.resend_webhooks(request).await?;
+            let text = format!(
+                "Events queued again: {}. Already queued: {}.\n",
+                done.resent, done.already_queued
+            );
+            (json::resent(&done), text)
+        }
         AdminCommand::Hash { at } => {
             let hash = client.hash(at).await?;
             (json::hash(&hash), table::hash(&hash))
@@ -364,8 +395,10 @@ async fn change(
         | AdminCommand::Tracks { .. }
         | AdminCommand::Routes { .. }
         | AdminCommand::Takeovers
+        | AdminCommand::Webhooks { .. }
+        | AdminCommand::ResendWebhooks { .. }
         | AdminCommand::Hash { .. }
-        | AdminCommand::Watch { .. } => unreachable!("the caller handles read commands"),
+        | AdminCommand::Watch { .. } => unreachable!("the caller handles these commands"),
     })
 }
 

@@ -16,9 +16,15 @@ pub(super) const KEYS: &[Key] = &[
         "The API key that signs the events.",
     ),
     node(
+        "webhook.agent_job_events",
+        "true or false",
+        "false",
+        "Also post the `agent_job_*` events to `urls`. LiveKit's open server does not send them.",
+    ),
+    node(
         "webhook.allow_own_addresses",
         "true or false",
-        "false (true in development)",
+        "true for `urls`; for per-room URLs only in development",
         "Permit URLs that resolve to this node itself, to loopback or to a link-local address.",
     ),
     node(

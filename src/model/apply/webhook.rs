@@ -26,6 +26,16 @@ impl State {
                 self.outbox.configure(*node, webhooks);
             }
             WebhookCommand::Confirm(receiver, numbers) => self.outbox.remove(receiver, numbers),
+            WebhookCommand::Refuse(receiver, events) => {
+                for (number, reason) in events {
+                    self.outbox.refuse(receiver, *number, reason);
+                }
+            }
+            WebhookCommand::Resend(numbers) => {
+                for number in numbers {
+                    self.outbox.resend(*number);
+                }
+            }
         }
         Ok(done(Version(0)))
     }

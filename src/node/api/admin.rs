@@ -42,6 +42,7 @@ mod service;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod webhooks;
 
 #[cfg(feature = "fuzzing")]
 pub use page::check_page;

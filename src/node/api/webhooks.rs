@@ -1,4 +1,4 @@
-//! Delivers queued webhook events while this node is the Raft leader, and marks them as delivered
+//! Delivers queued webhook events while this node is the Raft leader, and records the outcomes
 //! in the replicated state.
 //!
 //! Each webhook receiver with queued events has its own task, scheduled by [`Delivery`]. See
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::webhooks::Delivery;
+use flotilla_control::webhooks::{Delivery, Outcome};
 use flotilla_model::State;
 use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
@@ -22,7 +22,11 @@ use tokio::time::sleep;
 use crate::clock::sleep_until;
 use crate::proposal::{can_change, new_request};
 
+mod client;
+mod connect;
 mod post;
+mod proxy;
+mod tls;
 
 pub use post::Poster;
 
@@ -32,6 +36,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the leader collects successful webhook deliveries before it records them in the Raft
 /// log. A new leader sends unrecorded webhooks again.
 const CONFIRM_AFTER: Duration = Duration::from_millis(50);
+/// Maximum number of refused events in one log entry.
+const REFUSED_BATCH_MAX: usize = 256;
+/// Maximum length of the stored reason for a refusal.
+const REASON_CHARS_MAX: usize = 200;
 
 /// Commits this node's webhook configuration. Returns `false` if the Raft group rejects it or has
 /// stopped.
@@ -95,47 +103,55 @@ fn leads(group: &Group) -> bool {
 /// leadership.
 async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     let queue = |state: &State| Some(state.outbox.queues.get(receiver)?.events.clone());
-    let (mut delivery, mut done) = (Delivery::default(), Vec::new());
-    let (mut posts, mut confirming) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut delivery = Delivery::new(poster.posts_max(receiver));
+    let (mut delivered, mut refused) = (Vec::new(), Vec::new());
+    let mut posts = FuturesUnordered::new();
+    // A refusal waits for the end of a rolling upgrade, so it must not block confirmations.
+    let (mut confirming, mut refusing) = (FuturesUnordered::new(), FuturesUnordered::new());
     while let Some(events) = queue(&group.state()).filter(|_| leads(group)) {
-        delivery.handle_queue(&events);
+        delivery.handle_queue(Instant::now(), &events);
         while let Some((number, event)) = delivery.poll(Instant::now()) {
             let is_failing = delivery.is_failing();
             posts.push(async move {
-                let _permit = poster.acquire_permit(receiver, is_failing).await;
-                (
-                    poster.post(receiver, &event).await,
-                    event.room.clone(),
-                    number,
-                )
+                let (outcome, why) = poster.post(receiver, &event, is_failing).await;
+                (number, event, outcome, why)
             });
         }
-        if confirming.is_empty() && !done.is_empty() {
-            confirming.push(confirm(group, receiver, std::mem::take(&mut done)));
+        if confirming.is_empty() && !delivered.is_empty() {
+            let batch = std::mem::take(&mut delivered);
+            confirming.push(record(group, receiver, WebhookCommand::Confirm, batch));
+        }
+        if refusing.is_empty() && !refused.is_empty() {
+            let batch = refused.split_off(refused.len().saturating_sub(REFUSED_BATCH_MAX));
+            refusing.push(record(group, receiver, WebhookCommand::Refuse, batch));
         }
         tokio::select! {
-            Some((outcome, room, number)) = posts.next() => match outcome {
-                Ok(()) => {
-                    delivery.handle_done(room, number);
-                    done.push(number);
+            Some((number, event, outcome, why)) = posts.next() => {
+                let outcome = delivery.handle_outcome(Instant::now(), number, outcome);
+                poster.report(receiver, &event, outcome, &why);
+                if outcome == Outcome::Delivered {
+                    delivered.push(number);
+                } else if outcome == Outcome::Refused {
+                    refused.push((number, why.chars().take(REASON_CHARS_MAX).collect()));
                 }
-                Err(retry_after) => delivery.handle_failure(Instant::now(), room, retry_after),
-            },
-            Some(unconfirmed) = confirming.next() => done.extend(unconfirmed),
+            }
+            Some(unrecorded) = confirming.next() => delivered.extend(unrecorded),
+            Some(unrecorded) = refusing.next() => refused.extend(unrecorded),
             () = group.wait_for(|state| queue(state).is_none_or(|now| !now.ptr_eq(&events))) => {}
             () = sleep_until(delivery.deadline()) => {}
         }
     }
 }
 
-/// Marks webhook events as delivered in the replicated state. Returns an empty list on success, and
-/// `numbers` if the proposal fails.
-async fn confirm(group: &Group, receiver: &Receiver, numbers: Vec<u64>) -> Vec<u64> {
-    let command = Command::Webhook(WebhookCommand::Confirm(receiver.clone(), numbers.clone()));
-    let (confirmed, ()) = tokio::join!(group.propose(new_request(), command), sleep(CONFIRM_AFTER));
-    if confirmed.is_ok() {
-        Vec::new()
-    } else {
-        numbers
-    }
+/// Proposes `command` for a batch of events. Returns an empty list on success, and `batch` if the
+/// proposal fails.
+async fn record<T: Clone + Send>(
+    group: &Group,
+    receiver: &Receiver,
+    command: fn(Receiver, Vec<T>) -> WebhookCommand,
+    batch: Vec<T>,
+) -> Vec<T> {
+    let command = Command::Webhook(command(receiver.clone(), batch.clone()));
+    let (recorded, ()) = tokio::join!(group.propose(new_request(), command), sleep(CONFIRM_AFTER));
+    if recorded.is_ok() { Vec::new() } else { batch }
 }

@@ -69,6 +69,7 @@ impl ServiceMetrics {
                 queues().map(|events| events.len()).sum(),
             ),
             (&self.outbox, "bytes", state.outbox.bytes),
+            (&self.outbox, "refused", state.outbox.refused().count()),
             (&self.outbox, "dropped", state.outbox.dropped as usize),
             (
                 &self.outbox,

@@ -9,11 +9,13 @@ use aws_lc_rs::digest::{self, SHA256};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::encoding;
 use flotilla_model::id::UnixMillis;
+use flotilla_model::room::RoomSummary;
 use flotilla_model::webhook::{Notice, QueuedEvent, Receiver, Webhook};
 use livekit_protocol as proto;
 use serde::Deserialize;
 
 use crate::config::SessionConfig;
+use crate::id_source::format_sid;
 use crate::token::{self, Claims, TokenError};
 use crate::{agent, convert};
 
@@ -65,12 +67,12 @@ impl TryFrom<WebhookConfig> for Webhook {
     }
 }
 
-/// Returns the request body for an event. The event `id` derives from its content, so all nodes and
-/// regions agree on it.
+/// Returns the request body for an event.
 #[must_use]
 pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
     let (room, notice) = queued.content()?;
     let mut event = proto::WebhookEvent {
+        id: event_id(&room, &notice),
         event: notice.name().to_owned(),
         room: Some(convert::room_summary(&room, &config.enabled_codecs)),
         created_at: (queued.at.0 / 1000) as i64,
@@ -98,16 +100,35 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
             ))
         }
     }
-    let subject = (
-        event.participant.as_ref().map(|one| &one.sid),
-        event.track.as_ref().map(|track| &track.sid),
-        event.job.as_ref().map(|job| &job.id),
-    );
-    event.id = format!(
-        "EV_{:016x}",
-        encoding::digest(&(&event.event, &room.sid, subject))
-    );
     serde_json::to_vec(&event).ok()
+}
+
+/// Returns the fields `event` and `id` of an event's body, or `None` if the event is malformed.
+#[must_use]
+pub fn name_and_id(queued: &QueuedEvent) -> Option<(String, String)> {
+    let (room, notice) = queued.content()?;
+    Some((notice.name().to_owned(), event_id(&room, &notice)))
+}
+
+/// Derives an id from the event's content, so that all nodes and regions agree on it. It has the
+/// length of LiveKit's ids.
+fn event_id(room: &RoomSummary, notice: &Notice) -> String {
+    let subject = match notice {
+        Notice::RoomStarted | Notice::RoomDeleted | Notice::RoomExpired => 0,
+        Notice::Joined(one) | Notice::Left(one, _) | Notice::Aborted(one, _) => {
+            encoding::digest(&one.sid)
+        }
+        Notice::Published(_, sid, track) | Notice::Unpublished(_, sid, track) => {
+            encoding::digest(&(sid, &track.sid))
+        }
+        Notice::Job(of) => {
+            encoding::digest(&agent::job_info(None, (&of.dispatch, &of.request), &of.job).id)
+        }
+    };
+    format_sid(
+        "EV_",
+        encoding::digest(&(notice.name(), &room.sid, subject)),
+    )
 }
 
 /// Returns the `Authorization` header for `body`.

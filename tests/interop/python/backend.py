@@ -10,6 +10,7 @@ from aiohttp import web
 from livekit import api
 from media import KEY, SECRET, until
 
+ROOM_EVENTS = ["room_started", "room_finished"]
 # Number of kills in each kill test. `make kills` sets 50.
 ROUNDS = int(os.environ.get("KILL_ROUNDS", "1"))
 
@@ -25,6 +26,11 @@ def join_token(room, identity, **claims):
 
 def server_api(url):
     return api.LiveKitAPI(url, KEY, SECRET)
+
+
+async def create_and_delete(server, room):
+    await server.room.create_room(api.CreateRoomRequest(name=room))
+    await server.room.delete_room(api.DeleteRoomRequest(room=room))
 
 
 async def restart(cluster, number):

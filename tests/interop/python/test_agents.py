@@ -26,7 +26,7 @@ PYTHON = pathlib.Path(sys.prefix) / "agents/bin/python"
 
 @pytest.fixture(scope="module")
 def cluster():
-    webhook = {"urls": [f"http://127.0.0.1:{PORT}"], "allow_own_addresses": True}
+    webhook = {"urls": [f"http://127.0.0.1:{PORT}"], "agent_job_events": True}
     with Cluster.running(settings={"webhook": webhook}) as cluster:
         yield cluster
 

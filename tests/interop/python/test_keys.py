@@ -34,6 +34,7 @@ SETTINGS = {
     "rtc": {"udp_port": 0, "node_ip": "127.0.0.1", "turn_servers": [OUTSIDE_TURN]},
     "webhook": {
         "urls": [f"http://127.0.0.1:{HOOKS}"],
+        "block_private_addresses": True,
         "allowed_cidrs": ["127.0.0.1/32"],
         "filter_params": {"exclude_events": ["participant_joined", "participant_left", "track_unpublished"]},
     },

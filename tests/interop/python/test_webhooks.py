@@ -9,14 +9,13 @@ import time
 import aiohttp
 import pytest
 from aiohttp import web
-from backend import ROUNDS, Receiver, join_token, restart, server_api
+from backend import ROOM_EVENTS, ROUNDS, Receiver, create_and_delete, join_token, restart, server_api
 from cluster import ROOT, Cluster, free_port
 from livekit import api
 from livekit.protocol import models, rtc
 from media import KEY, Client, together, token, until
 
 PORT, OTHER_PORT = free_port(), free_port()
-ROOM_EVENTS = ["room_started", "room_finished"]
 
 
 @pytest.fixture(scope="module")
@@ -26,11 +25,6 @@ def module_cluster():
     webhook = {"urls": [f"http://localhost:{PORT}"], "api_key": KEY, "allow_own_addresses": True}
     with Cluster.running(settings={"webhook": webhook, "room": {"room_configurations": presets}}) as cluster:
         yield cluster
-
-
-async def create_and_delete(server, room):
-    await server.room.create_room(api.CreateRoomRequest(name=room))
-    await server.room.delete_room(api.DeleteRoomRequest(room=room))
 
 
 def test_webhook_events_of_a_call_arrive_in_order(module_cluster, room):
@@ -57,6 +51,7 @@ def test_webhook_events_of_a_call_arrive_in_order(module_cluster, room):
         assert hooks.names(room, "/own") == ROOM_EVENTS
         started, joined, published, _, _, left, finished = hooks.of(room)
         assert (started.room.max_participants, started.room.metadata) == (5, "preset")
+        assert {len(event.id) for event in hooks.of(room)} == {len("EV_") + 12}
         assert (joined.participant.name, joined.room.num_participants) == ("Anna", 1)
         assert (published.track.sid, published.participant.identity, published.room.metadata) == (tone.sid, "anna", "")
         assert left.participant.disconnect_reason == models.CLIENT_INITIATED
@@ -79,18 +74,18 @@ def test_hanging_webhook_delivery_does_not_block_webhooks_of_other_rooms(module_
                 request.transport.write(b"this is no HTTP\r\n\r\n")
                 return web.Response()
             elif room.isdigit() and tries.count(room) == 1:
-                return web.Response(status=int(room), headers={"Location": "/elsewhere"})
+                return web.Response(status=int(room))
 
         async with server_api(module_cluster.url(1)) as server:
             await create_and_delete(server, "down")
             async with Receiver().at(PORT) as hooks:
                 hooks.answer = misbehave
-                for room in ("hangs", "garbage", "307", "503", "400"):
+                for room in ("hangs", "garbage", "404", "503", "400"):
                     await create_and_delete(server, room)
-                for room in ("down", "garbage", "307", "503", "400"):
+                for room in ("down", "garbage", "404", "503", "400"):
                     await hooks.has("room_finished", room)
                     assert hooks.names(room) == ROOM_EVENTS[room == "400" :]
-                assert not hooks.of("hangs") and not hooks.of("307", "/elsewhere")
+                assert not hooks.of("hangs")
                 hanging.set()
                 await hooks.has("room_finished", "hangs")
             with pytest.raises(api.TwirpError, match="unknown room configuration"):
@@ -99,7 +94,7 @@ def test_hanging_webhook_delivery_does_not_block_webhooks_of_other_rooms(module_
     asyncio.run(scenario())
 
 
-def test_webhooks_reject_loopback_urls_by_default_and_verify_tls(tmp_path, monkeypatch):
+def test_per_room_webhooks_reject_loopback_urls_by_default_and_verify_tls(tmp_path, monkeypatch):
     subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

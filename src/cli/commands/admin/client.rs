@@ -383,6 +383,37 @@ impl Client {
         .await
     }
 
+    pub(super) async fn webhooks(
+        &mut self,
+        room: &str,
+    ) -> anyhow::Result<List<proto::UndeliveredWebhook>> {
+        collect(async |page| {
+            let request = self.unary(proto::ListWebhooksRequest {
+                room: room.to_owned(),
+                consistency: self.consistency.into(),
+                page,
+            });
+            let response = self.service.list_webhooks(request).await;
+            let response = self.unpack(response)?;
+            Ok(ListPage {
+                entries: response.events,
+                next_page_token: response.next_page_token,
+                room_version: 0,
+                position: response.position,
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn resend_webhooks(
+        &mut self,
+        request: proto::ResendWebhooksRequest,
+    ) -> anyhow::Result<proto::ResendWebhooksResponse> {
+        let request = self.unary(request);
+        let response = self.service.resend_webhooks(request).await;
+        self.unpack(response)
+    }
+
     pub(super) async fn regions(&mut self) -> anyhow::Result<proto::ListRegionsResponse> {
         let request = self.unary(proto::ListRegionsRequest {
             consistency: self.consistency.into(),

@@ -82,6 +82,17 @@ pub(super) fn takeovers(list: &List<proto::Takeover>) -> Value {
     })
 }
 
+pub(super) fn webhooks(list: &List<proto::UndeliveredWebhook>) -> Value {
+    json!({
+        "events": render_all("UndeliveredWebhook", &list.entries),
+        "position": position(list.position),
+    })
+}
+
+pub(super) fn resent(response: &proto::ResendWebhooksResponse) -> Value {
+    render("ResendWebhooksResponse", response)
+}
+
 pub(super) fn rooms(rooms: &[proto::Room], at: Option<proto::Position>) -> Value {
     json!({
         "rooms": render_all("Room", rooms),

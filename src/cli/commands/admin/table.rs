@@ -170,6 +170,30 @@ pub(super) fn takeovers(takeovers: &[proto::Takeover]) -> String {
     print(&table, "No takeover.")
 }
 
+pub(super) fn webhooks(events: &[proto::UndeliveredWebhook]) -> String {
+    let mut table = table(&["number", "id", "event", "room", "url", "age", "state"]);
+    for event in events {
+        let state = if event.refused {
+            format!("refused: {}", event.reason)
+        } else {
+            "queued".to_owned()
+        };
+        row(
+            &mut table,
+            vec![
+                event.number.to_string(),
+                event.id.clone(),
+                event.event.clone(),
+                event.room.clone(),
+                event.url.clone(),
+                ago(event.created_at_ms),
+                state,
+            ],
+        );
+    }
+    print(&table, "No undelivered webhook events.")
+}
+
 pub(super) fn nodes(nodes: &[proto::Node]) -> String {
     let mut table = table(&[
         "node",

@@ -234,6 +234,41 @@ fn full_webhook_buffer_drops_the_oldest_events_of_the_receiver_with_the_largest_
 }
 
 #[test]
+fn newest_refused_webhooks_are_kept_until_they_are_resent_or_their_url_is_removed() {
+    use crate::webhook::{Outbox, WebhookCommand};
+    let numbers = |outbox: &Outbox| {
+        outbox
+            .refused()
+            .map(|(number, _)| number)
+            .collect::<Vec<_>>()
+    };
+    let mut replica = Replica::new();
+    replica.done(configure(NodeId(1), &["u"]));
+    replica.all((0..10).map(|number| {
+        Command::CreateRoom(CreateRoom {
+            metadata: "m".repeat(1 << 20),
+            ..create(&number.to_string())
+        })
+    }));
+    let events = (1..=11).map(|number| (number, "500".to_owned())).collect();
+    replica.done(Command::Webhook(WebhookCommand::Refuse(
+        webhook("u").receiver,
+        events,
+    )));
+    let stored = minicbor::to_vec(&replica.state.outbox).expect("the outbox encodes");
+    let outbox: Outbox = minicbor::decode(&stored).expect("the outbox decodes");
+    assert_eq!(
+        (numbers(&outbox), outbox.dropped, outbox.bytes),
+        ((4..=10).collect(), 3, 0)
+    );
+    replica.done(Command::Webhook(WebhookCommand::Resend(vec![1, 4, 4])));
+    assert_eq!(queued(&replica.state, "u"), "room_started");
+    assert_eq!(numbers(&replica.state.outbox), [5, 6, 7, 8, 9, 10]);
+    replica.done(configure(NodeId(1), &[]));
+    assert!(numbers(&replica.state.outbox).is_empty());
+}
+
+#[test]
 fn room_over_its_webhook_quota_drops_only_its_own_new_events() {
     let mut replica = Replica::with_job();
     let metadata = "m".repeat(1 << 20);

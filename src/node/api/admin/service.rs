@@ -134,6 +134,20 @@ impl Admin for AdminService {
         self.takeovers(&request.into_inner()).map(Response::new)
     }
 
+    async fn list_webhooks(
+        &self,
+        request: Request<proto::ListWebhooksRequest>,
+    ) -> Result<Response<proto::ListWebhooksResponse>, Status> {
+        self.webhooks(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn resend_webhooks(
+        &self,
+        request: Request<proto::ResendWebhooksRequest>,
+    ) -> Result<Response<proto::ResendWebhooksResponse>, Status> {
+        self.resend(request.into_inner()).await.map(Response::new)
+    }
+
     async fn watch(
         &self,
         request: Request<proto::WatchRequest>,

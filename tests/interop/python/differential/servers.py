@@ -46,7 +46,7 @@ async def receiving_webhooks(settings):
 @contextlib.asynccontextmanager
 async def flotilla(settings, nodes=3):
     async with receiving_webhooks(settings) as (settings, bodies):
-        cluster = Cluster(nodes, merged(settings, {"webhook": {"allow_own_addresses": True}}))
+        cluster = Cluster(nodes, settings)
         try:
             await asyncio.to_thread(cluster.start)
             yield Server("flotilla", [cluster.url(node.number) for node in cluster.nodes], bodies)
