@@ -66,11 +66,13 @@ install_other_sdks() {
     pip_install "$venv/agents" --no-compile -r "$python/agents.txt"
     cat "$python"/{oldest,agents}.txt >"$venv/others.txt"
   fi
-  if ! cmp -s "$js/package-lock.json" "$js/node_modules/.installed"; then
-    echo "installing the JavaScript SDKs into $js/node_modules"
-    (cd "$js" && npm ci --silent)
-    cp "$js/package-lock.json" "$js/node_modules/.installed"
-  fi
+  # `@livekit/agents` has its own package, because it needs another version of `@livekit/rtc-node`.
+  for package in "$js" "$js/agents"; do
+    cmp -s "$package/package-lock.json" "$package/node_modules/.installed" && continue
+    echo "installing the JavaScript SDKs into $package/node_modules"
+    (cd "$package" && npm ci --silent)
+    cp "$package/package-lock.json" "$package/node_modules/.installed"
+  done
 }
 
 for part in "${@:?name python, sdks, system or bench}"; do

@@ -340,6 +340,12 @@ const KEYS: &[Key] = &[
         "false",
         "`RemoveParticipant` without `revoke_token_ts` revokes the identity's earlier tokens for 30 days. Tokens need an accurate `nbf` or `iat`. Use the same value on all nodes.",
     ),
+    node(
+        "room.restart_failed_agent_jobs",
+        "true or false",
+        "false",
+        "Run an agent job again if it fails or crashes while its worker stays connected. This can repeat side effects, such as a phone call. Use the same value on all nodes.",
+    ),
     map(node(
         "room.room_configurations",
         "map of name to `RoomConfiguration`",

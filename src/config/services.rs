@@ -28,6 +28,8 @@ pub struct Services {
     pub data_tracks: bool,
     /// Whether `RemoveParticipant` revokes tokens even if the request has no `revoke_token_ts`.
     pub revoke_tokens_on_removal: bool,
+    /// Whether a job that fails on a connected worker runs again.
+    pub restart_failed_agent_jobs: bool,
     /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
 }
@@ -65,6 +67,7 @@ pub(crate) struct ServicesFile {
 struct RoomSection {
     enable_full_room_in_webhooks: bool,
     revoke_tokens_on_removal: bool,
+    restart_failed_agent_jobs: bool,
     room_configurations: BTreeMap<String, RoomConfigClaim>,
 }
 
@@ -143,6 +146,7 @@ impl Services {
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,
+            restart_failed_agent_jobs: file.room.restart_failed_agent_jobs,
             worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
                 Some(0) => usize::MAX,
                 given => given.unwrap_or(2 << 20),

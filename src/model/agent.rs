@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Pending ─► Offered ─► Running ⇄ Detached ─► Ended
-//!    ▲──────────┴──────────┴─────────┘   declined, failed, or worker and agent are gone
+//!    ▲──────────┴──────────┴─────────┘   declined, or worker and agent are lost
 //! ```
 //! [`crate::apply`] chooses the workers. The node that a worker is connected to watches
 //! [`Agents::assignments`], and commits the worker's responses through Raft.
@@ -88,6 +88,10 @@ pub struct Worker {
     /// Last reported load.
     #[n(3)]
     pub load: Load,
+    /// Whether a job that fails on this worker is retried. By default, only the loss of the worker
+    /// causes a retry.
+    #[cbor(n(4), tag(11))]
+    pub restarts_failed_jobs: Option<bool>,
 }
 
 /// A room's request for an agent (`livekit.RoomAgentDispatch`).
@@ -143,6 +147,13 @@ pub struct Dispatch {
     /// Jobs by [`Job::number`].
     #[cbor(n(4), with = "adapter")]
     pub jobs: Map<u64, Arc<Job>>,
+    /// When `DeleteDispatch` was called. The record stays briefly, so that its agents can leave.
+    #[cbor(n(5), tag(11))]
+    pub deleted_at: Option<UnixMillis>,
+    /// When an equal dispatch replaced this one, which was waiting for a worker. A replaced
+    /// dispatch gets no room job.
+    #[cbor(n(6), tag(11))]
+    pub replaced_at: Option<UnixMillis>,
 }
 
 /// Lifecycle state of a job.
@@ -168,7 +179,24 @@ pub enum JobPhase {
     Failed(#[n(0)] String),
 }
 
-/// A task for one agent. A failed job is retried as a new attempt.
+/// The progress of an accepted job, as the server observes it. Some workers report no job status.
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
+pub enum Progress {
+    /// The assignment was sent to the worker. The agent may join at any time, or never.
+    #[cbor(n(0), tag(11))]
+    Assigned,
+    /// The agent is in the room.
+    #[cbor(n(1), tag(11))]
+    Joined,
+    /// The agent has left the room on purpose.
+    #[cbor(n(2), tag(11))]
+    Left,
+    /// The agent's connection has failed.
+    #[cbor(n(3), tag(11))]
+    Lost,
+}
+
+/// A task for one agent. An interrupted job is retried as a new attempt.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Job {
     /// Identifies the job across all its attempts.
@@ -205,6 +233,17 @@ pub struct Job {
     /// Agent workers that were already offered the job since its last retry backoff.
     #[n(10)]
     pub tried: BTreeSet<WorkerId>,
+    /// Progress of this attempt, or `None` until its assignment is sent.
+    #[cbor(n(11), tag(11))]
+    pub progress: Option<Progress>,
+    /// When a worker last reported this attempt as running. Such a worker also reports the result,
+    /// and claims the job after a reconnect.
+    #[cbor(n(12), tag(11))]
+    pub reported_at: Option<UnixMillis>,
+    /// When the worker of a detached job disconnected. `None` if its node was lost instead, which
+    /// the worker normally survives.
+    #[cbor(n(13), tag(11))]
+    pub worker_lost_at: Option<UnixMillis>,
 }
 
 impl Job {
@@ -213,6 +252,12 @@ impl Job {
     #[must_use]
     pub fn id(&self) -> JobId {
         JobId(format!("AJ_{:016x}-{}", self.number, self.attempt))
+    }
+
+    /// Returns whether the agent of this attempt has joined the room at some time.
+    #[must_use]
+    pub const fn has_joined(&self) -> bool {
+        !matches!(self.progress, None | Some(Progress::Assigned))
     }
 
     /// Returns the worker that the job is offered or assigned to.
@@ -229,6 +274,23 @@ impl Job {
     pub const fn has_ended(&self) -> bool {
         matches!(self.phase, JobPhase::Succeeded | JobPhase::Failed(_))
     }
+}
+
+/// Returns whether a job in one of `rooms` has a later attempt than `id`.
+pub fn is_superseded<'a>(id: &JobId, rooms: impl IntoIterator<Item = &'a Arc<Room>>) -> bool {
+    let parse = || {
+        let (number, attempt) = id.0.strip_prefix("AJ_")?.split_once('-')?;
+        u64::from_str_radix(number, 16)
+            .ok()
+            .zip(attempt.parse::<u32>().ok())
+    };
+    parse().is_some_and(|(number, attempt)| {
+        rooms
+            .into_iter()
+            .flat_map(|room| room.services.dispatches.values())
+            .filter_map(|dispatch| dispatch.jobs.get(&number))
+            .any(|job| job.attempt > attempt)
+    })
 }
 
 /// A job's room, dispatch and number.
@@ -308,6 +370,9 @@ pub enum JobUpdate {
     /// The job has failed, for this reason.
     #[n(4)]
     Failed(#[n(0)] String),
+    /// The worker's node has sent the assignment.
+    #[cbor(n(5), tag(11))]
+    Assigned,
 }
 
 /// A command for agent workers, dispatches or jobs.

@@ -659,7 +659,7 @@ pub enum Rejection {
     #[n(12)]
     RegionRefused(#[n(0)] String),
     /// The agent dispatch or job does not exist.
-    #[error("dispatch does not exist")]
+    #[error("dispatch ID not found")]
     #[n(13)]
     DispatchNotFound,
     /// The destination room already has a participant with this identity.

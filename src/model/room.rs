@@ -124,8 +124,8 @@ pub struct RoomSetup {
     /// Agents to dispatch.
     #[cbor(n(0), with = "adapter")]
     pub agents: Vec<Arc<AgentRequest>>,
-    /// Whether the client has requested these agents before. If so, they are dispatched only if the
-    /// room is new.
+    /// Whether the caller may have requested these agents before. If so, they are dispatched only
+    /// if the room is new.
     #[n(1)]
     pub is_repeated: bool,
     /// Webhooks to add.

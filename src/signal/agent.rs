@@ -4,22 +4,25 @@
 //! job offers and terminations to its worker. It turns the worker's messages into Raft proposals.
 //! The `/agent` task in `flotilla-node` owns the session.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::agent::{
     AgentCommand, AgentRequest, JOB_ATTRIBUTE, Job, JobKey, JobKind, JobPhase, JobUpdate, JobView,
-    Load, Pool,
+    Load, Pool, Progress, is_superseded,
 };
+use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, JobId, UnixMillis, WorkerId};
 use flotilla_model::limit::NAME_BYTES_MAX;
 use flotilla_model::map::Map;
 use flotilla_model::permission::Permission;
 use livekit_protocol as proto;
+use prost::Message as _;
 use proto::server_message::Message;
 use proto::worker_message::Message as Incoming;
 
+use crate::api::{ApiError, Format};
 use crate::config::SessionConfig;
 use crate::convert;
 use crate::token::{self, Claims, VideoGrant};
@@ -31,6 +34,8 @@ const TOKEN_LIFETIME_S: u64 = 3600;
 const LOAD_STEP: u8 = 5;
 /// Maximum number of jobs in one `migrate_job` message.
 const MIGRATED_MAX: usize = 10_000;
+/// Maximum number of unanswered offers for `simulate_job`. Beyond it, the oldest is dropped.
+const SIMULATED_MAX: usize = 64;
 
 /// Returns whether a token may register an agent worker. It needs the `agent` grant, and must not
 /// be a token that a node issued to a participant.
@@ -41,20 +46,53 @@ pub fn may_register(claims: &Claims) -> bool {
         && !claims.attributes.contains_key(JOB_ATTRIBUTE)
 }
 
+/// Decodes a worker's message. Text frames contain JSON, and binary frames contain protobuf.
+///
+/// # Errors
+///
+/// Returns `malformed` if the payload is not a `WorkerMessage`.
+pub fn decode(format: Format, payload: &[u8]) -> Result<proto::WorkerMessage, ApiError> {
+    format.read(payload)
+}
+
+/// Encodes a message for a worker, which expects the format of its own last message.
+///
+/// # Errors
+///
+/// Fails if JSON has no name for an enum value.
+pub fn encode(format: Format, message: Message) -> serde_json::Result<Vec<u8>> {
+    let message = proto::ServerMessage {
+        message: Some(message),
+    };
+    match format {
+        Format::Protobuf => Ok(message.encode_to_vec()),
+        Format::Json => serde_json::to_vec(&message),
+    }
+}
+
+/// Returns the response if `message` is a ping. A worker may ping before it registers.
+#[must_use]
+pub fn pong_for(message: &proto::WorkerMessage, now: UnixMillis) -> Option<Message> {
+    let Some(Incoming::Ping(ping)) = &message.message else {
+        return None;
+    };
+    Some(Message::Pong(proto::WorkerPong {
+        last_timestamp: ping.timestamp,
+        timestamp: convert::millis(now),
+    }))
+}
+
 /// An action that the node performs in response to an agent worker's message.
 #[derive(Debug)]
 pub enum Step {
     /// Sends a message to the agent worker.
     Send(Box<Message>),
-    /// Proposes a command through Raft, then sends the agent worker the `applied` or `refused`
-    /// reply.
+    /// Proposes a command through Raft.
     Propose {
         /// The command to propose.
         command: AgentCommand,
         /// The reply if the command is applied.
         applied: Option<Box<Message>>,
-        /// The reply if the command is rejected.
-        refused: Option<Box<Message>>,
     },
     /// Counts an invalid message under the given metric label.
     Discard(&'static str),
@@ -76,8 +114,18 @@ pub struct WorkerSession {
     load: Load,
     /// The jobs assigned to the agent worker as of the last call to [`Self::follow`].
     assigned: Map<JobId, JobKey>,
+    /// The jobs that were waiting for a worker when this one registered.
+    initial: Option<Map<JobId, JobKey>>,
     /// The time at which each assigned job was offered to the agent worker.
     offered: BTreeMap<JobId, UnixMillis>,
+    /// The assigned jobs whose agents have joined.
+    joined: BTreeSet<JobId>,
+    /// The assigned jobs that the worker has declined or ended. They need no termination.
+    released: BTreeSet<JobId>,
+    /// Unanswered offers for `simulate_job`. Such jobs have no dispatch, and are not replicated.
+    simulated: VecDeque<proto::Job>,
+    /// Number of `simulate_job` requests so far.
+    simulations: u64,
 }
 
 impl WorkerSession {
@@ -92,12 +140,16 @@ impl WorkerSession {
         config: Arc<SessionConfig>,
         first: proto::WorkerMessage,
     ) -> Result<Self, &'static str> {
-        let Some(Incoming::Register(request)) = first.message else {
+        let Some(Incoming::Register(mut request)) = first.message else {
             return Err("the first message must be a registration");
         };
         let kind = [JobKind::Room, JobKind::Publisher, JobKind::Participant]
             .into_iter()
             .find(|kind| *kind as i32 == request.r#type);
+        // LiveKit does not copy the source restriction into the agent's token.
+        if let Some(permission) = &mut request.allowed_permissions {
+            permission.can_publish_sources.clear();
+        }
         let default_permission = Permission {
             can_update_metadata: true,
             ..Claims::default().permission()
@@ -121,7 +173,12 @@ impl WorkerSession {
             },
             load: Load::default(),
             assigned: Map::new(),
+            initial: None,
             offered: BTreeMap::new(),
+            joined: BTreeSet::new(),
+            released: BTreeSet::new(),
+            simulated: VecDeque::new(),
+            simulations: 0,
         })
     }
 
@@ -155,27 +212,37 @@ impl WorkerSession {
             .unwrap_or_default();
         // Terminate a job only if it is gone from the replicated state. A job also loses its
         // assignment when the worker declines it or reconnects, and then needs no termination.
-        let ended = self
-            .assigned
-            .keys()
-            .filter(|id| !assigned.contains_key(*id) && state.job(id).is_none());
-        let mut messages: Vec<_> = ended.map(termination).collect();
+        // As in LiveKit, a job that never joined its room outlives that room.
+        let ended = self.assigned.iter().filter(|(id, (room, ..))| {
+            !assigned.contains_key(*id)
+                && state.job(id).is_none()
+                && !self.released.contains(*id)
+                && (self.joined.contains(*id) || state.rooms.contains_key(room))
+        });
+        let mut messages: Vec<_> = ended.map(|(id, _)| termination(id)).collect();
+        self.joined.retain(|id| assigned.contains_key(id));
+        self.released.retain(|id| assigned.contains_key(id));
         self.offered.retain(|id, _| assigned.contains_key(id));
         for (id, view) in assigned
             .iter()
             .filter_map(|(id, place)| Some((id, state.job_at(place)?)))
         {
+            if view.job.has_joined() {
+                self.joined.insert(id.clone());
+            }
             let at = view.job.updated_at;
             if matches!(view.job.phase, JobPhase::Offered(_))
                 && self.offered.insert(id.clone(), at) != Some(at)
             {
-                let job = Some(job_in_room(view, &self.config));
+                self.released.remove(id);
+                let job = Some(self.as_running(job_in_room(view, &self.config)));
                 messages.push(Message::Availability(proto::AvailabilityRequest {
                     job,
                     resuming: view.job.attempt > 1,
                 }));
             }
         }
+        self.initial.get_or_insert_with(|| assigned.clone());
         self.assigned = assigned;
         messages
     }
@@ -188,18 +255,9 @@ impl WorkerSession {
         message: proto::WorkerMessage,
     ) -> Vec<Step> {
         let step = match message.message {
-            Some(Incoming::Ping(ping)) => {
-                let pong = proto::WorkerPong {
-                    last_timestamp: ping.timestamp,
-                    timestamp: convert::millis(now),
-                };
-                Some(Step::Send(Box::new(Message::Pong(pong))))
-            }
+            Some(Incoming::Ping(_)) => pong_for(&message, now).map(Box::new).map(Step::Send),
             Some(Incoming::UpdateWorker(status)) => self.handle_status(&status),
-            Some(Incoming::Availability(answer)) => Some(
-                self.handle_availability(now, state, answer)
-                    .unwrap_or(Step::Discard("late_answer")),
-            ),
+            Some(Incoming::Availability(answer)) => self.handle_availability(now, state, answer),
             Some(Incoming::UpdateJob(report)) => {
                 let update = match report.status() {
                     proto::JobStatus::JsPending | proto::JobStatus::JsRunning => JobUpdate::Running,
@@ -216,34 +274,68 @@ impl WorkerSession {
                     .filter_map(|id| self.report(state, id.into(), JobUpdate::Running))
                     .collect();
             }
-            Some(Incoming::Register(_) | Incoming::SimulateJob(_)) | None => {
-                Some(Step::Discard("unsupported"))
-            }
+            Some(Incoming::SimulateJob(request)) => Some(self.simulate(now, request)),
+            Some(Incoming::Register(_)) | None => Some(Step::Discard("unsupported")),
         };
         step.into_iter().collect()
+    }
+
+    /// Returns the step that follows once `reply` is sent. Until the log records an assignment as
+    /// sent, the loss of this node retries the job.
+    #[must_use]
+    pub fn after_reply(&self, state: &State, reply: &Message) -> Option<Step> {
+        let Message::Assignment(assignment) = reply else {
+            return None;
+        };
+        let id = JobId(assignment.job.as_ref()?.id.clone());
+        Some(match state.job(&id) {
+            Some(_) => self.propose(id, JobUpdate::Assigned, None),
+            None => Step::Send(Box::new(termination(&id))),
+        })
+    }
+
+    /// Handles the worker's close frame. A worker stops its jobs before it closes, so unreported
+    /// jobs without an agent have ended.
+    #[must_use]
+    pub fn handle_close(&self, state: &State) -> Vec<Step> {
+        let views = self.assigned.values().filter_map(|key| state.job_at(key));
+        views
+            .filter(|view| view.job.worker() == Some(&self.id) && view.job.reported_at.is_none())
+            .filter_map(|JobView { job, .. }| {
+                let update = match job.progress? {
+                    Progress::Joined => return None,
+                    Progress::Assigned | Progress::Left => JobUpdate::Succeeded,
+                    Progress::Lost => JobUpdate::Failed("the worker has stopped".to_owned()),
+                };
+                Some(self.propose(job.id(), update, None))
+            })
+            .collect()
     }
 
     /// Returns a Raft command that updates the agent worker's load, if it differs enough from the
     /// replicated value.
     #[must_use]
     pub fn load_update(&self, state: &State) -> Option<AgentCommand> {
-        let (known, load) = (state.agents.workers.get(&self.id)?.load, self.load);
+        let (known, mut load) = (state.agents.workers.get(&self.id)?.load, self.load);
+        // LiveKit gives no job to a fully loaded worker, whatever its status says.
+        load.is_full |= load.percent == 100;
         let differs = (known.is_full, known.jobs) != (load.is_full, load.jobs)
             || known.percent.abs_diff(load.percent) >= LOAD_STEP;
         differs.then(|| AgentCommand::SetLoad(self.id.clone(), load))
     }
 
-    /// Stores the agent worker's reported status. A load outside 0 to 1 is treated as 100 %.
+    /// Stores the agent worker's reported status. The load is clamped to 0 to 1, and a worker
+    /// that reports NaN is asked last.
     fn handle_status(&mut self, status: &proto::UpdateWorkerStatus) -> Option<Step> {
         let is_valid = (0.0..=1.0).contains(&status.load);
         let is_full = status.status.map_or(self.load.is_full, |status| {
             status != proto::WorkerStatus::WsAvailable as i32
         });
         self.load = Load {
-            percent: if is_valid {
-                (status.load * 100.0).round() as u8
+            percent: if status.load.is_nan() {
+                99
             } else {
-                100
+                (status.load.clamp(0.0, 1.0) * 100.0) as u8
             },
             jobs: self.assigned.len() as u32,
             is_full: is_full || status.draining,
@@ -251,50 +343,105 @@ impl WorkerSession {
         (!is_valid).then_some(Step::Discard("bad_load"))
     }
 
+    /// Offers the worker a job in a room of its choice. Like LiveKit, ignores the requested type.
+    #[expect(deprecated, reason = "older workers have namespaces")]
+    fn simulate(&mut self, now: UnixMillis, request: proto::SimulateJobRequest) -> Step {
+        let Some(room) = &request.room else {
+            return Step::Discard("no_room");
+        };
+        // On LiveKit no dispatch waits for a worker, so the room expects only one agent.
+        let mut initial = self.initial.iter().flatten();
+        if initial
+            .any(|(id, (name, ..))| name.as_str() == room.name && self.assigned.contains_key(id))
+        {
+            return Step::Discard("already_dispatched");
+        }
+        self.simulations += 1;
+        let kind = request
+            .participant
+            .as_ref()
+            .map_or(JobKind::Room, |_| JobKind::Publisher);
+        let job = self.as_running(proto::Job {
+            id: format!("AJ_{:016x}", digest(&(&self.id, self.simulations))),
+            r#type: kind as i32,
+            room: request.room,
+            participant: request.participant,
+            namespace: self.pool.namespace.clone(),
+            agent_name: self.pool.agent_name.clone(),
+            state: Some(proto::JobState {
+                started_at: nanos(now),
+                updated_at: nanos(now),
+                ..proto::JobState::default()
+            }),
+            ..proto::Job::default()
+        });
+        self.simulated.truncate(SIMULATED_MAX - 1);
+        self.simulated.push_front(job.clone());
+        Step::Send(Box::new(Message::Availability(
+            proto::AvailabilityRequest {
+                job: Some(job),
+                resuming: false,
+            },
+        )))
+    }
+
+    /// Marks a job as running on this worker. LiveKit does so already in the offer.
+    fn as_running(&self, mut job: proto::Job) -> proto::Job {
+        let state = job.state.get_or_insert_default();
+        state.set_status(proto::JobStatus::JsRunning);
+        state.worker_id = self.id.to_string();
+        job
+    }
+
     fn handle_availability(
-        &self,
+        &mut self,
         now: UnixMillis,
         state: &State,
         mut answer: proto::AvailabilityResponse,
     ) -> Option<Step> {
         let id = JobId(answer.job_id.clone());
-        let view = state
-            .job(&id)
-            .filter(|view| view.job.phase == JobPhase::Offered(self.id.clone()))?;
+        let accepts = answer.available && !answer.terminate;
         if answer.participant_identity.is_empty() {
             answer.participant_identity = format!("agent-{id}");
         }
-        let (update, applied) = if answer.terminate {
-            (JobUpdate::Succeeded, None)
-        } else if answer.available {
-            (
-                JobUpdate::Accepted(answer.participant_identity.clone().into()),
-                self.assignment(now, view, answer),
-            )
-        } else {
-            (JobUpdate::Declined, None)
+        if let Some(index) = self.simulated.iter().position(|job| job.id == id.0) {
+            let job = self.simulated.remove(index).filter(|_| accepts)?;
+            return self.assignment(now, (job, 1), answer).map(Step::Send);
+        }
+        let offered = state
+            .job(&id)
+            .filter(|view| view.job.phase == JobPhase::Offered(self.id.clone()));
+        let Some(view) = offered else {
+            return Some(Step::Discard("late_answer"));
         };
-        Some(Step::Propose {
-            command: AgentCommand::UpdateJob(self.id.clone(), id, update),
-            applied,
-            refused: None,
-        })
+        if accepts {
+            let update = JobUpdate::Accepted(answer.participant_identity.clone().into());
+            let job = self.as_running(job_in_room(view, &self.config));
+            let assignment = self.assignment(now, (job, view.job.attempt), answer);
+            return Some(self.propose(id, update, assignment));
+        }
+        self.released.insert(id.clone());
+        let update = if answer.terminate {
+            JobUpdate::Succeeded
+        } else {
+            JobUpdate::Declined
+        };
+        Some(self.propose(id, update, None))
     }
 
     fn assignment(
         &self,
         now: UnixMillis,
-        view: JobView<'_>,
+        (mut job, attempt): (proto::Job, u32),
         answer: proto::AvailabilityResponse,
     ) -> Option<Box<Message>> {
-        let job = Job {
-            phase: JobPhase::Running(self.id.clone()),
-            identity: answer.participant_identity.clone().into(),
-            ..view.job.clone()
-        };
+        let state = job.state.get_or_insert_default();
+        state
+            .participant_identity
+            .clone_from(&answer.participant_identity);
         let own = [
             ("lk.agent_name", self.pool.agent_name.clone()),
-            (JOB_ATTRIBUTE, format!("{}:{}", job.id(), job.attempt)),
+            (JOB_ATTRIBUTE, format!("{}:{attempt}", job.id)),
         ];
         let mut claims = Claims {
             sub: answer.participant_identity,
@@ -308,14 +455,14 @@ impl WorkerSession {
                 .collect(),
             video: Some(VideoGrant {
                 room_join: true,
-                room: view.room.name.to_string(),
+                room: job.room.as_ref()?.name.clone(),
                 ..VideoGrant::default()
             }),
             ..Claims::valid_for(now, TOKEN_LIFETIME_S)
         };
         claims.set_permission(&self.permission);
         Some(Box::new(Message::Assignment(proto::JobAssignment {
-            job: Some(job_in_room(JobView { job: &job, ..view }, &self.config)),
+            job: Some(job),
             url: None,
             token: token::create(
                 claims,
@@ -326,20 +473,27 @@ impl WorkerSession {
         })))
     }
 
-    /// Handles an agent worker's job status update. Terminates a running job if the replicated
-    /// state machine rejects the update.
-    fn report(&self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
+    /// Handles a job status update. Terminates an attempt that a retry has superseded. Other
+    /// unknown jobs continue, because development tools start jobs without a dispatch.
+    fn report(&mut self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
         let runs = update == JobUpdate::Running;
-        let refused = runs.then(|| Box::new(termination(&id)));
         let Some(JobView { job, .. }) = state.job(&id) else {
-            return refused.map(Step::Send);
+            return (runs && is_superseded(&id, state.rooms.values()))
+                .then(|| Step::Send(Box::new(termination(&id))));
         };
-        let is_known = runs && job.due.is_none() && job.phase == JobPhase::Running(self.id.clone());
-        (!is_known).then(|| Step::Propose {
+        if !runs {
+            self.released.insert(id.clone());
+        }
+        let is_known =
+            runs && job.reported_at.is_some() && job.phase == JobPhase::Running(self.id.clone());
+        (!is_known).then(|| self.propose(id, update, None))
+    }
+
+    fn propose(&self, id: JobId, update: JobUpdate, applied: Option<Box<Message>>) -> Step {
+        Step::Propose {
             command: AgentCommand::UpdateJob(self.id.clone(), id, update),
-            applied: None,
-            refused,
-        })
+            applied,
+        }
     }
 }
 

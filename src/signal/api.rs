@@ -60,7 +60,7 @@ impl Format {
         }
     }
 
-    fn read<T: Described>(self, body: &[u8]) -> Result<T, ApiError> {
+    pub(crate) fn read<T: Described>(self, body: &[u8]) -> Result<T, ApiError> {
         let malformed = |format: &str, error: String| {
             let text = format!("the {format} request could not be decoded: {error}");
             ApiError::new(Code::Malformed, text)

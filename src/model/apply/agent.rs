@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::job::Scheduler;
 use super::{Context, State, done};
-use crate::agent::{AgentCommand, AgentRequest, Dispatch, JobUpdate, Worker};
+use crate::agent::{AgentCommand, AgentRequest, Dispatch, JobKind, JobUpdate, Worker};
 use crate::command::{Command, Rejection, Reply};
 use crate::deadline::Due;
 use crate::encoding::digest;
@@ -24,6 +24,8 @@ use crate::room::{Room, RoomSetup};
 /// Workers without an agent name are dispatched to new rooms automatically. New rooms still get
 /// that dispatch for this long after the last such worker disconnects.
 const AUTO_DISPATCH_GRACE_MS: u64 = 10 * 60 * 1000;
+/// Time that the agents of a deleted dispatch have to leave before they are removed, as in LiveKit.
+const SHUTDOWN_TIMEOUT_MS: u64 = 3_000;
 
 impl State {
     pub(super) fn run_agent(
@@ -40,6 +42,17 @@ impl State {
                 limit::check("workers", self.agents.workers.len() + 1, limit::WORKERS_MAX)?;
                 if !self.is_connected(worker) {
                     return Err(Rejection::NodeNotFound);
+                }
+                // The first unnamed worker also serves the participants of existing rooms.
+                if pool.agent_name.is_empty()
+                    && pool.kind != JobKind::Room
+                    && !self.has_unnamed_workers(context.at)
+                {
+                    for room in self.rooms.clone().values() {
+                        if room.services.dispatches.is_empty() {
+                            self.add_unnamed_dispatch(context, &room.name);
+                        }
+                    }
                 }
                 self.put_worker(context, id, Some(Arc::new(worker.clone())));
             }
@@ -70,15 +83,49 @@ impl State {
                     }
                     _ => _ = self.room(room)?,
                 }
+                self.replace_dispatches(context, room, id, request)?;
                 self.add_dispatch(context, room, id, request);
             }
-            AgentCommand::DeleteDispatch(room, id) => {
-                let dispatch = self.dispatch(room, id).ok_or(Rejection::DispatchNotFound)?;
-                Scheduler::new(self, context, (self.room(room)?, id), dispatch).end_all();
-                self.put_dispatch(context, room, id, None);
-            }
+            AgentCommand::DeleteDispatch(room, id) => self.delete_dispatch(context, room, id)?,
         }
         Ok(done(Version(0)))
+    }
+
+    /// Lets the new dispatch `id` replace the waiting and interrupted jobs of the same agent.
+    fn replace_dispatches(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        id: &DispatchId,
+        request: &AgentRequest,
+    ) -> Result<(), Rejection> {
+        let dispatches = self.room(name)?.services.dispatches.clone();
+        for (other, old) in &dispatches {
+            if other != id && old.imported_from.is_none() && old.request.is_same_agent(request) {
+                let new = Scheduler::new(self, context, (self.room(name)?, other), old)
+                    .replace_with(request);
+                self.put_dispatch(context, name, other, Some(new));
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_dispatch(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        id: &DispatchId,
+    ) -> Result<(), Rejection> {
+        let known = self
+            .dispatch(name, id)
+            .filter(|known| known.deleted_at.is_none())
+            .ok_or(Rejection::DispatchNotFound)?;
+        let room = self.room(name)?;
+        let mut ended = Scheduler::new(self, context, (room, id), known).end_all();
+        ended.deleted_at = Some(context.at);
+        let kept = has_agents(room, &ended).then_some(ended);
+        self.put_dispatch(context, name, id, kept);
+        Ok(())
     }
 
     /// Looks up a dispatch of a room.
@@ -141,15 +188,20 @@ impl State {
         room: &RoomName,
         requests: &[Arc<AgentRequest>],
     ) {
-        let existing = self
+        let Some(before) = self
             .rooms
             .get(room)
-            .map(|room| room.services.dispatches.clone())
-            .unwrap_or_default();
+            .filter(|_| !requests.is_empty())
+            .cloned()
+        else {
+            return;
+        };
         for (index, request) in requests.iter().enumerate() {
-            let is_present = existing
-                .values()
-                .any(|dispatch| dispatch.request.is_same_agent(request) && !is_finished(dispatch));
+            let is_present = before.services.dispatches.values().any(|dispatch| {
+                dispatch.request.is_same_agent(request)
+                    && dispatch.deleted_at.is_none()
+                    && (!is_finished(dispatch) || has_agents(&before, dispatch))
+            });
             // At the room's dispatch limit, skip the agent instead of failing the join.
             if is_present || self.check_dispatches(room, None).is_err() {
                 continue;
@@ -166,7 +218,10 @@ impl State {
             .get(room)
             .into_iter()
             .flat_map(|room| room.services.dispatches.values());
-        let count = known.filter(|dispatch| !is_finished(dispatch)).count();
+        // A configured limit also counts replaced dispatches, which the caller still sees listed.
+        let count = known
+            .filter(|one| !is_finished(one) || (max.is_some() && one.replaced_at.is_some()))
+            .count();
         let max = limit::configured(max, limit::DISPATCHES_MAX);
         limit::check("dispatches of a room", count + 1, max)
     }
@@ -190,6 +245,8 @@ impl State {
             imported_from: None,
             term: known.map_or(0, |known| known.term.saturating_add(1)),
             jobs: Map::new(),
+            deleted_at: None,
+            replaced_at: None,
         };
         self.put_dispatch(context, room, id, Some(dispatch));
         context.to_schedule.insert(room.clone());
@@ -204,7 +261,7 @@ impl State {
         }
     }
 
-    /// Stores or deletes a dispatch. If a job attempt has ended, removes its agent from the room.
+    /// Stores or deletes a dispatch. Removes the agents of deleted and retried jobs from the room.
     /// Returns true if the state changed.
     pub(super) fn put_dispatch(
         &mut self,
@@ -229,7 +286,7 @@ impl State {
         let old = old.filter(|old| old.imported_from.is_none());
         for job in old.iter().flat_map(|old| old.jobs.values()) {
             let next = new.as_ref().and_then(|new| new.jobs.get(&job.number));
-            if next.is_none_or(|next| next.has_ended() || next.attempt != job.attempt)
+            if next.is_none_or(|next| next.attempt != job.attempt)
                 && self
                     .rooms
                     .get(name)
@@ -254,7 +311,7 @@ impl State {
     ) {
         let [before, after] = [old, new].map(|dispatch| {
             let own = dispatch.filter(|dispatch| dispatch.imported_from.is_none())?;
-            own.jobs.values().filter_map(|job| job.due).min()
+            removal_time(own).or_else(|| own.jobs.values().filter_map(|job| job.due).min())
         });
         self.deadlines
             .change(Due::Dispatch(room.clone(), id.clone()), before, after);
@@ -395,8 +452,7 @@ impl State {
         }
         for room in created {
             if self.dispatches_automatically(context.at, command) {
-                let request = Arc::<AgentRequest>::default();
-                self.add_dispatch(context, &room, &id_of(&room, &request, 0), &request);
+                self.add_unnamed_dispatch(context, &room);
             }
         }
         if context.schedules_all {
@@ -413,6 +469,11 @@ impl State {
         }
     }
 
+    fn add_unnamed_dispatch(&mut self, context: &mut Context<'_>, room: &RoomName) {
+        let request = Arc::<AgentRequest>::default();
+        self.add_dispatch(context, room, &id_of(room, &request, 0), &request);
+    }
+
     fn dispatches_automatically(&self, at: UnixMillis, command: &Command) -> bool {
         let setup = match command {
             Command::Join(join) => join.setup.as_deref(),
@@ -420,15 +481,19 @@ impl State {
             Command::Region(_) => return false,
             _ => None,
         };
-        setup.is_none_or(|setup| setup.agents.is_empty())
-            && self.agents.unnamed_seen_at.is_some_and(|seen| {
-                at < seen.after(AUTO_DISPATCH_GRACE_MS)
-                    || self
-                        .agents
-                        .workers
-                        .values()
-                        .any(|one| one.pool.agent_name.is_empty())
-            })
+        setup.is_none_or(|setup| setup.agents.is_empty()) && self.has_unnamed_workers(at)
+    }
+
+    /// Returns whether a worker without an agent name is connected, or was connected recently.
+    fn has_unnamed_workers(&self, at: UnixMillis) -> bool {
+        self.agents.unnamed_seen_at.is_some_and(|seen| {
+            at < seen.after(AUTO_DISPATCH_GRACE_MS)
+                || self
+                    .agents
+                    .workers
+                    .values()
+                    .any(|one| one.pool.agent_name.is_empty())
+        })
     }
 
     fn schedule_rooms(&mut self, context: &mut Context<'_>) {
@@ -446,9 +511,13 @@ impl State {
                     }
                     dispatch.term = dispatch.term.saturating_add(1);
                 }
-                let dispatch =
-                    Scheduler::new(self, context, (&room, id), &dispatch).advance(&pools);
-                self.put_dispatch(context, &name, id, Some(dispatch));
+                let dispatch = match removal_time(&dispatch) {
+                    Some(due) => (context.at < due).then_some(dispatch),
+                    None => {
+                        Some(Scheduler::new(self, context, (&room, id), &dispatch).advance(&pools))
+                    }
+                };
+                self.put_dispatch(context, &name, id, dispatch);
             }
         }
     }
@@ -466,8 +535,19 @@ fn id_of(room: &RoomName, request: &AgentRequest, instance: usize) -> DispatchId
     DispatchId(format!("AD_{id:016x}"))
 }
 
+fn removal_time(dispatch: &Dispatch) -> Option<UnixMillis> {
+    dispatch.deleted_at.map(|at| at.after(SHUTDOWN_TIMEOUT_MS))
+}
+
+fn has_agents(room: &Room, dispatch: &Dispatch) -> bool {
+    dispatch.jobs.values().any(|job| room.has_agent_of(job))
+}
+
 fn is_finished(dispatch: &Dispatch) -> bool {
-    !dispatch.jobs.is_empty()
+    if dispatch.deleted_at.is_some() {
+        return true;
+    }
+    (!dispatch.jobs.is_empty() || dispatch.replaced_at.is_some())
         && dispatch
             .jobs
             .values()

@@ -2,12 +2,16 @@
 //!
 //! [`super::agent`] runs the scheduler and stores the result. A job survives the disconnection of
 //! its worker as long as the agent stays in the room. No second agent is started.
+//! The Node.js framework reports no job status, so the scheduler follows the agent's [`Progress`].
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::{Context, State};
-use crate::agent::{Dispatch, Job, JobKind, JobPhase, JobUpdate, Pool};
+use crate::agent::{
+    AgentRequest, Dispatch, Job, JobKind, JobPhase, JobUpdate, Pool, Progress, Worker,
+};
 use crate::command::Rejection;
 use crate::encoding::digest;
 use crate::event::{Event, RoomEvent};
@@ -20,25 +24,28 @@ use crate::webhook::JobNotice;
 
 /// Timeout for a worker's response to a job offer, as in LiveKit.
 const OFFER_TIMEOUT_MS: u64 = 10_000;
-/// Timeout for an accepted job to be reported as running, or for its agent to join.
-const START_TIMEOUT_MS: u64 = 60_000;
-/// Time that a disconnected worker has to reconnect. Applies only while the job's agent is not in
-/// the room. The Python SDK retries after 0, 2, 6 and 12 s.
+/// Time after acceptance in which an unreported job without an agent counts as starting. An older
+/// one may have finished without joining, so it is not retried.
+const STARTUP_MS: u64 = 60_000;
+/// Time that a worker or an agent has to reconnect. The frameworks retry after 2, 6 and 12 s.
 const RECONNECT_TIMEOUT_MS: u64 = 15_000;
-/// Timeout for a disconnected worker to report a job's result. It starts when the job's agent
-/// leaves the room.
+/// Time after an agent's departure in which its worker can report the result. It also covers a
+/// full reconnect, which can begin with a leave request.
 const REPORT_TIMEOUT_MS: u64 = 2_500;
+/// Time after a worker's death in which its Node.js job processes leave. They exit 15 s after the
+/// worker's last ping, which it sends every 2.5 s.
+const ORPHAN_EXIT_MS: Range<u64> = 12_000..18_000;
 /// Timeout for finding a worker that accepts a job. The job fails afterwards.
 const ASSIGNMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 /// A job's failure count is reset once an attempt has run for this long.
-const STEADY_MS: u64 = 2 * START_TIMEOUT_MS;
+const STEADY_MS: u64 = 2 * STARTUP_MS;
 /// Number of consecutive failures after which a job is not retried.
 const FAILURES_MAX: u32 = 6;
-/// Maximum number of agent workers that a job is offered to before the scheduler backs off.
-const OFFERS_PER_ROUND_MAX: usize = 8;
 /// Estimated load of one job, in percent. The scheduler adds it to an agent worker's reported load
 /// for each job that the report does not cover yet.
 const JOB_LOAD: usize = 5;
+/// The error of a job that every worker has declined or ignored.
+const NOT_ACCEPTED: &str = "no worker took the job";
 
 pub(super) struct Scheduler<'a, 'events> {
     state: &'a State,
@@ -73,7 +80,9 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         let (room, request) = (self.room, Arc::clone(&self.dispatch.request));
         for pool in pools.iter().filter(|pool| request.is_for(pool)) {
             if pool.kind == JobKind::Room {
-                self.add(pool, None);
+                if self.dispatch.replaced_at.is_none() {
+                    self.add(pool, None);
+                }
                 continue;
             }
             for one in room.participants.values().filter(|one| one.needs_seat()) {
@@ -94,7 +103,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             if job.phase == JobPhase::Pending && job.due.is_none_or(|due| due <= self.context.at) {
                 self.offer(&mut job);
             }
-            if job.has_ended() && !has_target {
+            if job.has_ended() && !has_target && !room.has_agent_of(&job) {
                 self.dispatch.jobs.remove(&job.number);
             } else if job != **before {
                 self.dispatch.jobs.insert(job.number, Arc::new(job));
@@ -126,23 +135,32 @@ impl<'a, 'events> Scheduler<'a, 'events> {
                 limit::check_name("bytes of an identity", identity.as_str())?;
                 (job.identity, job.started_at) = (identity.clone(), self.context.at);
                 job.tried.clear();
-                self.enter(
-                    &mut job,
-                    JobPhase::Running(worker.clone()),
-                    Some(START_TIMEOUT_MS),
-                );
+                self.enter(&mut job, JobPhase::Running(worker.clone()), None);
                 self.announce(&job);
             }
-            JobUpdate::Declined if is_offered => self.enter(&mut job, JobPhase::Pending, None),
+            JobUpdate::Declined if is_offered => {
+                // The last worker's refusal is final, as in LiveKit, unless that worker is full.
+                let known = self.state.agents.workers.get(worker);
+                let is_final = known.is_some_and(|known| !known.load.is_full)
+                    && self.candidates(&job).next().is_none();
+                if is_final && job.attempt == 1 {
+                    self.end(&mut job, JobPhase::Failed(NOT_ACCEPTED.to_owned()));
+                } else {
+                    self.enter(&mut job, JobPhase::Pending, None);
+                }
+            }
+            JobUpdate::Assigned if has_begun => _ = job.progress.get_or_insert(Progress::Assigned),
             JobUpdate::Running if has_begun => {
-                self.enter(&mut job, JobPhase::Running(worker.clone()), None)
+                (job.reported_at, job.worker_lost_at) = (Some(self.context.at), None);
+                self.enter(&mut job, JobPhase::Running(worker.clone()), None);
+                self.restart_timer(&mut job);
             }
             JobUpdate::Succeeded if is_offered || has_begun => {
                 self.end(&mut job, JobPhase::Succeeded)
             }
             JobUpdate::Failed(error) if has_begun => {
                 limit::check_name("bytes of a job's error", error)?;
-                self.fail(&mut job, error);
+                self.fail(&mut job, error, self.restarts_failed_jobs(worker));
             }
             _ => return Err(Rejection::StaleSession),
         }
@@ -151,16 +169,36 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     }
 
     /// Ends all jobs of a dispatch that is being deleted, and emits their webhook events.
-    pub(super) fn end_all(mut self) {
-        for job in self
-            .dispatch
-            .jobs
-            .clone()
-            .values()
-            .filter(|job| !job.has_ended())
-        {
-            self.end(&mut Job::clone(job), JobPhase::Succeeded);
+    pub(super) fn end_all(self) -> Dispatch {
+        self.end_where(&JobPhase::Succeeded, |_| true)
+    }
+
+    /// Stops waiting and retrying, because the application has dispatched the same agent again.
+    /// LiveKit does neither, so applications repeat a dispatch if its agent is missing.
+    pub(super) fn replace_with(mut self, request: &AgentRequest) -> Dispatch {
+        let is_equal = *self.dispatch.request == *request;
+        if is_equal && self.dispatch.jobs.is_empty() {
+            self.dispatch.replaced_at.get_or_insert(self.context.at);
         }
+        let phase = JobPhase::Failed("replaced by a newer dispatch".to_owned());
+        self.end_where(&phase, |job| {
+            (is_equal && job.phase == JobPhase::Pending)
+                || (job.attempt > 1 && !job.has_joined())
+                || (matches!(job.phase, JobPhase::Detached(_))
+                    && job.due.is_some()
+                    && job.progress != Some(Progress::Left))
+        })
+    }
+
+    fn end_where(mut self, phase: &JobPhase, is_selected: impl Fn(&Job) -> bool) -> Dispatch {
+        for job in self.dispatch.jobs.clone().values() {
+            if !job.has_ended() && is_selected(job) {
+                let mut job = Job::clone(job);
+                self.end(&mut job, phase.clone());
+                self.dispatch.jobs.insert(job.number, Arc::new(job));
+            }
+        }
+        self.dispatch
     }
 
     fn add(&mut self, pool: &Pool, target: Option<(&Identity, &ParticipantSid)>) {
@@ -180,6 +218,9 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             updated_at: self.context.at,
             failures: 0,
             tried: BTreeSet::new(),
+            progress: None,
+            reported_at: None,
+            worker_lost_at: None,
         };
         self.announce(&job);
         self.dispatch.jobs.insert(number, Arc::new(job));
@@ -192,43 +233,133 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             return;
         };
         let is_gone = !self.state.agents.workers.contains_key(&worker);
-        let is_due = job.due.is_some_and(|due| due <= self.context.at);
-        let has_agent = self.room.has_agent_of(job);
-        match job.phase {
-            JobPhase::Offered(_) if is_gone || is_due => self.enter(job, JobPhase::Pending, None),
-            JobPhase::Offered(_) => {}
-            _ if !has_agent && self.is_agent_removed(job) => self.end(job, JobPhase::Succeeded),
-            JobPhase::Running(_) if is_gone => self.enter(
-                job,
-                JobPhase::Detached(worker),
-                (!has_agent).then_some(RECONNECT_TIMEOUT_MS),
-            ),
-            _ if has_agent => job.due = None,
-            JobPhase::Running(_) if is_due => self.fail(job, "the worker did not start the job"),
-            JobPhase::Detached(_) if is_due => self.fail(job, "the worker is gone"),
-            JobPhase::Detached(_) => {
-                _ = job
-                    .due
-                    .get_or_insert(self.context.at.after(REPORT_TIMEOUT_MS))
+        let at = self.context.at;
+        let is_due = |job: &Job| job.due.is_some_and(|due| due <= at);
+        if matches!(job.phase, JobPhase::Offered(_)) {
+            if is_gone || is_due(job) {
+                self.enter(job, JobPhase::Pending, None);
             }
-            _ => {}
+            return;
+        }
+        let departure = self.departure(job);
+        if departure == Some(LeaveReason::ParticipantRemoved) {
+            return self.end(job, JobPhase::Succeeded);
+        }
+        if is_gone && matches!(job.phase, JobPhase::Running(_)) {
+            self.enter(job, JobPhase::Detached(worker.clone()), None);
+            job.worker_lost_at = (!self.is_node_change()).then_some(at);
+            self.restart_timer(job);
+        }
+        let progress = self.progress(job, departure);
+        if progress != job.progress {
+            job.progress = progress;
+            self.restart_timer(job);
+        }
+        if !is_due(job) {
+            return;
+        }
+        if progress == Some(Progress::Left) {
+            self.end(job, JobPhase::Succeeded);
+        } else if matches!(job.phase, JobPhase::Detached(_)) {
+            let may_have_finished =
+                is_unobserved(job) && job.started_at.after(STARTUP_MS) <= job.updated_at;
+            self.fail(job, "the worker is gone", !may_have_finished);
+        } else {
+            self.fail(
+                job,
+                "the agent lost its connection",
+                self.restarts_failed_jobs(&worker),
+            );
         }
     }
 
-    /// Returns whether the current command is an administrator's removal of the job's agent.
-    fn is_agent_removed(&self, job: &Job) -> bool {
-        self.context.events.iter().any(|event| matches!(event, Event::Room {
-            change: RoomEvent::ParticipantLeft { participant, reason: LeaveReason::ParticipantRemoved }, ..
-        } if participant.job == Some(job.id())))
+    /// Returns the reason if the job's agent has left the room in the current command.
+    fn departure(&self, job: &Job) -> Option<LeaveReason> {
+        self.context.events.iter().find_map(|event| match event {
+            Event::Room {
+                room,
+                change:
+                    RoomEvent::ParticipantLeft {
+                        participant,
+                        reason,
+                    },
+                ..
+            } if *room == self.room.name
+                && participant.job.as_ref().is_some_and(|id| *id == job.id()) =>
+            {
+                Some(*reason)
+            }
+            _ => None,
+        })
+    }
+
+    fn progress(&self, job: &Job, departure: Option<LeaveReason>) -> Option<Progress> {
+        // A job process can also leave because its worker has died. A live worker that reports
+        // would have claimed the job again.
+        let is_orphan = job.worker_lost_at.is_some_and(|lost| {
+            let elapsed = self.context.at.0.saturating_sub(lost.0);
+            elapsed < ORPHAN_EXIT_MS.end
+                && (job.reported_at.is_some() || elapsed >= ORPHAN_EXIT_MS.start)
+        });
+        Some(match departure {
+            _ if self.room.has_agent_of(job) => Progress::Joined,
+            Some(LeaveReason::ClientInitiated) if is_orphan => Progress::Lost,
+            // `MoveParticipant`: the job continues in another room.
+            Some(LeaveReason::Migration) => Progress::Assigned,
+            None if job.progress != Some(Progress::Joined) => job.progress?,
+            None
+            | Some(
+                LeaveReason::Unknown
+                | LeaveReason::ServerShutdown
+                | LeaveReason::StateMismatch
+                | LeaveReason::JoinFailure
+                | LeaveReason::SignalClose
+                | LeaveReason::ConnectionTimeout
+                | LeaveReason::MediaFailure,
+            ) => Progress::Lost,
+            Some(_) => Progress::Left,
+        })
+    }
+
+    /// Sets the deadline of an accepted job after a change of its phase or progress.
+    fn restart_timer(&self, job: &mut Job) {
+        let is_detached = matches!(job.phase, JobPhase::Detached(_));
+        let timeout_ms = match (job.progress, is_detached) {
+            (Some(Progress::Left), _) | (Some(Progress::Lost), true) => Some(REPORT_TIMEOUT_MS),
+            (Some(Progress::Joined), _) | (None | Some(Progress::Assigned), false) => None,
+            // The worker has outlived its node, and will not claim the job when it reconnects.
+            _ if is_unobserved(job) && job.worker_lost_at.is_none() => None,
+            _ => Some(RECONNECT_TIMEOUT_MS),
+        };
+        job.due = timeout_ms.map(|ms| self.context.at.after(ms));
+    }
+
+    /// Returns whether the current command changes a node, which can disconnect its workers.
+    fn is_node_change(&self) -> bool {
+        let mut events = self.context.events.iter();
+        events.any(|event| matches!(event, Event::NodeChanged(_) | Event::NodeRemoved(_)))
+    }
+
+    fn restarts_failed_jobs(&self, worker: &WorkerId) -> bool {
+        let known = self.state.agents.workers.get(worker);
+        known.is_some_and(|known| known.restarts_failed_jobs == Some(true))
+    }
+
+    /// Returns the available workers that have not been offered the job in this round.
+    fn candidates(&self, job: &Job) -> impl Iterator<Item = (&'a WorkerId, &'a Arc<Worker>)> {
+        self.state
+            .agents
+            .workers
+            .iter()
+            .filter(move |(id, worker)| {
+                worker.pool == job.pool && !worker.load.is_full && !job.tried.contains(*id)
+            })
     }
 
     /// Offers a job to the least loaded agent worker, preferring the local region.
     fn offer(&mut self, job: &mut Job) {
         let agents = &self.state.agents;
-        let free = agents.workers.iter().filter(|(id, worker)| {
-            worker.pool == job.pool && !worker.load.is_full && !job.tried.contains(*id)
-        });
-        let best = free.min_by_key(|(id, worker)| {
+        let best = self.candidates(job).min_by_key(|(id, worker)| {
             let jobs = agents.assignments.get(*id).map_or(0, Map::len)
                 + self.offered.iter().filter(|one| one == id).count();
             let unreported = jobs.saturating_sub(worker.load.jobs as usize);
@@ -239,7 +370,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             )
         });
         let waited = self.context.at.0.saturating_sub(job.started_at.0);
-        match best.filter(|_| job.tried.len() < OFFERS_PER_ROUND_MAX) {
+        match best {
             Some((id, _)) => {
                 if job.tried.is_empty() && job.due.is_none() {
                     job.started_at = self.context.at;
@@ -252,7 +383,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             // a worker becomes available.
             None if job.tried.is_empty() => job.due = None,
             None if waited > ASSIGNMENT_TIMEOUT_MS => {
-                self.end(job, JobPhase::Failed("no worker took the job".to_owned()))
+                self.end(job, JobPhase::Failed(NOT_ACCEPTED.to_owned()))
             }
             None => {
                 job.tried.clear();
@@ -263,7 +394,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
 
     /// Marks the agent job's current attempt as failed. The first retry is immediate, and later
     /// retries are delayed by 1, 3, 7 and 15 s.
-    fn fail(&mut self, job: &mut Job, error: &str) {
+    fn fail(&mut self, job: &mut Job, error: &str, may_retry: bool) {
         self.end(job, JobPhase::Failed(error.to_owned()));
         let was_steady = job.started_at.after(STEADY_MS) <= self.context.at;
         job.failures = if was_steady {
@@ -272,8 +403,13 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             job.failures.saturating_add(1)
         };
         let has_target = job.target.is_none() || self.room.target_of(job).is_some();
-        if has_target && job.failures < FAILURES_MAX && !self.dispatch.request.never_restarts {
+        if may_retry
+            && has_target
+            && job.failures < FAILURES_MAX
+            && !self.dispatch.request.never_restarts
+        {
             job.attempt = job.attempt.saturating_add(1);
+            (job.progress, job.reported_at, job.worker_lost_at) = (None, None, None);
             (job.identity, job.started_at) = (Identity::from(""), self.context.at);
             self.enter(job, JobPhase::Pending, Some((500 << job.failures) - 1_000));
             self.announce(job);
@@ -298,4 +434,9 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         };
         self.context.jobs.push((self.room.name.clone(), notice));
     }
+}
+
+/// Returns whether neither a report nor an agent shows the state of an assigned job.
+fn is_unobserved(job: &Job) -> bool {
+    job.progress == Some(Progress::Assigned) && job.reported_at.is_none()
 }

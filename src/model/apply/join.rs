@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::participant::may_publish;
 use super::{Context, State};
-use crate::agent::JOB_ATTRIBUTE;
+use crate::agent::{JOB_ATTRIBUTE, is_superseded};
 use crate::command::{Join, Outcome, Rejection, Reply};
 use crate::id::{Epoch, JobId, RoomName, UnixMillis};
 use crate::limit;
@@ -119,11 +119,9 @@ impl State {
         if self.is_revoked(&join.room, &join.identity, join.token_issued_at) {
             return Err(Rejection::TokenRevoked);
         }
-        // Refuse an agent whose job attempt has ended. Otherwise it would run alongside the agent
-        // of the retry.
-        if Self::job_of(join)
-            .is_some_and(|id| self.job(&id).is_none_or(|job| job.room.name != join.room))
-        {
+        // Two attempts of a job must not share the room. The token of a job that has only ended
+        // stays valid, because the Python framework reuses it after a code reload.
+        if Self::job_of(join).is_some_and(|id| is_superseded(&id, self.rooms.get(&join.room))) {
             return Err(Rejection::TokenRevoked);
         }
         self.check_home(join.home)

@@ -12,16 +12,16 @@ use axum::extract::ws::{Message as Frame, WebSocket, close_code};
 use axum::extract::{Query, State, WebSocketUpgrade};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use flotilla_model::agent::{AgentCommand, Load, Worker};
+use flotilla_model::agent::{AgentCommand, JobUpdate, Load, Worker};
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::{UnixMillis, WorkerId};
 use flotilla_raft::ProposeError;
-use flotilla_signal::agent::{Step, WorkerSession, may_register};
+use flotilla_signal::agent::{self, Step, WorkerSession, may_register, pong_for};
+use flotilla_signal::api::Format;
 use flotilla_signal::id_source::IdSource;
+use flotilla_signal::proto::WorkerMessage;
 use flotilla_signal::proto::server_message::Message;
-use flotilla_signal::proto::{ServerMessage, WorkerMessage};
 use flotilla_signal::token::{self, Claims};
-use prost::Message as _;
 use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -84,6 +84,7 @@ pub(super) async fn open(
         WorkerTask {
             shared,
             socket,
+            format: Format::Protobuf,
             reports: JoinSet::new(),
         }
         .run(claims)
@@ -93,6 +94,8 @@ pub(super) async fn open(
 struct WorkerTask {
     shared: Arc<Shared>,
     socket: WebSocket,
+    /// The format of the worker's last message.
+    format: Format,
     /// Job updates that are being proposed to Raft. Each may yield a reply for the agent worker.
     /// They run concurrently, so that an update for an unreachable region does not delay the
     /// others.
@@ -121,6 +124,7 @@ impl WorkerTask {
             shared,
             mut socket,
             reports,
+            ..
         } = self;
         let closing = async move { close(&mut socket, close_code::ERROR, &reason).await };
         let removing = async {
@@ -135,8 +139,13 @@ impl WorkerTask {
     async fn register(&mut self, id: WorkerId, claims: &Claims) -> anyhow::Result<WorkerSession> {
         let first = async {
             loop {
-                if let Some(first) = decode(self.socket.recv().await)? {
-                    return anyhow::Ok(first);
+                let frame = self.socket.recv().await;
+                let Some(message) = self.decode(frame)? else {
+                    continue;
+                };
+                match pong_for(&message, UnixMillis(wall_clock_ms())) {
+                    Some(pong) => self.send(pong).await?,
+                    None => return anyhow::Ok(message),
                 }
             }
         };
@@ -163,6 +172,12 @@ impl WorkerTask {
             boot,
             pool: session.pool.clone(),
             load: Load::default(),
+            restarts_failed_jobs: self
+                .shared
+                .config
+                .services
+                .restart_failed_agent_jobs
+                .then_some(true),
         };
         // Replicate the agent worker's registration to the other regions, so that the worker can
         // accept their jobs.
@@ -193,7 +208,12 @@ impl WorkerTask {
             tokio::select! {
                 frame = self.socket.recv() => {
                     let now = UnixMillis(wall_clock_ms());
-                    let steps = decode(frame)?.map(|message| session.handle(now, &group.state(), message));
+                    if matches!(frame, Some(Ok(Frame::Close(_)))) {
+                        for step in session.handle_close(&group.state()) {
+                            self.execute(step).await?;
+                        }
+                    }
+                    let steps = self.decode(frame)?.map(|message| session.handle(now, &group.state(), message));
                     for step in steps.unwrap_or_default() {
                         self.execute(step).await?;
                     }
@@ -202,7 +222,11 @@ impl WorkerTask {
                 // Close the connection if a Raft proposal failed. The agent worker reports its jobs
                 // again when it reconnects.
                 Some(reply) = self.reports.join_next() => if let Some(reply) = reply?? {
+                    let next = session.after_reply(&group.state(), &reply);
                     self.send(*reply).await?;
+                    if let Some(step) = next {
+                        self.execute(step).await?;
+                    }
                 },
                 () = group.wait_for(|state| session.has_job_changes(state) || !state.agents.workers.contains_key(&session.id)) => {}
                 Some(load) = async { let load = load?; sleep_until(load_at).await; Some(load) } => {
@@ -222,17 +246,13 @@ impl WorkerTask {
     async fn execute(&mut self, step: Step) -> anyhow::Result<()> {
         match step {
             Step::Send(message) => self.send(*message).await?,
-            Step::Propose {
-                command,
-                applied,
-                refused,
-            } => {
+            Step::Propose { command, applied } => {
                 ensure!(self.reports.len() < REPORTS_MAX, "too many reports at once");
                 let shared = self.shared.clone();
                 self.reports.spawn(async move {
-                    match propose(&shared, command.into(), refused.is_some()).await {
+                    match propose(&shared, command).await {
                         Ok(()) => Ok(applied),
-                        Err(ProposeError::Rejected(_)) => Ok(refused),
+                        Err(ProposeError::Rejected(_)) => Ok(None),
                         Err(error) => Err(error),
                     }
                 });
@@ -246,14 +266,12 @@ impl WorkerTask {
     }
 
     async fn send(&mut self, message: Message) -> anyhow::Result<()> {
-        self.write(Frame::Binary(
-            ServerMessage {
-                message: Some(message),
-            }
-            .encode_to_vec()
-            .into(),
-        ))
-        .await
+        let payload = agent::encode(self.format, message)?;
+        let frame = match self.format {
+            Format::Protobuf => Frame::Binary(payload.into()),
+            Format::Json => Frame::Text(String::from_utf8(payload)?.into()),
+        };
+        self.write(frame).await
     }
 
     async fn write(&mut self, frame: Frame) -> anyhow::Result<()> {
@@ -262,19 +280,26 @@ impl WorkerTask {
             .ok()
             .context("the worker does not read")??)
     }
-}
 
-fn decode(frame: Option<Result<Frame, axum::Error>>) -> anyhow::Result<Option<WorkerMessage>> {
-    match frame.transpose()? {
-        Some(Frame::Binary(bytes)) => Ok(Some(WorkerMessage::decode(bytes)?)),
-        Some(Frame::Ping(_) | Frame::Pong(_)) => Ok(None),
-        Some(Frame::Text(_)) => bail!("messages must be binary protobuf"),
-        Some(Frame::Close(_)) | None => bail!("closed by the worker"),
+    fn decode(
+        &mut self,
+        frame: Option<Result<Frame, axum::Error>>,
+    ) -> anyhow::Result<Option<WorkerMessage>> {
+        let frame = frame.context("the connection was lost")??;
+        self.format = match frame {
+            Frame::Binary(_) => Format::Protobuf,
+            Frame::Text(_) => Format::Json,
+            Frame::Ping(_) | Frame::Pong(_) => return Ok(None),
+            Frame::Close(_) => bail!("closed by the worker"),
+        };
+        Ok(Some(agent::decode(self.format, &frame.into_data())?))
     }
 }
 
 /// Proposes an agent worker's job update to the Raft group of the region that schedules the job.
-async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<(), ProposeError> {
+async fn propose(shared: &Shared, command: AgentCommand) -> Result<(), ProposeError> {
+    let is_claim = matches!(command, AgentCommand::UpdateJob(_, _, JobUpdate::Running));
+    let command = Command::from(command);
     let (mut request, began) = (new_request(), Instant::now());
     loop {
         let is_remote = shared.group.state().serving_region(&command).is_some();

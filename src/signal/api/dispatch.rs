@@ -2,19 +2,21 @@
 //! room.
 
 use flotilla_model::State;
-use flotilla_model::agent::{AgentCommand, JobView};
+use flotilla_model::agent::{AgentCommand, Job, JobPhase, JobView};
 use flotilla_model::command::Command;
 use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
-use super::{ApiError, ApiRequest, Call};
+use super::{ApiError, ApiRequest, Call, Code, check_size};
 use crate::agent::{job_in_room, nanos};
 use crate::id_source::IdSource;
 use crate::room_config::agent_request;
 
 /// The method names of `AgentDispatchService`.
 pub const METHODS: &[&str] = &["CreateDispatch", "DeleteDispatch", "ListDispatch"];
+/// Maximum length of a deployment name, as in LiveKit.
+const DEPLOYMENT_BYTES_MAX: usize = 64;
 
 /// A decoded `AgentDispatchService` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,6 +31,7 @@ pub struct DispatchCall {
 pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::CreateAgentDispatchRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
+    check_deployment(&body.deployment)?;
     request.check_metadata(&body.metadata)?;
     request.check_attributes(&body.attributes)?;
     // Derive the dispatch id from the request id, so that a retried request does not create a
@@ -55,6 +58,15 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
         id,
         command: Some(command.into()),
     }))
+}
+
+/// Applies LiveKit's rules for deployment names.
+fn check_deployment(name: &str) -> Result<(), ApiError> {
+    if name.contains(|c: char| c == '_' || c == ' ' || c.is_ascii_control()) {
+        let text = "a deployment name cannot contain underscores, spaces or control characters";
+        return Err(ApiError::new(Code::InvalidArgument, text));
+    }
+    check_size("deployment name", name.len(), DEPLOYMENT_BYTES_MAX)
 }
 
 pub(super) fn delete(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
@@ -90,7 +102,6 @@ impl DispatchCall {
         let dispatch = found.pop().unwrap_or_else(|| {
             let mut deleted = self.find(request, before).pop().unwrap_or_default();
             (deleted.id, deleted.room) = (self.id.to_string(), self.room.to_string());
-            deleted.state.get_or_insert_default().deleted_at = nanos(request.now);
             deleted
         });
         request.format.write(&dispatch)
@@ -104,19 +115,24 @@ impl DispatchCall {
             .services
             .dispatches
             .iter()
+            .filter(|(_, dispatch)| dispatch.deleted_at.is_none())
             .filter(|(id, _)| self.id.0.is_empty() || **id == self.id);
         let listed = wanted.map(|(dispatch_id, dispatch)| {
-            let jobs = dispatch.jobs.values().map(|job| {
-                job_in_room(
-                    JobView {
-                        room,
-                        dispatch_id,
-                        dispatch,
-                        job,
-                    },
-                    request.config,
-                )
-            });
+            let jobs = dispatch
+                .jobs
+                .values()
+                .filter(|job| is_listed(job))
+                .map(|job| {
+                    job_in_room(
+                        JobView {
+                            room,
+                            dispatch_id,
+                            dispatch,
+                            job,
+                        },
+                        request.config,
+                    )
+                });
             let body = &dispatch.request;
             proto::AgentDispatch {
                 id: dispatch_id.to_string(),
@@ -135,4 +151,10 @@ impl DispatchCall {
         });
         listed.collect()
     }
+}
+
+/// Returns whether a worker has taken the job. LiveKit lists only such jobs, so applications read
+/// an empty list as "no agent is coming".
+fn is_listed(job: &Job) -> bool {
+    !job.identity.as_str().is_empty() || job.attempt > 1 || job.phase == JobPhase::Succeeded
 }

@@ -56,7 +56,7 @@ describe! {
     MoveParticipantRequest MoveParticipantResponse MuteRoomTrackRequest MuteRoomTrackResponse
     UpdateSubscriptionsRequest UpdateSubscriptionsResponse SendDataRequest SendDataResponse
     PerformRpcRequest PerformRpcResponse AgentDispatch CreateAgentDispatchRequest
-    DeleteAgentDispatchRequest ListAgentDispatchRequest ListAgentDispatchResponse
+    DeleteAgentDispatchRequest ListAgentDispatchRequest ListAgentDispatchResponse WorkerMessage
 }
 
 /// An error from decoding JSON into a message.

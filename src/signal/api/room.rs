@@ -133,8 +133,10 @@ pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Resul
         request.check_attributes(&agent.attributes)?;
     }
     let template = RoomTemplate::from(body).with_preset(&preset, request.config);
-    let template =
+    let mut template =
         template.map_err(|unknown| ApiError::new(Code::InvalidArgument, unknown.to_string()))?;
+    // Backends often repeat this call for each join. Only the first call dispatches agents.
+    template.setup.is_repeated = !template.setup.agents.is_empty();
     let command = Command::PutRoom {
         create: template.room(name, request.config, ids),
         options: template.options,

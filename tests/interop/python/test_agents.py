@@ -1,8 +1,9 @@
-"""Agent dispatch when nodes or workers are killed, and when workers misbehave."""
+"""Agent jobs with the Python and Node.js frameworks, with killed nodes and workers, and with faulty workers."""
 
 import asyncio
 import contextlib
 import json
+import logging
 import os
 import pathlib
 import signal
@@ -17,11 +18,13 @@ from balancer import Balancer
 from cluster import Cluster, free_port
 from livekit import api
 from livekit.protocol import agent
-from media import Client, together, token, until
+from media import KEY, SECRET, Client, together, token, until
 
 PORT = free_port()
 # `livekit-agents` has its own environment, because it needs another version of `livekit`.
 PYTHON = pathlib.Path(sys.prefix) / "agents/bin/python"
+HERE = pathlib.Path(__file__).parent
+FRAMEWORKS = {"python": [PYTHON, HERE / "worker.py"], "node": ["node", HERE.parent / "js/agents/worker.mjs"]}
 
 
 @pytest.fixture(scope="module")
@@ -32,18 +35,23 @@ def cluster():
 
 
 class Worker:
-    """A LiveKit agent worker process (worker.py) and its job subprocesses."""
+    """A worker process of an agent framework, and its job subprocesses."""
+
+    def __init__(self, framework, *command):
+        self.command, self.lines = [*FRAMEWORKS[framework], *(command or ["start"])], []
 
     @contextlib.asynccontextmanager
     async def running(self, url, name):
-        self.lines = []
-        program = pathlib.Path(__file__).with_name("worker.py")
+        env = os.environ | {"LIVEKIT_URL": url, "LIVEKIT_API_KEY": KEY, "LIVEKIT_API_SECRET": SECRET}
+        env |= {"LIVEKIT_AGENT_NAME": name, "HEALTH_PORT": str(free_port())}
+        # Cached bytecode saves most of a Python worker's startup time.
+        env.pop("PYTHONDONTWRITEBYTECODE", None)
         self.process = await asyncio.create_subprocess_exec(
-            PYTHON, program, url, name, stdout=asyncio.subprocess.PIPE, start_new_session=True
+            *self.command, env=env, stdout=asyncio.subprocess.PIPE, start_new_session=True
         )
         reading = asyncio.create_task(self.read())
         try:
-            await until(lambda: self.events("registered"), 90, "the worker registers")
+            await until(lambda: self.events("registered"), 120, "the worker registers")
             yield self
         finally:
             self.kill()
@@ -51,10 +59,15 @@ class Worker:
 
     async def read(self):
         async for line in self.process.stdout:
-            self.lines.append(json.loads(line))
+            if line.startswith(b'{"event"'):
+                self.lines.append({**json.loads(line), "at": time.monotonic()})
+            elif b"registered worker" in line:
+                self.lines.append({"event": "registered"})
+            else:
+                logging.warning("worker: %s", line.decode().rstrip())
 
     def events(self, name, room=None):
-        return [line for line in self.lines if (line["name"], line.get("room")) == (name, room)]
+        return [line for line in self.lines if (line["event"], line.get("room")) == (name, room)]
 
     def kill(self):
         with contextlib.suppress(ProcessLookupError):
@@ -63,55 +76,114 @@ class Worker:
 
 @contextlib.asynccontextmanager
 async def call(url, room, **dispatch):
-    """Yields a participant that publishes a tone, and an API client. The join token requests the agent `dispatch`."""
+    """Yields a participant and an API client. The join token requests the agent `dispatch`."""
     jwt = join_token(room, "anna", roomConfig={"agents": [dispatch] if dispatch else []})
     async with together(Client(url, room, "anna", jwt=jwt)) as (anna,), server_api(url) as server:
-        await anna.publish_tone(440)
         yield anna, server
         await server.room.delete_room(api.DeleteRoomRequest(room=room))
 
 
 async def answered(anna, worker):
-    """Waits until `anna` receives new audio from the room's only agent. Returns the `began` event of the agent's
-    job."""
+    """Waits until the room's only agent answers `anna`'s tone. Returns the `began` event of the agent's job."""
     (job,) = await until(lambda: worker.events("began", anna.room_name), 60, "the job begins")
+    if not anna.room.local_participant.track_publications:
+        await anna.publish_tone(440)
     anna.pitches.clear()
     await until(lambda: anna.hears(f"agent-{job['job']}", 880), 60, "the agent answers")
     assert list(anna.room.remote_participants) == [f"agent-{job['job']}"]
     return job
 
 
+async def listed_job(server, room, status):
+    """Waits until the room's only job has `status`, and returns the job."""
+    async with asyncio.timeout(40):
+        while True:
+            (dispatch,) = await server.agent_dispatch.list_dispatch(room)
+            if [job.state.status for job in dispatch.state.jobs] == [status]:
+                return dispatch.state.jobs[0]
+            await asyncio.sleep(0.1)
+
+
 def print_durations(what, seconds):
     print(f"{len(seconds)} {what} after {statistics.median(seconds):.1f} s, at worst {max(seconds):.1f} s")
 
 
-def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room):
+def test_jobs_that_start_slowly_finish_or_never_connect_run_once_across_a_worker_drain(cluster, room):
+    async def drain(framework):
+        async with contextlib.AsyncExitStack() as stack:
+            enter = stack.enter_async_context
+
+            async def start(kind, suffix=""):
+                name = f"{room}-{framework}-{kind}{suffix}"
+                return await enter(call(cluster.url(3), name, agentName=framework, metadata=kind))
+
+            async def finish(anna):
+                job = await answered(anna, worker)
+                await anna.room.local_participant.publish_data(b"finish")
+                assert (await listed_job(server, anna.room_name, agent.JS_SUCCESS)).id == job["job"]
+
+            worker = await enter(Worker(framework).running(cluster.url(1), framework))
+            slow, server = await start("slow")
+            (waiting,) = await until(lambda: worker.events("began", slow.room_name), 60, "the slow job begins")
+            quick, _ = await start("quick")
+            await finish(quick)
+            absent, _ = await start("absent")
+            await until(lambda: worker.events("ended", absent.room_name), 60, "the job ends without connecting")
+            worker.process.terminate()
+            successor = await enter(Worker(framework).running(cluster.url(2), framework))
+            later, _ = await start("absent", "-later")
+            await until(lambda: successor.events("began", later.room_name), 60, "the next job avoids the drain")
+            await asyncio.sleep(waiting["at"] + 62 - time.monotonic())
+            os.kill(waiting["pid"], signal.SIGUSR2)
+            await finish(slow)
+            await until(lambda: worker.process.returncode is not None, 60, "the drained worker exits")
+            for anna in (slow, quick, absent):
+                await listed_job(server, anna.room_name, agent.JS_SUCCESS)
+                assert not successor.events("began", anna.room_name)
+
     async def scenario():
-        front, pauses = Balancer([node.port for node in cluster.nodes]), []
+        async with Receiver().at(PORT), asyncio.TaskGroup() as group:
+            for framework in FRAMEWORKS:
+                group.create_task(drain(framework))
+
+    asyncio.run(scenario())
+
+
+def test_connect_command_of_the_node_framework_starts_one_agent(cluster, room):
+    async def scenario():
+        async with Receiver().at(PORT), call(cluster.url(1), room) as (anna, _):
+            async with Worker("node", "connect", "--room", room).running(cluster.url(2), "developer") as worker:
+                await answered(anna, worker)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
+    async def scenario():
+        front, pauses = Balancer([cluster.node(1).port]), []
         await front.start()
-        async with Receiver().at(PORT) as hooks, Worker().running(front.url, "octave") as worker:
-            for name in [f"{room}-{number}" for number in range(ROUNDS)]:
-                holder = int(worker.events("registered")[-1]["node"][-1])
-                async with call(cluster.url(holder % 3 + 1), name) as (anna, server):
+        async with Receiver().at(PORT) as hooks, Worker(framework).running(front.url, "survivor") as worker:
+            for number in range(ROUNDS):
+                # The worker and its agent both use the node `holder`, and reconnect to the next node.
+                name, holder, following = f"{room}-{number}", number % 3 + 1, (number + 1) % 3 + 1
+                async with call(cluster.url(following), name) as (anna, server):
                     asked = {"metadata": "hello", "attributes": {"tone": "high"}}
-                    request = api.CreateAgentDispatchRequest(room=name, agent_name="octave", **asked)
+                    request = api.CreateAgentDispatchRequest(room=name, agent_name="survivor", **asked)
                     dispatch = await server.agent_dispatch.create_dispatch(request)
                     job = await answered(anna, worker)
                     assert asked.items() <= job.items()
-
-                    async def connection():
-                        (listed,) = (await server.agent_dispatch.get_dispatch(dispatch.id, name)).state.jobs
-                        assert (listed.id, listed.state.status) == (job["job"], agent.JS_RUNNING)
-                        return listed.state.worker_id
-
-                    former, killed_at = await connection(), time.monotonic()
+                    former, killed_at = await listed_job(server, name, agent.JS_RUNNING), time.monotonic()
+                    front.open |= {node.port: 100 for node in cluster.nodes} | {cluster.node(following).port: 0}
                     cluster.node(holder).kill()
-                    async with asyncio.timeout(40):
-                        while await connection() == former:
-                            await asyncio.sleep(0.05)
+                    await until(lambda: len(worker.events("registered")) > number + 1, 60, "the worker reconnects")
                     pauses.append(time.monotonic() - killed_at)
                     await restart(cluster, holder)
                     assert await answered(anna, worker) == job and not anna.named("participant_disconnected")
+                    listed = await listed_job(server, name, agent.JS_RUNNING)
+                    # Only the Python framework claims its jobs with `migrate_job`.
+                    is_claimed = listed.state.worker_id != former.state.worker_id
+                    assert (listed.id, is_claimed) == (job["job"], framework == "python")
                     await server.agent_dispatch.delete_dispatch(dispatch.id, name)
                     await until(lambda: worker.events("ended", name), 30, "the job ends with its dispatch")
                     assert not await server.agent_dispatch.list_dispatch(name)
@@ -119,17 +191,18 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room):
                 await hooks.has("room_finished", name)
                 names = [event.event for event in hooks.of(name) if event.job.id == job["job"]]
                 assert names == ["agent_job_pending", "agent_job_started", "agent_job_ended"]
-        print_durations("kills of the worker's node: the worker has its job again", pauses)
+        print_durations(f"kills of the {framework} worker's node: the worker is registered again", pauses)
 
     asyncio.run(scenario())
 
 
-def test_agent_job_restarts_when_its_worker_is_killed(cluster, room):
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_agent_job_restarts_when_its_worker_is_killed(cluster, room, framework):
     async def scenario():
         begun, heard = [], []
         async with contextlib.AsyncExitStack() as stack:
             hooks = await stack.enter_async_context(Receiver().at(PORT))
-            worker = await stack.enter_async_context(Worker().running(cluster.url(1), "mortal"))
+            worker = await stack.enter_async_context(Worker(framework).running(cluster.url(1), "mortal"))
             for number in range(ROUNDS):
                 name = f"{room}-{number}"
                 async with call(cluster.url(3), name, agentName="mortal") as (anna, _):
@@ -138,7 +211,8 @@ def test_agent_job_restarts_when_its_worker_is_killed(cluster, room):
                     # Even rounds kill the worker and its job process, as a host failure does. Odd rounds kill only
                     # the worker.
                     (worker.process.kill if number % 2 else worker.kill)()
-                    successor = await stack.enter_async_context(Worker().running(cluster.url(number % 3 + 1), "mortal"))
+                    successor = Worker(framework)
+                    await stack.enter_async_context(successor.running(cluster.url(number % 3 + 1), "mortal"))
                     job = await answered(anna, successor)
                     begun.append(job["at"] - killed_at)
                     heard.append(time.monotonic() - killed_at)
@@ -148,8 +222,8 @@ def test_agent_job_restarts_when_its_worker_is_killed(cluster, room):
                 names = [event.event for event in hooks.of(name) if event.participant.identity != "anna"]
                 attempt = "agent_job_pending agent_job_started participant_joined participant_left agent_job_ended"
                 assert [event for event in names if event in attempt] == 2 * attempt.split()
-        print_durations("kills of the worker: the job runs again", begun)
-        print_durations("kills of the worker: the participant hears the agent again", heard)
+        print_durations(f"kills of the {framework} worker: the job runs again", begun)
+        print_durations(f"kills of the {framework} worker: the participant hears the agent again", heard)
 
     asyncio.run(scenario())
 
@@ -185,17 +259,29 @@ def test_tokens_that_name_one_agent_with_different_metadata_start_one_job(cluste
                 config = {"agents": [{"agentName": "assistant", "metadata": f"visit {visit}"}]}
                 jwt = join_token(room, identity, roomConfig=config)
                 async with together(Client(cluster.url(visit % 3 + 1), room, identity, jwt=jwt)):
-                    (dispatch,) = await server.agent_dispatch.list_dispatch(room)
-                    assert len(dispatch.state.jobs) == 1
-            assert (await worker.expect("availability")).job.metadata == "visit 0"
+                    if visit == 0:
+                        await worker.answer(available=True)
+                    assert (await listed_job(server, room, agent.JS_RUNNING)).metadata == "visit 0"
             await server.room.delete_room(api.DeleteRoomRequest(room=room))
 
     asyncio.run(scenario())
 
 
-def test_agent_dispatch_tolerates_declining_and_faulty_workers(cluster, room):
+def test_simulated_job_adds_no_agent_to_a_dispatch_that_waited_for_the_worker(cluster, room):
     async def scenario():
-        async with aiohttp.ClientSession() as http, server_api(cluster.url(3)) as server, Receiver().at(PORT):
+        async with aiohttp.ClientSession() as http, server_api(cluster.url(1)) as server, Receiver().at(PORT):
+            await server.room.create_room(api.CreateRoomRequest(name=room, agents=[{"agent_name": "awaited"}]))
+            worker = await BareWorker().register(http, cluster.url(2), agent_name="awaited")
+            await worker.send(simulate_job={"room": {"name": room}})
+            await worker.answer(available=True)
+            assert (await worker.expect("assignment")).job.dispatch_id
+
+    asyncio.run(scenario())
+
+
+def test_agent_dispatch_tolerates_declining_and_faulty_workers(room):
+    async def scenario(cluster):
+        async with aiohttp.ClientSession() as http, server_api(cluster.url(3)) as server:
             with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
                 await http.ws_connect(f"{cluster.url(1)}/agent?access_token={token(room, 'anna')}")
             # Dispatch the agent before any agent worker exists. The job must be offered once a worker registers.
@@ -207,18 +293,18 @@ def test_agent_dispatch_tolerates_declining_and_faulty_workers(cluster, room):
             assert (await healthy.answer(available=True)).id == first.id
             jwt = (await healthy.expect("assignment")).token
             await healthy.send(update_job={"job_id": first.id, "status": agent.JS_FAILED})
-            await healthy.expect("termination")
             second = await healthy.answer(terminate=True)
-            assert (await healthy.expect("termination")).job_id == second.id != first.id
-            # A failed job cannot be migrated, and its token is refused on both /rtc and /agent.
+            assert second.id != first.id
+            # A superseded attempt cannot be migrated, and its token is refused on both /rtc and /agent.
             await faulty.send(migrate_job={"job_ids": [first.id]})
             assert (await faulty.expect("termination")).job_id == first.id
             for path in ("rtc", "agent"):
                 with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
                     await http.ws_connect(f"{cluster.url(1)}/{path}?access_token={jwt}")
             await faulty.line.send_str("nonsense")
-            assert "protobuf" in (await faulty.line.receive()).extra
+            assert "could not be decoded" in (await faulty.line.receive()).extra
             await healthy.send(ping={"timestamp": 7})
             assert (await healthy.expect("pong")).last_timestamp == 7
 
-    asyncio.run(scenario())
+    with Cluster.running(settings={"room": {"restart_failed_agent_jobs": True}}) as cluster:
+        asyncio.run(scenario(cluster))

@@ -1,66 +1,61 @@
-"""A worker of `livekit-agents` without any model: its agent answers each tone with the octave above.
+"""A worker of `livekit-agents` without any model: its `AgentSession` answers any sound with a tone of 880 Hz.
 
-usage: worker.py URL NAME
-Prints a line of JSON when it registers, and when a job begins or ends.
+usage: worker.py start
+The framework reads LIVEKIT_URL, LIVEKIT_API_KEY and LIVEKIT_API_SECRET.
+
+A job prints a line of JSON when it begins or ends, and finishes when it receives a data packet.
+With the metadata `slow` it connects only after SIGUSR2. With `absent` it finishes without connecting.
 """
 
 import asyncio
 import json
 import os
-import sys
-import time
+import signal
 
 import numpy
 from livekit import agents, rtc
 
-RATE = 48_000
+RATE = 24_000
+TONE = (12_000 * numpy.sin(numpy.arange(RATE // 2) * 2 * numpy.pi * 880 / RATE)).astype(numpy.int16)
 
 
-def emit(name, **more):
-    os.write(1, json.dumps({"name": name, "at": time.monotonic(), "pid": os.getpid(), **more}).encode() + b"\n")
-
-
-async def answer(track, voice):
-    async for event in rtc.AudioStream(track, sample_rate=RATE, num_channels=1, frame_size_ms=100):
-        heard = numpy.frombuffer(event.frame.data, dtype=numpy.int16)
-        turns = 2 * numpy.abs(numpy.fft.rfft(heard)).argmax()
-        tone = 12_000 * numpy.sin(numpy.linspace(0, 2 * numpy.pi * turns, len(heard), endpoint=False))
-        await voice.capture_frame(rtc.AudioFrame(tone.astype(numpy.int16).tobytes(), RATE, 1, len(tone)))
+async def answer(track):
+    async for event in rtc.AudioStream(track, sample_rate=RATE, num_channels=1, frame_size_ms=500):
+        if max(event.frame.data) > 1_000:
+            yield rtc.AudioFrame(TONE.tobytes(), RATE, 1, len(TONE))
 
 
 async def entrypoint(context):
-    job = context.job
-    emit("began", job=job.id, room=job.room.name, metadata=job.metadata, attributes=dict(job.attributes))
-    voice, answers = rtc.AudioSource(RATE, 1), []
+    job, released, tracks = context.job, asyncio.Event(), asyncio.Queue()
 
-    async def end():
-        emit("ended", job=job.id, room=job.room.name)
-        for task in answers:
-            task.cancel()
+    async def emit(event):
+        line = {"event": event, "pid": os.getpid(), "job": job.id, "room": job.room.name, "metadata": job.metadata}
+        os.write(1, json.dumps({**line, "attributes": dict(job.attributes)}).encode() + b"\n")
 
-    context.add_shutdown_callback(end)
-    context.room.on("track_subscribed", lambda track, *_: answers.append(asyncio.create_task(answer(track, voice))))
-    await context.connect()
-    await context.room.local_participant.publish_track(rtc.LocalAudioTrack.create_audio_track("voice", voice))
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, released.set)
+    context.add_shutdown_callback(lambda: emit("ended"))
+    await emit("began")
+    if job.metadata == "absent":
+        return context.shutdown()
+    if job.metadata == "slow":
+        await released.wait()
+
+    context.room.on("track_subscribed", lambda track, *_: tracks.put_nowait(track))
+    context.room.on("data_received", lambda _: context.shutdown())
+    session = agents.AgentSession(vad=None, turn_handling={"turn_detection": "manual"})
+    await session.start(agents.Agent(instructions=""), room=context.room, record=False)
+    session.say("tone", audio=answer(await tracks.get()))
 
 
-async def main(url, name):
+if __name__ == "__main__":
     # Report a fixed load. The default is the CPU load, which is high during tests.
     server = agents.AgentServer(
-        ws_url=url,
-        api_key="devkey",
-        api_secret="secret",
         host="127.0.0.1",
         port=0,
         http_proxy=None,
         load_fnc=lambda: 0.1,
         num_idle_processes=1,
-        initialize_process_timeout=60,
+        initialize_process_timeout=120,
     )
-    server.rtc_session(entrypoint, agent_name=name)
-    server.on("worker_registered", lambda _, server_info: emit("registered", node=server_info.node_id))
-    await server.run()
-
-
-if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    server.rtc_session(entrypoint, agent_name=os.environ["LIVEKIT_AGENT_NAME"])
+    agents.cli.run_app(server)

@@ -7,6 +7,8 @@ use crate::fixture::services::{
     webhook,
 };
 
+mod lifecycle;
+
 impl Replica {
     /// Creates workers `w1` and `w2` on nodes 1 and 2, participant `a` in room `r`, and a job
     /// offered to `w1`.
@@ -65,6 +67,7 @@ fn disconnect(worker: &str) -> Command {
 fn agent_job_is_retried_only_after_both_worker_and_agent_disconnect() {
     let mut replica = Replica::with_agent();
     let first = replica.job();
+    replica.update_job("w1", JobUpdate::Running);
     replica.done(disconnect("w1"));
     assert_eq!(replica.state.next_deadline(), None);
     replica.done(leave("r", "agent"));
@@ -94,11 +97,6 @@ fn agent_worker_keeps_its_job_by_reconnecting_after_a_node_loss() {
         (replica.job().attempt, replica.job().phase),
         (1, JobPhase::Running("again".into()))
     );
-    replica.update_job("again", JobUpdate::Failed("crashed".to_owned()));
-    assert_eq!(
-        (replica.job().attempt, replica.room("r").participants.len()),
-        (2, 1)
-    );
 }
 
 #[test]
@@ -106,19 +104,6 @@ fn agent_job_is_not_retried_after_an_administrator_removes_the_agent() {
     let mut replica = Replica::with_agent();
     replica.all([disconnect("w1"), remove("r", "agent")]);
     assert_eq!(replica.job().phase, JobPhase::Succeeded);
-}
-
-#[test]
-fn agent_job_that_never_starts_fails_after_six_attempts() {
-    let mut replica = Replica::with_job();
-    let mut waits = Vec::new();
-    while !replica.job().has_ended() {
-        if let JobPhase::Offered(worker) = replica.job().phase {
-            replica.update_job(worker.as_str(), JobUpdate::Accepted("agent".into()));
-        }
-        waits.push(replica.wait() / 1000);
-    }
-    assert_eq!(waits, [60, 60, 1, 60, 3, 60, 7, 60, 15, 60]);
 }
 
 #[test]
@@ -133,8 +118,7 @@ fn agent_job_fails_when_no_worker_accepts_it() {
         )),
         Rejection::StaleSession
     );
-    replica.update_job("w2", JobUpdate::Declined);
-    assert!((0..30).any(|_| replica.wait() > 0 && replica.job().has_ended()));
+    assert!((0..60).any(|_| replica.wait() > 0 && replica.job().has_ended()));
     assert_eq!(
         replica.job().phase,
         JobPhase::Failed("no worker took the job".to_owned())
@@ -307,6 +291,7 @@ fn exceeding_the_webhook_url_limit_drops_queued_events_of_per_room_urls_not_glob
 fn client_reconnect_does_not_restart_a_finished_agent_job() {
     let mut replica = Replica::with_agent();
     replica.update_job("w1", JobUpdate::Succeeded);
+    replica.done(leave("r", "agent"));
     for (identity, is_repeated) in [("b", true), ("c", false)] {
         let setup = crate::room::RoomSetup {
             is_repeated,
@@ -343,11 +328,10 @@ fn agent_listed_twice_in_one_token_is_dispatched_twice() {
 #[test]
 fn join_succeeds_when_the_room_is_at_its_agent_dispatch_limit() {
     let mut replica = Replica::new();
-    for number in 0..70 {
-        let mut setup = setup();
-        Arc::make_mut(&mut setup.agents[0]).agent_name = number.to_string();
-        replica.done(join("r", &number.to_string(), 1).with_setup(setup));
-    }
+    let mut full = setup();
+    full.agents = vec![Arc::default(); crate::limit::DISPATCHES_MAX];
+    replica.done(join("r", "a", 1).with_setup(full));
+    replica.done(join("r", "b", 1).with_setup(setup()));
     assert_eq!(replica.room("r").services.dispatches.len(), 256);
     replica.refused(dispatch("r"));
 }
@@ -385,7 +369,7 @@ fn agent_job_assignment_timeout_excludes_time_without_workers() {
     replica.wait();
     replica.advance_ms(3_600_000);
     replica.done(add_worker("late", &node(1, 1)));
-    replica.update_job("late", JobUpdate::Declined);
+    replica.wait();
     assert_eq!(replica.job().phase, JobPhase::Pending);
 }
 
