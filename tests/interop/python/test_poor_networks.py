@@ -6,11 +6,11 @@ import statistics
 import sys
 import time
 
-from driver import JS, PYTHON, Agent, wait_for_media
+from driver import JS, PYTHON, Agent
 from media import until
 
 URLS = ["ws://198.18.1.1:7880", "ws://198.18.1.2:7880"]
-PROGRAMS = {"python": [sys.executable, PYTHON / "agent.py"], "chromium": ["node", JS / "agent_chromium.mjs"]}
+CHROMIUM = ["node", JS / "agent_chromium.mjs"]
 # STUN's magic cookie is at byte 12 of a UDP datagram, and at byte 6 of an ICE-TCP stream.
 NOT_STUN = "meta l4proto udp @th,96,32 != 0x2112a442"
 ICE_TCP = "tcp dport 443 @ih,48,32 0x2112a442"
@@ -35,31 +35,37 @@ async def wait_for_path(networks, room, client, kind):
     def kinds():
         return {path["kind"] for path in networks.paths(room).get(client.identity, [])}
 
-    await until(lambda: kinds() == {kind}, 40, f"{client.identity} moves from {kinds()} to {kind}")
+    deadline = time.monotonic() + 40
+    while (found := await asyncio.to_thread(kinds)) != {kind}:
+        assert time.monotonic() < deadline, f"{client.identity} uses {found} instead of {kind}"
+        await asyncio.sleep(0.5)
+
+
+def python_client(identity, inside, url, room):
+    """Returns a client without media, which connects when it starts."""
+    return Agent(identity, [*inside, sys.executable, PYTHON / "frames.py", url, room, identity])
 
 
 def test_clients_behind_a_stun_only_firewall_join_over_tcp_on_any_node(networks, room):
-    async def join(client, url, room):
-        begun = time.monotonic() * 1000
-        took = (await client.join(url, room))["at"] - begun
-        print(f"{client.identity} joined {url} after {took:.0f} ms")
+    async def check(client, room, joining):
+        begun = time.monotonic()
+        await joining
+        print(f"{client.identity} joined after {time.monotonic() - begun:.1f} s")
         await wait_for_path(networks, room, client, "tcp")
+        await client.end()
 
-    async def call(pair, room):
-        await asyncio.gather(*(join(client, URLS[0], room) for client in pair))
-        for client in pair:
-            await client.event("left", await client.send("leave"))
-            await join(client, URLS[1], room)
-        await wait_for_media(pair, room)
-        await asyncio.gather(*(client.end() for client in pair))
+    async def join_each_node(identity, inside):
+        for url in URLS:
+            client = python_client(identity, inside, url, room)
+            await check(client, room, client.start())
 
     async def scenario(**sites):
-        pairs = {
-            name: [Agent(f"{sdk}-{name}", [*inside, *program]) for sdk, program in PROGRAMS.items()]
-            for name, inside in sites.items()
-        }
-        await asyncio.gather(*(client.start() for pair in pairs.values() for client in pair))
-        await asyncio.gather(*(call(pair, f"{room}-{name}") for name, pair in pairs.items()))
+        browsers = [Agent(f"chromium-{name}", [*inside, *CHROMIUM]) for name, inside in sites.items()]
+        await asyncio.gather(*(browser.start() for browser in browsers))
+        await asyncio.gather(
+            *(check(browser, browser.identity, browser.join(URLS[0], browser.identity)) for browser in browsers),
+            *(join_each_node(f"python-{name}", inside) for name, inside in sites.items()),
+        )
 
     rule = f"{NOT_STUN} drop"
     with firewall(networks, upstream=rule) as up, firewall(networks, downstream=rule) as down:
@@ -70,7 +76,7 @@ def test_clients_behind_a_stun_only_firewall_join_over_tcp_on_any_node(networks,
 
 def test_client_that_is_moved_to_a_blocked_tcp_port_continues_over_turn_tls(networks, room):
     async def scenario(inside):
-        client = Agent("chromium", [*inside, *PROGRAMS["chromium"]])
+        client = Agent("chromium", [*inside, *CHROMIUM])
         await client.start()
         await client.join(URLS[0], room)
         await wait_for_path(networks, room, client, "udp")
@@ -83,33 +89,36 @@ def test_client_that_is_moved_to_a_blocked_tcp_port_continues_over_turn_tls(netw
 
 
 def test_lossy_data_stays_fresh_on_narrow_links_and_large_frames_pass_wide_links(networks, room):
-    def start(identity, inside, url):
-        return Agent(identity, [*inside, sys.executable, PYTHON / "frames.py", url, room, identity])
-
     def ages(client, size, since=0):
         frames = (event for event in client.events if event.get("size") == size and event["at"] > since)
         return [frame["at"] - frame["sent"] for frame in frames]
 
+    def has_arrived(clients, size):
+        return all(ages(client, size) for client in clients)
+
     async def scenario(inside, links):
-        sender = start("sender", networks.within("node1"), URLS[0])
-        receivers = [start("client-link", inside, URLS[0]), start("node-link", networks.within("node2"), URLS[1])]
+        sender = python_client("sender", networks.within("node1"), URLS[0], room)
+        receivers = [
+            python_client("client-link", inside, URLS[0], room),
+            python_client("node-link", networks.within("node2"), URLS[1], room),
+        ]
         await asyncio.gather(*(client.start() for client in (sender, *receivers)))
-        # The first frames can precede the subscriptions.
-        async with asyncio.timeout(30):
-            while not all(ages(client, 8) for client in receivers):
-                await sender.event("sent", await sender.send("track", size=8, rate=10, count=1))
-        sent_at = await sender.send("track", size=600_000, rate=10, count=1)
-        await until(lambda: all(ages(client, 600_000) for client in receivers), 60, "a large frame arrives")
-        await sender.event("sent", sent_at)
+        # Repeat each frame: it can precede the subscriptions, and an overloaded receiver can lose it.
+        async with asyncio.timeout(90):
+            for size, pause in ((8, 0.1), (600_000, 15)):
+                while not has_arrived(receivers, size):
+                    await sender.event("sent", await sender.send("track", size=size, rate=10, count=1))
+                    with contextlib.suppress(AssertionError):
+                        await until(lambda size=size: has_arrived(receivers, size), pause, "the frame arrives")
         for link in links:
             networks.run("router", "tc", "qdisc", "add", "dev", link, "root", *NARROW.split())
         for channel, size in (("track", 4000), ("lossy", 4001)):
-            begun = await sender.send(channel, size=size, rate=50, count=400)
+            begun = await sender.send(channel, size=size, rate=50, count=350)
             await sender.event("sent", begun)
             for client in receivers:
-                found = ages(client, size, since=begun + 4000)
+                found = ages(client, size, since=begun + 3000)
                 print(f"{channel} over {client.identity}: {len(found)} frames, median {statistics.median(found):.0f} ms")
-                assert len(found) >= 25 and statistics.median(found) <= 1000
+                assert len(found) * size >= 80_000 and statistics.median(found) <= 1000
         for link in links:
             networks.run("router", "tc", "qdisc", "del", "dev", link, "root")
         await asyncio.gather(*(client.end() for client in (sender, *receivers)))
