@@ -68,6 +68,8 @@ impl Engine {
             } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     peer.suspended = suspended;
+                    // A suspended peer sends no DTLS, so its handshake stalls on any path.
+                    peer.transport.reset_path_monitor();
                     self.advance(now, id);
                 }
             }

@@ -357,7 +357,7 @@ impl Transport {
         if self.must_change_path() {
             self.ice.abandon_pairs();
         }
-        *self.monitor = PathMonitor::default();
+        self.reset_path_monitor();
         self.take_retired();
     }
 
@@ -366,7 +366,7 @@ impl Transport {
     pub fn set_protocol(&mut self, protocol: CandidateProtocol) {
         self.protocol = protocol;
         self.ignores_checks = self.must_change_path() && !self.dtls.is_connected();
-        *self.monitor = PathMonitor::default();
+        self.reset_path_monitor();
     }
 
     fn must_change_path(&self) -> bool {
@@ -384,6 +384,11 @@ impl Transport {
     /// Takes the newest report about the network path. Call it after each input.
     pub fn poll_path_event(&mut self) -> Option<PathEvent> {
         self.path_event.take()
+    }
+
+    /// Discards all observations of the network path.
+    pub fn reset_path_monitor(&mut self) {
+        (*self.monitor, self.path_event) = (PathMonitor::default(), None);
     }
 
     /// Applies the transport parameters from the client's SDP.
