@@ -19,7 +19,7 @@ use crate::disk::Disk;
 use crate::fault::{Corruption, OpenError, RecordError};
 
 /// The storage format version of the data directory. This build opens no other version.
-pub const FORMAT: u64 = 3;
+pub const FORMAT: u64 = 4;
 
 /// Longest cluster id, in bytes.
 const CLUSTER_LENGTH_MAX: usize = 128;
@@ -355,12 +355,12 @@ mod tests {
                 ..
             }))
         ));
-        fs::write(layout.identity(), "flotilla-storage 4\nanything\n").expect("a write");
+        fs::write(layout.identity(), "flotilla-storage 99\nanything\n").expect("a write");
         assert!(matches!(
             read(&layout),
             Err(OpenError::Format {
-                found: 4,
-                supported: 3,
+                found: 99,
+                supported: FORMAT,
                 ..
             })
         ));
