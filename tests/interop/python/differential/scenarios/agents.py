@@ -99,7 +99,9 @@ async def agent_job_endings(run):
     await peer(run, "anna")
     for case, answer in {"declined": {}, "terminated": {"terminate": True}}.items():
         created = await dispatch(run)
-        await worker.answer(**answer)
+        offer = await worker.answer(**answer)
+        if answer:
+            await run.poll("ListDispatch", lambda listed: offer.job.id in str(listed))
         await worker.other_messages(case)
         await observe_statuses(run, case, created.id)
     for case in "JS_SUCCESS", "JS_FAILED", "left", "removed":

@@ -44,7 +44,6 @@ async def room_options(run):
     await run.call("CreateRoom", "with other options", name=run.room, max_participants=5, metadata="b")
     run.observe("room of a later join", (await signal(run, "anna")).join.room)
     await run.call("CreateRoom", "unusual name", name="a/b c.ü|*")
-    await run.call("CreateRoom", "no name")
     await run.call("CreateRoom", "absent preset", name="absent preset", room_preset="absent")
     await run.call("CreateRoom", "JSON variants", as_json=True, name="json", emptyTimeout="9", metadata=None, unknown=1)
     await run.call("CreateRoom", "JSON of a wrong type", as_json=True, name=1)
@@ -63,6 +62,7 @@ async def absent_targets(run):
             fields = {"room": room, "identity": identity, "destination_identity": identity, "destination_room": "other", "muted": True}
             calls.append(run.call(name, case, **{key: value for key, value in fields.items() if key in known}))
     await asyncio.gather(*calls)
+    await run.call("CreateRoom", "no name")
 
 
 @scenario()
