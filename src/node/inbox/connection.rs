@@ -261,6 +261,9 @@ struct ConnectionTask {
     activity: watch::Sender<SignalActivity>,
 }
 
+/// The result of a request that arrives after its session has ended.
+const SESSION_GONE: &str = "the session is gone";
+
 impl ConnectionTask {
     async fn run(&mut self, mut responses: mpsc::Receiver<Outgoing>) -> &'static str {
         let mut last_active = Instant::now();
@@ -269,8 +272,12 @@ impl ConnectionTask {
             tokio::select! {
                 frame = self.socket.recv() => {
                     match frame {
-                        Some(Ok(frame)) => if let Some(end) = self.handle_frame(frame).await {
-                            return end;
+                        Some(Ok(frame)) => match self.handle_frame(frame).await {
+                            // Still write the queued responses. A client that misses its
+                            // `LeaveRequest` reconnects after a removal.
+                            Some(SESSION_GONE) => responses.close(),
+                            Some(end) => return end,
+                            None => {}
                         },
                         Some(Err(error)) => return self.failed(&error).await,
                         None => return "closed by the client",
@@ -343,7 +350,9 @@ impl ConnectionTask {
         self.ping_bypass_from = None;
         let reading = async {
             while let Some(Ok(frame)) = self.socket.recv().await {
-                if let Some(end) = self.handle_frame(frame).await {
+                if let Some(end) = self.handle_frame(frame).await
+                    && end != SESSION_GONE
+                {
                     return end;
                 }
             }
@@ -391,7 +400,7 @@ impl ConnectionTask {
                     connection: self.id,
                     request: Box::new(request),
                 };
-                (!self.inbox.send(message).await).then_some("the session is gone")
+                (!self.inbox.send(message).await).then_some(SESSION_GONE)
             }
             Err(error) => {
                 self.config

@@ -223,3 +223,22 @@ async fn signaling_ping_is_answered_without_waking_an_idle_session_task() {
     client.send(ping(4)).await.expect("sent");
     assert!(is_request(next().await));
 }
+
+#[tokio::test]
+async fn queued_responses_are_written_when_a_request_arrives_after_the_session_ended() {
+    let config = config(1 << 20, Budget::new(0));
+    // Reading the request races with writing the response. Repeat to cover both orders.
+    for _ in 0..24 {
+        let (mut client, socket) = connect().await;
+        let request = tungstenite::Message::Binary(leave_request().into());
+        client.send(request).await.expect("sent");
+        tokio::task::yield_now().await;
+        let (inbox, receiver) = Inbox::new();
+        drop(receiver);
+        let connection = ConnectionIds::default().open(socket, inbox, config.clone());
+        assert!(connection.send(Box::new(response())));
+        let frame = tokio::time::timeout(TIMEOUT, client.next()).await;
+        let frame = frame.expect("in time").expect("open").expect("a frame");
+        assert!(frame.is_binary());
+    }
+}

@@ -182,7 +182,8 @@ async def revoked_permissions(run):
     await ben.event("track_unpublished")
     run.observe("track_unpublished", await run.webhook("track_unpublished", "anna"))
     await anna.ask("forbidden", add_track={"cid": "a"})
-    await anna.ask("forbidden", publish_data_track_request={"pub_handle": 1, "name": "a"})
+    cleo = await signal(run, "cleo", canPublishData=False)
+    await cleo.ask("forbidden", publish_data_track_request={"pub_handle": 1, "name": "a"})
 
 
 @scenario(short=False)

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import time
 
 import aiohttp
@@ -131,6 +132,21 @@ async def removal(run):
     await run.call("RemoveParticipant", "with a revocation", identity="ben", revoke_token_ts=int(time.time()))
     run.observe("participant_connection_aborted", await run.webhook("participant_connection_aborted", "ben"))
     await try_join(run, "after the revocation", run.token("ben", {"nbf": 1}))
+
+
+@scenario(short=False)
+async def removal_during_requests(run):
+    async def send_requests(client):
+        with contextlib.suppress(ConnectionError):
+            while not client.take_all({"closed"}):
+                await client.send(track_setting={})
+                await asyncio.sleep(0.001)
+
+    for identity in map(str, range(20)):
+        client = await signal(run, identity)
+        await client.barrier()
+        await asyncio.gather(send_requests(client), run.api("RemoveParticipant", identity=identity))
+        run.observe(identity, client.take_all({"leave"}))
 
 
 @scenario(short=False)
