@@ -225,6 +225,8 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
             .config
             .revoke_tokens_on_removal
             .then_some(request.now.0 / 1000),
+        // A time in milliseconds would refuse all new tokens. As seconds, it is after the year 5000.
+        Ok(millis @ 100_000_000_000..) => Some(millis.min(request.now.0) / 1000),
         Ok(seconds) => Some(seconds),
     };
     let leave = |revoke_before| Command::Leave {

@@ -53,14 +53,21 @@ impl AdminService {
         let mut events = undelivered(&applied.state.outbox, &request.room);
         let wanted: BTreeSet<_> = request.numbers.iter().collect();
         if let Some(number) = wanted.iter().find(|number| !events.contains_key(**number)) {
+            let scope = if request.room.is_empty() {
+                ""
+            } else {
+                " of this room"
+            };
             return Err(Status::not_found(format!(
-                "no undelivered webhook event has number {number}"
+                "no undelivered webhook event{scope} has number {number}"
             )));
         }
         events.retain(|number, _| request.all || wanted.contains(number));
         let selected = events.len();
         events.retain(|_, (.., reason)| reason.is_some());
-        let numbers: Vec<_> = events.keys().copied().collect();
+        let mut numbers: Vec<_> = events.keys().copied().collect();
+        // An earlier resend has given its events higher numbers.
+        numbers.sort_by_key(|number| events[number].1.at);
         for batch in numbers.chunks(BATCH_MAX) {
             let command = Command::Webhook(WebhookCommand::Resend(batch.to_vec()));
             self.propose(command)
