@@ -24,7 +24,7 @@ pub(super) const KEYS: &[Key] = &[
     node(
         "webhook.allow_own_addresses",
         "true or false",
-        "true for `urls`; for per-room URLs only in development",
+        "permitted for `urls`; for per-room URLs only in development",
         "Permit URLs that resolve to this node itself, to loopback or to a link-local address.",
     ),
     node(

@@ -46,8 +46,9 @@ fn resuming_client_receives_the_reconnect_response_before_the_current_room_state
     let replies = world.clients[alice].take();
     assert!(matches!(&replies[0], Message::Reconnect(reconnect)
         if reconnect.server_info.is_some() && reconnect.last_message_seq == 0));
-    let Message::Update(update) = &replies[1] else {
-        panic!("expected a participant update, got {:?}", replies[1]);
+    assert!(matches!(replies[1], Message::SpeakersChanged(_)));
+    let Message::Update(update) = &replies[2] else {
+        panic!("expected a participant update, got {:?}", replies[2]);
     };
     let mut states: Vec<_> = update
         .participants
@@ -59,7 +60,7 @@ fn resuming_client_receives_the_reconnect_response_before_the_current_room_state
         states,
         [("alice", 1), ("bob", 1), ("carol", 3), ("dave", 1)]
     );
-    assert!(matches!(replies[2], Message::RoomUpdate(_)));
+    assert!(matches!(replies[3], Message::RoomUpdate(_)));
     // Advance past the resume timeout, to check that the resume cancelled it and the track remains.
     world.advance(Duration::from_secs(60));
     assert!(world.clients[alice].closed.is_empty());
