@@ -155,7 +155,7 @@ class Peer(Signal):
     """A participant on the Python SDK. Each of its signal connections goes to the next node."""
 
     async def start(self, jwt, decodes=False, **options):
-        port, self.events = free_port(), []
+        port, self.events, self.forwards_requests = free_port(), [], True
         runner = web.ServerRunner(web.Server(self.proxy, max_line_size=1 << 16), shutdown_timeout=0.1)
         await runner.setup()
         self.run.cleanup.push_async_callback(runner.cleanup)
@@ -196,9 +196,15 @@ class Peer(Signal):
         with contextlib.suppress(ConnectionError):
             async for frame in downstream:
                 self.run.sent |= protocol.variants(rtc.SignalRequest.FromString(frame.data))
-                await upstream.send_bytes(frame.data)
+                if self.forwards_requests:
+                    await upstream.send_bytes(frame.data)
         await upstream.close()
         return downstream
+
+    async def stop_requests(self):
+        """Discards the SDK's further requests. LiveKit can drop its leave message if a request is in flight."""
+        self.forwards_requests = False
+        await self.barrier()
 
     async def info(self, condition=lambda _: True):
         """Waits until the API's record of this participant meets `condition`, and returns the record."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import contextlib
 import time
 
 import aiohttp
@@ -120,6 +119,7 @@ async def removal(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben")
     await ben.publish()
     await anna.event("track_subscribed")
+    await ben.stop_requests()
     await run.call("RemoveParticipant", "present", identity="ben")
     run.observe("removed", {"leave": await ben.next("leave")})
     await ben.event("disconnected")
@@ -135,24 +135,10 @@ async def removal(run):
 
 
 @scenario(short=False)
-async def removal_during_requests(run):
-    async def send_requests(client):
-        with contextlib.suppress(ConnectionError):
-            while not client.take_all({"closed"}):
-                await client.send(track_setting={})
-                await asyncio.sleep(0.001)
-
-    for identity in map(str, range(20)):
-        client = await signal(run, identity)
-        await client.barrier()
-        await asyncio.gather(send_requests(client), run.api("RemoveParticipant", identity=identity))
-        run.observe(identity, client.take_all({"leave"}))
-
-
-@scenario(short=False)
 async def duplicate_identity(run):
     anna, first = await peer(run, "anna"), await peer(run, "ben", {"name": "first"})
     await anna.event("participant_active")
+    await first.stop_requests()
     second = await peer(run, "ben", {"name": "second"})
     run.observe("has a new sid", first.sid != second.sid)
     run.observe("replaced", {"leave": await first.next("leave")})
@@ -167,6 +153,7 @@ async def room_deletion(run):
     anna = await peer(run, "anna")
     await anna.publish()
     await run.webhook("track_published", "anna")
+    await anna.stop_requests()
     await run.call("DeleteRoom", "occupied")
     run.observe("deleted", {"leave": await anna.next("leave")})
     await anna.event("disconnected")
@@ -179,6 +166,7 @@ async def room_deletion(run):
 async def room_timeout(run):
     anna = await peer(run, "anna", {"roomConfig": {"departureTimeout": 1}})
     recorder = await peer(run, "recorder", {"kind": "egress"})
+    await recorder.stop_requests()
     await anna.room.disconnect()
     run.observe("closed", {"leave": await recorder.next("leave")})
     run.observe("room_finished", await run.webhook("room_finished"), without=["active_recording"])
