@@ -25,7 +25,7 @@ const SHORT_CONNECTION: Duration = Duration::from_secs(90);
 /// Timeout for the first connectivity check after a fallback.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// Additional time for a stalled handshake, which gives LiveKit's total of 10 s.
-/// The JavaScript SDK gets none, because its `connect` fails after 15 s without a retry.
+/// The JavaScript SDK gets none on its first path, because its `connect` fails after 15 s.
 const EXTRA_TIME: Duration = Duration::from_secs(6);
 
 /// The client's activity on its signal connection, including pings.
@@ -247,6 +247,8 @@ impl Fallback {
             return false;
         }
         tracing::info!(room = %core.room, participant = %core.sid, ?protocol, reason, "candidate protocol changed");
+        // The client's DTLS retransmission timer has backed off, so its next flight arrives late.
+        self.extra_time = EXTRA_TIME;
         self.selected = None;
         self.cancel_timers();
         core.media(media::Command::SetCandidateProtocol(protocol));

@@ -95,6 +95,21 @@ fn client_that_never_connects_tries_tcp_then_tls_then_all_candidates() {
 }
 
 #[test]
+fn browser_leaves_udp_at_once_and_gets_time_for_its_handshake_over_tcp() {
+    let mut world = World::new();
+    let mut browser = parameters(true);
+    browser.client.sdk = proto::client_info::Sdk::Js as i32;
+    world.join(claims("alice"), browser);
+    for protocol in [Udp, Tcp] {
+        report(&mut world, PathEvent::Selected(protocol));
+        report(&mut world, PathEvent::HandshakeStalled(protocol));
+        world.advance(Duration::from_secs(3));
+        assert_eq!(stored(&world), Some(Tcp));
+        resume(&mut world, proto::ReconnectReason::RrUnknown);
+    }
+}
+
+#[test]
 fn slow_handshake_stays_on_udp() {
     let mut world = on_udp(|_| ());
     report(&mut world, PathEvent::HandshakeStalled(Udp));
