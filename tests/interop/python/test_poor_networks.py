@@ -61,11 +61,12 @@ def test_clients_behind_a_stun_only_firewall_join_over_tcp_on_any_node(networks,
 
     async def scenario(**sites):
         browsers = [Agent(f"chromium-{name}", [*inside, *CHROMIUM]) for name, inside in sites.items()]
+        # Start all processes before the browsers join. CPU contention inflates Chromium's DTLS retransmission timeout.
+        native = asyncio.gather(*(join_each_node(f"python-{name}", inside) for name, inside in sites.items()))
         await asyncio.gather(*(browser.start() for browser in browsers))
-        await asyncio.gather(
-            *(check(browser, browser.identity, browser.join(URLS[0], browser.identity)) for browser in browsers),
-            *(join_each_node(f"python-{name}", inside) for name, inside in sites.items()),
-        )
+        for browser in browsers:
+            await check(browser, browser.identity, browser.join(URLS[0], browser.identity))
+        await native
 
     rule = f"{NOT_STUN} drop"
     with firewall(networks, upstream=rule) as up, firewall(networks, downstream=rule) as down:
