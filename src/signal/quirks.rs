@@ -5,6 +5,7 @@
 
 use flotilla_model::media::Quirks;
 use flotilla_model::participant::Client;
+use livekit_protocol::ClientInfo;
 use livekit_protocol::client_info::{Capability, Sdk};
 
 /// Device models on which H.264 publishing is disabled for compatibility.
@@ -14,6 +15,22 @@ const NO_H264: [&str; 1] = ["xiaomi 2201117ti"];
 pub(crate) fn has_rust_core(client: &Client) -> bool {
     let sdks = [Sdk::Rust, Sdk::Python, Sdk::Node, Sdk::Cpp, Sdk::Unity];
     sdks.iter().any(|sdk| client.sdk == *sdk as i32)
+}
+
+/// Fills in a missing browser and operating system from the `User-Agent` header, because
+/// livekit-client reports neither. Recognises only the names that [`quirks`] must tell apart.
+pub fn apply_user_agent(client: &mut ClientInfo, user_agent: &str) {
+    // The order matters: Chrome's header also names Safari, and Android's also names Linux.
+    for (field, names) in [
+        (&mut client.browser, &["Firefox", "Chrome", "Safari"][..]),
+        (&mut client.os, &["Android", "Linux"]),
+    ] {
+        if field.is_empty()
+            && let Some(name) = names.iter().find(|name| user_agent.contains(**name))
+        {
+            field.push_str(name);
+        }
+    }
 }
 
 /// Returns the workarounds for a client. `device` is its model, or empty if unknown, for example
@@ -40,6 +57,31 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_agent_supplies_a_missing_browser_and_operating_system() {
+        for (reported, user_agent, expected) in [
+            (
+                "",
+                "(X11; Linux x86_64) Firefox/140.0",
+                ("Firefox", "Linux"),
+            ),
+            (
+                "",
+                "(Linux; Android 10) Chrome/140 Safari/537",
+                ("Chrome", "Android"),
+            ),
+            ("", "(Macintosh) Version/18.0 Safari/605", ("Safari", "")),
+            ("Edge", "(Windows) Chrome/140", ("Edge", "")),
+        ] {
+            let mut client = ClientInfo {
+                browser: reported.to_owned(),
+                ..ClientInfo::default()
+            };
+            apply_user_agent(&mut client, user_agent);
+            assert_eq!((&*client.browser, &*client.os), expected);
+        }
+    }
 
     #[test]
     fn red_and_h264_are_disabled_only_for_browsers_and_devices_known_to_mishandle_them() {

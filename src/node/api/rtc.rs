@@ -17,6 +17,7 @@ use axum::{Extension, Router};
 use flotilla_model::command::Rejection;
 use flotilla_model::id::{Identity, RoomName, UnixMillis};
 use flotilla_signal::connect::{Connect, Endpoint, HttpError, connect};
+use flotilla_signal::quirks::apply_user_agent;
 use flotilla_signal::session::{Resuming, resume_refusal};
 
 use super::inflate::Compression;
@@ -104,16 +105,18 @@ fn check(
     query: Option<String>,
     headers: &HeaderMap,
 ) -> Result<Connect, HttpError> {
-    let authorization = headers
-        .get(header::AUTHORIZATION)
-        .and_then(|value| value.to_str().ok());
-    let connect = connect(
+    let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let mut connect = connect(
         endpoint,
         &target::query(query.as_deref(), headers),
-        authorization,
+        text(header::AUTHORIZATION),
         &shared.sessions.config,
         UnixMillis(wall_clock_ms()),
     )?;
+    apply_user_agent(
+        &mut connect.parameters.client,
+        text(header::USER_AGENT).unwrap_or_default(),
+    );
     let room = room_of(&connect);
     let may_create = shared.sessions.config.auto_create || connect.claims.may_create_rooms();
     if !may_create && !shared.group.state().rooms.contains_key(&room) {

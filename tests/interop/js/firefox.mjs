@@ -25,6 +25,8 @@ async function call(words) {
     const tracks = await createLocalTracks({ audio: true, video: { resolution: { width: 160, height: 120 } } });
     const begun = performance.now();
     await room.connect(words.shift(), words.shift());
+    const codecs = room.engine.latestJoinResponse.enabledPublishCodecs;
+    if (codecs.some(({ mime }) => /h264/i.test(mime))) throw new Error('Firefox on Linux may publish H.264');
     for (const track of tracks) await room.localParticipant.publishTrack(track, { simulcast: false });
     took ??= performance.now() - begun;
   }
