@@ -135,7 +135,7 @@ compatibility: need-root setup build ## regenerate docs/compatibility.md from te
 	tests/compatibility/generate.py $(TARGET)/debug/flotilla artifacts/compatibility.log
 
 kills: setup build ## kill an agent worker, its node and the webhook sender (ROUNDS=50)
-	KILL_ROUNDS=$(or $(ROUNDS),50) $(PYTEST) -s --deadline 0 -k is_killed tests/interop/python/test_{agents,webhooks}.py
+	KILL_ROUNDS=$(or $(ROUNDS),50) $(PYTEST) -s --deadline=0 -k is_killed tests/interop/python/test_{agents,webhooks}.py
 
 powercut: need-root build ## cut the power while the store writes (CUTS=200)
 	$(TARGET)/debug/powercut --cuts $(or $(CUTS),200)
