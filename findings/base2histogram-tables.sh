@@ -3,7 +3,7 @@
 #
 # A histogram needs one table with the bounds of its buckets, here one of 2 kB. The crate fills the tables
 # of all 16 resolutions at once and keeps them. Those of the finest resolutions have over a million
-# entries. openraft makes such a histogram for each group, so every process with a group uses that memory.
+# entries. openraft 0.10.2 makes such a histogram only with its feature `runtime-stats`, which Flotilla leaves off.
 #
 # Output seen:
 #   252 buckets, 26 MB

@@ -164,6 +164,8 @@ impl GroupConfig {
             // Purge in small batches: deleting thousands of keys takes tens of milliseconds.
             purge_batch_size: (self.snapshot_entries / 8).clamp(1, 256),
             enable_pre_vote: Some(true),
+            // `timers` sends the heartbeats.
+            enable_tick: false,
             // Start with elections disabled, so that a wiped node cannot elect itself.
             // `follow_members` enables them once the membership lists this node with its current
             // data directory.

@@ -33,7 +33,6 @@ use crate::proposer::{COMMAND_MAX, Driver, Leader, Timestamper, append};
 use crate::reader::{PendingRead, READS_MAX, Reader};
 use crate::status::StateHash;
 use crate::stop::stopped;
-use crate::timers::LeaderContact;
 use crate::types::{Batch, Member, Metrics, StoredMembership, TypeConfig};
 
 /// Timeout for the leadership transfer during shutdown.
@@ -60,7 +59,6 @@ pub(crate) struct Core {
     pub(crate) pending: Arc<Pending>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) stamp: Arc<Timestamper>,
-    pub(crate) leader_contact: LeaderContact,
     pub(crate) stop: watch::Sender<bool>,
     /// Serializes membership changes.
     pub(crate) changing: Mutex<()>,
@@ -182,7 +180,6 @@ impl Group {
             history,
             pending,
             progress,
-            leader_contact: LeaderContact::default(),
             stop: watch::Sender::new(false),
             changing: Mutex::default(),
             receiving: Mutex::default(),

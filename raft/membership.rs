@@ -596,7 +596,7 @@ impl Core {
         let last = metrics.last_log_index.unwrap_or(0);
         let config = metrics.membership_config.membership();
         config
-            .learner_ids()
+            .non_write_voter_ids()
             .filter(|id| self.is_alive(metrics, *id))
             .filter(|id| {
                 let matched = replication.get(id).copied().flatten();

@@ -21,8 +21,8 @@ use openraft::network::{
     Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::mpsc;
@@ -60,7 +60,7 @@ pub(crate) struct Timeouts {
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-type AppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
+type AppendResult = Result<Option<LogId>, AppendError<TypeConfig>>;
 
 /// Makes connections to the members of one Raft group.
 #[derive(Clone)]
@@ -385,7 +385,8 @@ async fn next<S: Stream + Unpin>(stream: &mut Option<S>) -> Option<S::Item> {
     }
 }
 
-async fn sleep_until(deadline: Option<Instant>) {
+/// Sleeps until `deadline`, or forever if there is none.
+pub(crate) async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
@@ -397,8 +398,11 @@ fn append_result(response: Option<proto::AppendResponse>) -> Result<AppendResult
     let response = response.ok_or_else(|| Status::unavailable("peer ended the stream"))?;
     match response.result {
         Some(Wire::Matched(matched)) => Ok(Ok(matched.id.map(Into::into))),
-        Some(Wire::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(id.into()))),
-        Some(Wire::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote.into()))),
+        Some(Wire::Conflict(id)) => Ok(Err(AppendError::Conflict {
+            log_id: id.into(),
+            hint: None,
+        })),
+        Some(Wire::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote.into()))),
         None => Err(Status::data_loss("append response without result")),
     }
 }
@@ -410,23 +414,11 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let last = request
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(request.prev_log_id);
+    ) -> RpcResult<AppendResult> {
         let deadline = option.hard_ttl();
         let call = async { self.heartbeat(request).await.map(Response::new) };
-        match with_timeout(deadline, call).await {
-            Ok(Ok(matched)) if matched == last => Ok(AppendEntriesResponse::Success),
-            Ok(Ok(matched)) => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            Ok(Err(StreamAppendError::Conflict(_))) => Ok(AppendEntriesResponse::Conflict),
-            Ok(Err(StreamAppendError::HigherVote(vote))) => {
-                Ok(AppendEntriesResponse::HigherVote(vote))
-            }
-            Err(status) => Err(self.failed(RPCTypes::AppendEntries, deadline, &status)),
-        }
+        let result = with_timeout(deadline, call).await;
+        result.map_err(|status| self.failed(RPCTypes::AppendEntries, deadline, &status))
     }
 
     fn stream_append<'s, S>(

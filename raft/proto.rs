@@ -210,7 +210,7 @@ impl From<RaftVoteRequest<TypeConfig>> for VoteRequest {
         Self {
             vote: Some(request.vote.into()),
             last: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer_from: request.leadership_transfer_from.map(Into::into),
         }
     }
 }
@@ -222,7 +222,7 @@ impl TryFrom<VoteRequest> for RaftVoteRequest<TypeConfig> {
         Ok(Self {
             vote: vote(request.vote)?,
             last_log_id: request.last.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer_from: request.leadership_transfer_from.map(Into::into),
         })
     }
 }

@@ -9,7 +9,7 @@ use flotilla_model::encoding::decode_entry;
 use flotilla_model::id::NodeId;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,7 +29,6 @@ use crate::proto::propose_response::Outcome;
 use crate::proto::snapshot_chunk::Part;
 use crate::reader::confirmed_index;
 use crate::stop::stopped;
-use crate::timers::LeaderContact;
 use crate::types::{Batch, Snapshot, TypeConfig};
 
 /// Maximum number of in-flight forwarded batches per follower. Further batches wait in the stream.
@@ -85,15 +84,8 @@ impl Consensus for Service {
                 .ok()
         });
         let results = core.raft.stream_append(requests);
-        let contact = core.leader_contact.clone();
-        Ok(Response::new(
-            results
-                .map(move |result| match result {
-                    Ok(result) => Ok(append_response(result, &contact)),
-                    Err(error) => Err(fatal(error)),
-                })
-                .boxed(),
-        ))
+        let responses = results.map(|result| result.map(append_response).map_err(fatal));
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn vote(
@@ -171,18 +163,14 @@ impl Consensus for Service {
 }
 
 fn append_response(
-    result: Result<Option<crate::types::LogId>, StreamAppendError<TypeConfig>>,
-    contact: &LeaderContact,
+    result: Result<Option<crate::types::LogId>, AppendError<TypeConfig>>,
 ) -> proto::AppendResponse {
-    if result.is_ok() {
-        contact.record();
-    }
     let result = match result {
         Ok(id) => AppendResult::Matched(proto::Matched {
             id: id.map(Into::into),
         }),
-        Err(StreamAppendError::Conflict(id)) => AppendResult::Conflict(id.into()),
-        Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(vote.into()),
+        Err(AppendError::Conflict { log_id, .. }) => AppendResult::Conflict(log_id.into()),
+        Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(vote.into()),
     };
     proto::AppendResponse {
         result: Some(result),

@@ -1,48 +1,26 @@
-//! Drives heartbeats and election timeouts with fewer wakeups than openraft's ticks.
-//!
-//! openraft ticks five times per heartbeat. Here the leader sends heartbeats on aligned timers
-//! ([`crate::interval`]), and a follower enables ticks only when the leader is silent.
-//! [`crate::service`] records each message from the leader.
+//! Sends the leader's heartbeats on aligned timers ([`crate::interval`]), which share their wakeups
+//! with the node's other timers.
 //!
 //! While all members acknowledge in time, the Raft group is steady and the heartbeat interval
 //! doubles. Election timeouts do not change.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::config::GroupConfig;
 use crate::group::Core;
 use crate::interval::next_aligned_tick;
+use crate::network::sleep_until;
 
-/// How often a follower checks for messages from the leader, in heartbeat intervals. Detecting a
-/// silent leader takes up to two checks. This delays no election, because openraft waits at least
-/// that long anyway.
-const HEARTBEATS_PER_CHECK: u32 = 2;
 /// Minimum number of heartbeats per maximum election timeout. The leader does not slow its
 /// heartbeats below this rate.
 const STEADY_HEARTBEATS_PER_LEASE: u32 = 3;
 /// The leader doubles its heartbeat interval after all members have responded on time for this
 /// long. The period covers many heartbeats, because delays occur in bursts.
 const STEADY_AFTER: Duration = Duration::from_secs(3);
-
-/// Whether this node has accepted an append or heartbeat since the last check.
-#[derive(Clone, Default)]
-pub(crate) struct LeaderContact(Arc<AtomicBool>);
-
-impl LeaderContact {
-    pub(crate) fn record(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    fn take(&self) -> bool {
-        self.0.swap(false, Ordering::Relaxed)
-    }
-}
 
 /// The time between a leader's heartbeats.
 struct Interval {
@@ -97,7 +75,7 @@ fn longest_silence(core: &Core) -> Duration {
         .unwrap_or(Duration::MAX)
 }
 
-/// Sends heartbeats as leader and checks for leader contact as follower, until openraft stops.
+/// Sends heartbeats while this node leads, until openraft stops.
 pub(crate) async fn run(core: &Core) {
     let raft = &core.raft;
     let mut roles = raft.server_metrics();
@@ -110,18 +88,16 @@ pub(crate) async fn run(core: &Core) {
             let is_alone = members.all(|id| id == core.config.node);
             (role.state.is_leader(), is_alone)
         };
-        let has_contact = core.leader_contact.take();
-        raft.runtime_config().tick(!leads && !has_contact);
-        let period = if leads {
-            interval.next(Instant::now(), longest_silence(core))
-        } else {
-            interval.steady * HEARTBEATS_PER_CHECK
-        };
-        if leads && raft.trigger().heartbeat().await.is_err() {
-            return;
+        let mut period = None;
+        if leads {
+            period = Some(interval.next(Instant::now(), longest_silence(core)));
+            if raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
         }
+        let tick = period.filter(|_| !is_alone).map(next_aligned_tick);
         tokio::select! {
-            () = sleep_until(next_aligned_tick(period)), if !(leads && is_alone) => {}
+            () = sleep_until(tick) => {}
             changed = roles.changed() => if changed.is_err() {
                 return;
             },
@@ -176,7 +152,6 @@ mod tests {
             };
             let interval = Interval::new(&config, Instant::now());
             assert_eq!(interval.steady, ms(steady));
-            assert!(interval.steady * HEARTBEATS_PER_CHECK * 2 <= ms(least + most));
         }
     }
 }
