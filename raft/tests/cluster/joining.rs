@@ -1,8 +1,10 @@
 //! Tests the checks and error messages of joining a cluster.
 
+use std::time::Duration;
+
 use flotilla_model::command::{Command, CreateRoom};
 use flotilla_model::id::NodeId;
-use flotilla_raft::{BootstrapError, ChannelsConfig, JoinError, ProposeError, Tls};
+use flotilla_raft::{BootstrapError, ChannelsConfig, GroupConfig, JoinError, ProposeError, Tls};
 use flotilla_storage::{Identity, Storage};
 
 use crate::harness::{
@@ -76,7 +78,13 @@ async fn wiped_node_cannot_rejoin_while_its_id_is_still_a_member() {
 /// with the next leader.
 #[tokio::test]
 async fn joining_node_retries_with_the_new_leader_if_the_old_leader_lacks_a_quorum() {
-    let mut cluster = Cluster::of(3, |_| {}).await;
+    // A leader appends nothing once its lease has expired. The lease lasts one election timeout,
+    // so the first nodes get a timeout that outlasts the start of node 4 on a busy machine.
+    let long_lease = |config: &mut GroupConfig| {
+        config.election = (Duration::from_secs(59), Duration::from_secs(60));
+    };
+    let mut cluster = Cluster::of(3, long_lease).await;
+    cluster.settings = |_| {};
     let seeds: Vec<String> = (1..=3)
         .map(|id| cluster.nodes[&id].address.clone())
         .collect();
