@@ -14,13 +14,11 @@ mod doctor;
 mod export;
 mod failover;
 mod history;
-mod kill_leader;
 mod lab;
 mod nemesis;
 mod net;
 mod porcupine;
 mod power;
-mod probe;
 mod regions;
 mod report;
 mod rolling;
@@ -48,12 +46,6 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Kill the Raft leader while clients join, publish and create rooms.
-    KillLeader {
-        /// Number of times to kill the Raft leader.
-        #[arg(long, default_value_t = 5)]
-        rounds: u32,
-    },
     /// Kill, pause, partition or drain nodes during a call on three SDKs (needs root).
     Failover(failover::Options),
     /// Upgrade one node at a time during a call on three SDKs (needs root).
@@ -112,9 +104,6 @@ impl Validity {
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let validity = match arguments.command {
-        Command::KillLeader { rounds } => {
-            kill_leader::run(rounds, arguments.out.as_deref()).await?
-        }
         Command::Failover(options) => failover::run(options, arguments.out).await?,
         Command::RollingUpgrade(options) => rolling::run(options, arguments.out).await?,
         Command::PowerLoss(options) => power::run(options, arguments.out).await?,

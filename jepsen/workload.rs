@@ -1,4 +1,4 @@
-//! Workload of `kill-leader` and `power-loss`: sequential joins, publications and room creations
+//! Workload of `power-loss`: sequential joins, publications and room creations
 //! through one node. A final read verifies the acknowledged operations.
 
 use std::collections::BTreeSet;
