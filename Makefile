@@ -18,14 +18,10 @@ KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(RO
 UNPRIVILEGED := --workspace $(addprefix --exclude ,jepsen bench-commits bench-forward powercut)
 HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward powercut)
 
-# One codegen unit per crate and no line tables halve the CPU time of a full build.
-# For many small edits use plain `cargo`, or `make CARGO_INCREMENTAL=1`.
-export CARGO_INCREMENTAL ?= 0
-ifeq ($(CARGO_INCREMENTAL),0)
-export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 1
-export CARGO_PROFILE_DEV_DEBUG ?= false
-export RUSTC_WRAPPER ?= $(CURDIR)/tests/rustc.sh
-endif
+# Flotilla's own crates are unoptimised by default. These flags optimise them, and reuse the compiled dependencies.
+OPTIMISED := --config .cargo/optimised.toml --workspace
+# The test programs that have a `system` module.
+SYSTEM_TESTS := $(addprefix --test ,e2e sim turmoil)
 
 .PHONY: $(shell sed -nE 's/^([a-z-]+):.*/\1/p' Makefile)
 LIST = sed -nE '$(1) s/^\#\# (.*)/\n\1/p; s/^([a-z-]+):.*\#\# /  \1\t/p' Makefile | expand -t 19
@@ -38,15 +34,22 @@ help:
 demo: need-rust+node program ## start three local nodes and a call page (REGIONS=3 for three regions)
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-test: need-rust+node+python test-build unit sdk-smoke ## run the Rust tests, the simulators and an SDK failover; no root
+check: need-rust ## check formatting and repository rules, and run the unit tests (ONLY=pattern)
+	cargo fmt --all --check
+	cargo test $(UNPRIVILEGED) --quiet --test tidy
+	cargo test $(UNPRIVILEGED) --quiet --lib --bins --no-fail-fast -- $(ONLY)
 
-test-system: need-root+rust+node+python+go setup build unit-system test-light failover-smoke regions-smoke chaos-smoke abuse-smoke ## run browsers, chaos and LiveKit's suite; needs root, installs packages
+test: need-rust+node+python test-build unit sdk-smoke ## run the Rust tests, a few simulator seeds and an SDK failover; no root
 
-unit: build-unprivileged ## run only the Rust tests of `make test`
-	cargo test $(UNPRIVILEGED) --tests --no-fail-fast -- --skip system::
+test-system: need-root+rust+node+python+go setup build unit-system test-light failover-smoke chaos-smoke abuse-smoke ## run browsers, chaos and LiveKit's suite; needs root, installs packages
 
-verify: lint ## check formatting, lints, documentation and layering
-	cargo test --workspace --test tidy
+test-long: need-root+rust+node+python setup build interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
+
+lint: need-rust page ## run rustfmt, clippy, rustdoc and tsc
+	cargo fmt --all --check
+	cargo clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --quiet
+	cd src/console && npx --no-install tsc --noEmit
 
 fix: ## format the code and apply lint suggestions
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -77,29 +80,26 @@ help-all: ## list all targets
 
 ## Parts and longer runs without root
 
+unit: build-unprivileged ## run only the Rust tests of `make test` (ONLY=pattern)
+	cargo test $(UNPRIVILEGED) --tests --no-fail-fast -- --skip system:: $(ONLY)
+
 sdk-smoke: test-build ## kill a node during a call between Python SDK clients
 	$(PYTEST) -v tests/interop/python/test_smoke.py
 
 sim-test: ## run 500 simulator seeds, the regression plans and the planted bugs
-	cargo test --workspace --test sim
+	cargo test $(OPTIMISED) --test sim
 
 sim-bugs: ## show which invariant catches each planted bug
 	cargo run --release --package sim --bin sim -- --bugs tests/sim/bugs
 
-sim-regions: build-unprivileged ## simulate 5 to 10 regions (SEEDS=1000)
+sim-regions: build ## simulate 5 to 10 regions (SEEDS=1000)
 	$(TARGET)/debug/sim --regions --from $(or $(FROM),0) --seeds $(or $(SEEDS),1000)
 
-turmoil: build-unprivileged ## run real Raft and storage on a simulated network (SEEDS=1000..2000)
-	cargo test --workspace --test turmoil -- $(if $(SEEDS),--seeds $(SEEDS)) $(TURMOIL_ARGS)
+turmoil: need-rust ## run real Raft and storage on a simulated network (SEEDS=1000..2000)
+	cargo test $(OPTIMISED) --test turmoil -- $(if $(SEEDS),--seeds $(SEEDS)) $(TURMOIL_ARGS)
 
 fuzz: ## run the fuzz targets (MINUTES=30 each, TARGETS="session store")
 	tests/fuzz/run.sh $(or $(MINUTES),30) $(TARGETS)
-
-lint: need-rust page ## run rustfmt, clippy, rustdoc and tsc
-	cargo fmt --all --check
-	cargo clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --quiet
-	cd src/console && npx --no-install tsc --noEmit
 
 page: $(PAGE) ## build the web page
 
@@ -109,13 +109,17 @@ setup: need-node+python ## install the Debian packages and SDKs for `make test-s
 	tests/setup.sh system sdks
 
 unit-system: setup build ## run the Rust tests in `system` modules, harness unit tests and doc tests
-	cargo test --workspace --tests --no-fail-fast -- system::
+	cargo test $(OPTIMISED) $(SYSTEM_TESTS) --no-fail-fast -- system::
 	cargo test $(HARNESSES) --no-fail-fast -- --skip system::
 	cargo test --workspace --doc
 
 interop: need-root+go setup build ## test LiveKit's SDKs and browsers against real clusters
 	mkdir -p artifacts
-	$(PYTEST) -v tests/interop/python
+	$(PYTEST) -v --durations=10 -m 'not long' tests/interop/python
+
+interop-long: need-root setup build ## run the slow SDK tests
+	mkdir -p artifacts
+	$(PYTEST) -v -m long tests/interop/python
 
 livekit-suite: need-root livekit-suite-build setup build ## run the 50 integration tests of LiveKit's server (ONLY=pattern)
 	tests/livekit/run.sh $(TARGET)/livekit-suite $(TARGET)/debug/flotilla artifacts/livekit-suite '$(ONLY)'
@@ -131,7 +135,7 @@ bench-join: need-root livekit-suite-build setup build ## measure the time to fir
 
 compatibility: need-root setup build ## regenerate docs/compatibility.md from test results
 	mkdir -p artifacts
-	-$(MAKE) --ignore-errors unit unit-system interop livekit-suite 2>&1 | tee artifacts/compatibility.log
+	-$(MAKE) --ignore-errors unit unit-system interop interop-long livekit-suite 2>&1 | tee artifacts/compatibility.log
 	tests/compatibility/generate.py $(TARGET)/debug/flotilla artifacts/compatibility.log
 
 kills: setup build ## kill an agent worker, its node and the webhook sender (ROUNDS=50)
@@ -176,9 +180,9 @@ chaos-smoke: need-root+go setup build ## inject kills, pauses and partitions; tw
 	$(TARGET)/debug/chaos smoke $(CHAOS_ARGS)
 
 chaos-broken: need-root+go setup build ## verify that the chaos checkers find three planted bugs
-	cargo build --workspace --bin flotilla --features flotilla-cli/planted-bugs
+	cargo build $(OPTIMISED) --bin flotilla --features flotilla-cli/planted-bugs
 	cp $(TARGET)/debug/flotilla $(TARGET)/debug/flotilla-broken
-	cargo build --workspace --bin flotilla
+	cargo build $(OPTIMISED) --bin flotilla
 	FLOTILLA_BIN=$(abspath $(TARGET))/debug/flotilla-broken $(TARGET)/debug/chaos broken $(CHAOS_ARGS)
 
 abuse: need-root setup build ## attack a call from a hostile client (SECONDS=30, ONLY=scenario)
@@ -203,8 +207,9 @@ test-build: need-rust+node+python page
 build-unprivileged: need-rust page
 	cargo build $(UNPRIVILEGED) --bins --tests
 
+# Builds the optimised programs for the system tests.
 build: need-rust page
-	cargo build --workspace --bins --tests
+	cargo build $(OPTIMISED) --bins $(SYSTEM_TESTS)
 
 livekit-suite-build: need-go
 	tests/livekit/build.sh $(TARGET)/livekit-suite $(TARGET)/livekit-server
@@ -213,6 +218,6 @@ livekit-suite-build: need-go
 program: page
 	cargo build --package flotilla-cli --bin flotilla
 
-$(PAGE): $(wildcard src/console/src/*) src/console/index.html src/console/package-lock.json
+$(PAGE): $(shell find src/console/src -type f) src/console/index.html src/console/package-lock.json
 	@tests/require.sh node
 	cd src/console && npm ci --silent && npm run --silent build

@@ -14,8 +14,6 @@ name=${1:-flotilla}
 install -D "$page" "$scratch/source/$page"
 cd "$scratch/source"
 export CARGO_TARGET_DIR=$scratch/target
-# Drop the variables that the Makefile exports, so plain `cargo` runs with its defaults.
-unset CARGO_INCREMENTAL CARGO_PROFILE_DEV_CODEGEN_UNITS CARGO_PROFILE_DEV_DEBUG RUSTC_WRAPPER
 
 # Runs a command. Sets $clock to its wall time in seconds, and $processor to its CPU time in minutes.
 measure() {

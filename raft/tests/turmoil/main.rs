@@ -1,13 +1,13 @@
 //! Deterministic simulation of real openraft, tonic, groups and storage under turmoil.
 //!
 //! ```text
-//! cargo test --workspace --test turmoil                              what `make test` runs
-//! cargo test --workspace --test turmoil -- --seeds 1000..2000        more
-//! cargo test --workspace --test turmoil -- --seeds 1234 --trace FILE one, with its trace
+//! make turmoil                                         all checks
+//! make turmoil SEEDS=1000..2000                        more seeds
+//! make turmoil SEEDS=1234 TURMOIL_ARGS="--trace FILE"  one seed, with its trace
 //! ```
 //! Each seed runs in its own process, because randomness and time are process-wide ([`entropy`]).
-//! The default run checks determinism, checks that disks which ignore syncs are detected, and then
-//! runs 50 seeds.
+//! `make test` runs two seeds. `make test-system` checks determinism, checks that disks which
+//! ignore syncs are detected, and runs 50 seeds.
 
 mod checker;
 mod entropy;
@@ -68,9 +68,9 @@ struct Options {
 }
 
 impl Options {
-    /// Returns whether the name filters select this test.
-    fn is_selected(&self) -> bool {
-        let matches = |filters: &[String]| filters.iter().any(|name| "turmoil".contains(name));
+    /// Returns whether the name filters select the check with this name.
+    fn selects(&self, check: &str) -> bool {
+        let matches = |filters: &[String]| filters.iter().any(|name| check.contains(name));
         (self.filters.is_empty() || matches(&self.filters)) && !matches(&self.skip)
     }
 }
@@ -87,8 +87,7 @@ fn main() -> ExitCode {
     let options = Options::parse();
     match options.child {
         Some(seed) => simulate(seed, &options),
-        None if options.is_selected() => sweep::run(&options),
-        None => ExitCode::SUCCESS,
+        None => sweep::run(&options),
     }
 }
 

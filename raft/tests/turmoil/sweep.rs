@@ -27,6 +27,23 @@ const DETERMINISM_LINES_MIN: u64 = 10_000;
 const LYING_DISK_SEEDS: std::ops::Range<u64> = 1..9;
 /// The random seeds to simulate when `--seeds` is not given.
 const SEEDS: std::ops::Range<u64> = 1..51;
+/// The seeds that `make test` simulates with unoptimised code.
+const FIRST_SEEDS: std::ops::Range<u64> = 1..3;
+
+/// Returns whether a check passed.
+type Check = fn(&Options) -> bool;
+
+/// The default checks, with the names that libtest's filters select.
+const CHECKS: [(&str, Check); 4] = [
+    ("turmoil::system::determinism", check_determinism),
+    ("turmoil::first_seeds", |options| {
+        check_seeds(FIRST_SEEDS, options)
+    }),
+    ("turmoil::system::lying_disks", lying_disks_are_found),
+    ("turmoil::system::seeds", |options| {
+        check_seeds(SEEDS, options)
+    }),
+];
 
 /// The result of one seed, which its child process prints as JSON.
 #[derive(Serialize, Deserialize, Debug)]
@@ -93,14 +110,12 @@ fn millis(duration: Duration) -> u64 {
 /// Runs the requested seeds, or the default checks if none are given.
 pub(crate) fn run(options: &Options) -> ExitCode {
     let good = match &options.seeds {
-        Some(seeds) => {
-            let reports = sweep(seeds.clone(), options.seconds, options, &[]);
-            summary(&reports)
-        }
+        Some(seeds) => check_seeds(seeds.clone(), options),
         None => {
-            let checks = [check_determinism, lying_disks_are_found, default_sweep];
-            let passed = checks.iter().filter(|check| check(options)).count();
-            let failed = checks.len() - passed;
+            let selected = CHECKS.iter().filter(|(name, _)| options.selects(name));
+            let results: Vec<bool> = selected.map(|(_, check)| check(options)).collect();
+            let passed = results.iter().filter(|passed| **passed).count();
+            let failed = results.len() - passed;
             print_line(&format!("{passed} passed; {failed} failed"));
             failed == 0
         }
@@ -162,8 +177,8 @@ fn lying_disks_are_found(options: &Options) -> bool {
     !found.is_empty()
 }
 
-fn default_sweep(options: &Options) -> bool {
-    let reports = sweep(SEEDS, options.seconds, options, &[]);
+fn check_seeds(seeds: std::ops::Range<u64>, options: &Options) -> bool {
+    let reports = sweep(seeds, options.seconds, options, &[]);
     summary(&reports)
 }
 

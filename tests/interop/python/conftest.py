@@ -17,6 +17,10 @@ pytest_plugins = ["deadline"]
 _rooms = itertools.count(1)
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: a slow test whose kind another test covers; `make test-long` runs it")
+
+
 def pytest_collection_finish():
     gc.collect()
     gc.freeze()

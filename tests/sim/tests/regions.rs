@@ -1,40 +1,10 @@
-//! Runs the multi-region simulation with a few seeds and with each deliberately injected bug. `make
-//! sim-regions` runs a thousand seeds.
+//! Replays the seeds of the multi-region simulation that exposed past bugs.
 
-use sim::regions::{RegionBug, run, run_seeds};
+use sim::regions::run_seeds;
 
 #[test]
 fn resume_in_a_region_with_stale_state_does_not_restore_a_departed_participant() {
     for seed in [362, 501] {
         assert_eq!(run_seeds(seed..seed + 1, 1).1, []);
-    }
-}
-
-#[test]
-fn multi_region_simulations_satisfy_all_invariants() {
-    let (coverage, failed) = run_seeds(0..30, 2);
-    assert_eq!(failed, []);
-    for what in [
-        "region-loss",
-        "eviction",
-        "rejoin",
-        "resume",
-        "gap refused",
-        "isolated",
-        "wrong clock",
-    ] {
-        assert!(coverage.contains_key(what), "no run covered: {what}");
-    }
-    assert_eq!(run(7, None), run(7, None), "a seed gives the same run");
-}
-
-#[test]
-fn multi_region_simulator_detects_every_injected_bug() {
-    for bug in RegionBug::ALL {
-        // Try seed 87 first, because it is one of the few seeds that expose `ConflictsNotRetried`.
-        assert!(
-            bug.catch([87].into_iter().chain(0..200)).is_some(),
-            "{bug:?} was not caught"
-        );
     }
 }

@@ -1,0 +1,64 @@
+//! Checks that many random runs satisfy all invariants and reach a minimum coverage.
+
+use std::time::Instant;
+
+use sim::plan::Plan;
+use sim::run::{Record, run};
+
+use crate::seeds::run_checked;
+
+/// Number of seeds in the test suite.
+const SEEDS: u64 = 500;
+
+#[test]
+fn simulations_with_random_faults_satisfy_all_invariants() {
+    let record = run_checked(SEEDS);
+    let coverage = &record.coverage;
+    for (what, count, least) in [
+        ("joins", coverage.joins, 2000),
+        ("resumes", coverage.resumes, 1000),
+        ("takeovers", coverage.takeovers, 500),
+        ("adoptions", coverage.adoptions, 500),
+        ("elections", coverage.elections, 300),
+        ("leaders hit by faults", coverage.leaders_hit, 300),
+        ("snapshots installed", coverage.snapshots, 50),
+        ("detours", coverage.detours, 100),
+        ("leases expired", coverage.lease_expiries, 200),
+        ("drains after a lease expiry", coverage.fence_drains, 20),
+        ("messages received", coverage.received, 100_000),
+        ("packets relayed", coverage.relayed, 50_000),
+        ("revocations", coverage.revocations, 50),
+        ("nodes removed", coverage.removed, 5),
+        ("nodes added", coverage.added, 5),
+    ] {
+        assert!(
+            count >= least,
+            "only {count} {what}, {least} expected: coverage is too low"
+        );
+    }
+    for cause in ["crashed", "unreachable"] {
+        let count = coverage.nodes_lost.get(cause).copied().unwrap_or(0);
+        assert!(count >= 50, "only {count} nodes were {cause}");
+    }
+    for (kind, name) in sim::plan::Kind::ALL {
+        assert!(coverage.faults.contains_key(name), "no {kind:?} at all");
+    }
+}
+
+#[test]
+fn simulation_invariants_hold_when_nodes_without_clients_pause_their_liveness_pings() {
+    let mut record = Record::default();
+    for seed in 0..SEEDS / 5 {
+        let plan = Plan {
+            clients: 0,
+            ..Plan::of_seed(seed)
+        };
+        record.add(&plan, run(&plan), Instant::now());
+    }
+    if let Some((plan, violation)) = record.failed.first() {
+        panic!("{violation}\n{plan}");
+    }
+    let coverage = &record.coverage;
+    let lost = coverage.nodes_lost.get("unreachable").copied().unwrap_or(0);
+    assert!(coverage.ping_pauses >= 10_000 && lost >= 20, "{coverage:?}");
+}
