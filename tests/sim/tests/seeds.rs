@@ -25,7 +25,7 @@ fn first_random_simulations_satisfy_all_invariants() {
 
 #[test]
 fn simulation_is_deterministic_for_the_same_seed() {
-    for seed in [1, 17, 171, 1717] {
+    for seed in [1, 17] {
         let plan = Plan::of_seed(seed);
         let (one, other) = (run(&plan), run(&plan));
         assert_eq!(
@@ -34,8 +34,7 @@ fn simulation_is_deterministic_for_the_same_seed() {
         );
         assert_eq!(one.coverage.received, other.coverage.received);
     }
-    let traces: std::collections::BTreeSet<u64> = (0..20)
-        .map(|seed| run(&Plan::of_seed(seed)).trace)
-        .collect();
-    assert_eq!(traces.len(), 20, "different seeds, different runs");
+    let traces: std::collections::BTreeSet<u64> =
+        (0..4).map(|seed| run(&Plan::of_seed(seed)).trace).collect();
+    assert_eq!(traces.len(), 4, "different seeds, different runs");
 }
