@@ -281,7 +281,7 @@ fn announce(args: &DemoArgs, ports: &Ports) {
         ),
     };
     let mut text = format!(
-        "\n{up}. Open this in a browser, in two or more windows:\n\n    http://127.0.0.1:{port}/demo/\n\nSDKs connect to ws://127.0.0.1:{port} (key {DEV_KEY}, secret {DEV_SECRET}); with a choice of node:\n",
+        "\n{up}. Open this in a browser:\n\n    http://127.0.0.1:{port}/demo/\n\nSDKs connect to ws://127.0.0.1:{port} (key {DEV_KEY}, secret {DEV_SECRET}); with a choice of node:\n",
         port = args.port,
     );
     for index in 0..args.nodes() {

@@ -7,7 +7,7 @@ use crate::docs::{files, read};
 use crate::imports::tokens;
 use crate::root;
 
-const EXTENSIONS: &str = "rs proto md py mjs ts html go c sh toml yml plan txt";
+const EXTENSIONS: &str = "rs proto md py mjs ts tsx css html go c sh toml yml plan txt";
 const PRONOUNS: [&str; 7] = [
     "who",
     "whom",

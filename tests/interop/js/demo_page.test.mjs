@@ -1,4 +1,4 @@
-// Tests `make demo`: two browser pages and a Python client exchange audio and video across three nodes.
+// Tests `make demo`: the two clicks of a new user, and calls of browser pages and a Python client across three nodes.
 
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
@@ -7,23 +7,19 @@ import { createInterface } from 'node:readline';
 import { test } from 'node:test';
 
 import { until } from './chromium.mjs';
-import { artefacts, cluster, eventually, open, python } from './demo.mjs';
+import { artefacts, cluster, eventually, failoverRows, kill, open, python, visit } from './demo.mjs';
 
 const guest = process.env.FLOTILLA_DEMO_CLIENT;
 assert.ok(guest, 'FLOTILLA_DEMO_CLIENT is the path of demo_client.py');
 
-/** Waits until the tile of `identity` has played more than 30 video frames. */
+/** Waits until the tile of `identity` has played more than 15 further video frames. */
 const waitForVideo = async (page, identity) => {
-  await until(
-    page,
-    (identity) => {
-      const video = document.querySelector(`[data-identity="${identity}"] video`);
-      return video && video.videoWidth > 0 && video.getVideoPlaybackQuality().totalVideoFrames > 30;
-    },
-    identity,
-    30,
-    `video of ${identity}`,
-  );
+  const played = (identity) => {
+    const video = document.querySelector(`.tile[data-identity="${identity}"] video`);
+    return video?.videoWidth > 0 && video.getVideoPlaybackQuality().totalVideoFrames;
+  };
+  const before = await until(page, played, identity, 30, `video of ${identity}`);
+  await eventually(`more video of ${identity}`, async () => (await page.evaluate(played, identity)) > before + 15);
 };
 
 /** Waits until the receiver statistics show audio energy from `identity`. */
@@ -42,6 +38,10 @@ const waitForAudio = async (page, identity) => {
     }, identity),
   );
 };
+
+/** Returns the home of each participant of `room`, by identity. */
+const homes = async (room) =>
+  Object.fromEntries((await cluster(room)).room.participants.map(({ identity, node }) => [identity, node]));
 
 test('two pages and a Python client exchange media across three nodes', { timeout: 150_000 }, async () => {
   const room = `harbour-${Date.now()}`;
@@ -74,16 +74,13 @@ test('two pages and a Python client exchange media across three nodes', { timeou
     }
     assert.deepEqual(await report, { sees: ['anna', 'ben'], hears: ['anna', 'ben'] });
 
-    const served = Object.fromEntries(
-      (await cluster(room)).room.participants.map(({ identity, node }) => [identity, node]),
-    );
-    assert.deepEqual(served, { anna: one.id, ben: two.id, guest: three.id });
+    assert.deepEqual(await homes(room), { anna: one.id, ben: two.id, guest: three.id });
     await until(
       anna,
-      () => document.querySelectorAll('#routes tr').length >= 6,
+      () => document.querySelectorAll('#cluster .relay').length === 6,
       null,
       5,
-      'the routes are shown',
+      'the relays are shown',
     );
     await mkdir(artefacts, { recursive: true });
     await anna.screenshot({ path: `${artefacts}/demo.png` });
@@ -100,15 +97,9 @@ test('video continues when a node is killed', { timeout: 120_000 }, async () => 
   const [one, two] = nodes;
   const anna = await open(room, 'anna', one.id);
   const ben = await open(room, 'ben', two.id);
-  const frames = (page, identity) =>
-    page.evaluate(
-      (identity) => document.querySelector(`[data-identity="${identity}"] video`).getVideoPlaybackQuality().totalVideoFrames,
-      identity,
-    );
   const lines = (page) => page.locator('#log li').allTextContents();
   const sid = () => ben.evaluate(() => window.flotilla.room.localParticipant.sid);
-  const home = async () =>
-    (await cluster(room)).room.participants.find(({ identity }) => identity === 'ben')?.node;
+  const home = async () => (await homes(room)).ben;
   try {
     await waitForVideo(anna, 'ben');
     await waitForVideo(ben, 'anna');
@@ -116,37 +107,28 @@ test('video continues when a node is killed', { timeout: 120_000 }, async () => 
     assert.equal(await home(), two.id);
     const quiet = new Map([anna, ben].map((page) => [page, 0]));
     for (const page of quiet.keys()) quiet.set(page, (await lines(page)).length);
-    await anna.click(`#nodes tr:nth-child(${nodes.indexOf(two) + 1}) button.kill`);
+    await kill(anna, two.id);
     const deadline = Date.now() + 20_000;
     while ((await home()) === two.id) assert.ok(Date.now() < deadline, 'ben has another home');
     for (const [page, other] of [
       [anna, 'ben'],
       [ben, 'anna'],
     ]) {
-      const seen = await frames(page, other);
-      await until(
-        page,
-        ([identity, count]) => {
-          const video = document.querySelector(`[data-identity="${identity}"] video`);
-          return video?.getVideoPlaybackQuality().totalVideoFrames > count + 30;
-        },
-        [other, seen],
-        20,
-        `video of ${other} after the kill`,
-      );
+      await waitForVideo(page, other);
       // The page's log lists the newest line first.
       const log = await lines(page);
       const since = log.slice(0, log.length - quiet.get(page)).join();
       assert.doesNotMatch(since, /left|joined|disconnected/);
     }
     assert.equal(await sid(), before, 'the same participant');
-    await until(
-      anna,
-      () => document.querySelector('#takeovers tr[data-identity="ben"]'),
-      null,
-      10,
-      'the takeover is shown',
-    );
+    // Ben's page did not make the kill, so it learns of the failure from the cluster.
+    for (const page of [anna, ben]) {
+      const moves = (await failoverRows(page)).map(({ identity, from, to }) => [identity, from, to]);
+      assert.deepEqual(moves, [
+        ['ben', two.id, await home()],
+        ['anna', one.id, one.id],
+      ]);
+    }
     await mkdir(artefacts, { recursive: true });
     await anna.screenshot({ path: `${artefacts}/failover.png`, fullPage: true });
   } finally {
@@ -158,13 +140,13 @@ test('video continues when a node is killed', { timeout: 120_000 }, async () => 
 test('the requested simulcast layer sets the resolution', { timeout: 120_000 }, async () => {
   const room = `layers-${Date.now()}`;
   const { nodes } = await cluster(room);
-  const anna = await open(room, 'anna', nodes[0].id);
-  const ben = await open(room, 'ben', nodes[1].id, '&source=none');
+  const anna = await open(room, 'anna', nodes[0].id, 'generated-720p');
+  const ben = await open(room, 'ben', nodes[1].id, 'none');
   const width = (wanted, what) =>
     until(
       ben,
       ([low, high]) => {
-        const video = document.querySelector('[data-identity="anna"] video');
+        const video = document.querySelector('.tile[data-identity="anna"] video');
         return video && video.videoWidth >= low && video.videoWidth <= high;
       },
       wanted,
@@ -190,4 +172,61 @@ test('the requested simulcast layer sets the resolution', { timeout: 120_000 }, 
     await anna.close();
     await ben.close();
   }
+});
+
+test('one click starts a call, and a second click shows a failover', { timeout: 180_000 }, async (context) => {
+  const room = 'demo';
+  const names = ['Ada', 'Ben', 'Cleo'];
+  await eventually('all nodes are up', async () => (await cluster(room)).nodes.every(({ alive }) => alive));
+  const page = await visit({});
+  context.after(() => page.context().close());
+  const allPlay = () => Promise.all(names.map((name) => waitForVideo(page, name)));
+  await mkdir(artefacts, { recursive: true });
+
+  await page.getByRole('button', { name: 'Start the call' }).click();
+  await allPlay();
+  const before = await homes(room);
+  assert.equal(new Set(names.map((name) => before[name])).size, 3, 'each participant has its own node');
+  await eventually('each relay names its publisher', async () => {
+    const labels = await page.locator('#cluster .relay text').allTextContents();
+    return labels.sort().join() === 'Ada,Ada,Ben,Ben,Cleo,Cleo';
+  });
+  assert.equal(await page.locator('#cluster .node.leader').count(), 1);
+  await page.screenshot({ path: `${artefacts}/two-clicks-before.png`, fullPage: true });
+
+  await page.locator('#guide').getByRole('button', { name: /^Kill node/ }).click();
+  const killed = Number((await page.locator('#log').textContent()).match(/killing node (\d)/)[1]);
+  const rows = await failoverRows(page);
+  await allPlay();
+  const after = await homes(room);
+  assert.deepEqual(rows.map(({ identity }) => identity).sort(), Object.keys(before).sort(), 'one row per participant');
+  for (const { identity, from, to, gapMs } of rows) {
+    assert.deepEqual([from, to], [before[identity], after[identity]], `the homes of ${identity}`);
+    assert.equal(from !== to, from === killed, `${identity} moves only if its node was killed`);
+    if (names.includes(identity)) assert.ok(gapMs > 0, `the picture of ${identity} is measured`);
+  }
+  // The generated video has a frame every 67 ms, and a takeover drops several.
+  const [moved] = rows;
+  assert.equal(moved.from, killed);
+  assert.ok(moved.gapMs > 100, `the picture of ${moved.identity} paused for ${moved.gapMs} ms`);
+  assert.match(await page.locator('#guide').textContent(), new RegExp(`${moved.identity} moved to node ${moved.to}`));
+  assert.doesNotMatch(await page.locator('#log').textContent(), /left|disconnected/);
+  await page.screenshot({ path: `${artefacts}/two-clicks-after.png`, fullPage: true });
+
+  await page.setViewportSize({ width: 390, height: 800 });
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390, 'the page fits a phone');
+});
+
+test('a second window joins with a camera', { timeout: 90_000 }, async (context) => {
+  const room = `camera-${Date.now()}`;
+  const first = await open(room, 'anna', '', 'none');
+  context.after(() => first.context().close());
+  const opened = first.context().waitForEvent('page');
+  await first.getByRole('button', { name: 'Open a second window' }).click();
+  const second = await opened;
+  await second.getByRole('button', { name: 'Join the call' }).click();
+  await second.getByRole('button', { name: 'Camera' }).click();
+  await waitForVideo(first, await second.evaluate(() => window.flotilla.room.localParticipant.identity));
+  await second.getByRole('button', { name: 'Leave' }).click();
+  await until(first, () => !document.querySelector('.tile'), null, 10, 'the tile is removed');
 });

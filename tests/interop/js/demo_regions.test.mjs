@@ -9,7 +9,7 @@ import { test } from 'node:test';
 import { TokenSource } from 'livekit-client';
 
 import { until } from './chromium.mjs';
-import { artefacts, cluster, eventually, open, python, url } from './demo.mjs';
+import { artefacts, cluster, eventually, kill, open, python, url } from './demo.mjs';
 
 const room = 'world';
 
@@ -68,7 +68,7 @@ test('three SDKs talk across three regions, and continue when regions are killed
   });
   const [fra, nyc, sin] = nodes;
   assert.deepEqual([fra.region, nyc.region, sin.region], ['fra', 'nyc', 'sin']);
-  const anna = await open(room, 'anna', fra.id, '&source=none');
+  const anna = await open(room, 'anna', fra.id, 'none');
   const ben = await open(room, 'ben', nyc.id);
   const py = await agent(context, 'py', nyc, python, '../python/agent.py');
   const js = await agent(context, 'js', sin, process.execPath, 'agent_node.mjs');
@@ -90,12 +90,12 @@ test('three SDKs talk across three regions, and continue when regions are killed
   assert.equal(crossings.length, 12, 'six tracks go to two other regions each');
   assert.equal(new Set(crossings).size, 12);
   await eventually('the regions are apart', () => admin('regions').regions[0].round_trips_ms.nyc >= 80);
-  await until(anna, () => document.querySelector('[data-identity="js"]').textContent.includes('sin'), null, 10, 'the region is shown');
+  await until(anna, () => document.querySelector('.tile[data-identity="js"]').textContent.includes('sin'), null, 10, 'the region is shown');
   await until(anna, () => window.flotilla.room.activeSpeakers.length > 0, null, 20, 'speakers of other regions');
   const before = sids();
 
   for (const region of [nyc, sin]) {
-    await anna.click(`#nodes tr:nth-child(${region.id}) button.kill`);
+    await kill(anna, region.id);
     await eventually(`the participants of ${region.region} move`, () =>
       admin('participants', room).participants.every(({ home }) => home !== region.id),
     );
@@ -104,6 +104,7 @@ test('three SDKs talk across three regions, and continue when regions are killed
       admin('regions').regions.every(({ status, leader }) => status === 'serving' && leader),
     );
     assert.deepEqual(sids(), before);
+    assert.equal(await anna.locator('#failover tbody tr').count(), 4, 'one row per participant');
     for (const page of [anna, ben]) {
       assert.doesNotMatch((await page.locator('#log li').allTextContents()).join(), /left|disconnected/);
     }
