@@ -38,22 +38,6 @@ pub(crate) fn phantoms(history: &[Operation], f: &str, present: &BTreeSet<String
         .collect()
 }
 
-/// Returns the recovery time in nanoseconds: from `fault` to the first successful operation named
-/// `f`. Operations invoked before the fault do not count.
-pub(crate) fn recovery_ns(history: &[Operation], f: &str, fault: u64) -> Option<u64> {
-    let begun: BTreeSet<(&str, &str)> = history
-        .iter()
-        .filter(|operation| operation.f == f && operation.kind == Kind::Invoke)
-        .filter(|operation| operation.time >= fault)
-        .map(|operation| (operation.process.as_str(), operation.value.as_str()))
-        .collect();
-    history
-        .iter()
-        .filter(|operation| operation.f == f && operation.kind == Kind::Ok)
-        .find(|operation| begun.contains(&(operation.process.as_str(), operation.value.as_str())))
-        .map(|operation| operation.time - fault)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,17 +76,5 @@ mod tests {
             phantoms(&history, "join", &BTreeSet::from(["b".to_owned()])).len(),
             1
         );
-    }
-
-    #[test]
-    fn recovery_time_runs_from_a_fault_until_an_operation_invoked_after_it_succeeds() {
-        let history = [
-            operation(0, Kind::Invoke, "early"),
-            operation(10, Kind::Ok, "early"),
-            operation(12, Kind::Invoke, "late"),
-            operation(20, Kind::Ok, "late"),
-        ];
-        assert_eq!(recovery_ns(&history, "join", 5), Some(15));
-        assert_eq!(recovery_ns(&history, "join", 15), None);
     }
 }
