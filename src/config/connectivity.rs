@@ -23,6 +23,8 @@ pub struct Connectivity {
     pub tcp_port: Option<u16>,
     /// Whether to omit UDP candidates, which forces clients to use TCP.
     pub force_tcp: bool,
+    /// The smallest RSA key accepted in a client's DTLS certificate, in bits.
+    pub dtls_rsa_min_bits: usize,
     /// Conditions for moving one client from UDP to TCP or TURN/TLS.
     pub fallback: FallbackConfig,
     /// Longest wait of a lossy message for a congested client.
@@ -38,6 +40,8 @@ pub struct Connectivity {
     /// The embedded TURN server.
     pub turn: Option<TurnConfig>,
     turn_servers: Vec<IceServer>,
+    /// The STUN servers for clients, each as `host:port`.
+    pub stun_servers: Vec<String>,
 }
 
 /// Settings of the embedded TURN server (`turn.*`). Port 0 disables a listener.
@@ -85,12 +89,14 @@ pub(crate) struct ConnectivityFile {
 struct RtcSection {
     tcp_port: Option<u16>,
     force_tcp: bool,
+    dtls_rsa_min_bits: Option<usize>,
     allow_tcp_fallback: Option<bool>,
     allow_udp_unstable_fallback: bool,
     tcp_fallback_rtt_threshold: u64,
     datachannel_lossy_target_latency: Option<Period>,
     datachannel_data_track_target_latency: Option<Period>,
     turn_servers: Vec<ExternalServer>,
+    stun_servers: Vec<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -200,7 +206,23 @@ impl Connectivity {
             "rtc.force_tcp",
             "needs an rtc.tcp_port other than 0",
         )?;
+        require(
+            rtc.stun_servers.iter().all(|server| {
+                let authority = server.parse::<http::uri::Authority>();
+                authority.is_ok_and(|parsed| !parsed.host().is_empty() && !server.contains('@'))
+            }),
+            "rtc.stun_servers",
+            "each server must be host or host:port, without `stun:`",
+        )?;
+        let dtls_rsa_min_bits = rtc.dtls_rsa_min_bits.unwrap_or(1024);
+        require(
+            (1024..=8192).contains(&dtls_rsa_min_bits),
+            "rtc.dtls_rsa_min_bits",
+            "must be from 1024 to 8192",
+        )?;
         Ok(Self {
+            dtls_rsa_min_bits,
+            stun_servers: rtc.stun_servers,
             tcp_port: rtc.tcp_port,
             force_tcp: rtc.force_tcp,
             fallback: FallbackConfig {
@@ -227,14 +249,26 @@ impl Connectivity {
         })
     }
 
-    /// Returns the TURN servers to advertise to clients. `own` holds this node's addresses.
+    /// Returns the TURN and STUN servers to advertise to clients. `own` holds this node's addresses.
     #[must_use]
     pub fn ice_servers(&self, own: &[IpAddr]) -> Vec<IceServer> {
         let embedded = self.turn.iter().map(|turn| IceServer {
             urls: turn.urls(own),
             login: Login::Embedded(seconds_or(turn.ttl_seconds, 300)),
         });
-        embedded.chain(self.turn_servers.clone()).collect()
+        let urls = self
+            .stun_servers
+            .iter()
+            .map(|server| format!("stun:{server}"));
+        let stun = IceServer {
+            urls: urls.collect(),
+            login: Login::None,
+        };
+        let stun = Some(stun).filter(|stun| !stun.urls.is_empty());
+        embedded
+            .chain(self.turn_servers.clone())
+            .chain(stun)
+            .collect()
     }
 }
 
@@ -370,7 +404,7 @@ mod tests {
     #[test]
     fn turn_urls_match_livekit_format() {
         let text = "turn: {enabled: true, udp_port: 3478, tls_port: 5349, external_tls: true, domain: turn.example.org}\n\
-                    rtc: {turn_servers: [{host: other.example.org, port: 80, secret: shared}]}";
+                    rtc: {turn_servers: [{host: other.example.org, port: 80, secret: shared}], stun_servers: ['stun.example.org:3478']}";
         let own =
             ["10.0.0.1", "192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().expect("an address"));
         let servers = parse(text).expect("is valid").ice_servers(&own);
@@ -381,7 +415,8 @@ mod tests {
                 "turn:192.0.2.1:3478?transport=udp",
                 "turn:[2001:db8::1]:3478?transport=udp",
                 "turns:turn.example.org:443?transport=tcp",
-                "turn:other.example.org:80?transport=tcp"
+                "turn:other.example.org:80?transport=tcp",
+                "stun:stun.example.org:3478"
             ]
         );
     }
@@ -390,6 +425,11 @@ mod tests {
     fn invalid_turn_or_tls_setting_is_reported_with_its_config_key() {
         for (text, key) in [
             ("turn: {enabled: true}", "turn.enabled"),
+            ("rtc: {dtls_rsa_min_bits: 512}", "rtc.dtls_rsa_min_bits"),
+            (
+                "rtc: {stun_servers: ['stun:a.example.org:3478']}",
+                "rtc.stun_servers",
+            ),
             ("turn: {enabled: true, tls_port: 443}", "turn.domain"),
             (
                 "turn: {enabled: true, tls_port: 443, domain: a.example.org}",

@@ -61,7 +61,8 @@ impl Outcome {
     #[must_use]
     pub const fn of_status(status: u16, retry_after: Duration) -> Self {
         let blocks_for = match status {
-            200..=299 => return Self::Delivered,
+            // With 303, the receiver says that it has processed the POST (RFC 9110 §15.4.4).
+            200..=299 | 303 => return Self::Delivered,
             429 | 500 | 502.. => RETRY_PERIOD,
             // LiveKit does not retry these, but proxies return them during an outage.
             300..=399 | 401 | 403..=405 | 407 | 408 | 425 | 501 => BACKOFF_MIN,

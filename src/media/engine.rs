@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_model::rate;
+use flotilla_model::rate::RateLimiter;
 use flotilla_model::track::Kind;
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
@@ -33,7 +34,9 @@ use crate::index::IdMap;
 use crate::path::{Path, PathKind};
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::Certificate;
-use crate::peer::ice::{Candidate, IceTimeouts, request_ufrag};
+use crate::peer::ice::{
+    Candidate, IceTimeouts, answer_plain_request, is_success_response, request_ufrag,
+};
 use crate::peer::negotiation::{Due, Limits};
 use crate::peer::sctp::{DataCounts, DataLimits};
 use crate::peer::transport::TransportEvent;
@@ -60,6 +63,10 @@ const EVENTS_MAX: usize = 1 << 16;
 /// few milliseconds.
 const OUTGOING_MAX: usize = 12_288;
 
+/// Mean interval between answers to binding requests without credentials. Their source address may
+/// be forged, so a shard sends at most 50 a second.
+const STUN_ANSWER_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Configuration of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
@@ -78,6 +85,8 @@ pub struct EngineConfig {
     /// presenting this certificate makes the client start a new handshake. [`EngineConfig::new`]
     /// defaults to the shared certificate, which triggers no handshake.
     pub fresh_certificate: Arc<Certificate>,
+    /// The smallest RSA key accepted in a client's DTLS certificate, in bits.
+    pub rsa_bits_min: usize,
     /// The shard's local ICE candidates, highest priority first.
     pub candidates: Vec<Candidate>,
     /// Initial value of the nonce counters for relay encryption. When a shard replaces its engine,
@@ -124,6 +133,7 @@ impl EngineConfig {
             shard: 0,
             relay_secret,
             fresh_certificate: certificate.clone(),
+            rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
             certificate,
             candidates: candidates.into_iter().map(Candidate::Udp).collect(),
             counters_from: 0,
@@ -184,6 +194,8 @@ pub struct Engine {
     pub(crate) discards: DiscardCounts,
     candidates: u64,
     data_refused: u64,
+    /// Rate limiter for answers to binding requests without credentials.
+    stun_answers: RateLimiter,
     /// Accumulated data channel counters of closed peers.
     data: DataCounts,
     events_dropped: u64,
@@ -220,6 +232,7 @@ impl Engine {
             discards: DiscardCounts::default(),
             candidates: 0,
             data_refused: 0,
+            stun_answers: RateLimiter::new(Duration::from_secs(1)),
             data: DataCounts::default(),
             events_dropped: 0,
             started: now,
@@ -546,8 +559,13 @@ impl Engine {
     }
 
     fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
-        let ufrag = request_ufrag(bytes).ok_or(Discard::StunRefused)?;
-        let id = *self.ufrags.get(ufrag).ok_or(Discard::UnknownPeer)?;
+        let id = match request_ufrag(bytes) {
+            Some(ufrag) => *self.ufrags.get(ufrag).ok_or(Discard::UnknownPeer)?,
+            None if is_success_response(bytes) => {
+                self.addresses.get(from).ok_or(Discard::StunRefused)?
+            }
+            None => return self.answer_as_stun_server(now, from, bytes),
+        };
         // Refuse the STUN request if another established connection uses its source address,
         // because the address may be spoofed.
         if let Some(owner) = self.addresses.get(from)
@@ -566,6 +584,22 @@ impl Engine {
         }
         self.advance(now, id);
         outcome
+    }
+
+    /// Tells a client its public address. Clients that need an ICE server get the node as one.
+    fn answer_as_stun_server(
+        &mut self,
+        now: Instant,
+        from: Path,
+        bytes: &[u8],
+    ) -> Result<(), Discard> {
+        if self.stun_answers.blocked_until(now).is_some() {
+            return Err(Discard::StunRefused);
+        }
+        let response = answer_plain_request(bytes, from.remote())?;
+        self.stun_answers.take(now, STUN_ANSWER_INTERVAL);
+        self.transmits.push(from, &response);
+        Ok(())
     }
 
     fn handle_dtls(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {

@@ -6,8 +6,9 @@
 
 use crate::path::Path;
 
-/// Maximum datagram length: Ethernet's MTU minus IPv6 and UDP headers, rounded up to a cache line.
-pub const DATAGRAM_LEN_MAX: usize = 1_472;
+/// Maximum datagram length: the longest payload with the headers of RTP, SRTP, a proxied path and
+/// a detour, rounded up to a cache line.
+pub const DATAGRAM_LEN_MAX: usize = 1_728;
 
 /// One datagram in the queue.
 #[derive(Clone, Copy, Debug)]

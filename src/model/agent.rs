@@ -194,6 +194,10 @@ pub enum Progress {
     /// The agent's connection has failed.
     #[cbor(n(3), tag(11))]
     Lost,
+    /// The worker closed its connection before the agent joined. The job has either finished, or
+    /// is still starting while the worker reconnects.
+    #[cbor(n(4), tag(12))]
+    WorkerClosed,
 }
 
 /// A task for one agent. An interrupted job is retried as a new attempt.
@@ -257,7 +261,10 @@ impl Job {
     /// Returns whether the agent of this attempt has joined the room at some time.
     #[must_use]
     pub const fn has_joined(&self) -> bool {
-        !matches!(self.progress, None | Some(Progress::Assigned))
+        !matches!(
+            self.progress,
+            None | Some(Progress::Assigned | Progress::WorkerClosed)
+        )
     }
 
     /// Returns the worker that the job is offered or assigned to.
@@ -276,23 +283,6 @@ impl Job {
     }
 }
 
-/// Returns whether a job in one of `rooms` has a later attempt than `id`.
-pub fn is_superseded<'a>(id: &JobId, rooms: impl IntoIterator<Item = &'a Arc<Room>>) -> bool {
-    let parse = || {
-        let (number, attempt) = id.0.strip_prefix("AJ_")?.split_once('-')?;
-        u64::from_str_radix(number, 16)
-            .ok()
-            .zip(attempt.parse::<u32>().ok())
-    };
-    parse().is_some_and(|(number, attempt)| {
-        rooms
-            .into_iter()
-            .flat_map(|room| room.services.dispatches.values())
-            .filter_map(|dispatch| dispatch.jobs.get(&number))
-            .any(|job| job.attempt > attempt)
-    })
-}
-
 /// A job's room, dispatch and number.
 pub type JobKey = (RoomName, DispatchId, u64);
 
@@ -309,6 +299,9 @@ pub struct Agents {
     /// Derived index of jobs by worker, including disconnected workers.
     #[cbor(skip)]
     pub assignments: Map<WorkerId, Map<JobId, JobKey>>,
+    /// Derived index of all jobs by [`Job::number`].
+    #[cbor(skip)]
+    pub(crate) jobs: Map<u64, JobKey>,
 }
 
 /// A job with its room and dispatch.
@@ -325,16 +318,29 @@ pub struct JobView<'a> {
 }
 
 impl State {
-    /// Looks up an agent job by scanning the jobs offered or assigned to each worker. Disconnected
+    /// Looks up the current attempt of a job that is offered or assigned to a worker. Disconnected
     /// workers are included.
     #[must_use]
     pub fn job(&self, id: &JobId) -> Option<JobView<'_>> {
-        self.job_at(
-            self.agents
-                .assignments
-                .values()
-                .find_map(|jobs| jobs.get(id))?,
-        )
+        let (view, _) = self.job_and_attempt(id)?;
+        (view.job.worker().is_some() && view.job.id() == *id).then_some(view)
+    }
+
+    /// Returns whether the job has a later attempt than `id`.
+    #[must_use]
+    pub fn is_superseded(&self, id: &JobId) -> bool {
+        self.job_and_attempt(id)
+            .is_some_and(|(view, attempt)| view.job.attempt > attempt)
+    }
+
+    /// Parses a [`Job::id`], and returns the job with the attempt that the id names.
+    fn job_and_attempt(&self, id: &JobId) -> Option<(JobView<'_>, u32)> {
+        let (number, attempt) = id.0.strip_prefix("AJ_")?.split_once('-')?;
+        let key = self
+            .agents
+            .jobs
+            .get(&u64::from_str_radix(number, 16).ok()?)?;
+        self.job_at(key).zip(attempt.parse().ok())
     }
 
     /// Returns the job with this key.
@@ -373,6 +379,9 @@ pub enum JobUpdate {
     /// The worker's node has sent the assignment.
     #[cbor(n(5), tag(11))]
     Assigned,
+    /// The worker has closed its connection without reporting the job.
+    #[cbor(n(6), tag(12))]
+    WorkerClosed,
 }
 
 /// A command for agent workers, dispatches or jobs.

@@ -205,12 +205,19 @@ impl State {
             .fold(self.log_version(), u8::min)
     }
 
-    /// Whether a token of `identity` for `room`, issued at `issued_at`, has been revoked.
+    /// Whether a token for `room`, issued at `issued_at`, is revoked for one of `identities`.
     #[must_use]
-    pub fn is_revoked(&self, room: &RoomName, identity: &Identity, issued_at: UnixMillis) -> bool {
-        self.revocations
-            .get(&(room.clone(), identity.clone()))
-            .is_some_and(|revocation| issued_at < revocation.before)
+    pub fn is_revoked<'a>(
+        &self,
+        room: &RoomName,
+        identities: impl IntoIterator<Item = &'a Identity>,
+        issued_at: UnixMillis,
+    ) -> bool {
+        identities.into_iter().any(|identity| {
+            self.revocations
+                .get(&(room.clone(), identity.clone()))
+                .is_some_and(|revocation| issued_at < revocation.before)
+        })
     }
 
     fn run(&mut self, context: &mut Context<'_>, command: &Command) -> Result<Reply, Rejection> {

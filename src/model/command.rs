@@ -104,6 +104,16 @@ pub struct Join {
     /// Agents and webhooks to add to the room. [`Command::Rejoin`] ignores them.
     #[n(14)]
     pub setup: Option<Box<RoomSetup>>,
+    /// See [`Participant::owner`](crate::participant::Participant::owner).
+    #[cbor(n(15), tag(12))]
+    pub owner: Option<Identity>,
+}
+
+impl Join {
+    /// Returns the identities whose revocations apply to the join's token.
+    pub fn identities(&self) -> impl Iterator<Item = &Identity> {
+        std::iter::once(&self.identity).chain(&self.owner)
+    }
 }
 
 /// A room to create.

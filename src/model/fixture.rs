@@ -93,6 +93,7 @@ pub fn join_of(room: &str, identity: &str, home: u64) -> Join {
         client: Client::default(),
         home: NodeId(home),
         setup: None,
+        owner: None,
     }
 }
 

@@ -59,7 +59,7 @@ pub enum PathEvent {
     },
 }
 
-/// Codec workarounds for clients whose behaviour differs from their SDP.
+/// Workarounds for clients whose behaviour differs from their SDP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Quirks {
     /// Send plain Opus, although the client accepts RED.
@@ -71,6 +71,11 @@ pub struct Quirks {
     pub forgets_codecs: bool,
     /// The client does not strip the metadata trailer from video frames, so the node strips it.
     pub no_packet_trailer: bool,
+    /// The client may ignore `a=ice-lite`, so the node sends connectivity checks of its own.
+    pub needs_ice_checks: bool,
+    /// The client receives data on its publisher connection. Its subscriber connection has only
+    /// media sections, and gets no offer before the first subscription.
+    pub publisher_is_primary: bool,
 }
 
 /// A subscriber's settings for one track.

@@ -186,6 +186,10 @@ pub struct Participant {
     /// The room of the original participant, if this record is a copy forwarded from another room.
     #[n(28)]
     pub forwarded_from: Option<RoomName>,
+    /// The identity whose token opened this publish-only connection, which has the identity
+    /// `OWNER#NAME`. The owner's removal and revocations apply to this participant too.
+    #[cbor(n(29), tag(12))]
+    pub owner: Option<Identity>,
 }
 
 /// The region that serves a participant, and the reconnection state of its client.
@@ -230,6 +234,11 @@ const KIND_EGRESS: i32 = 2;
 const KIND_AGENT: i32 = 4;
 
 impl Participant {
+    /// Returns the identities whose revocations apply to the participant's token.
+    pub fn identities(&self) -> impl Iterator<Item = &Identity> {
+        std::iter::once(&self.identity).chain(&self.owner)
+    }
+
     /// Whether this record is a copy of a participant of another room.
     #[must_use]
     pub const fn is_forwarded(&self) -> bool {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use minicbor::{Decode, Encode};
 
 use crate::id::{Identity, TrackSid, UnixMillis};
-use crate::track::Source;
+use crate::track::{Kind, Source};
 
 /// Mirrors `livekit.ParticipantPermission`.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
@@ -41,6 +41,23 @@ pub struct Permission {
     /// enforce this permission.
     #[cbor(n(9), tag(11))]
     pub can_manage_agent_session: Option<bool>,
+}
+
+impl Permission {
+    /// Returns whether the participant may publish a track of this kind from this source.
+    ///
+    /// The client chooses both values. A list of sources therefore also restricts the kind, or a
+    /// camera could pass as a microphone.
+    #[must_use]
+    pub fn may_publish(&self, kind: Kind, source: Source) -> bool {
+        let has_kind = match source {
+            Source::Camera | Source::ScreenShare => kind == Kind::Video,
+            Source::Microphone | Source::ScreenShareAudio => kind == Kind::Audio,
+            Source::Unknown => true,
+        };
+        let sources = &self.can_publish_sources;
+        self.can_publish && (sources.is_empty() || has_kind && sources.contains(&source))
+    }
 }
 
 /// A publisher's access list for its tracks (`livekit.SubscriptionPermission`).

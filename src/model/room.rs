@@ -295,6 +295,14 @@ impl Room {
             .filter(|one| one.sid == *sid)
     }
 
+    /// Returns the publish-only participants that the token of `owner` opened.
+    pub fn owned_by<'a>(&'a self, owner: &'a Identity) -> impl Iterator<Item = &'a Participant> {
+        // `$` follows `#`, so the range holds all identities that start with `OWNER#`.
+        let named = Identity(format!("{}#", owner.0))..Identity(format!("{}$", owner.0));
+        let candidates = self.participants.range(named).map(|(_, one)| &**one);
+        candidates.filter(move |one| one.owner.as_ref() == Some(owner))
+    }
+
     /// Returns the write timestamps of the room's options and metadata.
     #[must_use]
     pub fn stamps(&self) -> Stamps {

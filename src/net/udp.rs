@@ -358,6 +358,7 @@ impl Io {
         if offload_max == Offload::Single {
             return Self::single();
         }
+        send::forbid_fragments(socket);
         let segments = offload_max == Offload::Segments;
         Self::Batched {
             receiver: Box::new(receive::Receiver::new(
@@ -427,8 +428,6 @@ pub fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
     let _ = raw.set_recv_buffer_size(BUFFER_BYTES);
     let _ = raw.set_send_buffer_size(BUFFER_BYTES);
     raw.set_nonblocking(true)?;
-    #[cfg(target_os = "linux")]
-    send::never_fragment(&raw, address.is_ipv6());
     Ok(raw)
 }
 

@@ -14,17 +14,18 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{any, get};
 use flotilla_config::Config;
 use flotilla_model::cluster::NodeState;
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_net::memory::Budget;
 use flotilla_raft::Group;
+use flotilla_signal::token::{self, Claims, TokenError};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
-use crate::clock::wait_until;
+use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::connection::ConnectionIds;
 use crate::mesh::Mesh;
 use crate::proposal::can_change;
@@ -53,8 +54,8 @@ pub use serve::{Io, serve, serve_one};
 
 /// How long browsers may cache a CORS preflight response.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(86_400);
-/// How long a health check waits for a Raft leader. The limit is longer than a normal election, but
-/// shorter than load balancers' timeouts.
+/// How long a health check or a token check waits for a Raft leader. The limit is longer than a
+/// normal election, but shorter than load balancers' timeouts.
 const ELECTION_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Listen backlog: the maximum number of connections that the kernel queues for `accept`.
 const BACKLOG: i32 = 1024;
@@ -101,6 +102,25 @@ impl Shared {
             && !state.regions.is_closed()
             && own.is_none_or(|own| own.state == NodeState::Serving)
     }
+
+    /// Verifies a token's signature, validity period and revocation.
+    async fn verify(&self, token: &str) -> Result<Claims, TokenError> {
+        let now = UnixMillis(wall_clock_ms());
+        let claims = token::verify(token, &self.sessions.config.keys, now)?;
+        self.check_revocation(&claims).await?;
+        Ok(claims)
+    }
+
+    /// Fails if the token is revoked. Without a quorum, this node's own state decides.
+    async fn check_revocation(&self, claims: &Claims) -> Result<(), TokenError> {
+        // A backend's token names no participant, so it cannot be revoked.
+        if claims.identity().is_empty() {
+            return Ok(());
+        }
+        let read = tokio::time::timeout(ELECTION_WAIT_MAX, self.group.read()).await;
+        let state = read.ok().and_then(Result::ok);
+        claims.check_revocation(&state.unwrap_or_else(|| self.group.state()))
+    }
 }
 
 /// All routes of the HTTP port.
@@ -113,7 +133,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .allow_headers(AllowHeaders::mirror_request())
         .max_age(PREFLIGHT_MAX_AGE);
     Router::new()
-        .route("/", get(health))
+        .route("/", any(health))
         .route("/agent", get(agent::open))
         .merge(rtc::routes())
         .merge(regions::routes())

@@ -193,8 +193,12 @@ pub fn command(
             track,
             settings,
         },
-        Command::SendData { channel, payload } => engine::Command::SendData {
-            peer: receiving,
+        Command::SendData {
+            target,
+            channel,
+            payload,
+        } => engine::Command::SendData {
+            peer: of(target),
             channel,
             payload,
             share: None,

@@ -290,7 +290,7 @@ impl Remote {
         let limit = options.map_or(0, |options| options.max_participants);
         let needs_seat = limit > 0
             && needs_seat(join.kind, &join.permission)
-            && !state.is_revoked(&join.room, &join.identity, join.token_issued_at);
+            && !state.is_revoked(&join.room, join.identities(), join.token_issued_at);
         let Some(home) = state.home_region(&join.room).filter(|_| needs_seat) else {
             return Ok(());
         };

@@ -360,8 +360,8 @@ impl Task {
                 (claimed, transports) = finish(&mut self.claim) => {
                     self.claim = None;
                     self.transports = transports;
+                    self.pass_departures(Instant::now());
                     self.session.handle(Instant::now(), Input::Claimed(Box::new(claimed)));
-                    self.repeat_departures(Instant::now());
                 }
                 result = finish(&mut self.read) => {
                     self.read = None;
@@ -548,13 +548,13 @@ impl Task {
         if let Some(old) = self.connection.replace(connection) {
             old.close();
         }
+        self.pass_departures(now);
         self.session.handle(now, Input::Resume(resuming));
-        self.repeat_departures(now);
     }
 
-    fn repeat_departures(&mut self, now: Instant) {
+    fn pass_departures(&mut self, now: Instant) {
         let departures = self.node.hub.departures(self.session.room());
-        self.session.handle(now, Input::Departures(&departures));
+        self.session.handle(now, Input::Departures(departures));
     }
 
     fn lose_connection(&mut self, now: Instant) {

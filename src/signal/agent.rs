@@ -10,7 +10,7 @@ use std::sync::Arc;
 use flotilla_model::State;
 use flotilla_model::agent::{
     AgentCommand, AgentRequest, JOB_ATTRIBUTE, Job, JobKey, JobKind, JobPhase, JobUpdate, JobView,
-    Load, Pool, Progress, is_superseded,
+    Load, Pool, Progress,
 };
 use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, JobId, UnixMillis, WorkerId};
@@ -294,8 +294,8 @@ impl WorkerSession {
         })
     }
 
-    /// Handles the worker's close frame. A worker stops its jobs before it closes, so unreported
-    /// jobs without an agent have ended.
+    /// Handles the worker's close frame. A worker closes after it has stopped its jobs, or to
+    /// reconnect. Unreported jobs without an agent are therefore never retried.
     #[must_use]
     pub fn handle_close(&self, state: &State) -> Vec<Step> {
         let views = self.assigned.values().filter_map(|key| state.job_at(key));
@@ -303,8 +303,9 @@ impl WorkerSession {
             .filter(|view| view.job.worker() == Some(&self.id) && view.job.reported_at.is_none())
             .filter_map(|JobView { job, .. }| {
                 let update = match job.progress? {
-                    Progress::Joined => return None,
-                    Progress::Assigned | Progress::Left => JobUpdate::Succeeded,
+                    Progress::Joined | Progress::WorkerClosed => return None,
+                    Progress::Assigned => JobUpdate::WorkerClosed,
+                    Progress::Left => JobUpdate::Succeeded,
                     Progress::Lost => JobUpdate::Failed("the worker has stopped".to_owned()),
                 };
                 Some(self.propose(job.id(), update, None))
@@ -478,7 +479,7 @@ impl WorkerSession {
     fn report(&mut self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
         let runs = update == JobUpdate::Running;
         let Some(JobView { job, .. }) = state.job(&id) else {
-            return (runs && is_superseded(&id, state.rooms.values()))
+            return (runs && state.is_superseded(&id))
                 .then(|| Step::Send(Box::new(termination(&id))));
         };
         if !runs {

@@ -156,8 +156,10 @@ pub struct SessionConfig {
     pub debug_info: String,
     /// API keys; the first one signs refreshed tokens.
     pub keys: Keys,
-    /// The TURN servers advertised to clients.
+    /// The TURN and STUN servers advertised to clients.
     pub ice_servers: Vec<IceServer>,
+    /// The `stun:` URL of this node's media port, for clients that need an ICE server.
+    pub own_stun_url: Option<String>,
     /// Whether this node offers ICE-TCP candidates.
     pub has_ice_tcp: bool,
     /// Conditions for a fallback from UDP.
@@ -219,6 +221,7 @@ impl SessionConfig {
             debug_info: String::new(),
             keys,
             ice_servers: Vec::new(),
+            own_stun_url: None,
             has_ice_tcp: true,
             fallback: FallbackConfig {
                 on_failure: true,

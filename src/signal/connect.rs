@@ -12,7 +12,7 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use flate2::read::GzDecoder;
 use flotilla_model::command::Rejection;
-use flotilla_model::id::{Identity, ParticipantSid, UnixMillis};
+use flotilla_model::id::{ParticipantSid, UnixMillis};
 use livekit_protocol::{
     AddTrackRequest, ClientInfo, JoinRequest, SessionDescription, SyncState, WrappedJoinRequest,
     client_info, wrapped_join_request,
@@ -128,9 +128,6 @@ pub struct JoinParameters {
     /// The `SyncState` in which a resuming client reports its tracks, subscriptions and data
     /// channels.
     pub sync_state: Option<SyncState>,
-    /// The identity in the token, if this is a publish-only connection. Such a connection has the
-    /// query parameter `publish=NAME` and joins as `IDENTITY#NAME`.
-    pub publishes_for: Option<Identity>,
 }
 
 /// A parsed and authenticated WebSocket upgrade request.
@@ -166,10 +163,10 @@ pub fn connect(
         .unwrap_or_default();
     let mut claims = token::verify(token, &config.keys, now)?;
     claims.joinable_room(None)?;
-    let mut parameters = parse_parameters(endpoint, &query, config)?;
+    let parameters = parse_parameters(endpoint, &query, config)?;
     check(&claims, &parameters, config)?;
     if let Some(name) = publish_name(&query) {
-        parameters.publishes_for = Some(become_publisher(&mut claims, name)?);
+        become_publisher(&mut claims, name)?;
     }
     if parameters.reconnect.is_none()
         && let Err(unknown) = RoomTemplate::of_token(&claims, config)
@@ -190,22 +187,25 @@ fn publish_name(query: &Query) -> Option<&str> {
 }
 
 /// Rewrites the claims for a publish-only connection, which joins as the separate participant
-/// `IDENTITY#NAME`. Returns the original identity.
-fn become_publisher(claims: &mut Claims, name: &str) -> Result<Identity, HttpError> {
+/// `IDENTITY#NAME`. The original identity becomes its owner.
+fn become_publisher(claims: &mut Claims, name: &str) -> Result<(), HttpError> {
+    let refusal = |text: &str| HttpError {
+        status: 401,
+        text: text.into(),
+    };
     if !claims.permission().can_publish {
-        return Err(HttpError {
-            status: 401,
-            text: "access token does not permit to publish".into(),
-        });
+        return Err(refusal("access token does not permit to publish"));
     }
-    let suffix = format!("#{name}");
-    let identity = claims.identity().to_owned();
-    // A token that the server refreshed already has `#NAME` in its identity, so avoid appending it
-    // twice.
-    let owner = identity.strip_suffix(&suffix).unwrap_or(&identity);
-    claims.sub = format!("{owner}{suffix}");
+    let owner = claims.owner.as_deref().unwrap_or(claims.identity());
+    let identity = format!("{owner}#{name}");
+    // A refreshed token must not open a connection that its own revocation would miss.
+    if claims.owner.is_some() && identity != claims.identity() {
+        return Err(refusal("access token is for another `publish` name"));
+    }
+    claims.owner = Some(owner.to_owned());
+    claims.sub = identity;
     claims.video.get_or_insert_default().can_subscribe = Some(false);
-    Ok(Identity(owner.to_owned()))
+    Ok(())
 }
 
 fn check(
@@ -350,7 +350,6 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
             reason: request.reconnect_reason,
         }),
         sync_state: request.sync_state,
-        publishes_for: None,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The TURN servers and credentials that a client receives when it joins or resumes.
+//! The STUN servers, TURN servers and credentials that a client receives when it joins or resumes.
 //!
 //! The embedded server uses LiveKit's credential scheme. Credentials derive from an API key, so
 //! every node can verify them.
@@ -14,10 +14,10 @@ use crate::token::Keys;
 
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// A TURN server.
+/// A STUN or TURN server.
 #[derive(Clone)]
 pub struct IceServer {
-    /// The server's URLs (RFC 7065).
+    /// The server's URLs (RFC 7064, RFC 7065).
     pub urls: Vec<String>,
     /// The credential scheme.
     pub login: Login,
@@ -39,6 +39,8 @@ pub enum Login {
     SharedSecret(String, Duration),
     /// One user name and password for all clients.
     Fixed(String, String),
+    /// A STUN server needs no credentials.
+    None,
 }
 
 impl IceServer {
@@ -66,6 +68,7 @@ impl IceServer {
                 (name, password)
             }
             Login::Fixed(name, password) => (name.clone(), password.clone()),
+            Login::None => Default::default(),
         };
         Some(proto::IceServer {
             urls: self.urls.clone(),

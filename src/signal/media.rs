@@ -135,9 +135,10 @@ pub enum Command {
         /// The subscriber's new settings for the track.
         settings: Settings,
     },
-    /// Sends a `DataPacket` to this client. In dual peer connection mode, it uses the subscriber
-    /// connection.
+    /// Sends a `DataPacket` to this client.
     SendData {
+        /// The client's primary peer connection.
+        target: Target,
         /// The data channel to send on.
         channel: Channel,
         /// The encoded packet.

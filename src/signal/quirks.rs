@@ -1,4 +1,4 @@
-//! Workarounds for clients that advertise codecs which they do not handle well, following LiveKit.
+//! Workarounds for old protocol versions and for codecs that clients mishandle, following LiveKit.
 //!
 //! A session determines its client's quirks once. They configure the media engine and restrict the
 //! codecs that the client may publish.
@@ -51,6 +51,8 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
         no_packet_trailer: !client
             .capabilities
             .contains(&(Capability::CapPacketTrailer as i32)),
+        needs_ice_checks: client.protocol < 6,
+        publisher_is_primary: !client.single_peer_connection && client.protocol < 3,
     }
 }
 

@@ -43,6 +43,7 @@ mod proposals;
 mod publish;
 mod request;
 mod resume;
+mod stream_state;
 mod subscribe;
 mod takeover;
 #[cfg(test)]
@@ -132,8 +133,8 @@ pub enum Input<'a> {
     /// Audio levels of the room's local and remote tracks, from 0 (silent) to 1. A track that
     /// becomes silent reports 0 once.
     Speakers(&'a [(TrackSid, f32)]),
-    /// The room's recent departures. Pass it after each [`Self::Resume`] and [`Self::Claimed`].
-    Departures(&'a [Departure]),
+    /// The room's recent departures. Pass it before each [`Self::Resume`] and [`Self::Claimed`].
+    Departures(Vec<Departure>),
     /// The client resumes on a new signal connection, which replaces the old one. Check
     /// [`Session::is_resumable_by`] first. If it returns false, send [`resume_refusal`] and close.
     Resume(Box<Resuming>),
@@ -365,6 +366,10 @@ impl Session {
             }
             Input::ReplaysPending(is_pending) => {
                 self.core.replays_pending = is_pending;
+                Flow::Stay
+            }
+            Input::Departures(departures) => {
+                self.core.departures = Some(departures);
                 Flow::Stay
             }
             Input::LeaseRenewed => self.handle_lease_renewed(),

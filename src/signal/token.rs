@@ -8,7 +8,8 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use flotilla_model::id::UnixMillis;
+use flotilla_model::State;
+use flotilla_model::id::{Identity, UnixMillis};
 use flotilla_model::permission::Permission;
 use flotilla_model::track::Source;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
@@ -87,6 +88,9 @@ pub enum TokenError {
     /// Signature does not match.
     #[error("access token has a wrong signature")]
     Signature,
+    /// `RemoveParticipant` has revoked the token.
+    #[error("token has been revoked")]
+    Revoked,
     /// `exp` is missing.
     #[error("access token has no expiry")]
     NoExpiry,
@@ -191,6 +195,10 @@ pub struct Claims {
     /// have this claim.
     #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
     pub rejoins: Option<u8>,
+    /// The identity whose token opened this publish-only connection. Only tokens that a node
+    /// refreshed for such a connection have this claim.
+    #[serde(rename = "flotillaOwner", skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 impl Claims {
@@ -227,6 +235,21 @@ impl Claims {
                 .unwrap_or_default()
                 .saturating_mul(1000),
         )
+    }
+
+    /// Checks the token against the revocations of its identity and of its owner.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TokenError::Revoked`].
+    pub fn check_revocation(&self, state: &State) -> Result<(), TokenError> {
+        let room = self.video.as_ref().map_or("", |video| &video.room);
+        let names = [self.identity()].into_iter().chain(self.owner.as_deref());
+        let identities: Vec<Identity> = names.map(Identity::from).collect();
+        if state.is_revoked(&room.into(), &identities, self.issued_at()) {
+            return Err(TokenError::Revoked);
+        }
+        Ok(())
     }
 
     /// Returns the expiry time.

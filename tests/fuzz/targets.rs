@@ -55,6 +55,7 @@ pub(crate) const TARGETS: &[Target] = &[
     ("transport_snapshot", transport_snapshot),
     ("restore", restore),
     ("datagrams", datagrams),
+    ("dtls", peer::dtls::check_handshake),
     ("rtp", rtp_packet),
     ("rtcp", rtcp_compound),
     ("payload", payload),

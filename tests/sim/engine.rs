@@ -160,6 +160,7 @@ impl World {
             media::Command::SendData {
                 channel: Channel::Reliable,
                 payload,
+                ..
             } => {
                 let is_suspended = peer.suspended;
                 if self.may_send(id) && !is_suspended && !self.process(id).has_queued_data(key) {

@@ -696,7 +696,11 @@ impl World {
                         id,
                         key,
                         client,
-                        media::Command::SendData { channel, payload },
+                        media::Command::SendData {
+                            target: media::Target::Subscriber,
+                            channel,
+                            payload,
+                        },
                     );
                 }
             }

@@ -155,6 +155,7 @@ async fn join_room(cluster: &Cluster, identity: &str) {
         setup: None,
         sid: "PA_1".into(),
         identity: identity.into(),
+        owner: None,
         name: String::new(),
         metadata: String::new(),
         attributes: BTreeMap::new(),

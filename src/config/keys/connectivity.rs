@@ -1,8 +1,20 @@
-//! Descriptions of the `tls.*` and `turn.*` configuration keys.
+//! Descriptions of the configuration keys for STUN, DTLS, TLS and TURN.
 
 use super::{Key, list, node};
 
 pub(super) const KEYS: &[Key] = &[
+    list(node(
+        "rtc.stun_servers",
+        "list of host:port",
+        "[]",
+        "STUN servers to name to clients. Clients reach a node without one. The ESP32 SDK gets the node itself if no STUN or TURN server is set.",
+    )),
+    node(
+        "rtc.dtls_rsa_min_bits",
+        "number",
+        "1024",
+        "The smallest RSA key in a client's DTLS certificate, up to 8192. A higher bound excludes the ESP32 SDK before 0.3.10. See SECURITY.md.",
+    ),
     node(
         "tls.port",
         "port",

@@ -27,7 +27,6 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.advertise_internal_ip",
             "rtc.external_ip_only",
             "rtc.skip_external_ip_validation",
-            "rtc.stun_servers",
             "rtc.use_stun_port_as_ice",
             "rtc.require_ipv4",
         ],

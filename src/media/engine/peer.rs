@@ -132,7 +132,7 @@ impl Peer {
         rng: &mut impl Rng,
     ) -> Result<Self, &'static str> {
         let role = params.role;
-        let transport = transport_config(config, role, params.negotiated_channels);
+        let transport = transport_config(config, role, params.negotiated_channels, params.quirks);
         let is_restored = params.restore.is_some();
         let opens_channels = transport.channels != ChannelPlan::Client;
         let (transport, mut negotiation) = match params.restore {
@@ -174,12 +174,12 @@ impl Peer {
     pub(crate) fn restore(
         now: Instant,
         config: &EngineConfig,
-        (role, negotiated_channels): (PeerRole, bool),
+        (role, negotiated_channels, quirks): (PeerRole, bool, Quirks),
         (snapshot, path): (&TransportSnapshot, &PathSnapshot),
         mut descriptions: (Parsed, Parsed),
         rng: &mut impl Rng,
     ) -> Result<Self, String> {
-        let transport = transport_config(config, role, negotiated_channels);
+        let transport = transport_config(config, role, negotiated_channels, quirks);
         let (offer, answer) = (descriptions.0.take_text(), descriptions.1.take_text());
         let negotiation = Negotiation::restore_with_ssrcs(
             now,
@@ -361,11 +361,15 @@ fn transport_config(
     config: &EngineConfig,
     role: PeerRole,
     negotiated_channels: bool,
+    quirks: Quirks,
 ) -> TransportConfig {
     TransportConfig {
         certificate: config.certificate.clone(),
+        rsa_bits_min: config.rsa_bits_min,
         timeouts: config.timeouts,
+        sends_ice_checks: quirks.needs_ice_checks,
         channels: match role {
+            PeerRole::Subscriber if quirks.publisher_is_primary => ChannelPlan::Client,
             PeerRole::Subscriber => ChannelPlan::Server,
             PeerRole::Single if negotiated_channels => ChannelPlan::Negotiated,
             PeerRole::Single | PeerRole::Publisher => ChannelPlan::Client,

@@ -11,6 +11,9 @@ use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
 use crate::prefetch::prefetch;
 use crate::transmit::TransmitQueue;
 
+/// Maximum length of a compound RTCP packet. With all headers, it fits the minimum MTU of IPv6.
+const RTCP_LEN_MAX: usize = 1_200;
+
 /// Implements the router's [`Wire`] over the engine's peers and transmit queue.
 pub(crate) struct PeerWire<'a> {
     peers: &'a mut IdMap<PeerId, Box<Peer>>,
@@ -129,6 +132,7 @@ impl Wire for PeerWire<'_> {
 
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
         if let Some(mut srtp_writer) = self.srtp_writer(peer) {
+            let write = |buffer: &mut [u8]| write(&mut buffer[..RTCP_LEN_MAX]);
             srtp_writer.seal(RTCP_OVERHEAD_MAX, write, SrtpSender::protect_rtcp);
         }
     }

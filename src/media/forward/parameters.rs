@@ -21,8 +21,6 @@ pub struct ExtensionIds {
     pub twcc: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/abs-send-time`.
     pub abs_send_time: Option<u8>,
-    /// `urn:3gpp:video-orientation`. Forwarded unchanged, because mobile clients rely on it.
-    pub video_orientation: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/playout-delay`: passed through.
     pub playout_delay: Option<u8>,
 }
@@ -38,7 +36,6 @@ impl ExtensionIds {
             audio_level: self.audio_level.or(other.audio_level),
             twcc: self.twcc.or(other.twcc),
             abs_send_time: self.abs_send_time.or(other.abs_send_time),
-            video_orientation: self.video_orientation.or(other.video_orientation),
             playout_delay: self.playout_delay.or(other.playout_delay),
         }
     }

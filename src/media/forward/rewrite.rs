@@ -30,7 +30,6 @@ pub struct Template {
     len: u8,
     abs_send_time_at: u8,
     audio_level_at: u8,
-    video_orientation_at: u8,
     playout_delay_at: u8,
     payload_type: u8,
     /// Payload type of the Opus blocks, if the subscriber negotiated RED.
@@ -89,7 +88,6 @@ impl Template {
             len: HEADER_LEN as u8,
             abs_send_time_at: 0,
             audio_level_at: 0,
-            video_orientation_at: 0,
             playout_delay_at: 0,
             payload_type,
             red: None,
@@ -111,7 +109,6 @@ impl Template {
         };
         template.abs_send_time_at = element(ids.abs_send_time, &[0; 3]);
         template.audio_level_at = element(ids.audio_level, &[0]);
-        template.video_orientation_at = element(ids.video_orientation, &[0]);
         template.playout_delay_at = element(ids.playout_delay, &[0; 3]);
         element(ids.mid, mid.as_bytes());
         if at > start {
@@ -154,11 +151,6 @@ impl Template {
             buffer,
             self.audio_level_at,
             extensions.audio_level.map(|v| [v]),
-        );
-        fill(
-            buffer,
-            self.video_orientation_at,
-            extensions.video_orientation.map(|v| [v]),
         );
         fill(buffer, self.playout_delay_at, extensions.playout_delay);
     }
@@ -294,13 +286,13 @@ pub fn write_media(
     end
 }
 
-/// Writes a filler packet for a muted track: Opus silence for audio, or padding for video. Returns
+/// Writes a filler packet for a muted track: Opus silence, or else padding only. Returns
 /// its length.
 pub fn write_blank(
     buffer: &mut [u8],
     template: &Template,
     (sequence, timestamp): (u16, u32),
-    is_audio: bool,
+    is_silence: bool,
     now: [u8; 3],
 ) -> usize {
     let fields = Fields {
@@ -312,7 +304,7 @@ pub fn write_blank(
     };
     template.write(buffer, fields, &ForwardedExtensions::default(), now);
     let start = template.header_len();
-    if is_audio {
+    if is_silence {
         let len = match template.red {
             Some(_) => red::len(None, &SILENCE),
             None => SILENCE.len(),
@@ -384,7 +376,6 @@ mod tests {
                 mid: Some(4),
                 abs_send_time: Some(2),
                 audio_level: Some(1),
-                video_orientation: Some(13),
                 ..ExtensionIds::default()
             },
             mime: "video/vp8".to_owned(),
@@ -404,7 +395,6 @@ mod tests {
             is_frame_start: true,
             codec: Codec::Vp8,
             extensions: ForwardedExtensions {
-                video_orientation: Some(3),
                 ..ForwardedExtensions::default()
             },
             vp8: vp8::Descriptor::parse(&PAYLOAD).expect("well formed"),

@@ -481,12 +481,19 @@ impl Subscription {
         }
     }
 
-    /// Sends Opus silence or video padding for a muted track, if such a packet is due.
+    /// Sends Opus silence or padding for a muted track, if such a packet is due. Encrypted audio
+    /// gets padding, because a subscriber would try to decrypt a frame of silence.
     ///
     /// Some clients, such as LiveKit's Go SDK, report a track only after its first packet. New
     /// subscriptions therefore get several of these packets, with exponential backoff. Established
     /// Opus subscriptions get a few silence frames right after the mute.
-    pub fn send_blank<W: Wire>(&mut self, now: Instant, started_at: Instant, wire: &mut W) {
+    pub fn send_blank<W: Wire>(
+        &mut self,
+        now: Instant,
+        started_at: Instant,
+        is_encrypted: bool,
+        wire: &mut W,
+    ) {
         let is_waiting = !self.is_started && !self.is_restored && self.blanks < BLANKS_MAX;
         if !(is_waiting || self.silence_frames > 0) || now < self.cold.blank_at || !self.is_active()
         {
@@ -508,10 +515,10 @@ impl Subscription {
         self.last_timestamp = self.last_timestamp.wrapping_add(ticks);
         self.last_arrived = now;
         let numbers = (self.last_sent as u16, self.last_timestamp);
-        let (template, is_audio) = (&self.template, section.kind == Kind::Audio);
+        let is_silence = section.kind == Kind::Audio && !is_encrypted;
         let time = abs_send_time(started_at, now);
         wire.send_rtp(self.peer, |buffer| {
-            write_blank(buffer, template, numbers, is_audio, time)
+            write_blank(buffer, &self.template, numbers, is_silence, time)
         });
         self.packets += 1;
     }

@@ -9,6 +9,8 @@
 mod active;
 mod certificate;
 mod flight;
+#[cfg(feature = "fuzzing")]
+mod fuzz;
 mod message;
 mod passive;
 mod record;
@@ -30,6 +32,8 @@ use rtc_shared::TransportProtocol;
 use rtc_shared::error::Error;
 
 pub use certificate::{Certificate, CertificateError, Fingerprint};
+#[cfg(feature = "fuzzing")]
+pub use fuzz::check_handshake;
 pub use snapshot::DtlsSnapshot;
 
 use active::{Active, drain_transmits};
@@ -45,6 +49,9 @@ use crate::peer::srtp::{self, Profile, SrtpReceiver, SrtpSender};
 /// Each connection has its own rtc-dtls endpoint, so the address need not be unique.
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
+/// The smallest RSA key that a client can use, in bits. LiveKit's ESP32 SDK had such keys before
+/// version 0.3.10.
+pub const RSA_BITS_MIN: usize = 1024;
 /// Timeout for the handshake. Clients also time out after about 30 s.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum encrypted bytes accepted before the handshake completes.
@@ -90,6 +97,8 @@ enum Phase {
 /// The DTLS state of one peer connection.
 pub(super) struct Dtls {
     certificate: Arc<Certificate>,
+    /// The smallest RSA key accepted from the client, in bits.
+    pub(super) rsa_bits_min: usize,
     phase: Phase,
     /// The certificate fingerprint from the client's SDP.
     fingerprint: Option<Fingerprint>,
@@ -99,6 +108,8 @@ pub(super) struct Dtls {
     active: Option<Active>,
     /// Sequence counter for the plaintext records passed to rtc-dtls.
     records_in: u64,
+    /// Sequence number of the next plaintext record to send.
+    records_out: u64,
     early_bytes: usize,
     /// Encrypted records that arrived before the server handshake could process them.
     early_records: Vec<Vec<u8>>,
@@ -107,7 +118,10 @@ pub(super) struct Dtls {
     handshake_deadline: Option<Instant>,
     /// Snapshot of the established DTLS session, exported for takeover.
     session: Option<DtlsSnapshot>,
+    /// Sequence number of the next encrypted record to send.
     sequence: u64,
+    /// The first sequence number that another home may use.
+    sequence_end: u64,
     transmits: VecDeque<Bytes>,
     events: VecDeque<DtlsEvent>,
 }
@@ -116,18 +130,21 @@ impl Dtls {
     pub(super) fn new(certificate: Arc<Certificate>) -> Self {
         Self {
             certificate,
+            rsa_bits_min: RSA_BITS_MIN,
             phase: Phase::Listening,
             fingerprint: None,
             reassembly: Reassembly::default(),
             flight: Flight::new(flight::INTERVAL_MIN),
             active: None,
             records_in: 0,
+            records_out: 0,
             early_bytes: 0,
             early_records: Vec::new(),
             unverified_data: Vec::new(),
             handshake_deadline: None,
             session: None,
             sequence: 0,
+            sequence_end: snapshot::RECORDS_PER_HOME,
             transmits: VecDeque::new(),
             events: VecDeque::new(),
         }
@@ -148,6 +165,7 @@ impl Dtls {
         this.fingerprint = Some(session.client());
         this.active = session.is_active().then(Active::default);
         this.sequence = session.sequence();
+        this.sequence_end = snapshot.range_end();
         this.session = Some(session);
         Ok(this)
     }
@@ -197,11 +215,17 @@ impl Dtls {
         self.verify(now);
     }
 
+    /// Notes a valid ICE check, which lets the timer retransmit the current flight again.
+    pub(super) const fn handle_ice_check(&mut self) {
+        self.flight.handle_peer_traffic();
+    }
+
     /// Handles a datagram of DTLS records.
     pub(super) fn handle(&mut self, now: Instant, datagram: &[u8]) -> Result<(), Discard> {
         if matches!(self.phase, Phase::Closed) {
             return Err(Discard::NotConnected);
         }
+        self.flight.handle_peer_traffic();
         let mut outcome = Ok(());
         let mut repeated = false;
         for record in record::split(datagram) {
@@ -275,16 +299,14 @@ impl Dtls {
     fn accept_message(&mut self, now: Instant, message: &[u8]) -> Result<(), &'static str> {
         match &mut self.phase {
             Phase::Listening => {
-                let (passive, flight) = Passive::accept(&self.certificate, message)?;
+                let (passive, flight) =
+                    guarded(|| Passive::accept(&self.certificate, self.rsa_bits_min, message))?;
                 self.phase = Phase::Accepting(Box::new(passive));
                 self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
                 self.send_flight(now, flight);
             }
             Phase::Accepting(passive) => {
-                contain("dtls", || {
-                    passive.handle_message(&self.certificate, message)
-                })
-                .unwrap_or(Err(passive::INTERNAL))?;
+                guarded(|| passive.handle_message(&self.certificate, message))?;
                 self.retry_early_records(now);
             }
             _ => {}
@@ -305,12 +327,14 @@ impl Dtls {
             Phase::Unverified(_) | Phase::Connected(_) if is_handshake => return Ok(()),
             _ => return self.feed(now, record.bytes),
         };
-        let Some(finished) = passive.decrypt(record.bytes)? else {
+        let Ok(decrypted) = contain("dtls", || passive.decrypt(record.bytes)) else {
+            return Err(self.refuse(passive::INTERNAL));
+        };
+        let Some(finished) = decrypted? else {
             return Ok(());
         };
-        let (session, flight) = passive
-            .finish(&finished)
-            .map_err(|reason| self.refuse(reason))?;
+        let (session, flight) =
+            guarded(|| passive.finish(&finished)).map_err(|reason| self.refuse(reason))?;
         let endpoint = endpoint_for(now, &self.certificate, &session);
         let endpoint = endpoint.map_err(|_| self.refuse(passive::INTERNAL))?;
         self.send_flight(now, flight);
@@ -378,9 +402,9 @@ impl Dtls {
             self.fail(passive::INTERNAL);
             return Err(Discard::DtlsRefused);
         };
-        let mut sent = drain_transmits(endpoint);
+        let sent = drain_transmits(endpoint);
         if let Some(active) = self.active.as_mut().filter(|_| !sent.is_empty()) {
-            active.begin_flight(&mut sent);
+            *active = Active::default();
         }
         for datagram in &sent {
             let after = snapshot::sequence_after(datagram);
@@ -477,11 +501,17 @@ impl Dtls {
         self.events.push_back(DtlsEvent::Failed(reason));
     }
 
-    /// Encrypts and queues application data.
+    /// Encrypts and queues application data. Fails the connection at the end of this home's range of
+    /// record numbers, because a number that is used twice could repeat a nonce.
     pub(super) fn send(&mut self, now: Instant, data: &[u8]) -> Result<(), Discard> {
         let Phase::Connected(endpoint) = &mut self.phase else {
             return Err(Discard::NotConnected);
         };
+        // Keep one number for close_notify.
+        if self.sequence + 1 >= self.sequence_end {
+            self.fail("the DTLS record numbers are exhausted");
+            return Err(Discard::LimitReached);
+        }
         endpoint
             .write(now, PEER, data)
             .map_err(|_| Discard::NotConnected)?;
@@ -511,8 +541,16 @@ impl Dtls {
         self.handshake_deadline = None;
     }
 
+    /// Returns the next datagram. Plaintext records get new numbers on each transmission, because
+    /// the peer would drop a retransmitted flight as a replay (RFC 6347 §4.2.2).
     pub(super) fn poll_transmit(&mut self) -> Option<Bytes> {
-        self.transmits.pop_front()
+        let datagram = self.transmits.pop_front()?;
+        if !record::starts_in_plaintext(&datagram) {
+            return Some(datagram);
+        }
+        let mut numbered = BytesMut::from(datagram);
+        record::renumber(&mut numbered, &mut self.records_out);
+        Some(numbered.freeze())
     }
 
     pub(super) fn poll_event(&mut self) -> Option<DtlsEvent> {
@@ -537,6 +575,11 @@ impl Dtls {
             self.fail("the DTLS handshake timed out");
         }
     }
+}
+
+/// Runs a step of the server handshake, and turns a library's panic into a failure.
+fn guarded<T>(step: impl FnOnce() -> Result<T, &'static str>) -> Result<T, &'static str> {
+    contain("dtls", step).unwrap_or(Err(passive::INTERNAL))
 }
 
 /// Creates the rtc-dtls endpoint that protects the records of an established session.

@@ -3,7 +3,9 @@
 //! The transport passes in STUN requests and sends the responses. A lite agent is always controlled
 //! and sends no checks. It learns the client's addresses from incoming checks and follows its
 //! nomination. Those checks also serve as consent, so the connection times out when they stop.
+//! For clients that ignore `a=ice-lite`, the agent also sends [`checks`].
 
+mod checks;
 pub(crate) mod message;
 
 #[cfg(test)]
@@ -16,8 +18,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::{Rng, RngCore};
 
-pub use message::request_ufrag;
-use message::{Request, RequestKind};
+use checks::Checks;
+use message::{Request, RequestKind, Role};
+pub use message::{answer_plain_request, is_success_response, request_ufrag};
 
 use crate::discard::Discard;
 use crate::path::Path;
@@ -134,6 +137,8 @@ pub(super) struct IceAgent {
     deadline: Option<Instant>,
     transmits: VecDeque<(Path, Bytes)>,
     retired: VecDeque<String>,
+    /// The node's own connectivity checks, if the client needs them.
+    checks: Option<Box<Checks>>,
 }
 
 impl IceAgent {
@@ -149,7 +154,13 @@ impl IceAgent {
             deadline: None,
             transmits: VecDeque::new(),
             retired: VecDeque::new(),
+            checks: None,
         }
+    }
+
+    /// Makes the agent send connectivity checks, and nominate if the client is controlled.
+    pub(super) fn enable_checks(&mut self, rng: &mut (impl RngCore + ?Sized)) {
+        self.checks = Some(Box::new(Checks::new(rng)));
     }
 
     /// Restores another node's ICE agent, as if a connectivity check had just arrived on the
@@ -172,6 +183,7 @@ impl IceAgent {
             deadline: Some(now + timeouts.disconnected),
             transmits: VecDeque::new(),
             retired: VecDeque::new(),
+            checks: None,
         }
     }
 
@@ -216,6 +228,9 @@ impl IceAgent {
         // Clear the client's ufrag, because connectivity checks with its new ufrag may arrive
         // before its SDP.
         self.remote_ufrag = None;
+        if let Some(checks) = &mut self.checks {
+            checks.restart();
+        }
         if matches!(self.state, IceState::Failed | IceState::Waiting) {
             self.state = IceState::Waiting;
             self.deadline = Some(now + self.timeouts.connect);
@@ -232,8 +247,11 @@ impl IceAgent {
         }
     }
 
-    /// Sets the ufrag from the client's SDP and starts the connect timeout.
-    pub(super) fn set_remote(&mut self, now: Instant, ufrag: &str) {
+    /// Sets the credentials from the client's SDP and starts the connect timeout.
+    pub(super) fn set_remote(&mut self, now: Instant, ufrag: &str, pwd: &str) {
+        if let Some(checks) = &mut self.checks {
+            checks.set_remote(ufrag, pwd);
+        }
         self.remote_ufrag = Some(ufrag.to_owned());
         if self.state == IceState::Waiting && self.deadline.is_none() {
             self.deadline = Some(now + self.timeouts.connect);
@@ -264,8 +282,9 @@ impl IceAgent {
         self.state
     }
 
-    pub(super) const fn deadline(&self) -> Option<Instant> {
-        self.deadline
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let check_at = self.checks.as_ref().and_then(|checks| checks.deadline());
+        self.deadline.into_iter().chain(check_at).min()
     }
 
     pub(super) fn poll_transmit(&mut self) -> Option<(Path, Bytes)> {
@@ -277,13 +296,18 @@ impl IceAgent {
         self.retired.pop_front()
     }
 
-    /// Handles a STUN binding request and queues the response.
+    /// Handles a STUN binding request and queues the response, or handles a response to a check.
     pub(super) fn handle(
         &mut self,
         now: Instant,
         from: Path,
         bytes: &[u8],
     ) -> Result<Option<IceChange>, Discard> {
+        if is_success_response(bytes) {
+            let checks = self.checks.as_mut().ok_or(Discard::StunRefused)?;
+            let role = checks.handle_response(now, from, bytes)?;
+            return Ok(self.handle_valid_check(now, from, role == Role::Controlling, 0));
+        }
         let mut request = Request::parse(bytes)?;
         let (ours, theirs) = request.username().ok_or(Discard::Malformed)?;
         let generation = self.local.iter().position(|local| local.ufrag == ours);
@@ -297,15 +321,20 @@ impl IceAgent {
             return Err(Discard::StunRefused);
         }
         match request.verify(&self.local[generation].pwd)? {
-            RequestKind::Check { nominates } => {
-                let response = request.success(from.remote(), &self.local[generation].pwd)?;
-                self.send(from, response);
-                Ok(self.handle_valid_check(now, from, nominates, generation))
-            }
-            RequestKind::RoleConflict => {
+            RequestKind::Check { role, .. }
+                if role == Role::Controlled && self.checks.is_none() =>
+            {
                 let response = request.role_conflict(&self.local[generation].pwd)?;
                 self.send(from, response);
                 Err(Discard::StunRefused)
+            }
+            RequestKind::Check { nominates, role } => {
+                if let Some(checks) = self.checks.as_mut().filter(|_| generation == 0) {
+                    checks.handle_request(now, from, role, nominates);
+                }
+                let response = request.success(from.remote(), &self.local[generation].pwd)?;
+                self.send(from, response);
+                Ok(self.handle_valid_check(now, from, nominates, generation))
             }
             RequestKind::UnknownAttributes(unknown) => {
                 let response = request.unknown_attributes(unknown, &self.local[generation].pwd)?;
@@ -370,6 +399,11 @@ impl IceAgent {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Option<IceChange> {
+        if let Some(checks) = &mut self.checks
+            && let Some((to, request)) = checks.poll(now, &self.local[0].ufrag)
+        {
+            self.send(to, request);
+        }
         if self.deadline.is_none_or(|deadline| now < deadline) {
             return None;
         }
@@ -382,6 +416,9 @@ impl IceAgent {
             IceState::Waiting | IceState::Disconnected => {
                 self.state = IceState::Failed;
                 self.deadline = None;
+                if let Some(checks) = &mut self.checks {
+                    checks.stop();
+                }
                 Some(IceChange::Failed)
             }
             IceState::Failed => {

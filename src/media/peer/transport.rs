@@ -38,8 +38,12 @@ use monitor::PathMonitor;
 pub struct TransportConfig {
     /// The DTLS certificate presented to the client.
     pub certificate: Arc<Certificate>,
+    /// The smallest RSA key accepted from the client, in bits.
+    pub rsa_bits_min: usize,
     /// Timeouts for ICE connectivity checks.
     pub timeouts: IceTimeouts,
+    /// Whether the node sends connectivity checks, for a client that may ignore `a=ice-lite`.
+    pub sends_ice_checks: bool,
     /// The side that opens the data channels.
     pub channels: ChannelPlan,
     /// Size, rate and delay limits for the data channels.
@@ -51,8 +55,7 @@ pub struct TransportConfig {
 pub struct RemoteParameters {
     /// The client's ICE username fragment, from `a=ice-ufrag`.
     pub ufrag: String,
-    /// The client's ICE password, from `a=ice-pwd`. Unused, because an ICE-lite agent sends no
-    /// connectivity checks.
+    /// The client's ICE password, from `a=ice-pwd`.
     pub pwd: String,
     /// The client's certificate fingerprint, from `a=fingerprint:sha-256`.
     pub fingerprint: Fingerprint,
@@ -155,9 +158,18 @@ impl Transport {
         Self::with_dtls(config, Dtls::new(config.certificate.clone()), rng)
     }
 
-    fn with_dtls(config: &TransportConfig, dtls: Dtls, rng: &mut (impl RngCore + ?Sized)) -> Self {
+    fn with_dtls(
+        config: &TransportConfig,
+        mut dtls: Dtls,
+        rng: &mut (impl RngCore + ?Sized),
+    ) -> Self {
+        dtls.rsa_bits_min = config.rsa_bits_min;
+        let mut ice = IceAgent::new(config.timeouts, rng);
+        if config.sends_ice_checks {
+            ice.enable_checks(rng);
+        }
         Self {
-            ice: IceAgent::new(config.timeouts, rng),
+            ice,
             dtls: Box::new(dtls),
             sctp: Box::new(Sctp::new(config.channels, config.data.clone())),
             sender: None,
@@ -406,7 +418,7 @@ impl Transport {
         {
             return Err(RemoteError::FingerprintChanged);
         }
-        self.ice.set_remote(now, &remote.ufrag);
+        self.ice.set_remote(now, &remote.ufrag, &remote.pwd);
         if self.fingerprint.is_none() {
             self.fingerprint = Some(remote.fingerprint);
             self.dtls.set_fingerprint(now, remote.fingerprint);
@@ -421,8 +433,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Handles a STUN message for one of our ufrags. A valid check registers `from` as a client
-    /// address.
+    /// Handles a connectivity check for one of our ufrags, or the response to the node's own check.
+    /// A valid check registers `from` as a client address.
     ///
     /// # Errors
     /// [`Discard`] if the message is not a valid connectivity check.
@@ -431,6 +443,7 @@ impl Transport {
             return Err(Discard::StunRefused);
         }
         let change = self.ice.handle(now, from, bytes)?;
+        self.dtls.handle_ice_check();
         let selected = self.ice.remote().unwrap_or(from).kind.protocol();
         self.path_event = self
             .monitor

@@ -9,8 +9,8 @@ use std::time::Instant;
 use crate::codec::{Codec, vp8};
 use crate::rtp::extension::ForwardedExtensions;
 
-/// Maximum stored payload length in bytes. Clients use an MTU of 1,200, which is well below it.
-pub const PAYLOAD_LEN_MAX: usize = 1_408;
+/// Maximum payload length in bytes. LiveKit reads packets of up to 1,500 bytes, with a header of 12.
+pub const PAYLOAD_LEN_MAX: usize = 1_488;
 
 /// Metadata of an RTP packet in the ring buffer.
 #[derive(Clone, Copy, Debug)]

@@ -26,7 +26,6 @@ const CLIENT_CONGESTED: u8 = 11;
 const FLAG_MARKER: u8 = 1;
 const FLAG_REPAIR: u8 = 2;
 const FLAG_AUDIO_LEVEL: u8 = 4;
-const FLAG_ORIENTATION: u8 = 8;
 const FLAG_PLAYOUT_DELAY: u8 = 16;
 
 /// Maximum number of layer requests per message, at 20 bytes each.
@@ -235,7 +234,6 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
             age: Duration::from_micros(u64::from(reader.u32()?)),
             extensions: ForwardedExtensions {
                 audio_level: reader.flagged(flags & FLAG_AUDIO_LEVEL)?.map(|[v]| v),
-                video_orientation: reader.flagged(flags & FLAG_ORIENTATION)?.map(|[v]| v),
                 playout_delay: reader.flagged(flags & FLAG_PLAYOUT_DELAY)?,
             },
         };
@@ -283,7 +281,6 @@ pub fn write_media(buffer: &mut [u8], media: &Media, payload: &[u8]) -> usize {
     let flags = flag(media.marker, FLAG_MARKER)
         | flag(media.is_repair, FLAG_REPAIR)
         | flag(extensions.audio_level.is_some(), FLAG_AUDIO_LEVEL)
-        | flag(extensions.video_orientation.is_some(), FLAG_ORIENTATION)
         | flag(extensions.playout_delay.is_some(), FLAG_PLAYOUT_DELAY);
     let mut writer = Writer::new(buffer, MEDIA);
     writer.track(media.track);
@@ -299,9 +296,6 @@ pub fn write_media(buffer: &mut [u8], media: &Media, payload: &[u8]) -> usize {
     writer.put(&micros(media.age));
     if let Some(level) = extensions.audio_level {
         writer.put(&[level]);
-    }
-    if let Some(orientation) = extensions.video_orientation {
-        writer.put(&[orientation]);
     }
     if let Some(delay) = extensions.playout_delay {
         writer.put(&delay);
@@ -513,7 +507,6 @@ mod tests {
                 is_repair: flags & 2 != 0,
                 extensions: ForwardedExtensions {
                     audio_level: (flags & 1 != 0).then_some(7),
-                    video_orientation: (flags & 2 != 0).then_some(3),
                     playout_delay: (flags & 4 != 0).then_some([1, 2, 3]),
                 },
                 sequence: 70_000,

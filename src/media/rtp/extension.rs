@@ -70,8 +70,6 @@ pub struct ReceiveExtensions<'a> {
 pub struct ForwardedExtensions {
     /// RFC 6464 byte: voice-activity bit and level in −dBov.
     pub audio_level: Option<u8>,
-    /// 3GPP video orientation byte.
-    pub video_orientation: Option<u8>,
     /// Playout delay: a 12-bit minimum and a 12-bit maximum, in units of 10 ms.
     pub playout_delay: Option<[u8; 3]>,
 }
@@ -97,8 +95,6 @@ pub fn read<'a>(
             identity.rid = Some(trimmed(value));
         } else if id == ids.repaired_rid {
             identity.repaired_rid = Some(trimmed(value));
-        } else if id == ids.video_orientation {
-            extensions.video_orientation = value.first().copied();
         } else if id == ids.playout_delay {
             extensions.playout_delay = value.first_chunk().copied();
         }
@@ -127,7 +123,6 @@ mod tests {
         audio_level: Some(1),
         twcc: Some(3),
         abs_send_time: Some(2),
-        video_orientation: Some(13),
         playout_delay: Some(5),
     };
 
@@ -150,10 +145,9 @@ mod tests {
         let mut bytes = vec![11, 18];
         bytes.extend_from_slice(b"a-rather-long-rid\0");
         bytes.extend_from_slice(&[10, 0, 13, 1, 3]);
-        let (identity, extensions) = read(&IDS, 0x1000, &bytes);
+        let (identity, _) = read(&IDS, 0x1000, &bytes);
         assert_eq!(identity.repaired_rid, Some(&b"a-rather-long-rid"[..]));
         assert_eq!(identity.rid, Some(&b""[..]));
-        assert_eq!(extensions.video_orientation, Some(3));
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl Engine {
         let peer = Peer::restore(
             now,
             &self.config,
-            (role, negotiated_channels),
+            (role, negotiated_channels, quirks),
             parts,
             from.descriptions,
             &mut self.rng,

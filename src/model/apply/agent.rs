@@ -318,13 +318,19 @@ impl State {
         let [old, new] =
             [old, new].map(|dispatch| dispatch.map(|one| one.jobs.clone()).unwrap_or_default());
         for (number, old, new) in changes(&old, &new) {
+            let key = || (room.clone(), id.clone(), *number);
+            match (old, new) {
+                (None, _) => _ = self.agents.jobs.insert(*number, key()),
+                (_, None) => _ = self.agents.jobs.remove(number),
+                _ => {}
+            }
             for (job, is_new) in [(old, false), (new, true)] {
                 let Some((job, worker)) = job.and_then(|job| Some((job, job.worker()?))) else {
                     continue;
                 };
                 let mut jobs = self.agents.assignments.remove(worker).unwrap_or_default();
                 if is_new {
-                    jobs.insert(job.id(), (room.clone(), id.clone(), *number));
+                    jobs.insert(job.id(), key());
                 } else {
                     jobs.remove(&job.id());
                 }

@@ -144,6 +144,17 @@ impl Edit<'_> {
     pub(super) fn remove(&mut self, identity: &Identity, reason: LeaveReason) {
         let participant = self.remove_record(identity, reason);
         self.remove_subscriber(&participant);
+        if reason == LeaveReason::ParticipantRemoved {
+            self.remove_owned(identity);
+        }
+    }
+
+    /// Removes the publish-only participants that the token of `owner` opened.
+    pub(super) fn remove_owned(&mut self, owner: &Identity) {
+        let owned = self.room.owned_by(owner).map(|one| one.identity.clone());
+        for identity in owned.collect::<Vec<_>>() {
+            self.remove(&identity, LeaveReason::ParticipantRemoved);
+        }
     }
 
     /// Removes several participants, and recomputes the routes only once.

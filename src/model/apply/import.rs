@@ -260,7 +260,7 @@ impl State {
             || !is_stale && presences.any(|one| one.imported_from.is_some())
     }
 
-    /// Imports a token revocation. Removes the participant if it has already joined with a revoked
+    /// Imports a token revocation. Removes the participants that have already joined with a revoked
     /// token.
     fn import_revocation(
         &mut self,
@@ -283,6 +283,15 @@ impl State {
         let present = self.present(room, identity);
         if present.is_ok_and(|(_, present)| present.token_issued_at < revocation.before) {
             self.remove_participant(context, room, identity, LeaveReason::ParticipantRemoved);
+        }
+        let Some(present) = self.rooms.get(room).cloned() else {
+            return true;
+        };
+        for one in present.owned_by(identity) {
+            if one.token_issued_at < revocation.before {
+                let reason = LeaveReason::ParticipantRemoved;
+                self.remove_participant(context, room, &one.identity, reason);
+            }
         }
         true
     }
@@ -431,7 +440,7 @@ impl State {
             || home.is_none_or(|home| home.region != *from)
             || !owns_tracks()
             || self.has_tombstone(name, &new, new.epoch.term())
-            || self.is_revoked(name, &new.identity, new.token_issued_at)
+            || self.is_revoked(name, new.identities(), new.token_issued_at)
         {
             return false;
         }

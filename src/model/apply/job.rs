@@ -150,7 +150,16 @@ impl<'a, 'events> Scheduler<'a, 'events> {
                 }
             }
             JobUpdate::Assigned if has_begun => _ = job.progress.get_or_insert(Progress::Assigned),
+            JobUpdate::WorkerClosed if has_begun => {
+                if is_unobserved(&job) {
+                    job.progress = Some(Progress::WorkerClosed);
+                    self.restart_timer(&mut job);
+                }
+            }
             JobUpdate::Running if has_begun => {
+                if job.progress == Some(Progress::WorkerClosed) {
+                    job.progress = Some(Progress::Assigned);
+                }
                 (job.reported_at, job.worker_lost_at) = (Some(self.context.at), None);
                 self.enter(&mut job, JobPhase::Running(worker.clone()), None);
                 self.restart_timer(&mut job);
@@ -258,7 +267,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         if !is_due(job) {
             return;
         }
-        if progress == Some(Progress::Left) {
+        if matches!(progress, Some(Progress::Left | Progress::WorkerClosed)) {
             self.end(job, JobPhase::Succeeded);
         } else if matches!(job.phase, JobPhase::Detached(_)) {
             let may_have_finished =
@@ -326,6 +335,10 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         let is_detached = matches!(job.phase, JobPhase::Detached(_));
         let timeout_ms = match (job.progress, is_detached) {
             (Some(Progress::Left), _) | (Some(Progress::Lost), true) => Some(REPORT_TIMEOUT_MS),
+            (Some(Progress::WorkerClosed), _) => {
+                let age_ms = self.context.at.0.saturating_sub(job.started_at.0);
+                Some(STARTUP_MS.saturating_sub(age_ms).max(RECONNECT_TIMEOUT_MS))
+            }
             (Some(Progress::Joined), _) | (None | Some(Progress::Assigned), false) => None,
             // The worker has outlived its node, and will not claim the job when it reconnects.
             _ if is_unobserved(job) && job.worker_lost_at.is_none() => None,

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::participant::may_publish;
 use super::{Context, State};
-use crate::agent::{JOB_ATTRIBUTE, is_superseded};
+use crate::agent::JOB_ATTRIBUTE;
 use crate::command::{Join, Outcome, Rejection, Reply};
 use crate::id::{Epoch, JobId, RoomName, UnixMillis};
 use crate::limit;
@@ -79,7 +78,7 @@ impl State {
         };
         after
             .tracks
-            .retain(|_, track| may_publish(&join.permission, track.source));
+            .retain(|_, track| join.permission.may_publish(track.kind, track.source));
         after.presence.rejoins = rejoins;
         after.client.fallback = before.client.fallback;
         self.begin_term(context.at, &join.room, &mut after);
@@ -116,12 +115,12 @@ impl State {
 
     fn check_join(&self, join: &Join) -> Result<(), Rejection> {
         check_limits(join)?;
-        if self.is_revoked(&join.room, &join.identity, join.token_issued_at) {
+        if self.is_revoked(&join.room, join.identities(), join.token_issued_at) {
             return Err(Rejection::TokenRevoked);
         }
         // Two attempts of a job must not share the room. The token of a job that has only ended
         // stays valid, because the Python framework reuses it after a code reload.
-        if Self::job_of(join).is_some_and(|id| is_superseded(&id, self.rooms.get(&join.room))) {
+        if Self::job_of(join).is_some_and(|id| self.is_superseded(&id)) {
             return Err(Rejection::TokenRevoked);
         }
         self.check_home(join.home)
@@ -219,6 +218,7 @@ fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Participant {
         moves_to: None,
         forwards: BTreeMap::new(),
         forwarded_from: None,
+        owner: join.owner.clone(),
     }
 }
 

@@ -11,7 +11,6 @@ use crate::id::{Epoch, Identity, ParticipantSid, RoomName, TrackSid, UnixMillis,
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, ParticipantState};
 use crate::permission::{Permission, Revocation};
-use crate::track::Source;
 
 /// Parameters of `Command::Leave`.
 pub(super) struct Leave<'a> {
@@ -77,6 +76,15 @@ impl State {
             Ok(_) => {
                 let mut edit = self.edit(room, context.at);
                 edit.remove(identity, leave.reason);
+                edit.finish(context)
+            }
+            // The owner's own connection has ended, but its publish-only connections have not.
+            Err(Rejection::ParticipantNotFound)
+                if leave.reason == LeaveReason::ParticipantRemoved
+                    && self.room(room)?.owned_by(identity).next().is_some() =>
+            {
+                let mut edit = self.edit(room, context.at);
+                edit.remove_owned(identity);
                 edit.finish(context)
             }
             Err(Rejection::RoomNotFound | Rejection::ParticipantNotFound)
@@ -235,15 +243,9 @@ fn no_longer_allowed(participant: &Participant, permission: &Permission) -> Vec<
     participant
         .tracks
         .values()
-        .filter(|track| !may_publish(permission, track.source))
+        .filter(|track| !permission.may_publish(track.kind, track.source))
         .map(|track| track.sid.clone())
         .collect()
-}
-
-/// Returns whether `permission` allows publishing from this track source, such as the camera.
-pub(super) fn may_publish(permission: &Permission, source: Source) -> bool {
-    let sources = &permission.can_publish_sources;
-    permission.can_publish && (sources.is_empty() || sources.contains(&source))
 }
 
 pub(super) fn participant_reply(version: Version, participant: &Arc<Participant>) -> Reply {

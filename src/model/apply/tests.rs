@@ -2,6 +2,7 @@
 
 mod formats;
 mod nodes;
+mod owners;
 mod property;
 mod routes;
 mod services;
@@ -110,7 +111,11 @@ pub(crate) fn track(sid: &str, source: Source, announced: bool) -> Track {
 }
 
 pub(crate) fn publish(room: &str, identity: &str, sid: &str, source: Source) -> Command {
-    fixture::publish(room, identity, track(sid, source, true))
+    let mut track = track(sid, source, true);
+    if source == Source::Microphone {
+        track.kind = Kind::Audio;
+    }
+    fixture::publish(room, identity, track)
 }
 
 fn permit(room: &str, identity: &str, permission: Permission) -> Command {

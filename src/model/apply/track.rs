@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::participant::may_publish;
 use super::{Context, State, done};
 use crate::command::{Outcome, Rejection, Reply};
 use crate::id::{Identity, ParticipantSid, RoomName, TrackSid, Version};
@@ -103,10 +102,10 @@ fn check_permission(participant: &Participant, track: &Track) -> Result<(), Reje
     if !participant.permission.can_publish {
         return Err(Rejection::NotPermitted("may not publish tracks".to_owned()));
     }
-    if !may_publish(&participant.permission, track.source) {
+    if !participant.permission.may_publish(track.kind, track.source) {
         return Err(Rejection::NotPermitted(format!(
-            "may not publish from source {:?}",
-            track.source
+            "may not publish {:?} from source {:?}",
+            track.kind, track.source
         )));
     }
     Ok(())

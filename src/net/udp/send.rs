@@ -50,17 +50,27 @@ pub(super) fn supports_gso(socket: &UdpSocket) -> bool {
     result == 0
 }
 
-/// Sets the don't-fragment bit and ignores the path MTU, where the kernel supports that.
-///
-/// The kernel then generates no IP fragment ID, which saves a tenth of the send time. Oversized
-/// datagrams are lost, but browsers keep media packets below 1,200 bytes.
-pub(super) fn never_fragment(socket: &impl AsRawFd, is_ipv6: bool) {
-    let ipv4 = (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER);
-    // An IPv6 socket needs both options, because it can send to IPv4-mapped addresses.
-    let ipv6 = (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER);
-    for (level, option) in [Some(ipv4), is_ipv6.then_some(ipv6)].into_iter().flatten() {
-        let _ = set_option(socket, level, option, &libc::IP_PMTUDISC_PROBE);
+/// Makes the kernel refuse datagrams above the path MTU, instead of fragmenting them. It then
+/// generates no IP fragment ID, which saves a tenth of the send time.
+pub(super) fn forbid_fragments(socket: &UdpSocket) {
+    set_mtu_discovery(socket, libc::IP_PMTUDISC_DO);
+}
+
+/// Restores the kernel's default if `error` reports a datagram above the path MTU. Returns whether
+/// the caller should send that datagram again.
+fn allow_fragments_after(socket: &UdpSocket, error: &io::Error) -> bool {
+    let is_too_long = error.raw_os_error() == Some(libc::EMSGSIZE);
+    if is_too_long {
+        set_mtu_discovery(socket, libc::IP_PMTUDISC_WANT);
     }
+    is_too_long
+}
+
+fn set_mtu_discovery(socket: &UdpSocket, mode: libc::c_int) {
+    // An IPv6 socket needs both options, because it can send to IPv4-mapped addresses. An IPv4
+    // socket refuses the second.
+    let _ = set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &mode);
+    let _ = set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &mode);
 }
 
 /// Groups datagrams by destination and sends them in batches.
@@ -132,6 +142,8 @@ const fn zeroed<T: Copy>() -> T {
 enum SendError {
     /// The kernel cannot segment this message.
     GsoUnsupported,
+    /// A single datagram exceeds the path MTU.
+    TooLong,
     /// The send buffer is full.
     Full,
     /// A signal interrupted the call.
@@ -151,6 +163,7 @@ impl SendError {
             Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE | libc::EOPNOTSUPP) if uses_gso => {
                 Self::GsoUnsupported
             }
+            Some(libc::EMSGSIZE) => Self::TooLong,
             _ => Self::Other,
         }
     }
@@ -317,6 +330,11 @@ impl Sender {
                     }
                     SendError::NoBatches => {
                         self.single = true;
+                        set_mtu_discovery(socket, libc::IP_PMTUDISC_WANT);
+                        self.send_without_gso(socket, queue, groups, message, report);
+                        at += 1;
+                    }
+                    SendError::TooLong => {
                         self.send_without_gso(socket, queue, groups, message, report);
                         at += 1;
                     }
@@ -360,7 +378,12 @@ impl Sender {
         let chain = std::iter::successors(Some(message.first), |at| groups.next(*at));
         for index in chain.take(message.datagrams) {
             report.calls += 1;
-            match socket.send_to(queue.bytes(&queue.datagrams()[index]), to) {
+            let send = || socket.send_to(queue.bytes(&queue.datagrams()[index]), to);
+            let sent = match send() {
+                Err(error) if allow_fragments_after(socket, &error) => send(),
+                sent => sent,
+            };
+            match sent {
                 Ok(_) => report.sent += 1,
                 Err(_) => report.dropped += 1,
             }

@@ -21,7 +21,7 @@ use flotilla_signal::api::Format;
 use flotilla_signal::id_source::IdSource;
 use flotilla_signal::proto::WorkerMessage;
 use flotilla_signal::proto::server_message::Message;
-use flotilla_signal::token::{self, Claims};
+use flotilla_signal::token::Claims;
 use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -42,6 +42,8 @@ const PINGS_MAX: u32 = 2;
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of an agent worker's job updates that may await their Raft commit.
 const REPORTS_MAX: usize = 10_000;
+/// Maximum number of messages that a worker may send while its registration is being committed.
+const EARLY_MAX: usize = 64;
 const REPORT_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -60,11 +62,7 @@ pub(super) async fn open(
         .access_token
         .as_deref()
         .unwrap_or_else(|| bearer(&headers));
-    let claims = match token::verify(
-        given,
-        &shared.sessions.config.keys,
-        UnixMillis(wall_clock_ms()),
-    ) {
+    let claims = match shared.verify(given).await {
         Ok(claims) if may_register(&claims) => claims,
         Ok(_) => return text(401, "a worker needs a token with the grant `agent`"),
         Err(error) => return text(401, error.to_string()),
@@ -85,6 +83,7 @@ pub(super) async fn open(
             shared,
             socket,
             format: Format::Protobuf,
+            early: Vec::new(),
             reports: JoinSet::new(),
         }
         .run(claims)
@@ -96,6 +95,8 @@ struct WorkerTask {
     socket: WebSocket,
     /// The format of the worker's last message.
     format: Format,
+    /// Messages that arrived while the registration was being committed.
+    early: Vec<WorkerMessage>,
     /// Job updates that are being proposed to Raft. Each may yield a reply for the agent worker.
     /// They run concurrently, so that an update for an unreachable region does not delay the
     /// others.
@@ -140,12 +141,8 @@ impl WorkerTask {
         let first = async {
             loop {
                 let frame = self.socket.recv().await;
-                let Some(message) = self.decode(frame)? else {
-                    continue;
-                };
-                match pong_for(&message, UnixMillis(wall_clock_ms())) {
-                    Some(pong) => self.send(pong).await?,
-                    None => return anyhow::Ok(message),
+                if let Some(message) = self.answer_ping(frame).await? {
+                    return anyhow::Ok(message);
                 }
             }
         };
@@ -181,19 +178,64 @@ impl WorkerTask {
         };
         // Replicate the agent worker's registration to the other regions, so that the worker can
         // accept their jobs.
-        sessions
-            .remote
-            .propose(new_request(), AgentCommand::AddWorker(id, worker).into())
-            .await?;
+        let remote = sessions.remote.clone();
+        let adding = remote.propose(new_request(), AgentCommand::AddWorker(id, worker).into());
+        self.answer_pings_during(adding).await??;
         info!(worker = %session.id, agent = session.pool.agent_name, kind = ?session.pool.kind, "a worker has registered");
         self.send(session.registered()).await?;
         Ok(session)
     }
 
+    /// Awaits `work`, and meanwhile answers pings. Other messages wait in `early`.
+    async fn answer_pings_during<T>(&mut self, work: impl Future<Output = T>) -> anyhow::Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                result = &mut work => return Ok(result),
+                frame = self.socket.recv() => if let Some(message) = self.answer_ping(frame).await? {
+                    ensure!(self.early.len() < EARLY_MAX, "too many messages before the registration response");
+                    self.early.push(message);
+                },
+            }
+        }
+    }
+
+    /// Answers the frame if it is a ping. Returns any other message.
+    async fn answer_ping(
+        &mut self,
+        frame: Option<Result<Frame, axum::Error>>,
+    ) -> anyhow::Result<Option<WorkerMessage>> {
+        let Some(message) = self.decode(frame)? else {
+            return Ok(None);
+        };
+        match pong_for(&message, UnixMillis(wall_clock_ms())) {
+            Some(pong) => self.send(pong).await.map(|()| None),
+            None => Ok(Some(message)),
+        }
+    }
+
+    async fn handle(
+        &mut self,
+        session: &mut WorkerSession,
+        message: WorkerMessage,
+    ) -> anyhow::Result<()> {
+        let now = UnixMillis(wall_clock_ms());
+        for step in session.handle(now, &self.shared.group.state(), message) {
+            self.execute(step).await?;
+        }
+        Ok(())
+    }
+
+    /// Serves a registered worker. No branch of the loop waits for Raft, because workers reconnect
+    /// if a pong takes 2 s.
     async fn serve(&mut self, mut session: WorkerSession) -> anyhow::Result<Infallible> {
         let group = self.shared.group.clone();
-        let (mut ping_at, mut load_at, mut pings) =
-            (Instant::now() + PING_AFTER, Instant::now(), 0);
+        let (mut ping_at, mut pings) = (Instant::now() + PING_AFTER, 0);
+        // Holds the load update in flight, if any.
+        let mut load_update = JoinSet::new();
+        for message in std::mem::take(&mut self.early) {
+            self.handle(&mut session, message).await?;
+        }
         loop {
             let state = group.state();
             ensure!(
@@ -203,19 +245,26 @@ impl WorkerTask {
             for message in session.follow(&state) {
                 self.send(message).await?;
             }
-            let load = session.load_update(&state);
+            if load_update.is_empty()
+                && let Some(load) = session.load_update(&state)
+            {
+                let group = group.clone();
+                load_update.spawn(async move {
+                    // Ignore a failed load update: a later loop iteration proposes it again.
+                    let _ = group.propose(new_request(), load.into()).await;
+                    sleep(LOAD_INTERVAL).await;
+                });
+            }
             drop(state);
             tokio::select! {
                 frame = self.socket.recv() => {
-                    let now = UnixMillis(wall_clock_ms());
                     if matches!(frame, Some(Ok(Frame::Close(_)))) {
                         for step in session.handle_close(&group.state()) {
                             self.execute(step).await?;
                         }
                     }
-                    let steps = self.decode(frame)?.map(|message| session.handle(now, &group.state(), message));
-                    for step in steps.unwrap_or_default() {
-                        self.execute(step).await?;
+                    if let Some(message) = self.answer_ping(frame).await? {
+                        self.handle(&mut session, message).await?;
                     }
                     (ping_at, pings) = (Instant::now() + PING_AFTER, 0);
                 }
@@ -229,11 +278,7 @@ impl WorkerTask {
                     }
                 },
                 () = group.wait_for(|state| session.has_job_changes(state) || !state.agents.workers.contains_key(&session.id)) => {}
-                Some(load) = async { let load = load?; sleep_until(load_at).await; Some(load) } => {
-                    // Ignore a failed load update: a later loop iteration proposes it again.
-                    let _ = group.propose(new_request(), load.into()).await;
-                    load_at = Instant::now() + LOAD_INTERVAL;
-                }
+                Some(_) = load_update.join_next() => {}
                 () = sleep_until(ping_at) => {
                     ensure!(pings < PINGS_MAX, "the worker answers no ping");
                     (ping_at, pings) = (Instant::now() + PING_AFTER, pings + 1);

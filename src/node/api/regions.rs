@@ -14,13 +14,10 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use flotilla_control::nearest::nearest;
-use flotilla_model::id::UnixMillis;
-use flotilla_signal::token::{self, Claims};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Shared, bearer, discard, text};
-use crate::clock::wall_clock_ms;
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -49,8 +46,8 @@ async fn list(
     Extension(source): Extension<IpAddr>,
     headers: HeaderMap,
 ) -> Response {
-    if let Err(refusal) = verify(&shared, &headers) {
-        return text(401, refusal);
+    if let Err(refusal) = shared.verify(bearer(&headers)).await {
+        return text(401, refusal.to_string());
     }
     let regions = open_regions(&shared, &client, source, &headers);
     (
@@ -70,10 +67,10 @@ async fn token_source(
     body: Body,
 ) -> Response {
     discard(body);
-    match verify(&shared, &headers) {
+    match shared.verify(bearer(&headers)).await {
         Ok(claims) if claims.joinable_room(None).is_ok() => {}
         Ok(_) => return text(401, "the token does not allow joining a room"),
-        Err(refusal) => return text(401, refusal),
+        Err(refusal) => return text(401, refusal.to_string()),
     }
     let Some(best) = open_regions(&shared, &client, source, &headers)
         .into_iter()
@@ -83,11 +80,6 @@ async fn token_source(
     };
     let answer = json!({ "server_url": best.url, "participant_token": bearer(&headers) });
     ([(header::CACHE_CONTROL, "no-store")], Json(answer)).into_response()
-}
-
-fn verify(shared: &Shared, headers: &HeaderMap) -> Result<Claims, String> {
-    let (keys, now) = (&shared.sessions.config.keys, UnixMillis(wall_clock_ms()));
-    token::verify(bearer(headers), keys, now).map_err(|error| error.to_string())
 }
 
 fn open_regions(

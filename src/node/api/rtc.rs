@@ -12,7 +12,7 @@ use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
-use axum::routing::get;
+use axum::routing::{any, get};
 use axum::{Extension, Router};
 use flotilla_model::command::Rejection;
 use flotilla_model::id::{Identity, RoomName, UnixMillis};
@@ -39,8 +39,8 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/rtc", get(v0))
         .route("/rtc/v1", get(v1))
-        .route("/rtc/validate", get(validate_v0))
-        .route("/rtc/v1/validate", get(validate_v1))
+        .route("/rtc/validate", any(validate_v0))
+        .route("/rtc/v1/validate", any(validate_v1))
 }
 
 type Upgrade = Result<WebSocketUpgrade, axum::extract::ws::rejection::WebSocketUpgradeRejection>;
@@ -76,7 +76,7 @@ async fn validate_v0(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Response {
-    validate(&shared, Endpoint::V0, query, &headers)
+    validate(&shared, Endpoint::V0, query, &headers).await
 }
 
 async fn validate_v1(
@@ -84,17 +84,21 @@ async fn validate_v1(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Response {
-    validate(&shared, Endpoint::V1, query, &headers)
+    validate(&shared, Endpoint::V1, query, &headers).await
 }
 
-fn validate(
+async fn validate(
     shared: &Shared,
     endpoint: Endpoint,
     query: Option<String>,
     headers: &HeaderMap,
 ) -> Response {
-    match check(shared, endpoint, query, headers) {
-        Ok(_) => text(200, "success"),
+    let checked = async {
+        let connect = check(shared, endpoint, query, headers)?;
+        Ok::<_, HttpError>(shared.check_revocation(&connect.claims).await?)
+    };
+    match checked.await {
+        Ok(()) => text(200, "success"),
         Err(refusal) => text(refusal.status, refusal.text),
     }
 }
@@ -248,21 +252,6 @@ enum Admission {
     Unknown,
 }
 
-/// A participant can open an extra connection with the `publish=` parameter. Rejects that
-/// connection if the participant's token is revoked. The usual revocation check misses this case,
-/// because the connection has a separate identity.
-async fn check_owner(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
-    let Some(owner) = &connect.parameters.publishes_for else {
-        return Ok(());
-    };
-    let state = shared.group.read().await;
-    let state = state.map_err(|error| HttpError::unavailable(error.to_string()))?;
-    if state.is_revoked(&room_of(connect), owner, connect.claims.issued_at()) {
-        return Err(HttpError::from(&Rejection::TokenRevoked));
-    }
-    Ok(())
-}
-
 async fn admit(
     shared: &Shared,
     endpoint: Endpoint,
@@ -270,7 +259,6 @@ async fn admit(
     headers: &HeaderMap,
 ) -> Result<Admission, HttpError> {
     let connect = check(shared, endpoint, query, headers)?;
-    check_owner(shared, &connect).await?;
     let Some(reconnect) = &connect.parameters.reconnect else {
         shared.joins.take()?;
         let accepted = shared.sessions.join(connect).await?;
@@ -281,8 +269,11 @@ async fn admit(
     shared.sessions.await_other_regions(&connect).await;
     // Reject a resume with a revoked token. Otherwise it could hijack a session that the same
     // identity opened with a newer token.
-    let issued_at = connect.claims.issued_at();
-    if shared.group.state().is_revoked(&room, &identity, issued_at) {
+    if connect
+        .claims
+        .check_revocation(&shared.group.state())
+        .is_err()
+    {
         return Ok(Admission::Unknown);
     }
     let find = || shared.sessions.hub.find(&room, &identity, sid.as_ref());

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::codegen::Service as _;
 
 use super::inflate::{Compression, Inflated};
-use super::target::LongTarget;
+use super::target::{LongTarget, merge_slashes};
 
 /// Idle timeout of a keep-alive connection. Load balancers usually time out after 60 s, so they
 /// close first. Otherwise they could send a request just as this node closes the connection.
@@ -60,6 +60,7 @@ pub async fn serve_one(
     let of_requests = activity.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         let (mut router, activity) = (router.clone(), of_requests.clone());
+        merge_slashes(request.uri_mut());
         request.extensions_mut().insert(compression.clone());
         request.extensions_mut().insert(activity.client.ip());
         async move {

@@ -9,7 +9,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Header into which a query string is moved when the URI is too long for the HTTP library.
@@ -28,6 +28,22 @@ pub(super) fn query<'a>(uri: Option<&'a str>, headers: &'a HeaderMap) -> Cow<'a,
         (Some(query), _) => query.into(),
         (None, Some(moved)) => String::from_utf8_lossy(moved.as_bytes()),
         (None, None) => "".into(),
+    }
+}
+
+/// Merges repeated slashes in a request's path. Proxies that strip a prefix send them, and so do
+/// SDKs whose URL ends with a slash.
+pub(super) fn merge_slashes(uri: &mut Uri) {
+    if !uri.path().contains("//") {
+        return;
+    }
+    let mut path: Vec<char> = uri.path().chars().collect();
+    path.dedup_by(|one, before| (*one, *before) == ('/', '/'));
+    let query = uri.query().into_iter().flat_map(|query| ["?", query]);
+    let mut target: String = path.into_iter().collect();
+    target.extend(query);
+    if let Ok(merged) = target.parse() {
+        *uri = merged;
     }
 }
 
@@ -208,6 +224,19 @@ mod tests {
                 "{}",
                 &text[..text.len().min(40)]
             );
+        }
+    }
+
+    #[test]
+    fn repeated_slashes_are_merged_in_the_path_only() {
+        for (sent, merged) in [
+            ("//", "/"),
+            ("///rtc//v1?a=b//c", "/rtc/v1?a=b//c"),
+            ("/rtc?a=//", "/rtc?a=//"),
+        ] {
+            let mut uri = Uri::from_static(sent);
+            merge_slashes(&mut uri);
+            assert_eq!(uri, merged);
         }
     }
 

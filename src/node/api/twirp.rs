@@ -10,20 +10,19 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{RequestId, UnixMillis};
+use flotilla_model::id::RequestId;
 use flotilla_raft::ProposeError;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
 use flotilla_signal::api::{self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch};
 use flotilla_signal::id_source::IdSource;
 use flotilla_signal::session::CommitError;
-use flotilla_signal::token::{self, Claims};
+use flotilla_signal::token::Claims;
 use rand::RngCore as _;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
 use super::{Shared, bearer};
-use crate::clock::wall_clock_ms;
 use crate::proposal::new_request;
 use crate::receipt::Pending;
 use crate::telemetry::{known_label, status_label};
@@ -37,10 +36,7 @@ const REQUEST_ID: &str = "x-livekit-request-id";
 const DURABILITY: &str = "x-flotilla-durability";
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
-    Router::new()
-        .route("/twirp/{*path}", post(call))
-        // SDKs send a double slash if their URL ends with a slash.
-        .route("//twirp/{*path}", post(call))
+    Router::new().route("/twirp/{*path}", post(call))
 }
 
 async fn call(
@@ -110,7 +106,7 @@ async fn answer(
 ) -> Result<(Format, Vec<u8>), ApiError> {
     let route = format!("POST /twirp/{service}/{method}");
     // Authenticate before reading the body.
-    let (format, claims) = match admit(shared, (service, method), &route, headers) {
+    let (format, claims) = match admit(shared, (service, method), &route, headers).await {
         Ok(admitted) => admitted,
         Err(error) => {
             discard(body);
@@ -194,7 +190,7 @@ async fn answer(
 }
 
 /// Validates the request's path and access token. Returns the body's format and the token's claims.
-fn admit(
+async fn admit(
     shared: &Shared,
     (service, method): (&str, &str),
     route: &str,
@@ -211,8 +207,7 @@ fn admit(
     };
     let format =
         Format::of(header(header::CONTENT_TYPE)).map_err(|error| error.with_route(route))?;
-    let now = UnixMillis(wall_clock_ms());
-    let claims = token::verify(bearer(headers), &shared.sessions.config.keys, now)?;
+    let claims = shared.verify(bearer(headers)).await?;
     Ok((format, claims))
 }
 

@@ -21,6 +21,8 @@ pub(super) struct Addresses {
     /// The ICE candidate addresses that are not floating IPs.
     pub(super) fixed: Vec<IpAddr>,
     pub(super) ice_tcp_port: Option<u16>,
+    /// A media address that clients can use as a STUN server.
+    pub(super) stun: Option<SocketAddr>,
 }
 
 impl Addresses {
@@ -91,6 +93,12 @@ impl Addresses {
             candidates,
             fixed,
             ice_tcp_port: ports.clients.ice,
+            stun: ports
+                .media
+                .first()
+                .map(|(socket, _)| socket.local_address())
+                .transpose()?
+                .map(|bound| SocketAddr::new(best, bound.port())),
         })
     }
 }

@@ -407,6 +407,10 @@ fn session_config(start: &Start) -> SessionConfig {
     SessionConfig {
         region: config.region.clone(),
         ice_servers: config.connectivity.ice_servers(&start.addresses.fixed),
+        own_stun_url: start
+            .addresses
+            .stun
+            .map(|address| format!("stun:{address}")),
         fallback: config.connectivity.fallback,
         has_ice_tcp: start.addresses.ice_tcp_port.is_some(),
         limits: SessionLimits {

@@ -160,11 +160,11 @@ fn room_service_lists_updates_mutes_and_removes_participants() {
     assert!(
         world
             .state
-            .is_revoked(&room, &alice, UnixMillis(WALL.0 - 1000))
+            .is_revoked(&room, [&alice], UnixMillis(WALL.0 - 1000))
     );
     let in_millis = json!({"room": "room", "identity": "alice", "revokeTokenTs": WALL.0});
     run(&mut world, "RemoveParticipant", in_millis).expect_err("absent, but revoked");
-    assert!(!world.state.is_revoked(&room, &alice, WALL));
+    assert!(!world.state.is_revoked(&room, [&alice], WALL));
     let gone = run(&mut world, "RemoveParticipant", target).expect_err("gone");
     assert_eq!(
         (gone.status(), gone.msg.as_str()),

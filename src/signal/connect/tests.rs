@@ -139,15 +139,19 @@ fn publish_query_parameter_is_appended_to_the_participant_identity() {
     };
     let camera = open(&claims("alice"), "publish=camera").expect("accepted");
     assert_eq!(camera.claims.identity(), "alice#camera");
-    assert_eq!(camera.parameters.publishes_for, Some("alice".into()));
+    assert_eq!(camera.claims.owner, Some("alice".into()));
     let permission = camera.claims.permission();
     assert!(permission.can_publish && !permission.can_subscribe);
     let renewed = open(&camera.claims, "publish=camera").expect("accepted");
     assert_eq!(renewed.claims.identity(), "alice#camera");
-    assert_eq!(renewed.parameters.publishes_for, Some("alice".into()));
+    assert_eq!(renewed.claims.owner, Some("alice".into()));
+    let without_name = open(&camera.claims, "").expect("accepted");
+    assert_eq!(without_name.claims.owner, Some("alice".into()));
+    let renamed = open(&camera.claims, "publish=other").expect_err("refused");
+    assert_eq!(renamed.status, 401);
     let plain = open(&claims("alice"), "publish=").expect("accepted");
     assert_eq!(plain.claims.identity(), "alice");
-    assert_eq!(plain.parameters.publishes_for, None);
+    assert_eq!(plain.claims.owner, None);
 
     let mut listener = claims("alice");
     listener.video.get_or_insert_default().can_publish = Some(false);

@@ -30,6 +30,8 @@ pub(super) struct Core {
     pub(super) claims: Claims,
     /// Client's signal protocol version.
     pub(super) protocol: u32,
+    /// The client's `livekit.ClientInfo.SDK` number.
+    pub(super) sdk: i32,
     /// Whether to make the client resume by closing the signal connection instead of sending a
     /// `LeaveRequest`.
     pub(super) resumes_on_close: bool,
@@ -46,6 +48,8 @@ pub(super) struct Core {
     pub(super) peers_pending: bool,
     /// Whether other nodes still have to replay data messages after a takeover.
     pub(super) replays_pending: bool,
+    /// The room's recent departures, for the next full participant list.
+    pub(super) departures: Option<Vec<super::Departure>>,
     pub(super) discards: Discards,
     outputs: VecDeque<Output>,
     /// Time of the input that is being handled.
@@ -84,6 +88,7 @@ impl Core {
             sid,
             claims,
             protocol: 0,
+            sdk: 0,
             resumes_on_close: false,
             single: false,
             quirks: Quirks::default(),
@@ -91,6 +96,7 @@ impl Core {
             lease_expired: false,
             peers_pending: false,
             replays_pending: false,
+            departures: None,
             discards: Discards::default(),
             outputs: VecDeque::new(),
             now: started,
@@ -117,6 +123,7 @@ impl Core {
     /// Records the client's protocol version and quirks. `device` is its device model, if known.
     pub(super) fn set_client(&mut self, client: &Client, device: &str) {
         self.protocol = client.protocol;
+        self.sdk = client.sdk;
         self.single = client.single_peer_connection;
         self.quirks = quirks(client, device);
         // Some clients react to a `LeaveRequest` with a full reconnect: those with protocol 12 or
@@ -140,10 +147,32 @@ impl Core {
     }
 
     pub(super) fn reply(&mut self, message: Message) {
-        if self.connected {
+        if self.connected && self.understands(&message) {
             self.output(Output::Reply(Box::new(proto::SignalResponse {
                 message: Some(message),
             })));
+        }
+    }
+
+    /// Returns false for the messages that LiveKit withholds from this client's protocol version.
+    fn understands(&self, message: &Message) -> bool {
+        match message {
+            Message::SpeakersChanged(_) => self.protocol >= 3,
+            // Old versions of the Rust SDK cannot decode an unknown message.
+            Message::TrackSubscribed(_) | Message::RequestResponse(_) => {
+                self.protocol >= 10 || self.sdk != proto::client_info::Sdk::Rust as i32
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns the primary peer connection. The client receives data on it, and becomes active
+    /// once it is established.
+    pub(super) fn primary(&self) -> media::Target {
+        if self.single || self.quirks.publisher_is_primary {
+            media::Target::Publisher
+        } else {
+            media::Target::Subscriber
         }
     }
 

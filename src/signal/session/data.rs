@@ -284,7 +284,11 @@ impl Live {
         let bytes_max = self.channels.queue_bytes_max;
         let queue = self.channels.queue(channel);
         if queue.open {
-            core.media(media::Command::SendData { channel, payload });
+            core.media(media::Command::SendData {
+                target: core.primary(),
+                channel,
+                payload,
+            });
             return;
         }
         queue.bytes += payload.len();
@@ -297,15 +301,15 @@ impl Live {
         }
     }
 
-    /// Sends the messages that were queued before the data channel opened. Ignores a publisher-only
-    /// peer connection, because clients receive no data on it.
+    /// Sends the messages that were queued before the data channel opened. Clients receive data
+    /// only on their primary peer connection.
     pub(super) fn handle_channel_open(
         &mut self,
         core: &mut Core,
         target: Target,
         channel: Channel,
     ) {
-        if !core.single && target == Target::Publisher {
+        if target != core.primary() {
             return;
         }
         let queue = self.channels.queue(channel);
@@ -321,7 +325,11 @@ impl Live {
                 core.discards.overflowed_data += 1;
                 continue;
             }
-            core.media(media::Command::SendData { channel, payload });
+            core.media(media::Command::SendData {
+                target: core.primary(),
+                channel,
+                payload,
+            });
         }
     }
 

@@ -5,7 +5,7 @@
 //! disconnected. Every node records the departures from all rooms, so a new home can repeat them.
 //! A node misses the departures that it receives only as part of a Raft snapshot.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
@@ -14,7 +14,7 @@ use livekit_protocol as proto;
 
 use super::core::Core;
 use super::live::Live;
-use super::update::{send_speakers, send_updates, speaker};
+use super::update::{send_speakers, speaker};
 
 /// How long a departure is kept, in milliseconds. It exceeds the ping and resume timeouts together.
 const AGE_MS_MAX: u64 = 120_000;
@@ -82,32 +82,56 @@ impl Departures {
 }
 
 impl Live {
-    /// Ends the active speakers and removes the participants that the client may wrongly still list.
-    pub(super) fn handle_departures(&self, core: &mut Core, departures: &[Departure]) {
-        // SDKs remove participants by identity, so skip identities that have returned.
-        let missed = departures.iter().filter(|departure| {
-            let present = self.room.participants.get(&departure.identity);
-            departure.at >= self.me.joined_at && !present.is_some_and(|one| self.is_visible(one))
+    /// Ends all active speakers, and returns the updates that remove the participants which the
+    /// client may wrongly still list. `listed` holds the participants that this session reported.
+    pub(super) fn missed_departures(
+        &mut self,
+        core: &mut Core,
+        listed: impl Iterator<Item = (ParticipantSid, Identity, u32)>,
+    ) -> Vec<proto::ParticipantInfo> {
+        let listed = listed.map(|(sid, identity, version)| Departure {
+            sid,
+            identity,
+            version: version.saturating_add(1),
+            reason: LeaveReason::Unknown,
+            at: self.me.joined_at,
         });
-        // The next audio levels restore the participants that still speak.
-        let audible = self
-            .room
-            .participants
-            .values()
-            .filter(|one| self.is_visible(one) && one.permission.can_publish);
-        let silent = audible
-            .map(|one| &one.sid)
-            .chain(missed.clone().map(|one| &one.sid));
-        send_speakers(core, silent.map(|sid| speaker(sid, 0)).collect());
-        let infos = missed.map(|departure| proto::ParticipantInfo {
-            sid: departure.sid.to_string(),
-            identity: departure.identity.to_string(),
-            state: proto::participant_info::State::Disconnected as i32,
-            version: departure.version,
-            disconnect_reason: departure.reason as i32,
-            ..proto::ParticipantInfo::default()
-        });
-        send_updates(core, infos.collect());
+        let recorded = core.departures.take();
+        let is_resume = recorded.is_some();
+        let is_missed =
+            |departure: &Departure| match self.room.participants.get(&departure.identity) {
+                _ if departure.at < self.me.joined_at => false,
+                // From protocol 12, a client replaces a participant whose identity has returned.
+                Some(one) if self.is_visible(one) => one.sid != departure.sid && core.protocol < 12,
+                _ => true,
+            };
+        // A recorded departure replaces a listed one, because it has the reason.
+        let missed: BTreeMap<_, _> = listed
+            .chain(recorded.into_iter().flatten())
+            .filter(is_missed)
+            .map(|departure| (departure.sid.clone(), departure))
+            .collect();
+
+        // A previous home may have reported any publisher as a speaker. The next audio levels
+        // restore the participants that still speak.
+        let audible = self.room.participants.values();
+        let audible =
+            audible.filter(|one| is_resume && self.is_visible(one) && one.permission.can_publish);
+        let mut silent: BTreeSet<_> = audible.map(|one| one.sid.clone()).collect();
+        silent.extend(missed.keys().cloned().chain(self.take_speakers()));
+        send_speakers(core, silent.iter().map(|sid| speaker(sid, 0)).collect());
+
+        let infos = missed
+            .into_values()
+            .map(|departure| proto::ParticipantInfo {
+                sid: departure.sid.to_string(),
+                identity: departure.identity.to_string(),
+                state: proto::participant_info::State::Disconnected as i32,
+                version: departure.version,
+                disconnect_reason: departure.reason as i32,
+                ..proto::ParticipantInfo::default()
+            });
+        infos.collect()
     }
 }
 
@@ -149,9 +173,11 @@ mod tests {
         }
         world.join_default("returned");
         world.clients[alice].take();
-        world.input(alice, Input::Departures(&departures.of(&"room".into())));
+        world.input(alice, Input::Departures(departures.of(&"room".into())));
+        let room = world.room().clone();
+        world.input(alice, Input::Snapshot { room: Some(&room) });
         let replies = world.clients[alice].take();
-        let [Message::SpeakersChanged(_), Message::Update(update)] = &replies[..] else {
+        let [Message::SpeakersChanged(_), Message::Update(update), ..] = &replies[..] else {
             panic!("unexpected replies: {replies:?}");
         };
         assert!(
@@ -159,7 +185,7 @@ mod tests {
                 .participants
                 .iter()
                 .map(|one| &one.identity)
-                .eq(["missed"])
+                .eq(["missed", "returned", "alice"])
         );
     }
 

@@ -91,7 +91,15 @@ impl Fallback {
                 .retain(|url| self.assigned != Tls || is_turn_tls(url));
             (!server.urls.is_empty()).then_some(server)
         });
-        servers.collect()
+        let mut servers: Vec<_> = servers.collect();
+        // The ESP32 SDK gives up without an ICE server. Other clients need none.
+        if servers.is_empty() && core.sdk == Sdk::Esp32 as i32 {
+            servers.extend(core.config.own_stun_url.iter().map(|url| proto::IceServer {
+                urls: vec![url.clone()],
+                ..proto::IceServer::default()
+            }));
+        }
+        servers
     }
 
     pub(super) fn client_configuration(&self) -> proto::ClientConfiguration {

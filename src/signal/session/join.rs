@@ -75,6 +75,7 @@ impl Pending {
             client,
             home: core.config.node,
             setup: None,
+            owner: claims.owner.as_deref().map(Into::into),
         };
         // `of_token` should not fail here, because the WebSocket upgrade already refused tokens
         // with an unknown room preset.
@@ -247,7 +248,7 @@ fn create_room(core: &mut Core, template: &RoomTemplate) -> Option<CreateRoom> {
 impl Live {
     fn join_response(&mut self, core: &Core) -> proto::JoinResponse {
         let config = &core.config;
-        let subscriber_primary = !core.single && core.protocol > 2;
+        let subscriber_primary = core.primary() == media::Target::Subscriber;
         proto::JoinResponse {
             room: Some(convert::room(&self.room, &config.enabled_codecs)),
             participant: Some(proto::ParticipantInfo {

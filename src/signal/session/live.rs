@@ -19,6 +19,7 @@ use super::fallback::Fallback;
 use super::offers::Offers;
 use super::proposals::Purpose;
 use super::publish::Published;
+use super::stream_state::StreamStates;
 use super::subscribe::Subscribed;
 use super::takeover::reorder::ReorderBuffer;
 use super::update::LastSent;
@@ -44,6 +45,7 @@ pub(super) struct Live {
     pub(super) published: Published,
     /// The tracks that the media engine forwards to the client.
     pub(super) subscribed: Subscribed,
+    pub(super) stream_states: StreamStates,
     /// Rate limiter for the client's SDP offers.
     pub(super) offers: Offers,
     pub(super) fallback: Fallback,
@@ -91,6 +93,7 @@ impl Live {
             sent: LastSent::new(now),
             published: Published::default(),
             subscribed: Subscribed::new(me.client.adaptive_stream),
+            stream_states: StreamStates::default(),
             offers: Offers::new(&core.config.limits),
             fallback: Fallback::new(&core.config, &me.client),
             channels: Channels::new(core.config.limits.data_queue_bytes_max),
@@ -148,10 +151,6 @@ impl Live {
                 self.handle_speakers(core, levels);
                 Flow::Stay
             }
-            Input::Departures(departures) => {
-                self.handle_departures(core, departures);
-                Flow::Stay
-            }
             Input::Read(result) => {
                 self.blob_reads.handle_read(core, &result);
                 Flow::Stay
@@ -162,6 +161,7 @@ impl Live {
             | Input::Committed { .. }
             | Input::Resume(_)
             | Input::Claimed(_)
+            | Input::Departures(_)
             | Input::Drain
             | Input::LeaseExpired
             | Input::LeaseRenewed
@@ -228,6 +228,7 @@ impl Live {
             }
             Event::SubscriptionStarted { track } => {
                 tracing::debug!(room = %core.room, participant = %core.sid, %track, "subscription started");
+                self.handle_subscription_started(core, track);
             }
             Event::CodecUnsupported { track } => {
                 tracing::info!(room = %core.room, participant = %core.sid, %track, "client lacks the codec");
@@ -515,6 +516,7 @@ impl Live {
             self.speech_until,
             self.sent.deadline(),
             self.published.deadline(),
+            self.stream_states.deadline(),
             self.offers.deadline(),
             self.fallback.deadline(),
             self.reorder_buffer
@@ -548,6 +550,7 @@ impl Live {
         }
         self.send_offer_if_due(core);
         self.flush_updates(core, now);
+        self.repeat_stream_states(core);
         self.lower_qualities(core, now);
         self.end_inherited_tracks(core, now);
         if self.fallback.handle_timeout(core) {

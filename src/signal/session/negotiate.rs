@@ -115,20 +115,10 @@ impl Live {
         }
     }
 
-    /// Returns the primary peer connection. The participant becomes active once this connection is
-    /// established.
-    fn primary(core: &Core) -> Target {
-        if core.single || core.protocol <= 2 {
-            Target::Publisher
-        } else {
-            Target::Subscriber
-        }
-    }
-
     pub(super) fn handle_connected(&mut self, core: &mut Core, target: Target) {
         self.fallback.handle_connected(target);
-        self.media_closed &= target != Self::primary(core);
-        if target == Self::primary(core) {
+        self.media_closed &= target != core.primary();
+        if target == core.primary() {
             self.activate(core);
         }
     }
@@ -158,7 +148,7 @@ impl Live {
     /// Shortens the resume timeout when the client closes its primary peer connection. The client
     /// is probably leaving, and a TCP reset may have discarded its leave request.
     pub(super) fn handle_closed(&mut self, core: &Core, now: Instant, target: Target) {
-        if target == Self::primary(core) {
+        if target == core.primary() {
             self.media_closed = true;
             if !core.connected {
                 self.wait_for_resume(now + REJOIN_GRACE);

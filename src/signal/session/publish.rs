@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::{Command, Reply};
-use flotilla_model::id::TrackSid;
+use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_model::participant::Participant;
 use flotilla_model::track::{Kind, Quality, Track, TrackCodec};
 use flotilla_model::unit::Size;
@@ -47,12 +47,53 @@ struct PublishedTrack {
     cid: String,
     /// Whether the track's publication is committed through Raft.
     committed: bool,
+    /// Whether the media engine blocks the track. It does so while the client or the replicated
+    /// state has the track muted, so an unmute takes effect only once it is committed.
+    is_blocked: bool,
     /// Whether `TrackSubscribed` was sent to the client.
     subscribed_sent: bool,
     /// The highest video quality that the server last asked the client to send (dynacast).
     wanted: Option<Quality>,
     /// The time at which dynacast will lower the publisher's video quality, and the new quality.
     pending_downgrade: Option<(Instant, Quality)>,
+}
+
+impl PublishedTrack {
+    fn new(track: Track, cid: String, committed: bool) -> Self {
+        Self {
+            is_blocked: track.muted,
+            track,
+            cid,
+            committed,
+            subscribed_sent: false,
+            wanted: None,
+            pending_downgrade: None,
+        }
+    }
+
+    /// Passes the track to the media engine.
+    fn publish(&mut self, core: &mut Core, me: &Participant, epoch: Epoch) {
+        self.is_blocked = self.is_muted_for(me);
+        let track = Box::new(Track {
+            muted: self.is_blocked,
+            ..self.track.clone()
+        });
+        core.media(media::Command::Publish { track, epoch });
+    }
+
+    /// Passes a changed mute state to the media engine.
+    fn apply_mute(&mut self, core: &mut Core, me: &Participant) {
+        let muted = self.is_muted_for(me);
+        if std::mem::replace(&mut self.is_blocked, muted) != muted {
+            let track = self.track.sid.clone();
+            core.media(media::Command::SetMuted { track, muted });
+        }
+    }
+
+    fn is_muted_for(&self, me: &Participant) -> bool {
+        let committed = me.tracks.get(&self.track.sid);
+        self.track.muted || committed.is_some_and(|track| track.muted)
+    }
 }
 
 impl Published {
@@ -73,18 +114,10 @@ impl Published {
 
     /// Restores the tracks from the participant's replicated record after a takeover.
     pub(super) fn of(me: &Participant) -> Self {
-        let own = |track: &Arc<Track>| PublishedTrack {
-            cid: track
-                .codecs
-                .iter()
-                .map(|codec| codec.cid.clone())
-                .find(|cid| !cid.is_empty())
-                .unwrap_or_default(),
-            track: Track::clone(track),
-            committed: true,
-            subscribed_sent: false,
-            wanted: None,
-            pending_downgrade: None,
+        let own = |track: &Arc<Track>| {
+            let mut cids = track.codecs.iter().map(|codec| &codec.cid);
+            let cid = cids.find(|cid| !cid.is_empty()).cloned();
+            PublishedTrack::new(Track::clone(track), cid.unwrap_or_default(), true)
         };
         let tracks = me.tracks.values();
         Self {
@@ -115,11 +148,9 @@ impl Live {
             self.add_codecs(core, again, request);
             return;
         }
-        let kind = match request.r#type() {
-            proto::TrackType::Video => Kind::Video,
-            proto::TrackType::Audio | proto::TrackType::Data => Kind::Audio,
-        };
-        let sid = core.ids.track(kind, convert::source(request.source));
+        let sid = core
+            .ids
+            .track(kind_of(&request), convert::source(request.source));
         let track = convert::track_of(&request, sid.clone(), &core.publish_codecs());
         let mut inherited = self
             .published
@@ -187,20 +218,9 @@ impl Live {
     }
 
     fn begin_track(&mut self, core: &mut Core, track: Track, cid: String, committed: bool) {
-        core.media(media::Command::Publish {
-            track: Box::new(track.clone()),
-            epoch: self.epoch,
-        });
-        let sid = track.sid.clone();
-        let own = PublishedTrack {
-            track,
-            cid,
-            committed,
-            subscribed_sent: false,
-            wanted: None,
-            pending_downgrade: None,
-        };
-        self.published.tracks.insert(sid, own);
+        let mut own = PublishedTrack::new(track, cid, committed);
+        own.publish(core, &self.me, self.epoch);
+        self.published.tracks.insert(own.track.sid.clone(), own);
     }
 
     fn check_add_track(
@@ -210,12 +230,12 @@ impl Live {
     ) -> Result<(), (Reason, &'static str)> {
         let permission = &self.me.permission;
         let source = convert::source(request.source);
-        let sources = &permission.can_publish_sources;
         if !permission.can_publish {
             return Err((Reason::NotAllowed, "may not publish tracks"));
         }
-        if !sources.is_empty() && !sources.contains(&source) {
-            return Err((Reason::NotAllowed, "may not publish from this source"));
+        if !permission.may_publish(kind_of(request), source) {
+            let text = "may not publish this kind of track from this source";
+            return Err((Reason::NotAllowed, text));
         }
         if request.r#type == proto::TrackType::Data as i32 {
             return Err((
@@ -238,7 +258,6 @@ impl Live {
 
     /// Adds a backup codec to a published track.
     fn add_codecs(&mut self, core: &mut Core, sid: TrackSid, request: proto::AddTrackRequest) {
-        let epoch = self.epoch;
         let Some(own) = self.published.tracks.get_mut(&sid) else {
             return;
         };
@@ -253,11 +272,8 @@ impl Live {
                 None => own.track.codecs.push(codec),
             }
         }
+        own.publish(core, &self.me, self.epoch);
         let track = Box::new(own.track.clone());
-        core.media(media::Command::Publish {
-            track: track.clone(),
-            epoch,
-        });
         let command = Command::UpdateTrack {
             room: core.room.clone(),
             identity: core.identity.clone(),
@@ -385,10 +401,7 @@ impl Live {
             return;
         };
         own.track.muted = request.muted;
-        core.media(media::Command::SetMuted {
-            track: sid.clone(),
-            muted: request.muted,
-        });
+        own.apply_mute(core, &self.me);
         let command = Command::SetTrackMuted {
             room: core.room.clone(),
             identity: core.identity.clone(),
@@ -414,15 +427,12 @@ impl Live {
         let mute = Purpose::Mute(track.sid.clone());
         if own.track.muted != track.muted && !core.proposals.has(&mute) {
             own.track.muted = track.muted;
-            core.media(media::Command::SetMuted {
-                track: track.sid.clone(),
-                muted: track.muted,
-            });
             core.reply(Message::Mute(proto::MuteTrackRequest {
                 sid: track.sid.to_string(),
                 muted: track.muted,
             }));
         }
+        own.apply_mute(core, &self.me);
         self.notify_if_subscribed(core);
     }
 
@@ -479,18 +489,9 @@ impl Live {
     }
 
     /// Publishes all of the client's tracks to the media engine under the current epoch.
-    pub(super) fn publish_again(&self, core: &mut Core) {
-        for own in self.published.tracks.values() {
-            core.media(media::Command::Publish {
-                track: Box::new(own.track.clone()),
-                epoch: self.epoch,
-            });
-            if own.track.muted {
-                core.media(media::Command::SetMuted {
-                    track: own.track.sid.clone(),
-                    muted: true,
-                });
-            }
+    pub(super) fn publish_again(&mut self, core: &mut Core) {
+        for own in self.published.tracks.values_mut() {
+            own.publish(core, &self.me, self.epoch);
         }
     }
 
@@ -551,9 +552,20 @@ impl Live {
 pub(super) fn handle_own_track_gone(live: &mut Live, core: &mut Core, sid: &TrackSid) {
     if live.published.tracks.contains_key(sid) {
         live.forget(core, sid);
-        core.reply(Message::TrackUnpublished(proto::TrackUnpublishedResponse {
-            track_sid: sid.to_string(),
-        }));
+        let sid = sid.to_string();
+        // Clients know `TrackUnpublished` from protocol 7. A mute makes older ones stop sending.
+        core.reply(if core.protocol >= 7 {
+            Message::TrackUnpublished(proto::TrackUnpublishedResponse { track_sid: sid })
+        } else {
+            Message::Mute(proto::MuteTrackRequest { sid, muted: true })
+        });
+    }
+}
+
+fn kind_of(request: &proto::AddTrackRequest) -> Kind {
+    match request.r#type() {
+        proto::TrackType::Video => Kind::Video,
+        proto::TrackType::Audio | proto::TrackType::Data => Kind::Audio,
     }
 }
 

@@ -6,6 +6,7 @@
 //! permission changes, track changes and resumes. A subscription beyond the client's limits is
 //! pending until another one ends.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -132,6 +133,11 @@ impl Subscribed {
         self.sent.contains_key(track)
     }
 
+    /// Returns whether the client gets this video track and has yet to say how it shows the track.
+    pub(super) fn awaits_settings(&self, track: &TrackSid) -> bool {
+        self.adaptive && self.contains(track) && !self.track_settings.contains_key(track)
+    }
+
     fn settings(&self, track: &Track) -> Settings {
         match self.track_settings.get(&track.sid) {
             Some(requested) => Settings {
@@ -153,32 +159,28 @@ impl Subscribed {
 }
 
 impl TrackSettings {
-    /// Returns the lowest video layer that is large enough for the requested size. Compares the
-    /// shorter sides, so orientation does not matter.
+    /// Returns the video layer that LiveKit would choose: the lowest that has the requested quality,
+    /// or nine tenths of the requested height. Among layers of equal height, the best one wins.
     fn quality_of(&self, track: &Track) -> Quality {
-        let wanted = shorter_side(self.size);
-        if wanted == 0 {
-            return self.quality;
-        }
         let layers = track.codecs.first().map_or(&[][..], |codec| &codec.layers);
-        layers
-            .iter()
-            .filter(|layer| layer.quality != Quality::Off)
-            .find(|layer| {
-                let size = match shorter_side(layer.size) {
-                    0 => shorter_side(track.size) / scale(layer.quality),
-                    size => size,
-                };
-                // Tolerate 2 pixels, because video dimensions may have been rounded to even
-                // numbers.
-                size.saturating_add(2) >= wanted
-            })
-            .map_or(Quality::High, |layer| layer.quality)
+        let layers = layers.iter().filter(|layer| layer.quality != Quality::Off);
+        if self.size.width == 0 {
+            let sufficient = layers
+                .map(|layer| layer.quality)
+                .filter(|one| *one >= self.quality);
+            return sufficient.min().unwrap_or(self.quality);
+        }
+        let height_min = u64::from(self.size.height) * 9 / 10;
+        let heights = layers.map(|layer| match layer.size.height {
+            0 => (
+                track.size.height / scale(layer.quality),
+                Reverse(layer.quality),
+            ),
+            height => (height, Reverse(layer.quality)),
+        });
+        let sufficient = heights.filter(|(height, _)| u64::from(*height) >= height_min);
+        sufficient.min().map_or(Quality::High, |(_, best)| best.0)
     }
-}
-
-fn shorter_side(size: Size) -> u32 {
-    size.width.min(size.height)
 }
 
 /// Returns the default downscale factor of a layer whose size the publisher omitted.

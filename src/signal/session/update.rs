@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::{Identity, ParticipantSid, TrackSid};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::rate::{RateLimiter, cost};
+use flotilla_model::track::Source;
 use livekit_protocol as proto;
 use prost::Message as _;
 use proto::signal_response::Message;
@@ -397,23 +398,11 @@ impl Live {
     /// Sends the full participant list to the client, after a resume or missed room events. The
     /// list includes the client's own participant and any departures that the client has missed.
     pub(super) fn send_all_participants(&mut self, core: &mut Core) {
-        // Speakers may have left or stopped meanwhile. The next audio levels restore the others.
-        self.end_speakers(core, |_, _| true);
         self.sent.waiting.clear();
         (self.sent.flush_at, self.sent.batch_at) = (None, None);
-        let known = std::mem::take(&mut self.sent.known);
-        let room = Arc::clone(&self.room);
-        let (mut infos, mut silent) = (Vec::new(), Vec::new());
-        for (sid, known) in known {
-            let present = room.participants.get(&known.identity);
-            let is_present = present.is_some_and(|p| p.sid == sid && self.is_visible(p));
-            let is_replaced = present.is_some() && core.protocol > 11;
-            if !is_present && !is_replaced {
-                infos.push(departed(&sid, &known));
-                silent.push(speaker(&sid, 0));
-            }
-        }
-        send_speakers(core, silent);
+        let known = std::mem::take(&mut self.sent.known).into_iter();
+        let listed = known.map(|(sid, known)| (sid, known.identity, known.version));
+        let mut infos = self.missed_departures(core, listed);
         infos.extend(self.others(core));
         infos.push(convert::participant_info(&self.me, &core.config.region));
         send_updates(core, infos);
@@ -467,7 +456,10 @@ impl Live {
         }
         let mut speaker_levels = BTreeMap::new();
         for (track, level) in levels {
-            let Some((publisher, _)) = self.room.track(track) else {
+            // As in LiveKit, a shared screen's sound makes no speaker.
+            let found = self.room.track(track);
+            let Some((publisher, _)) = found.filter(|(_, one)| one.source == Source::Microphone)
+            else {
                 continue;
             };
             let own = publisher.sid == self.me.sid;
@@ -512,6 +504,11 @@ impl Live {
                 .extract_if(.., |sid, active| is_selected(sid, active));
             send_speakers(core, ended.map(|(sid, _)| speaker(&sid, 0)).collect());
         }
+    }
+
+    /// Forgets and returns the active speakers.
+    pub(super) fn take_speakers(&mut self) -> impl Iterator<Item = ParticipantSid> + use<> {
+        std::mem::take(&mut self.sent.speaking).into_keys()
     }
 
     /// Tells the client that it is an active speaker. Used by `SimulateScenario`.
@@ -570,16 +567,6 @@ fn has_same_details(one: &Participant, other: &Participant) -> bool {
         && one.attributes == other.attributes
         && one.permission == other.permission
         && one.data_tracks == other.data_tracks
-}
-
-fn departed(sid: &ParticipantSid, known: &SentParticipant) -> proto::ParticipantInfo {
-    proto::ParticipantInfo {
-        sid: sid.to_string(),
-        identity: known.identity.to_string(),
-        state: proto::participant_info::State::Disconnected as i32,
-        version: known.version.saturating_add(1),
-        ..proto::ParticipantInfo::default()
-    }
 }
 
 /// Sends participant updates in messages of limited size. One `ParticipantInfo` is never split

@@ -110,6 +110,7 @@ impl World {
                     no_red: draw.flag(),
                     no_h264: draw.flag(),
                     forgets_codecs: draw.flag(),
+                    ..Quirks::default()
                 },
                 restore: None,
             },
@@ -342,7 +343,7 @@ fn extensions(draw: &mut Draw<'_>) -> ForwardedExtensions {
         extensions.audio_level = Some(draw.byte());
     }
     if draw.flag() {
-        extensions.video_orientation = Some(draw.byte());
+        extensions.playout_delay = Some([draw.byte(); 3]);
     }
     extensions
 }

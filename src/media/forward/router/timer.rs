@@ -258,12 +258,12 @@ impl Router {
         }
     }
 
-    /// Sends any Opus silence or video padding packets that are due for subscribers of muted
+    /// Sends any Opus silence or padding packets that are due for subscribers of muted
     /// tracks.
     fn send_blanks<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in self.tracks.iter_mut().filter(|(_, track)| track.is_muted) {
             for subscription in &mut track.subscriptions {
-                subscription.send_blank(now, self.started_at, wire);
+                subscription.send_blank(now, self.started_at, track.is_encrypted, wire);
             }
         }
     }

@@ -2,17 +2,18 @@
 //! Go SDK does.
 //!
 //! A DTLS server retransmits its last flight only when it receives our flight with new record
-//! numbers (RFC 6347 §4.2.4). Plaintext records are therefore renumbered on each transmission. The
+//! numbers (RFC 6347 §4.2.4). The
 //! record number of `Finished` is authenticated, so rtc-dtls must re-encode that flight.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use rtc_dtls::endpoint::Endpoint;
 use rtc_shared::TransportProtocol;
 
-use super::{Dtls, DtlsSnapshot, Fingerprint, HANDSHAKE_TIMEOUT, PEER, Phase, record};
+use super::certificate::check_key_size;
+use super::{Dtls, DtlsSnapshot, Fingerprint, HANDSHAKE_TIMEOUT, PEER, Phase};
 use crate::peer::contain::contain;
 
 /// Maximum number of times that rtc-dtls re-encodes a handshake flight for retransmission. Later
@@ -22,29 +23,9 @@ const REBUILDS_MAX: u32 = 7;
 /// Retransmission state for the DTLS client role.
 #[derive(Default)]
 pub(super) struct Active {
-    /// Sequence number of the next plaintext record.
-    next_record: u64,
     /// Number of times that rtc-dtls has re-encoded the current handshake flight for
     /// retransmission.
     rebuilds: u32,
-}
-
-impl Active {
-    /// Assigns new sequence numbers to the plaintext records of a datagram.
-    fn renumber(&mut self, datagram: &[u8]) -> Bytes {
-        let mut numbered = BytesMut::from(datagram);
-        record::renumber(&mut numbered, &mut self.next_record);
-        numbered.freeze()
-    }
-
-    /// Prepares a new handshake flight for sending: renumbers its plaintext DTLS records and resets
-    /// `rebuilds`.
-    pub(super) fn begin_flight(&mut self, datagrams: &mut [Bytes]) {
-        self.rebuilds = 0;
-        for datagram in datagrams {
-            *datagram = self.renumber(datagram);
-        }
-    }
 }
 
 impl Dtls {
@@ -60,10 +41,8 @@ impl Dtls {
             self.fail("cannot start the DTLS handshake");
             return;
         }
-        let mut sent = drain_transmits(&mut endpoint);
-        let mut active = Active::default();
-        active.begin_flight(&mut sent);
-        self.active = Some(active);
+        let sent = drain_transmits(&mut endpoint);
+        self.active = Some(Active::default());
         self.phase = Phase::Connecting(Box::new(endpoint));
         self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
         self.flight.begin(now, &sent);
@@ -73,14 +52,19 @@ impl Dtls {
     /// Extracts the session from an endpoint that has completed its handshake.
     pub(super) fn finish_active(&mut self, now: Instant, endpoint: Box<Endpoint>) {
         self.flight.end();
-        let session = endpoint.get_connection_state(PEER).and_then(|state| {
-            let client = Fingerprint::of(state.peer_certificates.first()?);
-            DtlsSnapshot::read(&state.marshal_binary().ok()?, client)
-        });
-        match session {
-            Some(session) => self.establish(now, endpoint, session),
-            None => self.fail("the DTLS handshake failed"),
+        match self.session_of(&endpoint) {
+            Ok(session) => self.establish(now, endpoint, session),
+            Err(reason) => self.fail(reason),
         }
+    }
+
+    fn session_of(&self, endpoint: &Endpoint) -> Result<DtlsSnapshot, &'static str> {
+        const FAILED: &str = "the DTLS handshake failed";
+        let state = endpoint.get_connection_state(PEER).ok_or(FAILED)?;
+        let der = state.peer_certificates.first().ok_or(FAILED)?;
+        check_key_size(der, self.rsa_bits_min)?;
+        let exported = state.marshal_binary().or(Err(FAILED))?;
+        DtlsSnapshot::read(&exported, Fingerprint::of(der)).ok_or(FAILED)
     }
 
     /// Returns whether the node is the DTLS client.
@@ -93,7 +77,7 @@ impl Dtls {
         !matches!(self.phase, Phase::Listening)
     }
 
-    /// Retransmits a flight. In the DTLS client role, its records get new sequence numbers.
+    /// Retransmits a flight. In the DTLS client role, rtc-dtls encodes it again.
     pub(super) fn retransmit(&mut self, now: Instant, datagrams: VecDeque<Bytes>) {
         let Some(active) = self.active.as_mut().filter(|_| !datagrams.is_empty()) else {
             self.transmits.extend(datagrams);
@@ -112,10 +96,7 @@ impl Dtls {
                 flight = rebuilt;
             }
         }
-        for datagram in &flight {
-            let datagram = active.renumber(datagram);
-            self.transmits.push_back(datagram);
-        }
+        self.transmits.extend(flight);
     }
 }
 

@@ -11,8 +11,32 @@ use aws_lc_rs::digest;
 use rtc_crypto::providers::AwsLcRsProvider;
 use rtc_crypto::{RTCCryptoProvider, SignatureScheme};
 use rtc_dtls::config::{ConfigBuilder, ExtendedMasterSecretType, HandshakeConfig};
+use x509_parser::prelude::FromDer as _;
+use x509_parser::public_key::RSAPublicKey;
 
 use super::SRTP_PROFILES;
+
+pub(super) const INVALID_CERTIFICATE: &str = "the client sent no valid DTLS certificate";
+
+/// Returns the public key of a client's DER-encoded certificate.
+pub(super) fn public_key(der: &[u8]) -> Result<Vec<u8>, &'static str> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).or(Err(INVALID_CERTIFICATE))?;
+    Ok(certificate.public_key().subject_public_key.data.to_vec())
+}
+
+/// Refuses a client's DER-encoded certificate if it has an RSA key below `rsa_bits_min` bits.
+pub(super) fn check_key_size(der: &[u8], rsa_bits_min: usize) -> Result<(), &'static str> {
+    let key = public_key(der)?;
+    let Ok((_, RSAPublicKey { modulus, .. })) = RSAPublicKey::from_der(&key) else {
+        return Ok(());
+    };
+    let mut digits = modulus.iter().skip_while(|byte| **byte == 0);
+    let leading_bits = digits.next().map_or(0, |byte| byte.ilog2() as usize + 1);
+    if leading_bits + 8 * digits.count() < rsa_bits_min {
+        return Err("the client's RSA key is shorter than rtc.dtls_rsa_min_bits");
+    }
+    Ok(())
+}
 
 /// SHA-256 of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -96,16 +120,20 @@ impl Certificate {
     pub fn generate() -> Result<Self, CertificateError> {
         let provider: Arc<dyn RTCCryptoProvider> = Arc::new(AwsLcRsProvider::new());
         let names = vec!["flotilla".to_owned()];
-        let inner = rtc_dtls::crypto::Certificate::generate_self_signed(names, provider.crypto())
-            .map_err(|error| CertificateError::Generate(error.to_string()))?;
+        let inner = rtc_dtls::crypto::Certificate::generate_self_signed_with_alg(
+            names,
+            &rcgen::PKCS_ECDSA_P256_SHA256,
+            provider.crypto(),
+        )
+        .map_err(|error| CertificateError::Generate(error.to_string()))?;
         Self::prepare(inner, provider)
     }
 
     /// Parses PEM text with one PKCS#8 private key and one certificate, in any order.
     ///
     /// # Errors
-    /// [`CertificateError::Pem`] for invalid text. [`CertificateError::Unusable`] if the key does
-    /// not match the certificate.
+    /// [`CertificateError::Pem`] for invalid text. [`CertificateError::Unusable`] if the key is
+    /// not ECDSA P-256, or does not match the certificate.
     pub fn from_pem(pem: &str) -> Result<Self, CertificateError> {
         let block = |label: &str| {
             let (begin, end) = (
@@ -181,6 +209,15 @@ impl Certificate {
     ) -> Result<Self, CertificateError> {
         let der = inner.certificate.first();
         let der = der.ok_or_else(|| CertificateError::Pem("no certificate".to_owned()))?;
+        let key = &inner.private_key.signing_key;
+        if key
+            .sign(SignatureScheme::EcdsaP256Sha256, b"trial")
+            .is_err()
+        {
+            return Err(CertificateError::Unusable(
+                "its key must be ECDSA on the curve P-256".to_owned(),
+            ));
+        }
         let config = ConfigBuilder::default()
             .with_crypto_provider(provider.clone())
             .with_certificates(vec![inner.clone()])
@@ -188,6 +225,8 @@ impl Certificate {
             // Skip certificate chain validation, because the SDP fingerprint is verified after
             // the handshake.
             .with_insecure_skip_verify(true)
+            // Admit RSA keys below 2,048 bits. `check_key_size` applies the configured bound.
+            .with_insecure_verification(true)
             .with_extended_master_secret(ExtendedMasterSecretType::Request)
             // The name is arbitrary, because WebRTC authenticates by fingerprint.
             .with_server_name("flotilla".to_owned())
@@ -233,6 +272,20 @@ mod tests {
         let swapped = format!("{}{}", &pem[at..], &pem[..at]);
         let read = Certificate::from_pem(&swapped).expect("reads");
         assert_eq!(read.fingerprint(), certificate.fingerprint());
+    }
+
+    #[test]
+    fn key_other_than_p256_is_refused_when_it_is_loaded() {
+        for algorithm in [
+            &rcgen::PKCS_RSA_SHA256,
+            &rcgen::PKCS_ECDSA_P384_SHA384,
+            &rcgen::PKCS_ED25519,
+        ] {
+            let key = rcgen::KeyPair::generate_for(algorithm).expect("generates");
+            let certificate = rcgen::CertificateParams::default().self_signed(&key);
+            let pem = key.serialize_pem() + &certificate.expect("signs").pem();
+            assert!(Certificate::from_pem(&pem).is_err(), "{algorithm:?}");
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The retransmission timer for the current flight of handshake messages (RFC 6347 §4.2.4).
 //!
-//! Datagrams are retransmitted unchanged, so a client that already has them drops them as replays.
+//! The client's address may be forged, because ICE-lite proves only the password. The timer
+//! therefore retransmits only a few times for each datagram that arrives.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -20,6 +21,8 @@ const RETRANSMITS_MAX: u32 = 50;
 /// retransmissions repair a loss sooner than the client's own timeout would. They stop when
 /// application data arrives.
 const LAST_FLIGHT_RETRANSMITS_MAX: u32 = 3;
+/// Maximum number of times that the timer retransmits without any datagram from the client.
+const UNANSWERED_MAX: u32 = 3;
 /// Maximum datagrams per flight. The node's flights have two or three.
 const DATAGRAMS_MAX: usize = 16;
 
@@ -31,6 +34,8 @@ pub(super) struct Flight {
     due: Option<Instant>,
     interval: Duration,
     retransmits: u32,
+    /// Retransmissions by the timer since the client's last datagram.
+    unanswered: u32,
     is_last: bool,
 }
 
@@ -44,6 +49,7 @@ impl Flight {
             due: None,
             interval: Duration::ZERO,
             retransmits: 0,
+            unanswered: 0,
             is_last: false,
         }
     }
@@ -70,12 +76,22 @@ impl Flight {
     }
 
     pub(super) const fn deadline(&self) -> Option<Instant> {
-        self.due
+        if self.unanswered < UNANSWERED_MAX {
+            self.due
+        } else {
+            None
+        }
+    }
+
+    /// Notes a datagram from the client.
+    pub(super) const fn handle_peer_traffic(&mut self) {
+        self.unanswered = 0;
     }
 
     /// Retransmits the flight if the timer has expired.
     pub(super) fn handle_timeout(&mut self, now: Instant, transmits: &mut VecDeque<Bytes>) {
-        if self.due.is_some_and(|due| now >= due) {
+        if self.deadline().is_some_and(|due| now >= due) {
+            self.unanswered += 1;
             self.interval = (self.interval * 2).min(INTERVAL_MAX);
             self.resend(now, transmits);
         }
@@ -126,6 +142,7 @@ mod tests {
             waits.push((due - now).as_millis());
             now = due;
             flight.handle_timeout(now, &mut out);
+            flight.handle_peer_traffic();
         }
         assert_eq!(waits, [100, 200, 400, 800, 800, 800]);
         assert_eq!(out.len(), 12);

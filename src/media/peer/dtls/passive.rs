@@ -1,5 +1,5 @@
-//! The node's DTLS server handshake, without a cookie exchange. ICE has already verified the
-//! client's address (RFC 6347 §4.2.1), but rtc-dtls always sends a HelloVerifyRequest.
+//! The node's DTLS server handshake, without the cookie exchange that rtc-dtls always makes.
+//! Only a holder of the ICE password gets an answer, and [`super::flight`] bounds its repetition.
 //!
 //! ```text
 //! ClientHello                                      ->
@@ -18,6 +18,7 @@ use rtc_crypto::{ActiveKeyExchange, KeyExchangeAlgorithm};
 use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
 use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
 
+use super::certificate::{INVALID_CERTIFICATE, check_key_size, public_key};
 use super::message::{self, ClientHello, parse_vector, take_u16, take_vector, vector};
 use super::record::{self, ContentType, Reassembly};
 use super::{Certificate, DtlsSnapshot, Fingerprint, SRTP_PROFILES};
@@ -53,14 +54,20 @@ static SCHEMES: [(u16, &[&dyn VerificationAlgorithm]); 6] = [
             &signature::ECDSA_P256_SHA384_ASN1,
         ],
     ),
-    (0x0401, &[&signature::RSA_PKCS1_2048_8192_SHA256]),
+    (
+        0x0401,
+        &[&signature::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY],
+    ),
     (0x0501, &[&signature::RSA_PKCS1_2048_8192_SHA384]),
-    (0x0601, &[&signature::RSA_PKCS1_2048_8192_SHA512]),
+    (
+        0x0601,
+        &[&signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY],
+    ),
     (0x0807, &[&signature::ED25519]),
 ];
 /// The `message_seq` of the client's Finished.
 const CLIENT_FINISHED_SEQUENCE: u16 = 4;
-/// The `message_seq` of the node's Finished, and the number of plaintext records sent before it.
+/// The `message_seq` of the node's Finished.
 const SERVER_FINISHED_SEQUENCE: u16 = 5;
 
 /// The reason for a failed handshake.
@@ -76,6 +83,7 @@ pub(super) struct Passive {
     server_random: [u8; 32],
     srtp_profile: Option<u16>,
     extended_master_secret: bool,
+    rsa_bits_min: usize,
     expected: Expected,
 }
 
@@ -107,6 +115,7 @@ impl Passive {
     /// Answers a ClientHello. Returns the handshake and the datagram with the node's first flight.
     pub(super) fn accept(
         certificate: &Certificate,
+        rsa_bits_min: usize,
         first: &[u8],
     ) -> Result<(Self, Bytes), Failure> {
         let hello = message::body(message::CLIENT_HELLO, first).and_then(ClientHello::parse);
@@ -157,6 +166,7 @@ impl Passive {
             server_random: random,
             srtp_profile,
             extended_master_secret: hello.extended_master_secret,
+            rsa_bits_min,
             expected: Expected::Certificate(exchange),
         };
         Ok((this, datagram.into()))
@@ -173,8 +183,7 @@ impl Passive {
         self.transcript.extend_from_slice(bytes);
         self.expected = match std::mem::replace(&mut self.expected, Expected::Nothing) {
             Expected::Certificate(exchange) => {
-                let client = ClientIdentity::parse(body(message::CERTIFICATE)?);
-                let client = client.ok_or("the client sent no valid DTLS certificate")?;
+                let client = ClientIdentity::parse(body(message::CERTIFICATE)?, self.rsa_bits_min)?;
                 Expected::ClientKeyExchange(exchange, client)
             }
             Expected::ClientKeyExchange(exchange, client) => {
@@ -251,8 +260,7 @@ impl Passive {
         let finished = self.append_finished(secret, "server finished", SERVER_FINISHED_SEQUENCE)?;
         let plaintext = record::write(ContentType::Handshake, record::FIRST_ENCRYPTED, &finished);
         let header = RecordLayerHeader::unmarshal(&mut &plaintext[..]).or(Err(INTERNAL))?;
-        let number = SERVER_FINISHED_SEQUENCE.into();
-        let mut datagram = record::write(ContentType::ChangeCipherSpec, number, &[1]);
+        let mut datagram = record::write(ContentType::ChangeCipherSpec, 0, &[1]);
         datagram.extend(keys.cipher.encrypt(&header, &plaintext).or(Err(INTERNAL))?);
         let session = DtlsSnapshot::accepted(
             secret.try_into().or(Err(INTERNAL))?,
@@ -281,12 +289,13 @@ impl Passive {
 impl ClientIdentity {
     /// Parses the first certificate of a Certificate message. The chain is not validated, because
     /// WebRTC authenticates by the SDP fingerprint.
-    fn parse(body: &[u8]) -> Option<Self> {
-        let der = take_vector(&mut parse_vector(body, 3)?, 3)?;
-        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-        Some(Self {
+    fn parse(body: &[u8], rsa_bits_min: usize) -> Result<Self, Failure> {
+        let der = parse_vector(body, 3).and_then(|mut chain| take_vector(&mut chain, 3));
+        let der = der.ok_or(INVALID_CERTIFICATE)?;
+        check_key_size(der, rsa_bits_min)?;
+        Ok(Self {
             fingerprint: Fingerprint::of(der),
-            public_key: certificate.public_key().subject_public_key.data.to_vec(),
+            public_key: public_key(der)?,
         })
     }
 
@@ -302,18 +311,13 @@ impl ClientIdentity {
             .iter()
             .map(|algorithm| UnparsedPublicKey::new(*algorithm, &self.public_key))
             .find_map(|key| key.verify(transcript, signature).ok())
-            .ok_or("the client's DTLS signature is wrong, or its RSA key has under 2048 bits")
+            .ok_or("the client's DTLS signature is wrong")
     }
 }
 
 /// Returns a datagram with a fatal `handshake_failure` alert.
 pub(super) fn failure_alert() -> Bytes {
-    record::write(
-        ContentType::Alert,
-        SERVER_FINISHED_SEQUENCE.into(),
-        &[2, 40],
-    )
-    .into()
+    record::write(ContentType::Alert, 0, &[2, 40]).into()
 }
 
 fn certificate_request() -> Vec<u8> {
@@ -337,6 +341,7 @@ fn prf(secret: &[u8], label: &str, seed: &[u8], len: usize) -> Result<Secret, Fa
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer::dtls::RSA_BITS_MIN;
     use crate::peer::dtls::tests::{Client, certificate};
 
     /// A handshake that has answered a ClientHello, and the client's second flight.
@@ -353,7 +358,8 @@ mod tests {
             let mut client = Client::new(now, &SRTP_PROFILES, 1200);
             let hello = client.out.pop_front().expect("a ClientHello");
             let (server, flight) =
-                Passive::accept(&certificate(), &hello[record::HEADER_LEN..]).expect("is valid");
+                Passive::accept(&certificate(), RSA_BITS_MIN, &hello[record::HEADER_LEN..])
+                    .expect("is valid");
             assert!(flight.len() < 1000);
             client.handle(now, &flight);
             let sent = client.out.make_contiguous().concat();
@@ -392,8 +398,7 @@ mod tests {
         for index in 0..3 {
             let mut started = Started::new();
             *started.messages[index].last_mut().expect("has a body") ^= 1;
-            let failure =
-                "the client's DTLS signature is wrong, or its RSA key has under 2048 bits";
+            let failure = "the client's DTLS signature is wrong";
             assert_eq!(started.deliver(&[0, 1, 2]), Err(failure));
         }
     }

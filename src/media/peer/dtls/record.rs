@@ -116,6 +116,11 @@ pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8
     record
 }
 
+/// Returns whether the first record of a datagram has epoch 0.
+pub(super) fn starts_in_plaintext(datagram: &[u8]) -> bool {
+    matches!(datagram, [_, _, _, 0, 0, ..])
+}
+
 /// Assigns new sequence numbers to the plaintext records of an outgoing datagram. This is possible
 /// because plaintext records are not authenticated.
 pub(super) fn renumber(datagram: &mut [u8], next: &mut u64) {

@@ -13,6 +13,8 @@ use super::passive::CIPHER_SUITE;
 
 /// Highest DTLS record sequence number, which has 48 bits (RFC 6347 §4.1).
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
+/// The size of each home's range of record sequence numbers: 19 days at 10,000 records a second.
+pub(super) const RECORDS_PER_HOME: u64 = 1 << 34;
 /// The DTLS epoch after the handshake. Renegotiation is not supported.
 const EPOCH: u16 = 1;
 
@@ -178,9 +180,16 @@ impl DtlsSnapshot {
         self.at(self.sequence.saturating_add(u64::from(records)))
     }
 
-    /// Raises the sequence number of the next outgoing DTLS record to at least `sequence`.
-    pub(crate) fn advance_to(&mut self, sequence: u64) {
-        self.sequence = self.sequence.max(sequence);
+    /// Advances the sequence number to the range of the participant's home after `moves` moves.
+    pub(crate) fn select_range(&mut self, moves: u32) {
+        self.sequence = self
+            .sequence
+            .max(u64::from(moves).saturating_mul(RECORDS_PER_HOME));
+    }
+
+    /// Returns the first sequence number of the next home's range.
+    pub(super) const fn range_end(&self) -> u64 {
+        (self.sequence / RECORDS_PER_HOME + 1).saturating_mul(RECORDS_PER_HOME)
     }
 }
 

@@ -59,7 +59,15 @@ impl Client {
                 )
                 .expect("generates");
         }
-        let certificate = CERTIFICATE.with(Clone::clone);
+        Self::config_with(CERTIFICATE.with(Clone::clone), profiles, mtu, is_active)
+    }
+
+    fn config_with(
+        certificate: rtc_dtls::crypto::Certificate,
+        profiles: &[SrtpProtectionProfile],
+        mtu: usize,
+        is_active: bool,
+    ) -> (Arc<HandshakeConfig>, Fingerprint) {
         let fingerprint = Fingerprint::of(&certificate.certificate[0]);
         let config = ConfigBuilder::default()
             .with_crypto_provider(Arc::new(AwsLcRsProvider::new()))
@@ -128,6 +136,7 @@ impl Client {
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.flight.handle_timeout(now, &mut self.out);
+        self.flight.handle_peer_traffic();
     }
 }
 
@@ -213,6 +222,8 @@ impl Net {
         }
         self.client.handle_timeout(now);
         self.server.handle_timeout(now);
+        // A real client keeps sending ICE checks.
+        self.server.handle_ice_check();
         self.flush();
         true
     }
@@ -652,6 +663,74 @@ fn lost_last_flight_is_retransmitted() {
 }
 
 #[test]
+fn retransmitted_flight_has_new_record_numbers() {
+    let now = crate::test_epoch();
+    let client = Client::new(now, &BOTH, 1200);
+    let mut server = server(now, &client);
+    server.handle(now, &client.out[0]).expect("a ClientHello");
+    server.handle_timeout(now + flight::INTERVAL_MIN);
+    let sent: Vec<_> = std::iter::from_fn(|| server.poll_transmit()).collect();
+    let records = sent.iter().flat_map(|bytes| record::split(bytes)).flatten();
+    assert!(records.map(|record| record.bytes[10]).eq(0..10));
+}
+
+#[test]
+fn rsa_key_below_the_bound_is_refused_in_both_roles() {
+    let (now, provider) = (crate::test_epoch(), AwsLcRsProvider::new());
+    let rsa = rtc_dtls::crypto::Certificate::generate_self_signed_with_alg(
+        vec!["client".to_owned()],
+        &rcgen::PKCS_RSA_SHA256,
+        provider.crypto(),
+    )
+    .expect("generates a key of 2,048 bits");
+    for (is_active, bits_min) in [(true, 2048), (true, 2049), (false, 2048), (false, 2049)] {
+        let (config, fingerprint) = Client::config_with(rsa.clone(), &BOTH, 1200, is_active);
+        let listening = (!is_active).then(|| config.clone());
+        let mut client = Client::with(
+            Endpoint::new(PEER, TransportProtocol::UDP, listening),
+            fingerprint,
+        );
+        let mut server = server(now, &client);
+        server.rsa_bits_min = bits_min;
+        if is_active {
+            client
+                .endpoint
+                .connect(now, PEER, config, None)
+                .expect("starts");
+            client.take_transmits(now);
+        } else {
+            server.begin(now);
+        }
+        let mut net = Net::new(now, client, server, 0.0, 1);
+        assert_eq!(
+            net.connect().is_some(),
+            bits_min == 2048,
+            "{is_active} {:?}",
+            net.failure()
+        );
+        assert_eq!(
+            net.failure()
+                .is_some_and(|reason| reason.contains("RSA key")),
+            bits_min > 2048
+        );
+    }
+}
+
+#[test]
+fn connection_fails_before_it_uses_a_record_number_of_the_next_home() {
+    let net = connected(&BOTH, 1200);
+    let mut session = net.server.export().expect("connected");
+    session.select_range(1);
+    let end = 2 * snapshot::RECORDS_PER_HOME;
+    let mut home = Dtls::import(net.now, certificate(), &session.at(end - 5), 2).expect("imports");
+    while home.send(net.now, b"data").is_ok() {
+        assert!(home.sequence() < end);
+    }
+    assert_eq!(home.sequence(), end - 1);
+    assert!(matches!(home.poll_event(), Some(DtlsEvent::Failed(_))));
+}
+
+#[test]
 fn stalled_handshake_times_out() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
@@ -663,7 +742,7 @@ fn stalled_handshake_times_out() {
         sent += std::iter::from_fn(|| server.poll_transmit()).count();
     }
     assert!(matches!(server.poll_event(), Some(DtlsEvent::Failed(_))));
-    assert!(sent < 60, "{sent}");
+    assert_eq!(sent, 4, "the flight, and three retransmissions");
 }
 
 #[test]

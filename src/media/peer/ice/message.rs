@@ -9,14 +9,15 @@ use bytes::Bytes;
 use rtc_crypto::RTCCrypto;
 use rtc_crypto::providers::AwsLcRsCrypto;
 use rtc_stun::attributes::{
-    ATTR_FINGERPRINT, ATTR_ICE_CONTROLLED, ATTR_MESSAGE_INTEGRITY, ATTR_PRIORITY,
-    ATTR_USE_CANDIDATE, ATTR_USERNAME, AttrType, RawAttribute,
+    ATTR_FINGERPRINT, ATTR_ICE_CONTROLLED, ATTR_ICE_CONTROLLING, ATTR_MESSAGE_INTEGRITY,
+    ATTR_PRIORITY, ATTR_USE_CANDIDATE, ATTR_USERNAME, AttrType, RawAttribute,
 };
 use rtc_stun::error_code::{CODE_ROLE_CONFLICT, CODE_UNKNOWN_ATTRIBUTE, ErrorCodeAttribute};
 use rtc_stun::fingerprint::FINGERPRINT;
 use rtc_stun::integrity::MessageIntegrity;
 use rtc_stun::message::{
     BINDING_ERROR, BINDING_REQUEST, BINDING_SUCCESS, MAGIC_COOKIE, Message, MessageType, Setter,
+    TransactionId,
 };
 use rtc_stun::uattrs::UnknownAttributes;
 use rtc_stun::xoraddr::XorMappedAddress;
@@ -87,15 +88,101 @@ pub(crate) fn is_signed_with(message: &mut Message, key: &[u8]) -> bool {
     has_hmac && contain("stun", check) == Ok(true)
 }
 
+/// Returns whether `bytes` starts with the type of a binding success response.
+#[must_use]
+pub fn is_success_response(bytes: &[u8]) -> bool {
+    bytes.starts_with(&[1, 1])
+}
+
+/// Answers a binding request without credentials, as a STUN server does (RFC 8489 §6.3.1).
+///
+/// # Errors
+/// [`Discard`] if `bytes` is any other message.
+pub fn answer_plain_request(bytes: &[u8], from: SocketAddr) -> Result<Bytes, Discard> {
+    let request = decode(bytes).or(Err(Discard::StunRefused))?;
+    if request.typ != BINDING_REQUEST || request.contains(ATTR_USERNAME) {
+        return Err(Discard::StunRefused);
+    }
+    build(BINDING_SUCCESS, request.transaction_id, &[&mapped(from)])
+}
+
+/// The role of an ICE agent (RFC 8445 §6.1.1).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Role {
+    Controlling,
+    Controlled,
+}
+
+impl Role {
+    pub(super) const fn opposite(self) -> Self {
+        match self {
+            Self::Controlling => Self::Controlled,
+            Self::Controlled => Self::Controlling,
+        }
+    }
+}
+
+/// A connectivity check that the node sends. In the controlling role, it nominates its pair.
+pub(super) struct OwnCheck {
+    pub(super) transaction: [u8; 12],
+    pub(super) username: String,
+    pub(super) role: Role,
+    pub(super) tie_breaker: u64,
+}
+
+impl OwnCheck {
+    /// Encodes the check, signed with the client's password.
+    pub(super) fn encode(self, pwd: &str) -> Result<Bytes, Discard> {
+        /// The priority of a peer-reflexive candidate (RFC 8445 §5.1.2.1).
+        const PRIORITY: u32 = 110 << 24 | 0xffff << 8 | 255;
+        let attribute = |typ, value: &[u8]| RawAttribute {
+            typ,
+            length: 0,
+            value: value.to_vec(),
+        };
+        let mut attributes = vec![
+            attribute(ATTR_USERNAME, self.username.as_bytes()),
+            attribute(ATTR_PRIORITY, &PRIORITY.to_be_bytes()),
+        ];
+        let tie_breaker = self.tie_breaker.to_be_bytes();
+        match self.role {
+            Role::Controlled => attributes.push(attribute(ATTR_ICE_CONTROLLED, &tie_breaker)),
+            Role::Controlling => attributes.extend([
+                attribute(ATTR_ICE_CONTROLLING, &tie_breaker),
+                attribute(ATTR_USE_CANDIDATE, &[]),
+            ]),
+        }
+        let setters: Vec<_> = attributes.iter().map(|one| one as &dyn Setter).collect();
+        build_signed(
+            BINDING_REQUEST,
+            TransactionId(self.transaction),
+            &setters,
+            pwd,
+        )
+    }
+
+    /// Verifies that `bytes` is the client's response to the check with this transaction id.
+    pub(super) fn verify_response(
+        bytes: &[u8],
+        transaction: [u8; 12],
+        pwd: &str,
+    ) -> Result<(), Discard> {
+        let mut response = decode(bytes)?;
+        let is_valid = response.transaction_id.0 == transaction
+            && is_signed_with(&mut response, pwd.as_bytes());
+        is_valid.then_some(()).ok_or(Discard::StunRefused)
+    }
+}
+
 /// The classification of an authenticated binding request.
 pub(super) enum RequestKind {
     /// A connectivity check.
     Check {
         /// Whether the request has USE-CANDIDATE.
         nominates: bool,
+        /// The role that the client claims.
+        role: Role,
     },
-    /// The client claims the controlled role, which belongs to the lite agent.
-    RoleConflict,
     /// The request has unknown comprehension-required attributes.
     UnknownAttributes(Vec<AttrType>),
 }
@@ -161,11 +248,14 @@ impl Request {
         if !unknown.is_empty() {
             return Ok(RequestKind::UnknownAttributes(unknown));
         }
-        if self.has(ATTR_ICE_CONTROLLED) {
-            return Ok(RequestKind::RoleConflict);
-        }
+        let role = if self.has(ATTR_ICE_CONTROLLED) {
+            Role::Controlled
+        } else {
+            Role::Controlling
+        };
         Ok(RequestKind::Check {
-            nominates: self.has(ATTR_USE_CANDIDATE),
+            nominates: role == Role::Controlling && self.has(ATTR_USE_CANDIDATE),
+            role,
         })
     }
 
@@ -184,11 +274,7 @@ impl Request {
 
     /// Builds a success response with the request's source address.
     pub(super) fn success(&self, from: SocketAddr, pwd: &str) -> Result<Bytes, Discard> {
-        let mapped = XorMappedAddress {
-            ip: from.ip(),
-            port: from.port(),
-        };
-        self.response(BINDING_SUCCESS, &[&mapped], pwd)
+        self.response(BINDING_SUCCESS, &[&mapped(from)], pwd)
     }
 
     /// Builds a 487 (Role Conflict) response.
@@ -221,17 +307,40 @@ impl Request {
         attributes: &[&dyn Setter],
         pwd: &str,
     ) -> Result<Bytes, Discard> {
-        let signature =
-            MessageIntegrity::new_short_term_integrity_with_provider(pwd.to_owned(), CRYPTO);
-        let mut message = Message::new();
-        (message.typ, message.transaction_id) = (typ, self.message.transaction_id);
-        message.write_header();
-        let last: [&dyn Setter; 2] = [&signature, &FINGERPRINT];
-        for setter in attributes.iter().chain(&last) {
-            setter
-                .add_to(&mut message)
-                .map_err(|_| Discard::StunRefused)?;
-        }
-        Ok(Bytes::from(message.raw))
+        build_signed(typ, self.message.transaction_id, attributes, pwd)
     }
+}
+
+fn mapped(address: SocketAddr) -> XorMappedAddress {
+    XorMappedAddress {
+        ip: address.ip(),
+        port: address.port(),
+    }
+}
+
+/// Encodes a message that ends with MESSAGE-INTEGRITY and FINGERPRINT.
+fn build_signed(
+    typ: MessageType,
+    transaction: TransactionId,
+    attributes: &[&dyn Setter],
+    pwd: &str,
+) -> Result<Bytes, Discard> {
+    let signature =
+        MessageIntegrity::new_short_term_integrity_with_provider(pwd.to_owned(), CRYPTO);
+    let last: [&dyn Setter; 2] = [&signature, &FINGERPRINT];
+    build(typ, transaction, &[attributes, &last].concat())
+}
+
+fn build(
+    typ: MessageType,
+    transaction: TransactionId,
+    attributes: &[&dyn Setter],
+) -> Result<Bytes, Discard> {
+    let mut message = Message::new();
+    (message.typ, message.transaction_id) = (typ, transaction);
+    message.write_header();
+    for setter in attributes {
+        setter.add_to(&mut message).or(Err(Discard::StunRefused))?;
+    }
+    Ok(Bytes::from(message.raw))
 }

@@ -87,7 +87,7 @@ fn address(port: u16) -> Path {
 fn agent(now: Instant) -> (IceAgent, Credentials, ChaCha8Rng) {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut agent = IceAgent::new(IceTimeouts::default(), &mut rng);
-    agent.set_remote(now, "them");
+    agent.set_remote(now, "them", "their password");
     let local = agent.local().clone();
     (agent, local, rng)
 }
@@ -303,7 +303,7 @@ fn ice_restart_keeps_the_old_candidate_pair_until_the_next_nomination() {
         Ok(None)
     );
     assert_eq!(agent.nominated(), Some(address(1)));
-    agent.set_remote(now, "themtoo");
+    agent.set_remote(now, "themtoo", "their password");
     check.nominates = true;
     assert_eq!(
         agent.handle(now, address(2), &check.bytes()),
@@ -390,7 +390,7 @@ fn ice_credentials_and_nominated_candidate_pair_survive_a_floating_ip_takeover()
     let client = SocketAddr::from(([192, 0, 2, 7], 5000));
     let mut before = IceAgent::new(timeouts, &mut rng);
     assert!(before.path_snapshot().is_none(), "there is no path");
-    before.set_remote(now, "them");
+    before.set_remote(now, "them", "their password");
     let credentials = before.local().clone();
     let check = Check::new(&credentials, true).bytes();
     before
@@ -427,4 +427,54 @@ fn ice_credentials_and_nominated_candidate_pair_survive_a_floating_ip_takeover()
     let end = now + timeouts.disconnected + timeouts.failed;
     after.handle_timeout(now + timeouts.disconnected);
     assert_eq!(after.handle_timeout(end), Some(IceChange::Failed));
+}
+
+/// Fires the agent's next timer, and returns the check that it sends with the client's response.
+fn own_check(agent: &mut IceAgent, to: Path) -> (Instant, Message, Vec<u8>) {
+    let now = agent.deadline().expect("a check is due");
+    assert_eq!(agent.handle_timeout(now), None);
+    let check = response(agent, to);
+    let signature = MessageIntegrity::new_short_term_integrity_with_provider(
+        "their password".to_owned(),
+        &AwsLcRsCrypto,
+    );
+    let mut success = Message::new();
+    let setters: [Box<dyn Setter>; 3] = [
+        Box::new(check.transaction_id),
+        Box::new(BINDING_SUCCESS),
+        Box::new(signature),
+    ];
+    success.build(&setters).expect("builds");
+    (now, check, success.raw)
+}
+
+#[test]
+fn agent_with_checks_nominates_for_a_controlled_client_and_refreshes_consent() {
+    for is_controlled in [true, false] {
+        let start = crate::test_epoch();
+        let (mut agent, local, mut rng) = agent(start);
+        agent.enable_checks(&mut rng);
+        agent.set_remote(start, "them", "their password");
+        let (from, mut request) = (address(5000), Check::new(&local, !is_controlled));
+        if is_controlled {
+            request.extra.push((ATTR_ICE_CONTROLLED, vec![1; 8]));
+        }
+        agent.handle(start, from, &request.bytes()).expect("valid");
+        assert_eq!(response(&mut agent, from).typ, BINDING_SUCCESS);
+        assert_eq!(agent.nominated().is_none(), is_controlled);
+        // The client sends no further check for a minute.
+        for _ in 0..30 {
+            let (now, mut check, success) = own_check(&mut agent, from);
+            assert!(message::is_signed_with(&mut check, b"their password"));
+            assert_eq!(check.contains(ATTR_USE_CANDIDATE), is_controlled);
+            assert!(agent.handle(now, address(5001), &success).is_err());
+            agent.handle(now, from, &success).expect("valid");
+            assert!(agent.handle(now, from, &success).is_err(), "a replay");
+        }
+        assert_eq!(agent.nominated(), Some(from));
+        while let Some(now) = agent.deadline() {
+            agent.handle_timeout(now);
+        }
+        assert_eq!(agent.state(), IceState::Failed);
+    }
 }

@@ -14,9 +14,21 @@ use crate::command::PeerRole;
 use crate::peer::sdp::write::{Body, MediaBody, Outgoing, OutgoingSection, Source, write};
 use crate::peer::sdp::{self, Description, Direction, Media, Parsed, Setup, codec, extension};
 
-/// Supported transport protocols of media and data sections.
-const MEDIA_PROTOCOLS: [&str; 2] = ["UDP/TLS/RTP/SAVPF", "TCP/TLS/RTP/SAVPF"];
-const DATA_PROTOCOLS: [&str; 2] = ["UDP/DTLS/SCTP", "TCP/DTLS/SCTP"];
+/// The transport protocols of media and data sections that an answerer must accept (RFC 8829
+/// §5.1.3). All of them mean DTLS-SRTP or SCTP over DTLS.
+const MEDIA_PROTOCOLS: [&str; 10] = [
+    "UDP/TLS/RTP/SAVPF",
+    "UDP/TLS/RTP/SAVP",
+    "TCP/TLS/RTP/SAVPF",
+    "TCP/TLS/RTP/SAVP",
+    "TCP/DTLS/RTP/SAVPF",
+    "TCP/DTLS/RTP/SAVP",
+    "RTP/SAVPF",
+    "RTP/SAVP",
+    "RTP/AVPF",
+    "RTP/AVP",
+];
+const DATA_PROTOCOLS: [&str; 3] = ["UDP/DTLS/SCTP", "TCP/DTLS/SCTP", "DTLS/SCTP"];
 /// Maximum number of extra media sections in a client's offer. A section is extra if the engine did
 /// not request it and no track needs it. Clients start with a few.
 const SECTIONS_SPARE: usize = 64;

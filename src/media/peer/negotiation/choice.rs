@@ -147,10 +147,14 @@ impl Negotiation {
                 .any(differs)
     }
 
-    /// Sets the codec workarounds that this client needs. They take effect in the next SDP offer or
+    /// Sets the workarounds that this client needs. They take effect in the next SDP offer or
     /// answer.
     pub fn set_quirks(&mut self, quirks: Quirks) {
         self.quirks = quirks;
+        if quirks.publisher_is_primary && self.role == PeerRole::Subscriber && !self.has_offered() {
+            self.sections.clear();
+            self.negotiate_at = None;
+        }
     }
 
     /// Restores a section's codecs from the previous home's answer.

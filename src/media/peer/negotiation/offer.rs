@@ -225,7 +225,10 @@ impl Negotiation {
         if self.role == PeerRole::Subscriber {
             self.outstanding = None;
             self.awaiting_resume = false;
-            self.negotiate_at = Some(now + DEBOUNCE);
+            // An offer needs at least one section.
+            if !self.sections.is_empty() {
+                self.negotiate_at = Some(now + DEBOUNCE);
+            }
         }
     }
 }

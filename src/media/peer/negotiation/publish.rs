@@ -665,7 +665,6 @@ pub(super) fn extension_ids(extensions: &[(Extension, u8)]) -> ExtensionIds {
             Extension::AbsSendTime => &mut ids.abs_send_time,
             Extension::TransportCc => &mut ids.twcc,
             Extension::PlayoutDelay => &mut ids.playout_delay,
-            Extension::VideoOrientation => &mut ids.video_orientation,
         };
         *field = Some(*id);
     }

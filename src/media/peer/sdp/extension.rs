@@ -1,4 +1,7 @@
 //! The supported RTP header extensions and their negotiation.
+//!
+//! An extension must not change the media that a publisher sends, because some subscribers lack it.
+//! With `urn:3gpp:video-orientation`, for example, a phone would stop rotating its pictures.
 
 use flotilla_model::track::Kind;
 
@@ -21,13 +24,11 @@ pub enum Extension {
     TransportCc,
     /// Requested playout delay at the receiver.
     PlayoutDelay,
-    /// Rotation of the picture (3GPP TS 26.114 §7.4.5).
-    VideoOrientation,
 }
 
 impl Extension {
     /// All supported extensions.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 7] = [
         Self::Mid,
         Self::Rid,
         Self::RepairedRid,
@@ -35,7 +36,6 @@ impl Extension {
         Self::AbsSendTime,
         Self::TransportCc,
         Self::PlayoutDelay,
-        Self::VideoOrientation,
     ];
 
     /// Returns the URI used in `a=extmap`.
@@ -51,7 +51,6 @@ impl Extension {
                 "http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01"
             }
             Self::PlayoutDelay => "http://www.webrtc.org/experiments/rtp-hdrext/playout-delay",
-            Self::VideoOrientation => "urn:3gpp:video-orientation",
         }
     }
 
@@ -68,9 +67,7 @@ impl Extension {
         match self {
             Self::Mid | Self::AbsSendTime | Self::TransportCc => true,
             Self::AudioLevel => kind == Kind::Audio,
-            Self::Rid | Self::RepairedRid | Self::PlayoutDelay | Self::VideoOrientation => {
-                kind == Kind::Video
-            }
+            Self::Rid | Self::RepairedRid | Self::PlayoutDelay => kind == Kind::Video,
         }
     }
 }
@@ -101,12 +98,11 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
 /// REMB, which needs abs-send-time but not transport-cc.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<(Extension, u8)> {
-    const OFFERED: [(Extension, u8); 5] = [
+    const OFFERED: [(Extension, u8); 4] = [
         (Extension::AudioLevel, 1),
         (Extension::AbsSendTime, 2),
         (Extension::Mid, 4),
         (Extension::PlayoutDelay, 5),
-        (Extension::VideoOrientation, 13),
     ];
     OFFERED
         .into_iter()

@@ -163,10 +163,7 @@ fn sdp_extmap_is_ignored_if_it_is_for_another_media_kind_or_its_id_exceeds_14() 
     );
     assert_eq!(
         extension::accept(&audio, Kind::Video),
-        [
-            (Extension::VideoOrientation, 5),
-            (Extension::AbsSendTime, 1)
-        ]
+        [(Extension::AbsSendTime, 1)]
     );
 }
 

@@ -26,6 +26,8 @@ fn config(channels: ChannelPlan) -> TransportConfig {
         static CERTIFICATE: Arc<Certificate> = Arc::new(Certificate::generate().expect("generates"));
     }
     TransportConfig {
+        sends_ice_checks: false,
+        rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
         certificate: CERTIFICATE.with(Clone::clone),
         timeouts: IceTimeouts::default(),
         channels,

@@ -73,10 +73,10 @@ impl<'b, C> Decode<'b, C> for TransportSnapshot {
 
 impl TransportSnapshot {
     /// Advances the DTLS record sequence number to the range reserved for the new home. `moves`
-    /// counts the participant's changes of home. Each range has 2^28 numbers, so two homes that
+    /// counts the participant's changes of home. No home leaves its range, so two homes that
     /// restore the same snapshot use different nonces.
     pub fn select_record_range(&mut self, moves: u32) {
-        self.0.dtls.advance_to(u64::from(moves) << 28);
+        self.0.dtls.select_range(moves);
     }
 
     /// Returns the fingerprint of the certificate presented to the client.

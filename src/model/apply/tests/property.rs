@@ -313,10 +313,7 @@ fn check_invariants(state: &State) {
                 assert_eq!(room.publishers.get(sid), Some(identity));
                 assert_eq!(*sid, track.sid);
                 let allowed = &participant.permission;
-                assert!(crate::apply::participant::may_publish(
-                    allowed,
-                    track.source
-                ));
+                assert!(allowed.may_publish(track.kind, track.source));
                 published += 1;
             }
         }

@@ -18,7 +18,7 @@ fn publishing_needs_permission_and_an_unused_track_sid() {
     let (again, events) = replica.done(publish("r", "a", "TR_1", Source::Camera));
     assert_eq!((again, events), (first, vec![]));
     let refused = replica.refused(publish("r", "a", "TR_2", Source::Microphone));
-    let text = "permission denied: may not publish from source Microphone";
+    let text = "permission denied: may not publish Audio from source Microphone";
     assert_eq!(refused.to_string(), text);
     let refused = replica.refused(publish("r", "b", "TR_3", Source::Camera));
     assert!(matches!(refused, Rejection::NotPermitted(_)));

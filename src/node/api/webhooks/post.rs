@@ -167,7 +167,7 @@ impl Poster {
         let profile = self.profile(receiver);
         let client = profile
             .client
-            .get_or_init(|| HttpClient::new(profile.policy.clone()));
+            .get_or_init(|| HttpClient::new(profile.policy.clone(), self.per_room.policy.clone()));
         timeout(
             profile.timeout,
             client.post(&receiver.url, &token, body.into()),

@@ -122,8 +122,8 @@ fn takeover_restores_the_session_without_notifying_other_clients() {
                 assert_eq!(*with, epoch, "with the new epoch");
                 assert!(track.codecs.iter().all(|codec| !codec.mid.is_empty()));
                 published.push(track.sid.clone());
+                muted.extend(track.muted.then(|| track.sid.clone()));
             }
-            media::Command::SetMuted { track, muted: true } => muted.push(track.clone()),
             media::Command::Subscribe { track, .. } => subscribed.push(track.clone()),
             other => panic!("unexpected: {other:?}"),
         }

@@ -31,7 +31,9 @@ fn open(world: &mut World, client_id: usize) {
 fn received(world: &mut World, client_id: usize) -> Vec<(Channel, proto::DataPacket)> {
     let media = world.clients[client_id].take_media();
     let packets = media.into_iter().filter_map(|command| match command {
-        media::Command::SendData { channel, payload } => Some((
+        media::Command::SendData {
+            channel, payload, ..
+        } => Some((
             channel,
             proto::DataPacket::decode(payload).expect("a packet"),
         )),

@@ -134,6 +134,8 @@ fn sdp_offer_and_tracks_in_a_join_request_reach_the_media_engine_immediately() {
                     no_h264: false,
                     forgets_codecs: false,
                     no_packet_trailer: true,
+                    needs_ice_checks: false,
+                    publisher_is_primary: false,
                 },
             restore: None,
         },

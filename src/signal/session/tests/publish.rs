@@ -514,3 +514,52 @@ fn media_engine_applies_an_api_mute_committed_right_after_a_client_unmute() {
         "{media:?}"
     );
 }
+
+#[test]
+fn media_engine_blocks_a_track_until_its_unmute_is_committed() {
+    let mut world = World::new();
+    let alice = world.join_default("alice");
+    let sid = world.publish(alice, microphone()).to_string();
+    let request = |world: &mut World, muted| {
+        let sid = sid.clone();
+        let mute = ClientMessage::Mute(proto::MuteTrackRequest { sid, muted });
+        world.send_request(alice, mute);
+    };
+    let mutes = |world: &mut World| -> Vec<bool> {
+        let commands = world.clients[alice].take_media().into_iter();
+        let mutes = commands.filter_map(|command| match command {
+            media::Command::SetMuted { muted, .. } => Some(muted),
+            _ => None,
+        });
+        mutes.collect()
+    };
+    for muted in [true, false] {
+        world.commits_paused = true;
+        request(&mut world, muted);
+        let early = mutes(&mut world);
+        world.commits_paused = false;
+        world.run();
+        let expected = if muted {
+            (vec![true], vec![])
+        } else {
+            (vec![], vec![false])
+        };
+        assert_eq!((early, mutes(&mut world)), expected);
+    }
+}
+
+#[test]
+fn list_of_sources_also_restricts_the_kind_of_track() {
+    for (sources, published) in [(vec!["microphone".to_owned()], 0), (vec![], 1)] {
+        let mut world = World::new();
+        let mut claims = claims("alice");
+        claims.video.get_or_insert_default().can_publish_sources = sources;
+        let alice = world.join(claims, parameters(true));
+        let request = proto::AddTrackRequest {
+            source: proto::TrackSource::Microphone as i32,
+            ..camera()
+        };
+        world.send_request(alice, ClientMessage::AddTrack(request));
+        assert_eq!(world.room().publishers.len(), published);
+    }
+}

@@ -256,7 +256,8 @@ fn requested_video_size_selects_the_simulcast_layer() {
         (160, 90, Quality::Low),
         (320, 180, Quality::Low),
         (400, 225, Quality::Medium),
-        (360, 640, Quality::Medium),
+        (640, 400, Quality::Medium),
+        (360, 640, Quality::High),
         (1000, 562, Quality::High),
         (3840, 2160, Quality::High),
     ] {
@@ -301,6 +302,44 @@ fn adaptive_stream_subscribers_start_at_the_lowest_simulcast_layer() {
         settings(&mut world, bob).map(|s| s.quality),
         Some(Quality::High)
     );
+}
+
+#[test]
+fn active_stream_state_is_repeated_until_an_adaptive_subscriber_sends_settings() {
+    let mut world = World::new();
+    let alice = world.join_default("alice");
+    let mut adaptive = parameters(true);
+    adaptive.adaptive_stream = true;
+    let bob = world.join(claims("bob"), adaptive);
+    let track = world.publish(alice, camera());
+    let updates_within = |world: &mut World, millis| {
+        world.advance(Duration::from_millis(millis));
+        let replies = world.clients[bob].take().into_iter();
+        replies
+            .filter(|reply| matches!(reply, Message::StreamStateUpdate(_)))
+            .count()
+    };
+    world.media(
+        bob,
+        media::Event::SubscriptionStarted {
+            track: track.clone(),
+        },
+    );
+    assert_eq!(updates_within(&mut world, 1_500), 2);
+    world.send_request(bob, ClientMessage::TrackSetting(setting(&track)));
+    assert_eq!(updates_within(&mut world, 3_000), 0);
+}
+
+#[test]
+fn sound_of_a_shared_screen_makes_no_speaker() {
+    let mut world = World::new();
+    let alice = world.join_default("alice");
+    let mut sound = microphone();
+    sound.set_source(proto::TrackSource::ScreenShareAudio);
+    let track = world.publish(alice, sound);
+    world.clients[alice].take();
+    world.input(alice, Input::Speakers(&[(track, 0.5)]));
+    assert_eq!(world.clients[alice].take(), []);
 }
 
 #[test]

@@ -23,7 +23,6 @@ pub(super) const IDS: ExtensionIds = ExtensionIds {
     audio_level: Some(1),
     twcc: Some(3),
     abs_send_time: Some(2),
-    video_orientation: None,
     playout_delay: None,
 };
 

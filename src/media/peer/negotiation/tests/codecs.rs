@@ -483,3 +483,18 @@ fn answer_rejects_only_the_publishing_section_of_a_disabled_media_kind() {
         assert_eq!(section.is_rejected(), index == 7, "{index}");
     }
 }
+
+#[test]
+fn offer_is_accepted_with_each_rtp_profile_and_without_video_orientation() {
+    assert!(captures::JS_V0_VIDEO.contains("urn:3gpp:video-orientation"));
+    for profile in ["UDP/TLS/RTP/SAVP", "TCP/DTLS/RTP/SAVPF", "RTP/AVP"] {
+        let mut fixture = Fixture::new(PeerRole::Publisher);
+        let camera = camera("TR_VC", JS_V0_CID, "");
+        fixture.negotiation.publish(fixture.now, camera);
+        let (answer, _) =
+            fixture.offer(&captures::JS_V0_VIDEO.replace("UDP/TLS/RTP/SAVPF", profile));
+        assert_eq!(names(&answer.sections[0]), ["VP8"]);
+        assert_eq!(described_mime(&mut fixture).len(), 1, "{profile}");
+        assert!(!format!("{answer:?}").contains("orientation"));
+    }
+}

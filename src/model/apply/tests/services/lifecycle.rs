@@ -243,3 +243,20 @@ fn first_unnamed_worker_gets_participant_jobs_but_no_room_job_in_an_existing_roo
         assert_eq!(jobs(&replica.state).len(), count);
     }
 }
+
+#[test]
+fn starting_job_outlives_the_close_of_its_worker_and_never_runs_again() {
+    for joins in [true, false] {
+        let mut replica = Replica::with_assignment();
+        replica.update_job("w1", JobUpdate::WorkerClosed);
+        replica.done(disconnect("w1"));
+        replica.advance_ms(30_000);
+        replica.done(Command::Expire);
+        assert!(!replica.job().has_ended());
+        if joins {
+            replica.join_agent();
+        }
+        assert_eq!(replica.outcome(), (1, !joins));
+        assert!(joins || replica.job().phase == JobPhase::Succeeded);
+    }
+}
