@@ -56,9 +56,10 @@ func until(t *testing.T, what string, condition func() bool) {
 type participant struct {
 	*lksdk.Room
 	mu sync.Mutex
-	// Packet count and latest frame width, by track sid.
-	packets map[string]int
-	widths  map[string]int
+	// Packet count, latest frame width and longest payload, by track sid.
+	packets  map[string]int
+	widths   map[string]int
+	payloads map[string]int
 	// Number of OnTrackSubscribed callbacks, by track sid.
 	reported map[string]int
 	data     map[string][]string
@@ -66,11 +67,16 @@ type participant struct {
 	resumed  int
 }
 
+func roomName(t *testing.T) string {
+	return fmt.Sprintf("%s-%d", strings.ReplaceAll(t.Name(), "/", "-"), os.Getpid())
+}
+
 func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *participant {
 	t.Helper()
 	p := &participant{
 		packets:  map[string]int{},
 		widths:   map[string]int{},
+		payloads: map[string]int{},
 		reported: map[string]int{},
 		data:     map[string][]string{},
 	}
@@ -101,7 +107,7 @@ func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *p
 	info := lksdk.ConnectInfo{
 		APIKey:              "devkey",
 		APISecret:           "secret",
-		RoomName:            fmt.Sprintf("%s-%d", strings.ReplaceAll(t.Name(), "/", "-"), os.Getpid()),
+		RoomName:            roomName(t),
 		ParticipantIdentity: identity,
 	}
 	room, err := lksdk.ConnectToRoom(url, info, callback, options...)
@@ -125,6 +131,7 @@ func (p *participant) watch(track *webrtc.TrackRemote, sid string) {
 		}
 		p.mu.Lock()
 		p.packets[sid]++
+		p.payloads[sid] = max(p.payloads[sid], len(packet.Payload))
 		if width > 0 {
 			p.widths[sid] = width
 		}
@@ -142,6 +149,12 @@ func (p *participant) width(sid string) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.widths[sid]
+}
+
+func (p *participant) longestPayload(sid string) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.payloads[sid]
 }
 
 // receives waits for five new packets on each of the tracks.

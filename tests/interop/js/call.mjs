@@ -16,11 +16,14 @@ assert.equal(nodes.length, 3, 'FLOTILLA_NODES names the three nodes');
 let browser;
 let server;
 before(async () => {
-  const sdk = await readFile(new URL('node_modules/livekit-client/dist/livekit-client.esm.mjs', import.meta.url));
+  const scripts = {};
+  for (const path of ['/livekit-client.esm.mjs', '/livekit-client.e2ee.worker.mjs']) {
+    scripts[path] = await readFile(new URL(`node_modules/livekit-client/dist${path}`, import.meta.url));
+  }
   server = createServer((request, response) => {
-    const isSdk = request.url === '/livekit-client.esm.mjs';
-    response.setHeader('content-type', isSdk ? 'text/javascript' : 'text/html');
-    response.end(isSdk ? sdk : '<!doctype html><title>codecs</title><pre id="log"></pre>');
+    const script = scripts[request.url];
+    response.setHeader('content-type', script ? 'text/javascript' : 'text/html');
+    response.end(script ?? '<!doctype html><title>codecs</title><pre id="log"></pre>');
   });
   await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
   browser = await launch();
@@ -36,13 +39,17 @@ async function token(room, identity) {
   return made.toJwt();
 }
 
-/** Joins from a new page. `first` is the preferred video MIME type, and `lacking` a disabled one. */
-export async function join(node, room, identity, { single, first = null, lacking = null, rsa = false }) {
+/**
+ * Joins from a new page. `first` is the preferred video MIME type, and `lacking` a disabled one.
+ * With `adaptive`, the page uses adaptive stream and attaches no track.
+ * `keyOwners` enables end-to-end encryption, with one key for each of these identities.
+ */
+export async function join(node, room, identity, options) {
   const page = await browser.newPage();
   page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
   await page.goto(`http://127.0.0.1:${server.address().port}/`);
   await page.evaluate(
-    async ({ url, jwt, single, first, lacking, rsa }) => {
+    async ({ url, jwt, single, first, lacking, rsa, adaptive = false, keyOwners }) => {
       const arrange = (connection) => {
         for (const transceiver of connection.getTransceivers()) {
           if (transceiver.receiver.track.kind !== 'video' || transceiver.stopped) continue;
@@ -60,22 +67,31 @@ export async function join(node, room, identity, { single, first = null, lacking
         };
       }
       const sdk = await import('/livekit-client.esm.mjs');
-      const room = new sdk.Room({ singlePeerConnection: single, adaptiveStream: false, dynacast: false });
-      const failed = [];
+      const e2ee = keyOwners && {
+        keyProvider: new sdk.BaseKeyProvider({ sharedKey: false, keyringSize: 256 }),
+        worker: new Worker('/livekit-client.e2ee.worker.mjs', { type: 'module' }),
+      };
+      const room = new sdk.Room({ singlePeerConnection: single, adaptiveStream: adaptive, dynacast: false, e2ee });
+      for (const owner of keyOwners ?? []) {
+        e2ee.keyProvider.onSetEncryptionKey(await sdk.createKeyMaterialFromString(owner), owner, 0);
+      }
+      if (e2ee) await room.setE2EEEnabled(true);
+      const [failed, encryptionErrors] = [[], []];
+      room.on(sdk.RoomEvent.EncryptionError, (error) => encryptionErrors.push(error.message));
       const log = (text) => (document.getElementById('log').innerText += `${text}\n`);
       room.on(sdk.RoomEvent.TrackSubscribed, (track, publication) => {
         log(`subscribed ${publication.trackName} ${publication.mimeType}`);
-        track.attach();
+        if (!adaptive) track.attach();
       });
       room.on(sdk.RoomEvent.TrackSubscriptionFailed, (sid, _participant, reason) => failed.push({ sid, reason }));
       room.on(sdk.RoomEvent.Disconnected, (reason) => log(`disconnected ${reason}`));
-      window.call = { sdk, room, failed };
+      window.call = { sdk, room, failed, encryptionErrors };
       const publicExponent = new Uint8Array([1, 0, 1]);
       const key = { name: 'RSASSA-PKCS1-v1_5', hash: 'SHA-256', modulusLength: 2048, publicExponent };
       const certificates = rsa ? [await RTCPeerConnection.generateCertificate(key)] : undefined;
       await room.connect(url, jwt, { rtcConfig: { certificates } });
     },
-    { url: node.url, jwt: await token(room, identity), single, first, lacking, rsa },
+    { url: node.url, jwt: await token(room, identity), ...options },
   );
   return page;
 }
@@ -93,6 +109,18 @@ export const publishVideo = (page, name, source, videoCodec) =>
     },
     { name, source, videoCodec },
   );
+
+/** Publishes a tone as the microphone track `tone`. */
+export const speak = (page) =>
+  page.evaluate(async () => {
+    const context = new AudioContext();
+    const [tone, output] = [context.createOscillator(), context.createMediaStreamDestination()];
+    tone.connect(output);
+    tone.start();
+    const [track] = output.stream.getAudioTracks();
+    Object.assign(window.call, { tone, track });
+    await window.call.room.localParticipant.publishTrack(track, { name: 'tone', source: 'microphone' });
+  });
 
 /** Waits until a track is decoded. Returns the codec in use and the codec signaled in `TrackInfo`. */
 export async function received(page, name) {

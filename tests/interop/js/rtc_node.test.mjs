@@ -16,6 +16,7 @@ import {
   TrackSource,
   VideoBufferType,
   VideoFrame,
+  VideoRotation,
   VideoSource,
   VideoStream,
   dispose,
@@ -53,9 +54,10 @@ async function join(node, name, identity) {
         if (frame.data.some((sample) => Math.abs(sample) > 2000)) seen.loud += 1;
       }
     } else {
-      for await (const { frame } of new VideoStream(track)) {
+      for await (const { frame, rotation } of new VideoStream(track)) {
         seen.frames += 1;
         seen.size = [frame.width, frame.height];
+        seen.rotation = rotation;
       }
     }
   });
@@ -66,7 +68,7 @@ async function join(node, name, identity) {
   return { room, seen };
 }
 
-async function publish(room, stop) {
+async function publish(room, stop, rotation = VideoRotation.VIDEO_ROTATION_0) {
   const audio = new AudioSource(48000, 1);
   const video = new VideoSource(320, 180);
   const options = (source) => new TrackPublishOptions({ source, simulcast: false });
@@ -88,7 +90,7 @@ async function publish(room, stop) {
   const timer = setInterval(() => {
     const data = new Uint8Array((320 * 180 * 3) / 2).fill(128);
     data.fill((count += 7) % 256, 0, 320 * 90);
-    video.captureFrame(new VideoFrame(data, 320, 180, VideoBufferType.I420));
+    video.captureFrame(new VideoFrame(data, 320, 180, VideoBufferType.I420), 0n, rotation);
   }, 66);
   stop.addEventListener('abort', () => clearInterval(timer));
 }
@@ -130,6 +132,23 @@ test('two rtc-node clients exchange media, data and metadata across nodes', { ti
     stop.abort();
     await one.room.disconnect();
     await two.room.disconnect();
+  }
+});
+
+// Firefox and recorders ignore the rotation in an RTP header extension, so the publisher must rotate its frames.
+test('the coded picture of an upright phone is upright', { timeout: 60_000 }, async () => {
+  const name = `rotation-${Date.now()}`;
+  const stop = new AbortController();
+  const phone = await join(nodes[0], name, 'phone');
+  const { room, seen } = await join(nodes[1], name, 'viewer');
+  try {
+    await publish(phone.room, stop.signal, VideoRotation.VIDEO_ROTATION_90);
+    await until(() => seen.frames >= 5, 20, 'frames arrive');
+    assert.deepEqual([seen.size, seen.rotation], [[180, 320], VideoRotation.VIDEO_ROTATION_0]);
+  } finally {
+    stop.abort();
+    await phone.room.disconnect();
+    await room.disconnect();
   }
 });
 

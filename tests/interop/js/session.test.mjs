@@ -2,19 +2,8 @@
 
 import { test } from 'node:test';
 
-import { join, nodes } from './call.mjs';
+import { join, nodes, speak } from './call.mjs';
 import { until } from './chromium.mjs';
-
-const speak = (page) =>
-  page.evaluate(async () => {
-    const context = new AudioContext();
-    const [tone, output] = [context.createOscillator(), context.createMediaStreamDestination()];
-    tone.connect(output);
-    tone.start();
-    const [track] = output.stream.getAudioTracks();
-    Object.assign(window.call, { tone, track });
-    await window.call.room.localParticipant.publishTrack(track, { source: 'microphone' });
-  });
 
 /** Waits until a page lists these numbers of remote participants and active speakers. */
 function lists(page, participants, speakers) {

@@ -73,7 +73,6 @@ class Node:
             "bind_addresses": ["127.0.0.1"],
             "keys": {KEY: SECRET},
             "region": "local",
-            "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1"},
             "cluster": {
                 # A long timeout prevents false failure detection on a busy machine.
                 "failure_detection": "2s",
@@ -87,6 +86,7 @@ class Node:
             },
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
             **settings,
+            "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
         # Write the YAML configuration as JSON, which is a subset of YAML.
         self.config.write_text(json.dumps(config, indent=1))
@@ -108,6 +108,15 @@ class Node:
         self.killed = True
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
+
+    @contextlib.contextmanager
+    def frozen(self):
+        """Suspends the process with SIGSTOP, so that its connections stay open and silent."""
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def stop(self):
         if self.process and self.process.poll() is None:

@@ -115,8 +115,8 @@ class Client:
         ):
             self.room.on(name, lambda *args, name=name: self.events.append((name, args)))
 
-    async def connect(self, auto_subscribe=True, single=None):
-        options = rtc.RoomOptions(auto_subscribe=auto_subscribe, single_peer_connection=single)
+    async def connect(self, auto_subscribe=True, single=None, **more):
+        options = rtc.RoomOptions(auto_subscribe=auto_subscribe, single_peer_connection=single, **more)
         jwt = self.grants.pop("jwt", None) or token(self.room_name, self.identity, **self.grants)
         await self.room.connect(self.url, jwt, options)
         return self
@@ -132,11 +132,11 @@ class Client:
         """Returns the arguments of every recorded event with this name."""
         return [args for event, args in self.events if event == name]
 
-    async def publish_tone(self, hertz):
-        """Publishes a pure tone as microphone."""
+    async def publish_tone(self, hertz, label=rtc.TrackSource.SOURCE_MICROPHONE):
+        """Publishes a pure tone. `label` is the track's source."""
         source = rtc.AudioSource(SAMPLE_RATE, 1)
         track = rtc.LocalAudioTrack.create_audio_track("tone", source)
-        options = rtc.TrackPublishOptions(source=rtc.TrackSource.SOURCE_MICROPHONE)
+        options = rtc.TrackPublishOptions(source=label)
         publication = await self.room.local_participant.publish_track(track, options)
         self.tasks.append(asyncio.create_task(self._tone(source, hertz)))
         return publication
@@ -150,7 +150,7 @@ class Client:
             await source.capture_frame(rtc.AudioFrame(wave.tobytes(), SAMPLE_RATE, 1, samples))
             position += samples
 
-    async def publish_counter(self, width=320, height=180, fps=15, simulcast=False, codec=None, **more):
+    async def publish_counter(self, width=320, height=180, fps=15, simulcast=False, codec=None, rotation=0, **more):
         """Publishes a camera track of numbered frames. `self.sent` counts them."""
         source = rtc.VideoSource(width, height)
         track = rtc.LocalVideoTrack.create_video_track("counter", source)
@@ -162,13 +162,13 @@ class Client:
         )
         publication = await self.room.local_participant.publish_track(track, options)
         self.sent = 0
-        self.tasks.append(asyncio.create_task(self._count(source, width, height, fps)))
+        self.tasks.append(asyncio.create_task(self._count(source, width, height, fps, rotation)))
         return publication
 
-    async def _count(self, source, width, height, fps):
+    async def _count(self, source, width, height, fps, rotation):
         start = time.monotonic()
         while True:
-            source.capture_frame(draw_counter(self.sent % (1 << COUNTER_BITS), width, height))
+            source.capture_frame(draw_counter(self.sent % (1 << COUNTER_BITS), width, height), rotation=rotation)
             self.sent += 1
             await asyncio.sleep(max(0.0, start + self.sent / fps - time.monotonic()))
 

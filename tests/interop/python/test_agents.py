@@ -231,8 +231,12 @@ def test_agent_job_restarts_when_its_worker_is_killed(cluster, room, framework):
 class BareWorker:
     """An agent worker that uses the WebSocket protocol directly."""
 
-    async def register(self, http, url, **request):
+    async def connect(self, http, url):
         self.line = await http.ws_connect(f"{url}/agent?access_token={signed(video={'agent': True})}")
+        return self
+
+    async def register(self, http, url, **request):
+        await self.connect(http, url)
         await self.send(register=request)
         await self.expect("register")
         return self
@@ -244,6 +248,22 @@ class BareWorker:
         message = agent.ServerMessage.FromString(await self.line.receive_bytes(timeout=30))
         assert message.WhichOneof("message") == kind
         return getattr(message, kind)
+
+    async def keep_alive(self, seconds, reports_load=True):
+        """Pings each second, and requires each pong within 2 s, as `livekit-agents` 1.9 does."""
+        for second in range(seconds):
+            if reports_load:
+                await self.send(update_worker={"load": (0.1, 0.5)[second % 2]})
+            # The pause lets the server begin to commit the load.
+            await asyncio.sleep(0.1)
+            await self.send(ping={"timestamp": second})
+            async with asyncio.timeout(2):
+                assert (await self.expect("pong")).last_timestamp == second
+            await asyncio.sleep(0.9)
+
+    async def expect_nothing(self, seconds):
+        """Fails if the server sends anything but pongs in this time."""
+        await self.keep_alive(seconds, reports_load=False)
 
     async def answer(self, **answer):
         job = (await self.expect("availability")).job
@@ -308,3 +328,70 @@ def test_agent_dispatch_tolerates_declining_and_faulty_workers(room):
 
     with Cluster.running(settings={"room": {"restart_failed_agent_jobs": True}}) as cluster:
         asyncio.run(scenario(cluster))
+
+
+async def close_during_a_starting_job(http, server, cluster, room):
+    """Closes a worker that has just accepted a job. Returns the assignment and the reconnected worker."""
+    worker = await BareWorker().register(http, cluster.url(1), agent_name=room)
+    await server.agent_dispatch.create_dispatch(api.CreateAgentDispatchRequest(room=room, agent_name=room))
+    await worker.answer(available=True, participant_identity="agent")
+    assignment = await worker.expect("assignment")
+    # The server commits that it has sent the assignment. No API shows when.
+    await worker.expect_nothing(1)
+    await worker.line.close()
+    return assignment, await BareWorker().register(http, cluster.url(2), agent_name=room)
+
+
+def test_starting_job_keeps_running_when_its_worker_closes_and_reconnects(cluster, room):
+    async def scenario():
+        async with aiohttp.ClientSession() as http, Receiver().at(PORT), call(cluster.url(3), room) as (anna, server):
+            assignment, worker = await close_during_a_starting_job(http, server, cluster, room)
+            await worker.expect_nothing(2)
+            assert (await listed_job(server, room, agent.JS_RUNNING)).id == assignment.job.id
+            async with together(Client(cluster.url(1), room, "agent", jwt=assignment.token)):
+                await until(lambda: "agent" in anna.room.remote_participants, 20, "the agent joins")
+                await worker.expect_nothing(1)
+                assert (await listed_job(server, room, agent.JS_RUNNING)).id == assignment.job.id
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_job_of_a_closed_worker_succeeds_after_a_minute_if_its_agent_never_joins(cluster, room):
+    async def scenario():
+        async with aiohttp.ClientSession() as http, Receiver().at(PORT), call(cluster.url(3), room) as (_, server):
+            assignment, worker = await close_during_a_starting_job(http, server, cluster, room)
+            await worker.expect_nothing(50)
+            await listed_job(server, room, agent.JS_RUNNING)
+            await worker.expect_nothing(15)
+            assert (await listed_job(server, room, agent.JS_SUCCESS)).id == assignment.job.id
+            await worker.expect_nothing(3)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("role", ["follower", pytest.param("leader", marks=pytest.mark.long)])
+def test_worker_gets_its_pongs_while_raft_cannot_commit(own_cluster, room, role):
+    cluster, leader = own_cluster, own_cluster.leader()
+    home = leader if role == "leader" else leader % 3 + 1
+    others = [node for node in cluster.nodes if node.number != home]
+
+    async def scenario():
+        async with aiohttp.ClientSession() as http, server_api(cluster.url(home)) as server:
+            worker = await BareWorker().register(http, cluster.url(home), agent_name=room)
+            await worker.keep_alive(1)
+            if role == "follower":
+                with cluster.node(leader).frozen():
+                    await worker.keep_alive(4)
+                await worker.keep_alive(1)
+            late = await BareWorker().connect(http, cluster.url(home))
+            with others[0].frozen(), others[1].frozen():
+                await late.send(register={"agent_name": "late"})
+                await asyncio.gather(worker.keep_alive(10), late.keep_alive(3, reports_load=False))
+            await worker.keep_alive(3)
+            # The worker must still be registered.
+            await server.agent_dispatch.create_dispatch(api.CreateAgentDispatchRequest(room=room, agent_name=room))
+            await worker.answer(available=True)
+            await worker.expect("assignment")
+
+    asyncio.run(scenario())

@@ -6,7 +6,7 @@ import pathlib
 import subprocess
 
 import pytest
-from cluster import ROOT
+from cluster import ROOT, Cluster
 
 GO = pathlib.Path(__file__).resolve().parent.parent / "go"
 MODES = ["two connections", "one connection"]
@@ -25,10 +25,14 @@ def program():
 
 def run(program, cluster, names, seconds):
     nodes = [{"url": cluster.url(node.number), "pid": node.process.pid} for node in cluster.nodes]
+    run_with([program], nodes, names, seconds)
+
+
+def run_with(command, nodes, names, seconds):
     done = subprocess.run(
-        [program, "-test.v", "-test.failfast", f"-test.timeout={seconds}s", "-test.run", names],
+        [*command, "-test.v", "-test.failfast", f"-test.timeout={seconds}s", "-test.run", names],
         cwd=GO,
-        env=dict(os.environ, FLOTILLA_NODES=json.dumps(nodes)),
+        env=dict(os.environ, FLOTILLA_NODES=json.dumps((nodes * 3)[:3])),
         timeout=seconds + 10,
         capture_output=True,
         text=True,
@@ -45,6 +49,23 @@ def test_go_sdk_exchanges_media_and_data(program, cluster):
 
 def test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks(program, cluster):
     run(program, cluster, "^(TestCodecOfEachTrack|TestMutedTrack)$", 180)
+
+
+def test_go_sdk_sees_a_muted_encrypted_track_without_any_payload(program, cluster):
+    run(program, cluster, "^TestMutedEncryptedTrack$", 120)
+
+
+def test_go_sdk_gets_large_packets_and_the_layer_for_its_size(program, cluster):
+    run(program, cluster, "^(TestLargePackets|TestLayerForSize)$", 180)
+
+
+def test_esp32_stand_in_exchanges_audio_and_data(program, cluster):
+    run(program, cluster, "^TestDeviceCall$", 120)
+
+
+def test_esp32_stand_in_is_refused_if_rsa_keys_need_2048_bits(program):
+    with Cluster.running(nodes=1, settings={"rtc": {"dtls_rsa_min_bits": 2048}}) as cluster:
+        run(program, cluster, "^TestDeviceNeedsLongKey$", 120)
 
 
 def test_last_request_wins_when_a_go_client_rapidly_rejoins_or_toggles_a_subscription(program, cluster):

@@ -43,6 +43,10 @@ def test_chromium_lists_no_departed_speaker_or_participant(cluster):
     run("session.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
 
+def test_chromium_gets_no_unattached_video_and_no_encryption_error(cluster):
+    run("subscriber.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
+
+
 def test_slow_werift_clients_connect(cluster):
     run("werift.test.mjs", 180, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2)]))
 

@@ -182,3 +182,22 @@ def test_active_speakers_reach_other_nodes(cluster, room):
             await until(lambda: two.named("active_speakers_changed")[-1] == ([],), 15, "one no longer speaks")
 
     asyncio.run(scenario())
+
+
+def test_only_a_microphone_makes_an_active_speaker(cluster, room):
+    async def scenario():
+        names = ["tab", "unlabelled", "voice", "listener"]
+        clients = [Client(cluster.url(number % 3 + 1), room, name) for number, name in enumerate(names)]
+        async with together(*clients[:3], auto_subscribe=False) as (tab, unlabelled, voice), together(clients[3]) as (listener,):
+
+            def speakers():
+                return {one.identity for (listed,) in listener.named("active_speakers_changed") for one in listed}
+
+            await tab.publish_tone(440, rtc.TrackSource.SOURCE_SCREENSHARE_AUDIO)
+            await unlabelled.publish_tone(550, rtc.TrackSource.SOURCE_UNKNOWN)
+            await until(lambda: listener.hears("tab", 440) and listener.hears("unlabelled", 550), 20, "both are heard")
+            await voice.publish_tone(660)
+            await until(lambda: "voice" in speakers(), 20, "the microphone makes a speaker")
+            assert speakers() == {"voice"}
+
+    asyncio.run(scenario())

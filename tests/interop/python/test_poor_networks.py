@@ -6,8 +6,10 @@ import statistics
 import sys
 import time
 
+import pytest
 from driver import JS, PYTHON, Agent
 from media import until
+from test_go import program, run_with  # noqa: F401
 
 URLS = ["ws://198.18.1.1:7880", "ws://198.18.1.2:7880"]
 CHROMIUM = ["node", JS / "agent_chromium.mjs"]
@@ -126,3 +128,16 @@ def test_lossy_data_stays_fresh_on_narrow_links_and_large_frames_pass_wide_links
 
     with firewall(networks) as inside:
         asyncio.run(scenario(inside, [networks.namespaces[-1], "node2"]))
+
+
+# Keep this test last, because the nodes' kernels remember the path MTU.
+@pytest.mark.parametrize("family", ["ipv4", "ipv6"])
+def test_large_packets_cross_client_and_relay_links_with_an_mtu_of_1280(networks, program, family):  # noqa: F811
+    for node, other in (1, 2), (2, 1):
+        networks.ip(f"node{node}", f"route replace 2001:db8:1::{other} dev eth0 mtu 1280")
+    # Block ICE over TCP and TURN, so that the packets must use UDP of this family.
+    rules = f"tcp dport 7880 accept; meta l4proto tcp drop; udp dport 443 drop; meta nfproto != {family} meta l4proto udp drop"
+    with networks.clients(rules, has_ipv4=True) as inside:
+        networks.ip(networks.namespaces[-1], "link set eth0 mtu 1280")
+        networks.ip("router", "link set net2 mtu 1280")
+        run_with([*inside, program], [{"url": url} for url in URLS], "^TestLargePackets$", 120)

@@ -38,8 +38,18 @@ async def until_all_delivered(cluster):
     await asyncio.to_thread(cluster.wait, lambda: not undelivered(cluster), 30, "the outbox is empty")
 
 
+def self_signed(folder, name, subject):
+    """Writes a certificate for `subject` to the file `name`, and returns a server context with it."""
+    create = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out {name} -subj /CN=a"
+    extensions = f" -addext subjectAltName={subject} -addext basicConstraints=CA:TRUE"
+    subprocess.run((create + extensions).split(), cwd=folder, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / name, folder / "key")
+    return context
+
+
 @contextlib.asynccontextmanager
-async def raw_server(port, respond):
+async def raw_server(port, respond, hosts="127.0.0.1", tls=None):
     """Serves one request per connection with `respond(target, headers, body, reader, writer)`."""
 
     async def serve(reader, writer):
@@ -49,7 +59,7 @@ async def raw_server(port, respond):
             body = await reader.readexactly(int(headers.get("Content-Length", 0)))
             await respond(first.split()[1], headers, body, reader, writer)
 
-    with contextlib.closing(await asyncio.start_server(serve, "127.0.0.1", port)):
+    with contextlib.closing(await asyncio.start_server(serve, hosts, port, ssl=tls)):
         yield
 
 
@@ -129,10 +139,18 @@ def test_webhooks_follow_redirects_and_accept_unusual_responses():
         "/307": (307, "/307/"),
         "/308": (308, f"http://127.0.0.1:{port}/308/"),
         "/a/relative": (307, "../b?c"),
-        "/302": (302, "/get"),
-        "/other-host": (307, f"//localhost:{port}/unsigned"),
+        "/303": (303, "/never"),
+        "/allowed-host": (307, f"//127.0.0.2:{port}/unsigned"),
     }
-    failing = {"/loop": (307, "/loop"), "/blocked": (307, f"http://127.0.0.9:{port}/"), "/admin": None}
+    failing = {
+        "/301": (301, "/never"),
+        "/302": (302, "/never"),
+        "/loop": (307, "/loop"),
+        "/blocked": (307, f"http://127.0.0.9:{port}/never"),
+        "/own-name": (307, f"//localhost:{port}/never"),
+        "/own-address": (308, f"//127.0.0.3:{port}/never"),
+        "/admin": None,
+    }
 
     async def respond(target, headers, body, _, writer):
         seen[target].append((json.loads(body)["event"] if body else None, "Authorization" in headers))
@@ -143,30 +161,51 @@ def test_webhooks_follow_redirects_and_accept_unusual_responses():
         node = cluster.node(1)
         # The admin port would answer an HTTP/2 request with status 200, which counts as a delivery.
         failing["/admin"] = (307, f"http://{node.admin_address}/flotilla.admin.v1.Admin/GetStatus")
-        async with raw_server(port, respond), server_api(cluster.url(1)) as server:
+        async with raw_server(port, respond, ["127.0.0.1", "127.0.0.2", "127.0.0.3"]), server_api(cluster.url(1)) as server:
             await create_and_delete(server, "room")
             await until(lambda: all(len(seen[path]) > 1 for path in failing), 20, "failed redirects are retried")
             left = sorted(f"http://127.0.0.1:{port}{path}" for path in [*failing] * 2)
             await asyncio.to_thread(cluster.wait, lambda: sorted(one["url"] for one in undelivered(cluster)) == left, 20, left)
-            for reason in ("too many redirects", "webhook.blocked_cidrs"):
+            for reason in ("too many redirects", "webhook.blocked_cidrs", "webhook.allow_own_addresses"):
                 await until(lambda: reason in node.log.read_text(), 20, reason)
-        for target in [*UNUSUAL, "/307/", "/308/", "/b?c", "/unsigned"]:
+        for target in [*UNUSUAL, "/307/", "/308/", "/b?c", "/303", "/unsigned"]:
             assert seen[target] == [(event, target != "/unsigned") for event in ROOM_EVENTS], target
-        assert seen["/get"] == [(None, True)] * 2
+        assert not seen["/never"]
 
     urls = [f"http://127.0.0.1:{port}{path}" for path in [*UNUSUAL, *redirects, *failing]]
-    with Cluster.running(nodes=1, settings={"webhook": {"urls": urls, "blocked_cidrs": ["127.0.0.9"]}}) as cluster:
+    webhook = {"urls": urls, "blocked_cidrs": ["127.0.0.9"], "allowed_cidrs": ["127.0.0.2"]}
+    with Cluster.running(nodes=1, settings={"webhook": webhook}) as cluster:
+        asyncio.run(scenario(cluster))
+
+
+def test_webhook_redirect_reaches_a_permitted_own_address_but_never_leaves_tls(tmp_path, monkeypatch):
+    plain, secure, seen = free_port(), free_port(), []
+    tls = self_signed(tmp_path, "trusted", "IP:127.0.0.1")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted"))
+    locations = {
+        "/other-host": f"http://localhost:{plain}/own",
+        "/to-tls": f"https://127.0.0.1:{secure}/secure",
+        "/from-tls": f"http://127.0.0.1:{plain}/never",
+    }
+
+    async def respond(target, headers, body, _, writer):
+        seen.append(target)
+        writer.write(f"HTTP/1.0 {307 if target in locations else 200} X\r\nLocation: {locations.get(target)}\r\n\r\n".encode())
+
+    async def scenario(cluster):
+        async with raw_server(plain, respond), raw_server(secure, respond, tls=tls), server_api(cluster.url(1)) as server:
+            await create_and_delete(server, "room")
+            await until(lambda: min(map(seen.count, ["/own", "/secure", "/from-tls"])) > 1, 20, seen)
+        assert "/never" not in seen
+
+    urls = [f"http://127.0.0.1:{plain}/other-host", f"http://127.0.0.1:{plain}/to-tls", f"https://127.0.0.1:{secure}/from-tls"]
+    with Cluster.running(nodes=1, settings={"webhook": {"urls": urls, "allow_own_addresses": True}}) as cluster:
         asyncio.run(scenario(cluster))
 
 
 def test_webhooks_use_proxy_variables_and_only_trusted_self_signed_certificates(tmp_path, monkeypatch):
-    proxy, ports, tls, seen = free_port(), {"trusted": free_port(), "untrusted": free_port()}, {}, set()
-    for name in ports:
-        create = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out {name} -subj /CN=a"
-        extensions = f" -addext subjectAltName=DNS:{name}.test -addext basicConstraints=CA:TRUE"
-        subprocess.run((create + extensions).split(), cwd=tmp_path, check=True, capture_output=True)
-        tls[name] = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        tls[name].load_cert_chain(tmp_path / name, tmp_path / "key")
+    proxy, ports, seen = free_port(), {"trusted": free_port(), "untrusted": free_port()}, set()
+    tls = {name: self_signed(tmp_path, name, f"DNS:{name}.test") for name in ports}
     for variable in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(variable)
     for variable in ("HTTP_PROXY", "https_proxy"):

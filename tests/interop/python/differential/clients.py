@@ -134,6 +134,26 @@ async def signal(run, identity, claims=None, **grants):
     return await (await Signal(run).open("/rtc/v1" + join_query(), run.token(identity, claims, **grants))).joined()
 
 
+async def publisher(run, jwt, name):
+    """Joins as the publish-only participant `IDENTITY#name`, as a screen share extension does."""
+    return await (await Signal(run).open(f"/rtc?protocol=16&publish={name}", jwt)).joined()
+
+
+async def device(run, identity):
+    """Joins with the request of LiveKit's ESP32 SDK."""
+    query = "?sdk=esp32&version=0.3.10&os=idf&os_version=v5.5&device_model=9&auto_subscribe=false&protocol=1"
+    return await (await Signal(run).open("/rtc" + query, run.token(identity))).joined()
+
+
+async def upgrade_status(run, path, jwt):
+    """Opens a WebSocket on the next node, and returns the HTTP status."""
+    try:
+        await Socket(run).open(path, jwt)
+    except aiohttp.WSServerHandshakeError as refusal:
+        return refusal.status
+    return 101
+
+
 def described(value):
     """Returns the properties of an SDK event's argument."""
     if isinstance(value, sdk.Participant):

@@ -11,8 +11,10 @@ import aiohttp
 from backend import signed
 from google.protobuf.message_factory import GetMessageClass
 from media import until
+from yarl import URL
 
 from . import compare, protocol
+from .servers import Server
 
 # Seconds until a wait fails.
 TIMEOUT = 30
@@ -43,6 +45,12 @@ def scenario(short=True, settings=None):
     return register
 
 
+def play_on(cluster, room, play):
+    """Runs `async def play(run)` on a test's cluster alone, for behaviour that LiveKit does not have."""
+    server = Server("flotilla", [cluster.url(node.number) for node in cluster.nodes], {})
+    asyncio.run(Run(server, Scenario(room, play, True, {})).play())
+
+
 class Run:
     def __init__(self, server, scenario):
         self.server, self.scenario, self.room = server, scenario, scenario.name
@@ -52,12 +60,15 @@ class Run:
         self.client_urls, self.api_urls = itertools.cycle(server.urls), itertools.cycle(server.urls)
         self.cleanup = contextlib.AsyncExitStack()
 
+    async def play(self):
+        async with asyncio.timeout(10 * TIMEOUT), self.cleanup:
+            session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+            self.http = await self.cleanup.enter_async_context(session)
+            await self.scenario.play(self)
+
     async def execute(self):
         try:
-            async with asyncio.timeout(10 * TIMEOUT), self.cleanup:
-                session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
-                self.http = await self.cleanup.enter_async_context(session)
-                await self.scenario.play(self)
+            await self.play()
         except Exception as error:
             frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "scenarios" in frame.filename]
             self.failures.append(f"{self.room} failed on {self.server.name}: {error!r}\n{''.join(traceback.format_list(frames))}")
@@ -119,6 +130,12 @@ class Run:
             assert asyncio.get_running_loop().time() < deadline, f"timed out: {name} returns {str(answer)[:200]!r}"
             await asyncio.sleep(0.1)
         return answer
+
+    async def request(self, method, path, headers=None):
+        """Sends an HTTP request with this exact path to the next node, and returns the response."""
+        url = URL(next(self.api_urls) + path, encoded=True)
+        async with self.http.request(method, url, headers=headers, allow_redirects=False) as response:
+            return response
 
     def webhooks(self):
         return [body for body in self.server.webhooks.values() if body.get("room", {}).get("name") == self.room]

@@ -38,7 +38,12 @@ async def receiving_webhooks(settings):
         bodies[event.id] = json.loads(await request.text())
 
     receiver.answer = record
-    shared = {"region": "local", "webhook": {"urls": [f"http://127.0.0.1:{port}"], "api_key": KEY}}
+    shared = {
+        "region": "local",
+        "webhook": {"urls": [f"http://127.0.0.1:{port}"], "api_key": KEY},
+        # Without this key, LiveKit gives public STUN servers to its clients.
+        "rtc": {"stun_servers": ["127.0.0.1:9"]},
+    }
     async with receiver.at(port):
         yield merged(shared, settings), bodies
 
@@ -67,8 +72,6 @@ async def livekit(settings):
         "node_ip": "127.0.0.1",
         "enable_loopback_candidate": True,
         "interfaces": {"includes": ["lo"]},
-        # Without this key, the server gives public STUN servers to its clients.
-        "stun_servers": ["127.0.0.1:9"],
     }
     own = {"port": port, "bind_addresses": ["127.0.0.1"], "keys": {KEY: SECRET}, "rtc": rtc}
 

@@ -132,6 +132,19 @@ async def agent_job_endings(run):
     await worker.other_messages("after the room is deleted")
 
 
+@scenario(short=False)
+async def agent_worker_reconnects(run):
+    worker = await registered(run)
+    created = await dispatch(run)
+    assignment = await worker.accept()
+    await worker.other_messages("after the assignment")
+    await worker.socket.close()
+    worker = await registered(run)
+    await worker.other_messages("before the agent joins")
+    await observe_statuses(run, "before the agent joins", created.id)
+    run.observe("agent", (await join(run, assignment)).identity)
+
+
 @scenario()
 async def agent_worker_messages(run):
     worker = await connected(run)

@@ -5,7 +5,7 @@ import asyncio
 from livekit import rtc
 from media import until
 
-from ..clients import peer, signal
+from ..clients import Peer, peer, signal
 from ..run import OPTIONAL_FEATURES, TIMEOUT, scenario
 from .api import ALLOWED
 
@@ -74,6 +74,18 @@ async def add_track(run):
 
 
 @scenario()
+async def track_sources(run):
+    """Requests tracks whose kind contradicts their source, with and without `canPublishSources`."""
+    sources = {"MICROPHONE": "VIDEO", "SCREEN_SHARE_AUDIO": "VIDEO", "CAMERA": "AUDIO", "SCREEN_SHARE": "AUDIO"}
+    for identity, allowed in ("unrestricted", []), ("restricted", [source.lower() for source in sources]):
+        client = await signal(run, identity, canPublishSources=allowed)
+        for source, kind in sources.items():
+            await client.send(add_track={"cid": source, "type": kind, "source": source})
+            await client.barrier()
+            run.observe(f"accepts {identity} {kind} as {source}", bool(client.take_all({"track_published"})))
+
+
+@scenario()
 async def audio_track(run):
     anna, ben = await peer(run, "anna"), await peer(run, "ben", single=False)
     sid = await anna.publish()
@@ -102,6 +114,56 @@ async def active_speaker(run):
     await anna.publish("tone")
     for one in anna, ben:
         run.observe(f"as {one.identity} sees it", await one.next("speakers_changed"), without=["level"])
+
+
+@scenario(short=False)
+async def shared_audio_makes_no_speaker(run):
+    anna, ben, cleo = await peer(run, "anna"), await peer(run, "ben", decodes=True), await peer(run, "cleo")
+    await anna.client.publish_tone(440, rtc.TrackSource.SOURCE_SCREENSHARE_AUDIO)
+    await until(lambda: ben.client.hears("anna", 440), TIMEOUT, "the shared audio")
+    # This later speaker serves as barrier.
+    await cleo.publish("tone")
+    update = await ben.next("speakers_changed", lambda update: cleo.sid in str(update))
+    run.observe("anna was a speaker", anna.sid in str([update, ben.take_all({"speakers_changed"})]))
+
+
+@scenario(short=False)
+async def muted_encrypted_track(run):
+    async def encrypting(identity):
+        options = rtc.E2EEOptions(rtc.KeyProviderOptions(shared_key=b"key"))
+        return await Peer(run).start(run.token(identity), decodes=True, encryption=options)
+
+    anna = await encrypting("anna")
+    track = anna.local.track_publications[await anna.publish("tone")].track
+    track.mute()
+    await anna.info(lambda one: one.tracks[0].muted)
+    ben = await encrypting("ben")
+    await ben.event("track_subscribed")
+    # The servers send packets of their own during the first second of a muted subscription.
+    await asyncio.sleep(1.5)
+    track.unmute()
+    await until(lambda: ben.client.hears("anna", 440), TIMEOUT, "the tone after the unmute")
+    states = {rtc.EncryptionState.Name(arguments[1]) for name, arguments in ben.events if name == "e2ee_state_changed"}
+    run.observe("errors", sorted(states - {"NEW", "OK"}))
+
+
+@scenario(short=False)
+async def rotated_video(run):
+    anna, ben = await peer(run, "anna"), await peer(run, "ben", decodes=True)
+    await anna.client.publish_counter(fps=5, rotation=rtc.VideoRotation.VIDEO_ROTATION_90)
+    run.observe("coded size", await until(lambda: ben.client.sizes.get("anna"), TIMEOUT, "a video frame"))
+
+
+@scenario(short=False)
+async def stream_state(run):
+    anna = await peer(run, "anna")
+    await anna.publish()
+    await anna.publish("video")
+    for case, single in ("two connections", False), ("one connection", True):
+        viewer = await peer(run, case, single=single, decodes=True)
+        await until(lambda: viewer.client.sees_motion("anna"), TIMEOUT, "video frames")
+        await viewer.barrier()
+        run.observe(f"updates with {case}", viewer.take_all({"stream_state_update"}))
 
 
 @scenario(short=False)

@@ -2,15 +2,19 @@
 
 import asyncio
 import base64
+import pathlib
 import time
 
 import aiohttp
 import jwt
+from backend import signed
 from livekit.protocol import models
 from media import SECRET
 
-from ..clients import Signal, join_query, peer, signal
+from ..clients import Signal, device, join_query, peer, publisher, signal, upgrade_status
 from ..run import OPTIONAL_FEATURES, scenario
+
+DEVICE_OFFER = pathlib.Path(__file__).parents[2] / "cases" / "esp32-offer.sdp"
 
 
 def has_left(participant):
@@ -88,6 +92,37 @@ async def join_parameters(run):
     run.observe("resume of an absent participant", {"leave": await absent.next("leave")})
 
 
+@scenario()
+async def request_paths(run):
+    """A reverse proxy that replaces a prefix with `/` sends paths with two leading slashes."""
+    await try_join(run, "with two slashes", run.token("anna"), "//rtc/v1")
+    await try_join(run, "with two slashes and a query", run.token("ben"), "//rtc", "?protocol=16")
+    run.observe("worker with two slashes", await upgrade_status(run, "//agent", signed(video={"agent": True})))
+    headers = {"Authorization": f"Bearer {run.token('cleo')}", "Origin": "https://app.example"}
+    preflight = {"Origin": headers["Origin"], "Access-Control-Request-Method": "GET", "Access-Control-Request-Headers": "authorization"}
+    for path in "/", "//", "/rtc/validate", "//rtc/validate", "/rtc/v1/validate", "//rtc/v1/validate":
+        for method in "GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS":
+            run.observe(f"{method} {path}", (await run.request(method, path + join_query(), headers)).status)
+        response = await run.request("OPTIONS", path, preflight)
+        run.observe(f"preflight {path}", [response.ok, response.headers.get("Access-Control-Allow-Origin")])
+
+
+@scenario()
+async def esp32_join(run):
+    client = await device(run, "device")
+    run.observe("join", client.join, without=["state", "server_version"])
+    await client.send(add_track={"cid": "a0", "name": "Audio", "source": "MICROPHONE"})
+    run.observe("track_published", await client.next("track_published"))
+    await client.send(offer={"type": "offer", "sdp": DEVICE_OFFER.read_text().replace("\n", "\r\n")})
+    lines = (await client.next("answer")).sdp.splitlines()
+    run.observe("accepted sections", [line.split()[0] for line in lines if line.startswith("m=") and line.split()[1] != "0"])
+    run.observe("roles", sorted({line for line in lines if line.startswith("a=setup:")}))
+    await client.send(ping_req={"timestamp": 7})
+    run.observe("pong_resp", await client.next("pong_resp"))
+    # The device can answer only one offer, so none may precede its first subscription.
+    run.observe("offers", len(client.take_all({"offer"})))
+
+
 @scenario(short=False, settings=OPTIONAL_FEATURES)
 async def admission(run):
     await try_join(run, "absent room", run.token("anna"))
@@ -132,6 +167,16 @@ async def removal(run):
     await run.call("RemoveParticipant", "with a revocation", identity="ben", revoke_token_ts=int(time.time()))
     run.observe("participant_connection_aborted", await run.webhook("participant_connection_aborted", "ben"))
     await try_join(run, "after the revocation", run.token("ben", {"nbf": 1}))
+
+
+@scenario()
+async def publish_only_removal(run):
+    await signal(run, "anna")
+    await publisher(run, run.token("anna"), "screen")
+    await run.poll("ListParticipants", lambda answer: len(answer.participants) == 2)
+    await run.api("RemoveParticipant", identity="anna")
+    listed = await run.poll("ListParticipants", lambda answer: all(one.identity != "anna" for one in answer.participants))
+    run.observe("remaining", [one.identity for one in listed.participants])
 
 
 @scenario(short=False)
