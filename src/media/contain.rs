@@ -7,10 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Error for a panic caught in a protocol library. The library's state must not be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Panicked;
+pub(crate) struct Panicked;
 
 /// Runs `work`, turning a panic into an error.
-pub(super) fn contain<T>(protocol: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
+pub(crate) fn contain<T>(protocol: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| {
         tracing::error!(
             protocol,

@@ -3,14 +3,16 @@
 //! The engine passes STUN and DTLS datagrams to the peer's transport. It decrypts SRTP and SRTCP
 //! and passes them to the router. Relay packets go directly to the router.
 //!
-//! The shard calls one `handle_*` method, sends and clears [`Engine::transmits`], and drains the
-//! events. It then waits for input or [`Engine::deadline`]. A misbehaving client fails only its own
+//! The shard passes input to the `handle_*` methods, follows [`Engine::poll_output`], and drains the
+//! events. A misbehaving client fails only its own
 //! peer connection.
 
 mod addresses;
 mod commands;
+mod output;
 pub(crate) mod peer;
 mod schedule;
+mod takeover;
 mod tracks;
 pub(crate) mod wire;
 
@@ -44,24 +46,20 @@ use crate::quota;
 use crate::relay::proxy::Direction;
 use crate::rtp::rtcp;
 use crate::stats::Stats;
-use crate::takeover::proxy::ProxyTable;
-use crate::tick::TICK_ADVANCE_MAX;
 use crate::transmit::TransmitQueue;
 
 use addresses::Addresses;
+use output::Batch;
+pub use output::Output;
 use peer::Peer;
 use schedule::Schedule;
+use takeover::proxy::ProxyTable;
 use tracks::Tracks;
 use wire::PeerWire;
 
 /// Maximum number of queued events, reached only if the caller stops polling. Further events are
 /// dropped and counted.
 const EVENTS_MAX: usize = 1 << 16;
-
-/// The caller must call [`Engine::forward`] once this many datagrams are pending. One large frame
-/// for a large room fits within the limit. Sending a full batch blocks packet reception for only a
-/// few milliseconds.
-const OUTGOING_MAX: usize = 12_288;
 
 /// Mean interval between answers to binding requests without credentials. Their source address may
 /// be forged, so a shard sends at most 50 a second.
@@ -189,6 +187,9 @@ pub struct Engine {
     tracks: Tracks,
     pub(crate) router: Router,
     pub(crate) transmits: TransmitQueue,
+    batch: Batch,
+    /// Whether the current round of polls has run the timers.
+    has_run_timers: bool,
     events: VecDeque<Event>,
     pub(crate) proxies: ProxyTable,
     pub(crate) discards: DiscardCounts,
@@ -227,6 +228,8 @@ impl Engine {
             tracks: Tracks::default(),
             router,
             transmits: TransmitQueue::new(config.transmits_max),
+            batch: Batch::None,
+            has_run_timers: false,
             events: VecDeque::new(),
             proxies: ProxyTable::default(),
             discards: DiscardCounts::default(),
@@ -241,7 +244,7 @@ impl Engine {
         }
     }
 
-    /// Handles a received datagram. Media is decrypted in place and queued for [`Self::forward`].
+    /// Handles a received datagram. Media is decrypted in place and queued for [`Self::poll_output`].
     pub fn handle_datagram(&mut self, now: Instant, from: impl Into<Path>, bytes: &mut [u8]) {
         let from = from.into();
         let outcome = match classify(bytes) {
@@ -352,7 +355,7 @@ impl Engine {
         self.execute(now, command);
     }
 
-    /// Runs expired timers. Call it no later than [`Self::deadline`]; an earlier call is harmless.
+    /// Runs expired timers. [`Self::poll_output`] does so too.
     pub fn handle_timeout(&mut self, now: Instant) {
         // Bound the loop, so that the caller gets to send output even if a peer's timer expires
         // again immediately.
@@ -391,43 +394,6 @@ impl Engine {
         });
     }
 
-    /// Returns whether the next periodic tick is close enough for [`Self::tick_early`] to run it.
-    #[must_use]
-    pub fn is_near_tick(&self, now: Instant) -> bool {
-        self.router.next_tick() <= now + TICK_ADVANCE_MAX
-    }
-
-    /// Runs periodic work that is due within 35 ms, which saves a wakeup. It is cheapest right
-    /// after [`Self::forward`], while subscriber state is in the CPU cache.
-    pub fn tick_early(&mut self, now: Instant) {
-        if !self.is_near_tick(now) {
-            return;
-        }
-        let tick = self.router.next_tick().max(now);
-        for _ in 0..self.schedule.len() {
-            // Only takeover checkpoints may run early. Their deadlines fall exactly on a tick, so
-            // pop only the timers with that deadline.
-            self.drop_stale_entries();
-            let Some(id) = self.schedule.pop_at(tick) else {
-                break;
-            };
-            if let Some(peer) = self.peers.get_mut(&id)
-                && peer.take_scheduled(tick)
-            {
-                self.checkpoint_if_due_by(now, tick, id);
-                self.reschedule(id);
-            }
-        }
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-        self.router.tick_early(now, &mut wire);
-    }
-
-    /// Returns whether received media packets are queued for [`Self::forward`].
-    #[must_use]
-    pub fn has_media_waiting(&self) -> bool {
-        self.router.pending() > 0
-    }
-
     /// Returns when [`Self::handle_timeout`] is due, or `None` if no timer is set.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
@@ -457,39 +423,6 @@ impl Engine {
                 event => return Some(event),
             }
         }
-    }
-
-    /// Writes pending media packets into [`Self::transmits`], subscriber by subscriber.
-    ///
-    /// Returns false if packets remain. The caller must then send and clear the transmit queue, and
-    /// call again before passing other input.
-    pub fn forward(&mut self) -> bool {
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-        self.router.forward(&mut wire)
-    }
-
-    /// Estimates the number of datagrams that are queued or waiting for [`Self::forward`].
-    #[must_use]
-    pub fn outgoing(&self) -> usize {
-        self.transmits.datagrams().len() + self.router.pending()
-    }
-
-    /// Returns true if a video frame waiting for [`Self::forward`] still lacks its last packet.
-    #[must_use]
-    pub fn awaits_end_of_frame(&self) -> bool {
-        self.router.awaits_end_of_frame()
-    }
-
-    /// Returns true if the caller should send pending output before passing more input.
-    #[must_use]
-    pub fn is_backed_up(&self) -> bool {
-        self.transmits.is_nearly_full() || self.outgoing() >= OUTGOING_MAX
-    }
-
-    /// Returns the queue of outgoing datagrams. The caller sends them all, then clears the queue.
-    pub fn transmits(&mut self) -> &mut TransmitQueue {
-        self.wrap_proxied();
-        &mut self.transmits
     }
 
     /// Returns the engine's statistics. This allocates, so avoid it on the hot path.

@@ -9,8 +9,8 @@ use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
 use crate::command::{Channel, PeerId};
-use crate::takeover::credit::SendCredit;
-use crate::takeover::snapshot::ConnectionSnapshot;
+use crate::peer::credit::SendCredit;
+use crate::peer::snapshot::ConnectionSnapshot;
 
 /// An event emitted by the engine.
 #[derive(Clone, Debug)]

@@ -6,14 +6,17 @@
 pub mod backlog;
 pub mod codec;
 pub mod command;
+mod contain;
 pub mod discard;
 pub mod engine;
 pub mod event;
 pub mod forward;
 pub mod framing;
+pub mod id;
 pub mod index;
 pub mod lossy;
 pub mod outbox;
+pub mod parameters;
 pub mod path;
 pub mod peer;
 mod prefetch;
@@ -24,10 +27,10 @@ pub mod relay;
 pub mod rtp;
 pub mod send;
 pub mod stats;
-pub mod takeover;
 mod tick;
 pub mod transmit;
 pub mod turn;
+pub mod wire;
 
 /// Returns the start time for tests. This is the crate's only clock read.
 #[cfg(test)]

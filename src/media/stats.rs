@@ -8,8 +8,8 @@ use flotilla_model::id::{Epoch, NodeId, TrackSid};
 use flotilla_model::track::{Kind, Quality};
 use flotilla_model::unit::{Bitrate, Size};
 
-use crate::command::PeerId;
 use crate::discard::DiscardCounts;
+use crate::id::PeerId;
 
 /// A snapshot of the router's statistics.
 #[derive(Clone, Debug, Default)]

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
-use flotilla_media::takeover::credit::SendCredit;
-use flotilla_media::takeover::snapshot::ConnectionSnapshot;
+use flotilla_media::peer::credit::SendCredit;
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_raft::Change;

@@ -6,7 +6,7 @@
 
 use flotilla_media::command::{self as engine, PeerId, PeerRole};
 use flotilla_media::event as engine_event;
-use flotilla_media::takeover::snapshot::TransportSnapshot;
+use flotilla_media::peer::snapshot::TransportSnapshot;
 use flotilla_signal::media::{Command, Event, Restore, Target};
 
 /// Identifies a session within this process.

@@ -19,11 +19,12 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::lease::Lease;
 use flotilla_media::command::{Channel, Command};
-use flotilla_media::engine::{Engine, EngineConfig, EngineStats};
+use flotilla_media::engine::{Engine, EngineConfig, EngineStats, Output};
 use flotilla_media::event::Event;
 use flotilla_media::path::{ConnectionId, Local, Path, PathKind};
 use flotilla_media::peer::ice::Candidate;
-use flotilla_media::takeover::snapshot::ConnectionSnapshot;
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
+use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
 use flotilla_net::priority;
 use flotilla_net::udp::{Socket, Waker};
@@ -65,13 +66,6 @@ const COMMANDS_TIME: Duration = Duration::from_millis(2);
 /// Time budget for TCP and TURN connections between UDP polls. A budget is needed because one read
 /// can yield thousands of frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
-/// With at least this many datagrams to send, the shard first waits for the rest of the video
-/// frame. It can then batch the frame's packets per receiver. Fewer datagrams are sent at once.
-const FRAME_WAIT_DATAGRAMS_MIN: usize = 48;
-/// Time to wait for the rest of a video frame. Chromium sends a frame's packets within 0.3 ms.
-const FRAME_WAIT: Duration = Duration::from_micros(500);
-/// Maximum queuing delay between the engine and the socket.
-const SEND_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// A command for a shard thread.
 pub enum ShardCommand {
@@ -252,7 +246,7 @@ impl Shards {
                 config,
                 metrics: metrics.clone(),
                 exported: Exported::default(),
-                queued_since: None,
+                poll_at: None,
                 lease: lease.clone(),
                 fenced: None,
                 iteration_start: Instant::now(),
@@ -323,8 +317,8 @@ struct Shard {
     config: EngineConfig,
     metrics: Arc<Metrics>,
     exported: Exported,
-    /// When the oldest unsent datagram was queued.
-    queued_since: Option<Instant>,
+    /// When the engine must be polled again.
+    poll_at: Option<Instant>,
     lease: Lease,
     fenced: Option<Fenced>,
     /// Start of the current event loop iteration.
@@ -346,7 +340,7 @@ impl Shard {
             let age = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.config.counters_from = first_counter.saturating_add(age);
             let mut engine = Engine::new(Instant::now(), self.config.clone());
-            self.queued_since = None;
+            self.poll_at = None;
             let result =
                 std::panic::catch_unwind(AssertUnwindSafe(|| self.event_loop(&mut engine)));
             match result {
@@ -389,7 +383,7 @@ impl Shard {
 
     fn event_loop(&mut self, engine: &mut Engine) -> io::Result<()> {
         loop {
-            let wait = self.wait_time(engine);
+            let wait = self.wait_time();
             self.socket.watch_connections(self.connections.descriptor());
             // Without a lease, the shard sends only to clients that it recently heard from. It must
             // then read RTCP receiver reports at once instead of batching them.
@@ -406,35 +400,15 @@ impl Shard {
                 return Ok(());
             }
             self.receive_datagrams(now, engine)?;
-            if engine.deadline().is_some_and(|deadline| deadline <= now) {
-                engine.handle_timeout(now);
-            }
             self.connections.handle_timeout(now, engine);
-            let has_media = engine.has_media_waiting();
-            if self.flush_if_due(now, engine) && has_media && engine.is_near_tick(now) {
-                self.tick_early(engine)?;
-            }
+            self.flush(engine);
             self.dispatch_events(engine);
         }
     }
 
-    /// Runs the engine's periodic tick early, right after forwarding a media frame. A separate
-    /// wakeup would cost more CPU than the tick.
-    fn tick_early(&mut self, engine: &mut Engine) -> io::Result<()> {
-        // Read the clock again: sender reports carry this time, and forwarding the frame took a
-        // while.
-        let now = Instant::now();
-        self.receive_reports(now, engine, true)?;
-        engine.tick_early(now);
-        self.flush(engine);
-        Ok(())
-    }
-
-    fn wait_time(&self, engine: &Engine) -> Option<Duration> {
-        let gather = self.queued_since.map(|since| since + FRAME_WAIT);
+    fn wait_time(&self) -> Option<Duration> {
         let wake = [
-            engine.deadline(),
-            gather,
+            self.poll_at,
             self.reports
                 .as_ref()
                 .and_then(|reports| reports.schedule.deadline()),
@@ -726,45 +700,24 @@ impl Shard {
         }
     }
 
-    /// Flushes the send queue and returns whether it did. To save system calls, the flush may be
-    /// postponed briefly until a video frame is complete.
-    fn flush_if_due(&mut self, now: Instant, engine: &mut Engine) -> bool {
-        let queued = engine.outgoing();
-        if queued == 0 {
-            self.queued_since = None;
-            return false;
-        }
-        let since = *self.queued_since.get_or_insert(now);
-        let waited = now.saturating_duration_since(since);
-        debug_assert!(FRAME_WAIT < SEND_DELAY_MAX);
-        let is_due = queued < FRAME_WAIT_DATAGRAMS_MIN
-            || waited >= FRAME_WAIT
-            || !engine.awaits_end_of_frame();
-        if is_due {
-            self.flush(engine);
-        }
-        is_due
-    }
-
     fn send_if_nearly_full(&mut self, engine: &mut Engine) {
         if engine.is_backed_up() {
             self.flush(engine);
         }
     }
 
+    /// Sends what the engine has to send now.
     fn flush(&mut self, engine: &mut Engine) {
-        self.queued_since = None;
-        while !engine.forward() {
-            self.send(engine);
-        }
-        self.send(engine);
+        self.poll_at = loop {
+            // Read the clock for each batch, because bandwidth estimation needs the send times.
+            match engine.poll_output(Instant::now()) {
+                Output::Send(queue) => self.send(queue),
+                Output::Wait(until) => break until,
+            }
+        };
     }
 
-    fn send(&mut self, engine: &mut Engine) {
-        let queue = engine.transmits();
-        if queue.is_empty() {
-            return;
-        }
+    fn send(&mut self, queue: &mut TransmitQueue) {
         // Check the lease again: the process may have stalled since this event loop iteration
         // began.
         let now = Instant::now();

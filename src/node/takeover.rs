@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use flotilla_media::command::{Command, PeerRole};
-use flotilla_media::takeover::snapshot::ParsedSnapshot;
+use flotilla_media::peer::snapshot::ParsedSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;

@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use flotilla_media::command::{Channel, Command, PeerId, PeerRole, Quirks, Restore, Settings};
-use flotilla_media::engine::{Engine, EngineConfig};
+use flotilla_media::engine::{Engine, EngineConfig, Output};
 use flotilla_media::peer::dtls::Certificate;
-use flotilla_media::takeover::snapshot::{ConnectionSnapshot, TransportSnapshot, decode, encode};
+use flotilla_media::peer::snapshot::{ConnectionSnapshot, TransportSnapshot, decode, encode};
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
@@ -291,10 +291,8 @@ fn continue_peer(
         engine.handle_command(now, command);
     }
     for _ in 0..4 {
-        while engine.poll_event().is_some() {}
-        engine.transmits().clear();
+        drain(now, &mut engine);
         now += Duration::from_millis(500);
-        engine.handle_timeout(now);
     }
 }
 
@@ -314,15 +312,16 @@ fn datagrams(bytes: &[u8]) {
         let from = std::net::SocketAddr::from(([127, 0, 0, 1], 1000 + u16::from(*pause)));
         engine.handle_datagram(now, from, &mut datagram.to_vec());
         now += Duration::from_millis(u64::from(*pause));
-        if engine.deadline().is_some_and(|deadline| deadline <= now) {
-            engine.handle_timeout(now);
-        }
-        while engine.poll_event().is_some() {}
-        while !engine.forward() {
-            engine.transmits().clear();
-        }
-        engine.transmits().clear();
+        drain(now, &mut engine);
     }
+}
+
+/// Runs the engine's timers, and drops its datagrams and events.
+fn drain(now: Instant, engine: &mut Engine) {
+    while let Output::Send(transmits) = engine.poll_output(now) {
+        transmits.clear();
+    }
+    while engine.poll_event().is_some() {}
 }
 
 fn rtp_packet(bytes: &[u8]) {

@@ -1,5 +1,5 @@
-//! Checks that each top-level module of `src/node` imports only from lower layers, which prevents
-//! import cycles.
+//! Checks that each top-level module of `src/node` and `src/media` imports only from lower layers,
+//! which prevents import cycles.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use super::{root, sources};
 
 /// The top-level modules of `src/node`, highest layer first. A module may import only the modules
 /// listed after it.
-const RANKS: &[&str] = &[
+const NODE: &[&str] = &[
     "run",
     "api",
     "control",
@@ -28,18 +28,33 @@ const RANKS: &[&str] = &[
     "clock",
 ];
 
+/// The same for `src/media`.
+const MEDIA: &str = "engine forward event stats command turn bwe send receive relay peer wire quota \
+    rtp codec parameters transmit outbox lossy backlog framing reachability path index tick prefetch \
+    contain id discard test_epoch";
+
 #[test]
 fn node_crate_modules_import_only_from_lower_layers() {
-    let folder = root().join("src/node");
+    check_crate("src/node", NODE);
+}
+
+#[test]
+fn media_crate_modules_import_only_from_lower_layers() {
+    check_crate("src/media", &MEDIA.split_whitespace().collect::<Vec<_>>());
+}
+
+fn check_crate(folder: &str, ranks: &[&str]) {
+    let folder = root().join(folder);
     let mut breaches = Vec::new();
     for path in sources(&folder) {
         let file = path
             .strip_prefix(&folder)
             .expect("is in the folder")
             .to_string_lossy();
-        // Skip the crate root and the build script, because they belong to no layer.
-        if file != "lib.rs" && file != "build.rs" {
+        // Skip the crate root, build script and benchmarks, because they belong to no layer.
+        if file != "lib.rs" && file != "build.rs" && !file.starts_with("benches/") {
             breaches.extend(check(
+                ranks,
                 &file,
                 &fs::read_to_string(&path).expect("source is readable"),
             ));
@@ -75,18 +90,18 @@ fn import_check_detects_imports_from_higher_layers() {
         ("hub.rs", "r#\"\" crate::run \"#; /* crate::run */", 0),
         ("hub/a.rs", "pub(super) use super::api;", 0),
     ] {
-        assert_eq!(check(file, text).len(), count, "{file}: {text}");
+        assert_eq!(check(NODE, file, text).len(), count, "{file}: {text}");
     }
 }
 
 /// Returns one message per forbidden import. `file` is relative to the crate's folder.
-fn check(file: &str, text: &str) -> Vec<String> {
+fn check(ranks: &[&str], file: &str, text: &str) -> Vec<String> {
     let module: Vec<_> = file
         .trim_end_matches("/mod.rs")
         .trim_end_matches(".rs")
         .split('/')
         .collect();
-    let Some(rank) = RANKS.iter().position(|name| *name == module[0]) else {
+    let Some(rank) = ranks.iter().position(|name| *name == module[0]) else {
         return vec![format!("{file}: `{}` has no rank", module[0])];
     };
     let tokens = tokens(text);
@@ -111,7 +126,7 @@ fn check(file: &str, text: &str) -> Vec<String> {
         }
         rest = &rest[1..];
     }
-    used.retain(|name| !RANKS[rank..].contains(name));
+    used.retain(|name| !ranks[rank..].contains(name));
     used.iter()
         .map(|name| format!("{file}: must not use `crate::{name}`"))
         .collect()

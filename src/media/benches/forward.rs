@@ -13,15 +13,16 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use flotilla_media::command::{PeerId, Settings};
-use flotilla_media::forward::parameters::{
+use flotilla_media::forward::subscription::HOT_LEN;
+use flotilla_media::forward::{Router, RouterConfig};
+use flotilla_media::index::IdMap;
+use flotilla_media::parameters::{
     ExtensionIds, Feedback, ReceiveCodec, ReceiveSection, SendSection,
 };
-use flotilla_media::forward::subscription::HOT_LEN;
-use flotilla_media::forward::{Router, RouterConfig, Wire};
-use flotilla_media::index::IdMap;
 use flotilla_media::peer::srtp::{Profile, RTP_OVERHEAD_MAX, SrtpSender, server_contexts};
 use flotilla_media::rtp::packet::{Fields, HEADER_LEN};
 use flotilla_media::transmit::TransmitQueue;
+use flotilla_media::wire::Wire;
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Epoch, NodeId};
 use flotilla_model::track::Kind;
@@ -144,7 +145,7 @@ impl Bench {
                     .handle_rtp(self.now, PUBLISHER, &mut self.packet, &mut self.wire);
             assert_eq!(result, Ok(()));
         }
-        while !self.router.forward(&mut self.wire) {
+        while !self.router.forward(self.now, &mut self.wire) {
             black_box(self.wire.queue.arena());
             self.wire.queue.clear();
         }

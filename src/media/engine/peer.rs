@@ -14,11 +14,11 @@ use crate::peer::ice::Candidate;
 use crate::peer::negotiation::{self, Local, LocalDescription, Negotiation, Offer};
 use crate::peer::sctp::ChannelPlan;
 use crate::peer::sdp::Parsed;
+use crate::peer::snapshot::{
+    Descriptions, PathSnapshot, SRTCP_INDEX_SKIP, SentStream, TransportSnapshot,
+};
 use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
-};
-use crate::takeover::snapshot::{
-    Descriptions, PathSnapshot, SRTCP_INDEX_SKIP, SentStream, TransportSnapshot,
 };
 
 /// Maximum number of source addresses per peer. It covers several interfaces, both address families

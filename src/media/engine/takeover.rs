@@ -7,7 +7,6 @@
 //! The engine owns all state. Data channels are restored in `peer/sctp/takeover`.
 
 mod checkpoint;
-pub mod credit;
-pub(crate) mod proxy;
+mod credit;
+pub(super) mod proxy;
 mod restore;
-pub mod snapshot;

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use super::peer::Peer;
 use crate::command::PeerId;
-use crate::forward::{RtpSink, Wire};
 use crate::index::IdMap;
 use crate::path::Path;
 use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
 use crate::prefetch::prefetch;
 use crate::transmit::TransmitQueue;
+use crate::wire::{RtpSink, Wire};
 
 /// Maximum length of a compound RTCP packet. With all headers, it fits the minimum MTU of IPv6.
 const RTCP_LEN_MAX: usize = 1_200;

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 
-use crate::forward::parameters::SendSection;
 use crate::index::IdMap;
+use crate::parameters::SendSection;
+use crate::peer::snapshot::SentStream;
 use crate::receive::demux::Demux;
 use crate::rtp::twcc::Arrivals;
 use crate::send::congestion::Congestion;
-use crate::takeover::snapshot::SentStream;
 
 /// Assumed RTT to a publisher, until the delay between a NACK and its retransmission has been
 /// measured.

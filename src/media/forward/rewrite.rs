@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::codec::trailer::Trailer;
 use crate::codec::{Codec, red};
-use crate::forward::parameters::{ExtensionIds, SendSection};
+use crate::parameters::{ExtensionIds, SendSection};
 use crate::receive::ring::{Ring, StoredPacket};
 use crate::rtp::extension::{ForwardedExtensions, PROFILE_ONE_BYTE};
 use crate::rtp::packet::{Fields, HEADER_LEN};

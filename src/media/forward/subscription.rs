@@ -11,12 +11,12 @@ use flotilla_model::unit::Bitrate;
 
 use crate::codec::Codec;
 use crate::command::{PeerId, Settings};
-use crate::forward::parameters::SendSection;
 use crate::forward::rewrite::{
     SharedPacket, Template, abs_send_time, write_blank, write_media, write_repair,
 };
 use crate::forward::select::lower;
-use crate::forward::{RtpSink, Wire};
+use crate::parameters::SendSection;
+use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
 use crate::receive::report::{SenderClock, to_ticks};
 use crate::receive::ring::{Ring, StoredPacket};
 use crate::receive::stream::Stream;
@@ -25,7 +25,7 @@ use crate::rtp::sequence::{distance_32, extend_16};
 use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
-use crate::takeover::snapshot::{SRTP_INDEX_SKIP, SentStream};
+use crate::wire::{RtpSink, Wire};
 
 /// Sentinel layer index meaning that no layer is selected.
 pub const NO_LAYER: u8 = u8::MAX;

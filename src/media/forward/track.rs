@@ -15,7 +15,6 @@ use crate::event::Event;
 use crate::forward::rewrite::SharedPacket;
 use crate::forward::select::{LAYERS_MAX, better, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
-use crate::forward::{RtpSink, Wire};
 use crate::index::IdMap;
 use crate::prefetch::prefetch;
 use crate::receive::audio_level::AudioLevel;
@@ -25,11 +24,13 @@ use crate::relay::link::Link;
 use crate::relay::message::{Media, TrackRef, write_media};
 use crate::send::retransmit::Retransmissions;
 use crate::stats::{TrackSource, Traffic};
+use crate::wire::{RtpSink, Wire};
 
+mod liveness;
 mod traffic;
 
-/// Inactivity timeout of a simulcast layer. It exceeds the frame interval of a slow screen share.
-const LAYER_TIMEOUT: Duration = Duration::from_millis(1_200);
+use liveness::Liveness;
+
 /// Delay before a publisher is notified that its subscribers need only a lower quality. Subscribers
 /// often switch back, and publishers need seconds to restart a layer.
 const QUALITY_DECREASE_DELAY: Duration = Duration::from_secs(5);
@@ -64,6 +65,7 @@ pub struct Layer {
     pub is_declared: bool,
     /// Whether the publisher is sending this layer, even if it is not relayed here.
     pub is_live: bool,
+    liveness: Liveness,
     /// Receive state and packet buffer.
     pub stream: Stream,
     /// Number of times that this layer's stream has restarted at the upstream node. `None` until a
@@ -254,6 +256,7 @@ impl Track {
                     rid: String::new(),
                     is_declared: false,
                     is_live: false,
+                    liveness: Liveness::default(),
                     stream,
                     remote_generation: None,
                 }
@@ -551,6 +554,8 @@ impl Track {
             if let Some(target) = chosen {
                 subscription.target = target as u8;
             }
+            let current = layers.get(usize::from(subscription.layer()));
+            let is_frozen = current.is_some_and(|layer| !layer.is_live);
             let target = usize::from(subscription.target);
             let Some(layer) = layers.get_mut(target) else {
                 continue;
@@ -562,27 +567,10 @@ impl Track {
                 layer.stream.highest().is_none() || subscription.accepts(layer.stream.codec);
             if is_usable && self.kind == Kind::Video && layer.is_live && !self.is_muted {
                 layer.stream.key_frames.request();
+                if is_frozen {
+                    layer.stream.key_frames.mark_urgent();
+                }
             }
-        }
-    }
-
-    fn update_live(&mut self, now: Instant) {
-        let upstream_live = self.inbound.as_ref().and_then(|inbound| inbound.live);
-        let is_recent = |layer: &Layer| {
-            layer
-                .stream
-                .last_arrival
-                .is_some_and(|at| now.saturating_duration_since(at) < LAYER_TIMEOUT)
-        };
-        let any_recent = self.layers.iter().any(is_recent);
-        for (index, layer) in self.layers.iter_mut().enumerate() {
-            layer.is_live = match upstream_live {
-                Some(upstream_live) => upstream_live & 1 << index != 0,
-                // If all layers are idle, the publisher has paused the whole track. Leave `is_live`
-                // unchanged.
-                None if !any_recent => layer.is_live,
-                None => is_recent(layer),
-            };
         }
     }
 

@@ -41,8 +41,8 @@ use flight::Flight;
 use passive::Passive;
 use record::{ContentType, Reassembly, Record};
 
+use crate::contain::contain;
 use crate::discard::Discard;
-use crate::peer::contain::contain;
 use crate::peer::srtp::{self, Profile, SrtpReceiver, SrtpSender};
 
 /// A fixed dummy address that rtc-dtls sees instead of the client's real address, which may change.

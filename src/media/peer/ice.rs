@@ -24,8 +24,8 @@ pub use message::{answer_plain_request, is_success_response, request_ufrag};
 
 use crate::discard::Discard;
 use crate::path::Path;
+use crate::peer::snapshot::PathSnapshot;
 use crate::prefetch::prefetch;
-use crate::takeover::snapshot::PathSnapshot;
 
 /// The ICE username fragment (ufrag) and password of one endpoint.
 #[derive(Clone, PartialEq, Eq)]

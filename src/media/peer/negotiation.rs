@@ -19,11 +19,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::TrackSid;
+use flotilla_model::media::Quirks;
 use flotilla_model::track::Kind;
 use rand::Rng;
 
-use crate::command::{PeerRole, Quirks};
-use crate::forward::parameters::{ExtensionIds, ReceiveSection, SendSection};
+use crate::id::PeerRole;
+use crate::parameters::{ExtensionIds, ReceiveSection, SendSection};
 use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::codec::{self, Accepted, Format};
 use crate::peer::sdp::extension::Extension;

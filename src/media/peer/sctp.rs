@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use flotilla_model::media::Channel;
 use rtc_datachannel::message::Message;
 use rtc_datachannel::message::message_channel_ack::DataChannelAck;
 use rtc_datachannel::message::message_channel_open::{
@@ -37,10 +38,9 @@ use rtc_shared::TransportProtocol;
 use rtc_shared::marshal::{Marshal, Unmarshal};
 
 use crate::backlog::Share;
-use crate::command::Channel;
+use crate::contain::contain;
 use crate::discard::Discard;
 use crate::lossy::TARGET_LATENCY;
-use crate::peer::contain::contain;
 use crate::reachability::Reachability;
 use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use flotilla_model::media::Channel;
 use flotilla_model::media::{CandidateProtocol, PathEvent};
 use rand::RngCore;
 
 use crate::backlog::Share;
-use crate::command::Channel;
 use crate::discard::Discard;
 use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
@@ -27,10 +27,10 @@ use crate::peer::sctp::{
     SendError,
 };
 use crate::peer::sdp::Setup;
+use crate::peer::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
+use crate::peer::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 use crate::peer::srtp::{SrtpReceiver, SrtpSender};
 use crate::prefetch::prefetch;
-use crate::takeover::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
-use crate::takeover::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 use monitor::PathMonitor;
 
 /// Configuration of a [`Transport`].

@@ -9,8 +9,8 @@ use flotilla_model::id::TrackSid;
 
 use crate::codec::Codec;
 use crate::discard::Discard;
-use crate::forward::parameters::{ExtensionIds, ReceiveSection};
 use crate::index::IdMap;
+use crate::parameters::{ExtensionIds, ReceiveSection};
 use crate::rtp::extension::ReceiveExtensions;
 
 /// Maximum number of SSRCs per peer. It is far above normal use, and limits the state that a
@@ -315,7 +315,7 @@ mod tests {
     use flotilla_model::track::Kind;
 
     use super::*;
-    use crate::forward::parameters::{Feedback, ReceiveCodec};
+    use crate::parameters::{Feedback, ReceiveCodec};
 
     fn section(mid: &str, track: &str, rids: &[&str], ssrcs: &[(u32, Option<u32>)]) -> Section {
         let layers = if rids.is_empty() {

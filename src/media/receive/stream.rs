@@ -12,6 +12,7 @@ use crate::codec::{Codec, inspect, red};
 use crate::discard::Discard;
 use crate::receive::keyframe::KeyFrameRequests;
 use crate::receive::nack::{NackGenerator, Origin, Reordering};
+use crate::receive::rates::RateMeter;
 use crate::receive::report::{Reception, SenderClock, to_ticks};
 use crate::receive::ring::{PAYLOAD_LEN_MAX, Ring, StoredPacket};
 use crate::rtp::extension::ForwardedExtensions;
@@ -74,6 +75,8 @@ pub struct Accepted {
     pub sequence: u64,
     /// Whether the packet is a retransmission.
     pub is_repair: bool,
+    /// Whether the packet is the first one received of the newest frame.
+    pub is_new_frame: bool,
     /// An RTT sample, if the packet answered a NACK.
     pub round_trip: Option<Duration>,
     /// If this packet belongs to a key frame, the frame's first sequence number. `None` while an
@@ -123,8 +126,13 @@ pub struct Stream {
     pub size: Option<Size>,
     /// Packet and byte counters.
     pub counters: Counters,
-    /// Local arrival time of the latest packet.
+    /// Local arrival time of the latest new media. Padding and retransmissions do not count, because
+    /// a publisher sends them on layers that it has stopped.
     pub last_arrival: Option<Instant>,
+    /// The rates of the temporal layers.
+    pub meter: RateMeter,
+    /// RTP timestamp of the newest frame.
+    frame: Option<u32>,
     /// Smoothed payload bitrate.
     pub bitrate: Bitrate,
     first: u64,
@@ -158,6 +166,8 @@ impl Stream {
             size: None,
             counters: Counters::default(),
             last_arrival: None,
+            meter: RateMeter::default(),
+            frame: None,
             bitrate: Bitrate(0),
             first: 0,
             highest: None,
@@ -263,7 +273,16 @@ impl Stream {
         self.counters.bytes += payload.len() as u64;
         self.metered_bytes += payload.len() as u64;
         self.metered_packets += 1;
-        self.last_arrival = Some(now);
+        let is_new_media = !is_repair && !payload.is_empty() && self.highest == Some(sequence);
+        let is_new_frame =
+            is_new_media && self.frame.replace(arrival.timestamp) != Some(arrival.timestamp);
+        if is_new_media {
+            self.last_arrival = Some(now);
+        }
+        if !payload.is_empty() {
+            self.meter
+                .record(now, stored.vp8.temporal, payload.len(), is_new_frame);
+        }
         let key_frame_start = if stored.is_key_frame {
             self.ring.frame_start(sequence, self.first)
         } else {
@@ -276,6 +295,7 @@ impl Stream {
         Ok(Accepted {
             sequence,
             is_repair,
+            is_new_frame,
             round_trip,
             key_frame_start,
         })
@@ -377,6 +397,7 @@ impl Stream {
 
     /// Updates the bitrate and grows the ring to fit the packet rate. Called by the router's timer.
     pub fn update_rates(&mut self, now: Instant) {
+        self.meter.update(now);
         let Some(since) = self.metered_since else {
             return;
         };

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::{BootId, NodeId};
 
 use crate::discard::Discard;
-use crate::forward::Wire;
 use crate::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN};
 use crate::relay::message;
 use crate::relay::transit::Detour;
+use crate::wire::Wire;
 
 /// Interval between the pings that measure a relay link's RTT.
 pub const PING_INTERVAL: Duration = Duration::from_secs(1);

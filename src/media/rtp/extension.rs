@@ -2,7 +2,7 @@
 //!
 //! `receive` reads them once per packet. `forward::rewrite` writes them from a template.
 
-use crate::forward::parameters::ExtensionIds;
+use crate::parameters::ExtensionIds;
 
 /// Profile value that identifies one-byte RTP header extensions (RFC 8285 §4.2).
 pub const PROFILE_ONE_BYTE: u16 = 0xbede;

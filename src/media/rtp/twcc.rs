@@ -79,15 +79,13 @@ impl Arrivals {
             return 0;
         };
         let time = |number: u64| self.times_us[(number % WINDOW) as usize];
-        // Start at a received packet, because its arrival provides the reference time.
-        while self.next <= highest && time(self.next) == 0 {
-            self.next += 1;
-        }
-        if self.next > highest || body.len() < 1_100 {
+        let received = (self.next..=highest).find(|number| time(*number) != 0);
+        let Some(received) = received.filter(|_| body.len() >= 1_100) else {
             return 0;
-        }
-        let first = self.next;
-        let reference = time(first) / REFERENCE_US;
+        };
+        // Include the losses before the first received packet, which provides the reference time.
+        let first = self.next.max(received.saturating_sub(STATUSES_MAX - 1));
+        let reference = time(received) / REFERENCE_US;
         let mut previous_us = reference * REFERENCE_US;
         let mut symbols = [0_u8; STATUSES_MAX as usize];
         let mut deltas = [0_i16; STATUSES_MAX as usize];
@@ -276,6 +274,18 @@ mod tests {
         assert!(!arrivals.is_pending());
         arrivals.record(0, 1_100_000);
         assert_eq!(feedback(&mut arrivals)[0], (0, Some(1_100_000)));
+    }
+
+    #[test]
+    fn losses_between_two_feedback_packets_are_reported() {
+        let mut arrivals = Arrivals::default();
+        arrivals.record(2, 1_000_000);
+        feedback(&mut arrivals);
+        arrivals.record(5, 1_050_000);
+        assert_eq!(
+            feedback(&mut arrivals),
+            [(3, None), (4, None), (5, Some(1_050_000))]
+        );
     }
 
     #[test]

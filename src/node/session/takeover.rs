@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_media::takeover::credit::SendCredit;
-use flotilla_media::takeover::snapshot::ConnectionSnapshot;
+use flotilla_media::peer::credit::SendCredit;
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;

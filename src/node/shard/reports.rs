@@ -10,8 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use flotilla_media::path::{Path, PathKind};
 use flotilla_net::udp::Socket;
 
-/// Maximum interval between reads of RTCP receiver reports. A shard that forwards media also reads
-/// them on each engine tick.
+/// Maximum interval between reads of RTCP receiver reports.
 const INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// If RTCP receiver reports have not been read for this long, the shard reads them at its next
 /// wakeup. With an engine tick every 50 ms, a report waits at most 125 ms.

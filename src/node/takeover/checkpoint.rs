@@ -13,8 +13,8 @@ use std::time::Instant;
 
 use flotilla_control::takeover::credit::CreditTracker;
 use flotilla_media::command::Command;
-use flotilla_media::takeover::credit::SendCredit;
-use flotilla_media::takeover::snapshot::ConnectionSnapshot;
+use flotilla_media::peer::credit::SendCredit;
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_signal::media::Target;

@@ -6,7 +6,7 @@
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use bytes::Bytes;
-use flotilla_media::takeover::snapshot::{ConnectionSnapshot, Descriptions, decode, encode};
+use flotilla_media::peer::snapshot::{ConnectionSnapshot, Descriptions, decode, encode};
 use flotilla_model::id::ParticipantSid;
 use flotilla_signal::session::SessionSnapshot;
 use minicbor::{Decode, Encode};

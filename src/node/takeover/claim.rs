@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::takeover::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
-use flotilla_media::takeover::snapshot::ConnectionSnapshot;
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_raft::FeedError;
 use flotilla_signal::session::Claimed;

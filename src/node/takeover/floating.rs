@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::takeover::{CheckpointInfo, Mode, Trigger, choose_mode};
 use flotilla_media::path::Local;
-use flotilla_media::takeover::snapshot::{ConnectionSnapshot, ParsedSnapshot};
+use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot};
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
 use flotilla_model::participant::Participant;

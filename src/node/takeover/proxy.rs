@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_media::takeover::snapshot::{ConnectionSnapshot, ParsedSnapshot};
+use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot};
 use flotilla_model::id::{NodeId, ParticipantSid};
 use flotilla_signal::media::Target;
 use tokio::sync::oneshot;

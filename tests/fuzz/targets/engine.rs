@@ -289,18 +289,17 @@ impl World {
 
     fn settle(&mut self) {
         let mut sent = 0;
-        loop {
-            let done = self.engine.forward();
-            let transmits = self.engine.transmits();
+        while let flotilla_media::engine::Output::Send(transmits) =
+            self.engine.poll_output(self.now)
+        {
             for datagram in transmits.datagrams() {
-                assert!(transmits.bytes(datagram).len() <= 1500);
+                assert!(
+                    transmits.bytes(datagram).len() <= flotilla_media::transmit::DATAGRAM_LEN_MAX
+                );
                 sent += 1;
             }
             transmits.clear();
             assert!(sent < TRANSMITS_MAX, "unbounded output");
-            if done {
-                break;
-            }
         }
         while let Some(event) = self.engine.poll_event() {
             let (Event::Answer { peer, sdp, .. } | Event::Offer { peer, sdp, .. }) = event else {

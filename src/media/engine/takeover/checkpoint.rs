@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::event::Event;
-use crate::takeover::credit::SendCredit;
-use crate::takeover::snapshot::ConnectionSnapshot;
+use crate::peer::credit::SendCredit;
+use crate::peer::snapshot::ConnectionSnapshot;
 use crate::tick::{TICK, last_tick};
 
 /// Minimum interval between the takeover checkpoints of a peer connection. It bounds the cost of a

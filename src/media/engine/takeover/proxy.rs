@@ -26,8 +26,8 @@ use crate::event::Event;
 use crate::index::IdMap;
 use crate::path::{Local, Path, PathKind};
 use crate::peer::demux::classify;
+use crate::peer::snapshot::ConnectionSnapshot;
 use crate::relay::proxy::{Direction, ProxyHeader};
-use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::transmit::DATAGRAM_LEN_MAX;
 
 /// Maximum time that a client's packets are forwarded to its new home. It is long enough for the

@@ -13,7 +13,7 @@ use crate::command::{PeerId, PeerRole};
 use crate::engine::Engine;
 use crate::engine::peer::{Peer, PeerParams};
 use crate::event::Event;
-use crate::takeover::snapshot::ParsedSnapshot;
+use crate::peer::snapshot::ParsedSnapshot;
 
 impl Engine {
     /// Restores another node's peer connection from its snapshot. On failure, a new connection is

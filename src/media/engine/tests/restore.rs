@@ -3,7 +3,7 @@
 
 use super::takeover::{Call, Protocol};
 use super::*;
-use crate::takeover::snapshot::SRTP_INDEX_SKIP;
+use crate::peer::snapshot::SRTP_INDEX_SKIP;
 
 impl Call {
     /// Kills engine `from`, moves its floating IP to engine `to`, and restores the last checkpoints

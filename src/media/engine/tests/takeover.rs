@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::command::{Quirks, Restore};
 use crate::peer::dtls::Fingerprint;
+use crate::peer::snapshot::{decode, encode};
 use crate::rtp::rtcp::{Packet, packets};
-use crate::takeover::snapshot::{decode, encode};
 
 const V0_VIDEO_CID: &str = "b86d86f1-3479-4e06-b430-7fce90dad66f";
 const V0_AUDIO_CID: &str = "9087e8d2-2268-4e86-8fba-7cab58891f06";

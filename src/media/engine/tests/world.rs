@@ -23,10 +23,10 @@ use crate::peer::dtls::{self, Certificate, Fingerprint};
 use crate::peer::ice::{self, Credentials};
 use crate::peer::sctp;
 use crate::peer::sdp::{self, Description};
-use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_contexts};
-use crate::takeover::snapshot::{
+use crate::peer::snapshot::{
     ConnectionSnapshot, ParsedSnapshot, TransportSnapshot, decode, encode,
 };
+use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_contexts};
 
 /// SRTP profiles, in Chromium's order.
 const PROFILES: [SrtpProtectionProfile; 2] = [
@@ -342,35 +342,32 @@ impl World {
         let due = self.now + DELAY;
         for (index, engine) in self.engines.iter_mut().enumerate() {
             let from = engine_address(index);
-            let has_media = engine.has_media_waiting();
-            assert!(engine.forward(), "a few clients' packets fit");
-            if has_media {
-                engine.tick_early(self.now);
+            while let crate::engine::Output::Send(transmits) = engine.poll_output(self.now) {
+                for datagram in transmits.datagrams() {
+                    let bytes = transmits.bytes(datagram);
+                    if self.dead.contains(&index) {
+                        continue;
+                    }
+                    let ssrc_at = match classify(bytes) {
+                        Class::Rtp => Some((false, 8)),
+                        Class::Rtcp => Some((true, 4)),
+                        _ => None,
+                    };
+                    if let Some((is_rtcp, at)) = ssrc_at {
+                        let ssrc =
+                            u32::from_be_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
+                        let key = (datagram.to.remote(), is_rtcp, ssrc);
+                        self.ssrc_senders.entry(key).or_default().insert(index);
+                    }
+                    if classify(bytes) == Class::Relay && self.relay_losses > 0 {
+                        self.relay_losses -= 1;
+                        continue;
+                    }
+                    self.wire
+                        .push_back((due, from, datagram.to.remote(), bytes.to_vec()));
+                }
+                transmits.clear();
             }
-            let transmits = engine.transmits();
-            for datagram in transmits.datagrams() {
-                let bytes = transmits.bytes(datagram);
-                if self.dead.contains(&index) {
-                    continue;
-                }
-                let ssrc_at = match classify(bytes) {
-                    Class::Rtp => Some((false, 8)),
-                    Class::Rtcp => Some((true, 4)),
-                    _ => None,
-                };
-                if let Some((is_rtcp, at)) = ssrc_at {
-                    let ssrc = u32::from_be_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
-                    let key = (datagram.to.remote(), is_rtcp, ssrc);
-                    self.ssrc_senders.entry(key).or_default().insert(index);
-                }
-                if classify(bytes) == Class::Relay && self.relay_losses > 0 {
-                    self.relay_losses -= 1;
-                    continue;
-                }
-                self.wire
-                    .push_back((due, from, datagram.to.remote(), bytes.to_vec()));
-            }
-            transmits.clear();
             while let Some(event) = engine.poll_event() {
                 self.events.push((index, event));
                 self.event_times.push(self.now);

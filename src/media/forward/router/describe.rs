@@ -8,9 +8,9 @@ use flotilla_model::unit::Size;
 
 use crate::command::PeerId;
 use crate::event::Event;
-use crate::forward::parameters::ReceiveSection;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::track::{Track, quality_of};
+use crate::parameters::ReceiveSection;
 
 /// Merges the codecs from the publisher's `AddTrackRequest` into the track. Keeps values that the
 /// router learned after that request, such as SSRCs.
@@ -224,7 +224,7 @@ pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forward::parameters::{ExtensionIds, Feedback, ReceiveCodec};
+    use crate::parameters::{ExtensionIds, Feedback, ReceiveCodec};
 
     fn section(rids: &[&str], ssrcs: &[(u32, Option<u32>)]) -> ReceiveSection {
         ReceiveSection {

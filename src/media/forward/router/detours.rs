@@ -6,11 +6,11 @@ use std::time::Instant;
 use flotilla_model::id::NodeId;
 
 use crate::discard::Discard;
-use crate::forward::Wire;
 use crate::forward::router::{Router, RouterConfig};
 use crate::relay::keys::LinkEnd;
 use crate::relay::link::Link;
 use crate::relay::transit::{self, Detour, TransitKey};
+use crate::wire::Wire;
 
 impl Router {
     /// Authenticates a packet on a detour through this node, and forwards the inner relay packet to

@@ -7,13 +7,13 @@ use flotilla_model::unit::Bitrate;
 
 use crate::command::PeerId;
 use crate::discard::Discard;
-use crate::forward::Wire;
 use crate::forward::router::Router;
 use crate::forward::subscription::Subscription;
 use crate::forward::track::{Layer, Track};
 use crate::receive::report::SenderClock;
 use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, SenderInfo};
 use crate::stats::TrackSource;
+use crate::wire::Wire;
 
 impl Router {
     /// Handles a compound RTCP packet. RTT samples use `arrived`, which excludes time in the socket

@@ -7,7 +7,6 @@ use crate::codec::{Codec, opus, red};
 use crate::command::PeerId;
 use crate::discard::Discard;
 use crate::event::Event;
-use crate::forward::Wire;
 use crate::forward::router::{Router, describe};
 use crate::forward::track::{FanOutContext, Track};
 use crate::receive::demux::{Binding, Section, UnboundPacket};
@@ -16,6 +15,7 @@ use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::rtp::extension::{self, ForwardedExtensions, ReceiveExtensions};
 use crate::rtp::packet::Header;
 use crate::stats::TrackSource;
+use crate::wire::Wire;
 
 /// Assumed duration of an audio packet in codecs other than Opus.
 const AUDIO_PACKET: Duration = Duration::from_millis(20);
@@ -219,7 +219,6 @@ impl Router {
             .ok_or(Discard::UnknownStream)?;
         let accepted = layer.stream.receive(now, arrival, payload, has_nack)?;
         layer.is_declared = true;
-        let was_live = layer.is_live;
         if let Some(at) = layer.stream.nack.deadline() {
             self.timers.schedule_nack(at);
         }
@@ -227,7 +226,7 @@ impl Router {
             self.events.push_back(started(track));
             track.is_started = true;
         }
-        if !was_live {
+        if accepted.is_new_frame && track.record_frame(layer_index) {
             // Run layer selection immediately, so that subscribers do not miss a key frame at the
             // start of a newly active layer.
             track.select(now);
@@ -260,7 +259,7 @@ impl Router {
 impl Router {
     /// Sends pending packets to subscribers. Returns `false` if the transmit queue filled up. Drain
     /// the queue and call again before handling more packets.
-    pub fn forward<W: Wire>(&mut self, wire: &mut W) -> bool {
+    pub fn forward<W: Wire>(&mut self, _now: Instant, wire: &mut W) -> bool {
         while let Some(key) = self.pending.front() {
             // The track may have been removed since it was queued.
             if let Some(track) = self.tracks.get_mut(*key) {

@@ -10,7 +10,6 @@ use flotilla_model::id::{Epoch, NodeId};
 use flotilla_model::track::{Quality, Track as TrackInfo};
 
 use crate::discard::Discard;
-use crate::forward::Wire;
 use crate::forward::rewrite::SharedPacket;
 use crate::forward::router::{Router, describe};
 use crate::forward::select::choose;
@@ -27,6 +26,7 @@ use crate::relay::proxy::HEAD_LEN;
 use crate::relay::transit;
 use crate::rtp::sequence::extend_32;
 use crate::stats::TrackSource;
+use crate::wire::Wire;
 
 impl Router {
     pub(super) fn receive_relay<W: Wire>(

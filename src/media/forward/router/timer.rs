@@ -13,7 +13,6 @@ use flotilla_model::unit::Bitrate;
 
 use crate::command::PeerId;
 use crate::event::Event;
-use crate::forward::Wire;
 use crate::forward::router::Router;
 use crate::forward::select::{lower, step_down, step_up};
 use crate::forward::subscription::NO_LAYER;
@@ -28,6 +27,7 @@ use crate::send::congestion::LayerChange;
 use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
+use crate::wire::Wire;
 
 /// Minimum interval between the timer runs that state changes trigger. One run then handles many
 /// changes, which limits the CPU load that a client can cause.

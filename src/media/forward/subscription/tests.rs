@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::forward::parameters::ExtensionIds;
 use crate::forward::track::REORDER_CLIENT;
+use crate::parameters::ExtensionIds;
 use crate::receive::nack::Origin;
 use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::rtp::extension::ForwardedExtensions;

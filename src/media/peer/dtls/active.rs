@@ -14,7 +14,7 @@ use rtc_shared::TransportProtocol;
 
 use super::certificate::check_key_size;
 use super::{Dtls, DtlsSnapshot, Fingerprint, HANDSHAKE_TIMEOUT, PEER, Phase};
-use crate::peer::contain::contain;
+use crate::contain::contain;
 
 /// Maximum number of times that rtc-dtls re-encodes a handshake flight for retransmission. Later
 /// retransmissions reuse the stored datagrams.

@@ -22,9 +22,9 @@ use rtc_stun::message::{
 use rtc_stun::uattrs::UnknownAttributes;
 use rtc_stun::xoraddr::XorMappedAddress;
 
+use crate::contain::contain;
 use crate::discard::Discard;
 use crate::framing::FRAME_LEN_MAX;
-use crate::peer::contain::contain;
 
 /// Length of a STUN header in bytes.
 const HEADER_LEN: usize = 20;

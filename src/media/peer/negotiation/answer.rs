@@ -10,7 +10,7 @@ use super::{
     Due, Local, LocalDescription, Negotiation, NegotiationError, Remote, SECTIONS_TIMEOUT, Section,
     SectionRequest, Slot, offer, remote,
 };
-use crate::command::PeerRole;
+use crate::id::PeerRole;
 use crate::peer::sdp::write::{Body, MediaBody, Outgoing, OutgoingSection, Source, write};
 use crate::peer::sdp::{self, Description, Direction, Media, Parsed, Setup, codec, extension};
 

@@ -12,11 +12,12 @@
 use std::time::Instant;
 
 use flotilla_model::id::TrackSid;
+use flotilla_model::media::Quirks;
 use flotilla_model::track::{self, Encryption, Kind, Track};
 
 use super::publish::{BindState, Publication};
 use super::{Negotiation, Section, Slot, Subscription};
-use crate::command::{PeerRole, Quirks};
+use crate::id::PeerRole;
 use crate::peer::sdp;
 use crate::peer::sdp::codec::{self, Accepted, Format};
 
@@ -273,7 +274,7 @@ impl Section {
         let mut codecs = self.codecs.clone();
         let opus = self.receive.as_ref().and_then(|receive| receive.opus);
         for codec in &mut codecs {
-            if self.receive.is_none() {
+            if self.receive.is_none() || self.media.kind() == Some(Kind::Audio) {
                 codec.feedback.transport_cc = false;
             }
             if codec.format == Format::Opus {

@@ -10,7 +10,7 @@ use super::{
     ANSWER_TIMEOUT, DEBOUNCE, Local, LocalDescription, Negotiation, NegotiationError,
     OFFER_INTERVAL_MIN, REUSE_DELAY, Section, Slot, remote,
 };
-use crate::command::PeerRole;
+use crate::id::PeerRole;
 use crate::peer::sdp::{self, Direction, Media, Parsed, Setup, codec, extension};
 
 /// An offer that the client has not answered.

@@ -13,7 +13,7 @@ use flotilla_model::unit::Size;
 
 use super::choice::OpusSettings;
 use super::{Negotiation, Section};
-use crate::forward::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection};
+use crate::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection};
 use crate::peer::sdp::codec::{self, Accepted};
 use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Msid, SsrcPair};

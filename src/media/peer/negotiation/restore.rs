@@ -16,10 +16,10 @@ use flotilla_model::track::Kind;
 use rand::Rng;
 
 use super::{Assignment, Limits, Negotiation, NegotiationError, Section, Slot, remote};
-use crate::command::PeerRole;
+use crate::id::PeerRole;
 use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::{self, Description, Direction, Media, Msid, Parsed, codec, extension};
-use crate::takeover::snapshot::SentStream;
+use crate::peer::snapshot::SentStream;
 
 /// Time allowed for resubscribing after a takeover. Until it elapses, each media section stays
 /// reserved for the track that it carried before.

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
+use flotilla_model::media::Channel;
 
 use super::{DataLimits, SendError};
 use crate::backlog::Share;
-use crate::command::Channel;
 use crate::lossy::{ENTRY_BYTES, Fragment, LossyQueue, SendWindow};
 
 /// Bounds on the bytes of a lossy stream in rtc-sctp. A higher maximum allows bursts that overflow

@@ -65,7 +65,9 @@ impl Extension {
     /// Returns whether the extension applies to this media kind.
     fn applies_to(self, kind: Kind) -> bool {
         match self {
-            Self::Mid | Self::AbsSendTime | Self::TransportCc => true,
+            Self::Mid | Self::AbsSendTime => true,
+            // With transport-cc on audio too, Chromium keeps the queue of a narrow uplink full.
+            Self::TransportCc => kind == Kind::Video,
             Self::AudioLevel => kind == Kind::Audio,
             Self::Rid | Self::RepairedRid | Self::PlayoutDelay => kind == Kind::Video,
         }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use flotilla_model::cluster::LivenessEpoch;
 use flotilla_model::id::{NodeId, TrackSid};
+use flotilla_model::media::Settings;
 use minicbor::{Decode, Decoder, Encode, decode};
 
-use crate::command::Settings;
 use crate::path::{Local, Path, PathKind};
 
 /// Maximum number of outgoing RTP streams in a `PathSnapshot`. A client has at most 250
@@ -22,7 +22,7 @@ const GENERATIONS_MAX: usize = 3;
 
 /// Number of SRTP packet indices that a new home skips on each restored SSRC, to avoid nonce reuse.
 ///
-/// The previous home may use [at most this many indices](crate::takeover::credit) after a
+/// The previous home may use [at most this many indices](crate::peer::credit) after a
 /// checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), which leaves room for three
 /// consecutive takeovers.
 pub const SRTP_INDEX_SKIP: u64 = 1 << 13;

@@ -3,9 +3,10 @@
 
 use std::net::SocketAddr;
 
+use flotilla_model::media::Settings;
+
 use super::transport::{Fields, STREAMS_MAX};
 use super::*;
-use crate::command::Settings;
 use crate::path::PathKind;
 use crate::peer::dtls::Fingerprint;
 

@@ -13,8 +13,8 @@ use crate::peer::demux::{Class, classify};
 use crate::peer::dtls;
 use crate::peer::ice::request_ufrag;
 use crate::peer::ice::tests::Check;
+use crate::peer::snapshot::{decode, encode};
 use crate::peer::{sctp, srtp};
-use crate::takeover::snapshot::{decode, encode};
 
 const PROFILES: [SrtpProtectionProfile; 2] = [
     SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80,

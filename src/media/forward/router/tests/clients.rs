@@ -9,9 +9,7 @@ use flotilla_model::track::{Kind, Quality, Track as TrackInfo};
 
 use crate::codec::{red, vp8};
 use crate::command::{PeerId, Settings};
-use crate::forward::parameters::{
-    ExtensionIds, Feedback, ReceiveCodec, ReceiveSection, SendSection,
-};
+use crate::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection, SendSection};
 use crate::rtp::packet::{Fields, HEADER_LEN, Header};
 use crate::rtp::rtcp::{self, Packet, ReportBlock, SenderInfo, Writer};
 use crate::rtp::sequence::{distance_32, extend_16, first_extended};

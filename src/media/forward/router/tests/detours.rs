@@ -6,10 +6,10 @@ use flotilla_model::track::Kind;
 use super::clients::{Publisher, Subscriber};
 use super::world::{World, address, node_id};
 use crate::discard::Discard;
-use crate::forward::Wire;
 use crate::forward::router::tests::world::router;
 use crate::relay::keys::LinkEnd;
 use crate::relay::transit::Detour;
+use crate::wire::Wire;
 
 /// Creates three nodes and relays a track from node 0 to node 1.
 fn world() -> World {

@@ -126,10 +126,15 @@ fn subscriber_falls_back_to_a_lower_layer_while_its_layer_is_inactive() {
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
     world.run_ms(2_000);
     world.publisher_mut(1).encodings[2].is_paused = true;
-    world.run_ms(3_000);
+    world.run_ms(450);
     assert_eq!(world.subscriber(2).layers().last(), Some(&1));
-    world.publisher_mut(1).encodings[2].is_paused = false;
-    world.run_ms(2_000);
+    // A layer that returns only briefly is not chosen.
+    for is_paused in [false, true, false] {
+        world.publisher_mut(1).encodings[2].is_paused = is_paused;
+        world.run_ms(1_000);
+        assert_eq!(world.subscriber(2).layers().last(), Some(&1));
+    }
+    world.run_ms(1_000);
     assert_eq!(world.subscriber(2).layers().last(), Some(&2));
     world.subscriber(2).assert_decodable();
 }

@@ -12,7 +12,8 @@ use rand_chacha::ChaCha8Rng;
 use super::clients::{Publisher, Subscriber};
 use crate::command::PeerId;
 use crate::event::Event;
-use crate::forward::{Router, RouterConfig, Wire};
+use crate::forward::{Router, RouterConfig};
+use crate::wire::Wire;
 
 /// Loss, delay and jitter of a simulated network.
 #[derive(Clone, Copy, Debug)]
@@ -241,7 +242,7 @@ impl World {
         let now = self.now;
         let node = &mut self.nodes[node];
         let _ = node.router.handle_rtp(now, peer, bytes, &mut node.wire);
-        node.router.forward(&mut node.wire);
+        node.router.forward(now, &mut node.wire);
     }
 
     /// Delivers a relay datagram to a router without network delay.
@@ -348,7 +349,7 @@ impl World {
         if node.router.deadline().is_some_and(|at| at <= now) {
             node.router.handle_timeout(now, &mut node.wire);
         }
-        node.router.forward(&mut node.wire);
+        node.router.forward(now, &mut node.wire);
         while let Some(event) = node.router.poll_event() {
             node.events.push(event);
         }

@@ -1,9 +1,9 @@
 //! Tests of codec selection for publishers and of unsupported codecs on subscribers.
 
+use flotilla_model::media::Quirks;
 use flotilla_model::track::Encryption;
 
 use super::*;
-use crate::command::Quirks;
 use crate::peer::sdp::codec::Profile;
 
 const JS_V0_CID: &str = "b86d86f1-3479-4e06-b430-7fce90dad66f";

@@ -7,9 +7,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use flotilla_model::media::Channel;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
-use crate::command::Channel;
 use crate::peer::sctp::{
     CHANNELS, PEER, PreviousAssociation, Sctp, Session, contain, transport_config,
 };

@@ -11,13 +11,13 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use flotilla_model::media::Channel;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
 use super::inbound::{INITIAL_TSN, Inbound};
 use super::outbound::Outbound;
 use super::restart::AssociationRestart;
 use super::tracker::AssociationState;
-use crate::command::Channel;
 use crate::discard::Discard;
 use crate::peer::sctp::packet::has_valid_checksum;
 use crate::peer::sctp::wire::{self, Packet};

@@ -1,0 +1,87 @@
+//! Decides which simulcast layers a publisher is sending.
+//!
+//! A layer has stopped if it is overdue while other layers deliver frames. If all layers are idle,
+//! the publisher has paused the track, or its picture stands still, and nothing changes.
+//! A publisher that stopped a layer for lack of bandwidth often stops it again. Such a layer must
+//! therefore flow for a while before subscribers get it.
+
+use std::time::{Duration, Instant};
+
+use super::{Layer, Track, quality_of};
+use crate::forward::select::better;
+
+/// A layer is overdue after this many of its frame intervals, within the two bounds. The lower bound
+/// covers the frames that an encoder skips after a key frame.
+const INTERVALS_MAX: u32 = 4;
+const TIMEOUT_MIN: Duration = Duration::from_millis(300);
+const TIMEOUT_MAX: Duration = Duration::from_millis(1_200);
+/// Number of frames on other layers without which an overdue layer has not stopped.
+const MISSED_MIN: u8 = 4;
+/// How long a returning layer must flow.
+const STEADY_AFTER: Duration = Duration::from_millis(1_500);
+
+#[derive(Debug, Default)]
+pub(super) struct Liveness {
+    /// Frames that other layers have delivered since this layer's last frame.
+    missed: u8,
+    /// Whether the publisher stopped the layer although subscribers wanted it.
+    is_unsteady: bool,
+    /// When the unsteady layer began to flow again.
+    returned_at: Option<Instant>,
+}
+
+impl Layer {
+    fn is_flowing(&self, now: Instant) -> bool {
+        let [.., all] = self.stream.meter.rates();
+        let intervals = (Duration::from_secs(1) * INTERVALS_MAX).checked_div(all.fps.into());
+        let timeout = intervals.map_or(TIMEOUT_MAX, |time| time.clamp(TIMEOUT_MIN, TIMEOUT_MAX));
+        let arrival = self.stream.last_arrival;
+        arrival.is_some_and(|at| self.liveness.missed < MISSED_MIN || now < at + timeout)
+    }
+}
+
+impl Track {
+    /// Records a new frame on the layer `index`. Returns whether that layer may have become live.
+    pub fn record_frame(&mut self, index: usize) -> bool {
+        for (other, layer) in self.layers.iter_mut().enumerate() {
+            let missed = &mut layer.liveness.missed;
+            *missed = if other == index {
+                0
+            } else {
+                missed.saturating_add(1)
+            };
+        }
+        let layer = &self.layers[index];
+        !layer.is_live && layer.liveness.returned_at.is_none()
+    }
+
+    pub(super) fn update_live(&mut self, now: Instant) {
+        if let Some(live) = self.inbound.as_ref().and_then(|inbound| inbound.live) {
+            for (index, layer) in self.layers.iter_mut().enumerate() {
+                layer.is_live = live & 1 << index != 0;
+            }
+            return;
+        }
+        if !self.layers.iter().any(|layer| layer.is_flowing(now)) {
+            return;
+        }
+        let is_steady = |layer: &Layer| layer.is_flowing(now) && !layer.liveness.is_unsteady;
+        let has_steady = self.layers.iter().any(is_steady);
+        let wanted = self.wanted.reported;
+        for (index, layer) in self.layers.iter_mut().enumerate() {
+            let is_flowing = layer.is_flowing(now);
+            let liveness = &mut layer.liveness;
+            if !is_flowing {
+                let is_wanted =
+                    self.inbound.is_none() && better(wanted, quality_of(index)) == wanted;
+                let has_flowed = layer.is_live && layer.stream.last_arrival.is_some();
+                liveness.is_unsteady = is_wanted && (liveness.is_unsteady || has_flowed);
+                liveness.returned_at = None;
+            } else if liveness.is_unsteady {
+                let since = *liveness.returned_at.get_or_insert(now);
+                liveness.is_unsteady = has_steady && now < since + STEADY_AFTER;
+            }
+            layer.is_live = is_flowing && !liveness.is_unsteady;
+        }
+    }
+}
