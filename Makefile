@@ -133,6 +133,10 @@ bench-join: need-root livekit-suite-build setup build ## measure the time to fir
 	mkdir -p artifacts
 	$(VENV)/bin/python tests/interop/python/join_latency.py $(TARGET)/livekit-server --rtt $(or $(RTT),100) 2>artifacts/bench-join.log
 
+quality: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure picture and sound on bad links beside LiveKit (ONLY=pattern, SERVERS=flotilla, ROUNDS=1)
+	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
+		tests/quality/run.mjs
+
 compatibility: need-root setup build ## regenerate docs/compatibility.md from test results
 	mkdir -p artifacts
 	-$(MAKE) --ignore-errors unit unit-system interop interop-long livekit-suite 2>&1 | tee artifacts/compatibility.log

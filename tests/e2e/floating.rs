@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use flotilla_media::takeover::snapshot::SRTP_INDEX_SKIP;
+use flotilla_media::peer::snapshot::SRTP_INDEX_SKIP;
 use serde_json::json;
 use testkit::client::{Client, Options, Packet};
 use testkit::cluster::{Cluster, NodeSpec, free_udp, wait};
