@@ -25,6 +25,8 @@ pub struct Connectivity {
     pub force_tcp: bool,
     /// The smallest RSA key accepted in a client's DTLS certificate, in bits.
     pub dtls_rsa_min_bits: usize,
+    /// How video follows each subscriber's bandwidth.
+    pub congestion_control: CongestionControl,
     /// Conditions for moving one client from UDP to TCP or TURN/TLS.
     pub fallback: FallbackConfig,
     /// Longest wait of a lossy message for a congested client.
@@ -84,12 +86,43 @@ pub(crate) struct ConnectivityFile {
     proxy_protocol_trusted_cidrs: Vec<Network>,
 }
 
+/// Returns whether browsers accept `text` after `stun:`. One bad URL fails every peer connection.
+fn is_host_and_port(text: &str) -> bool {
+    let Ok(parsed) = text.parse::<http::uri::Authority>() else {
+        return false;
+    };
+    let port = parsed.port_u16().filter(|port| *port > 0);
+    let host = parsed.host();
+    !host.is_empty()
+        && text == port.map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
+}
+
+/// The keys `rtc.congestion_control.*`.
+#[derive(Clone, Copy, Deserialize, Debug)]
+#[serde(default)]
+pub struct CongestionControl {
+    /// Whether layers follow each subscriber's bandwidth.
+    pub enabled: bool,
+    /// Whether video may pause, unless a client decides otherwise.
+    pub allow_pause: bool,
+}
+
+impl Default for CongestionControl {
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            allow_pause: true,
+        }
+    }
+}
+
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct RtcSection {
     tcp_port: Option<u16>,
     force_tcp: bool,
     dtls_rsa_min_bits: Option<usize>,
+    congestion_control: CongestionControl,
     allow_tcp_fallback: Option<bool>,
     allow_udp_unstable_fallback: bool,
     tcp_fallback_rtt_threshold: u64,
@@ -206,14 +239,15 @@ impl Connectivity {
             "rtc.force_tcp",
             "needs an rtc.tcp_port other than 0",
         )?;
-        require(
-            rtc.stun_servers.iter().all(|server| {
-                let authority = server.parse::<http::uri::Authority>();
-                authority.is_ok_and(|parsed| !parsed.host().is_empty() && !server.contains('@'))
-            }),
-            "rtc.stun_servers",
-            "each server must be host or host:port, without `stun:`",
-        )?;
+        for server in &rtc.stun_servers {
+            require(
+                is_host_and_port(server),
+                "rtc.stun_servers",
+                &format!(
+                    "{server:?} is not `host` or `host:port`; omit `stun:`, and put an IPv6 address in brackets"
+                ),
+            )?;
+        }
         let dtls_rsa_min_bits = rtc.dtls_rsa_min_bits.unwrap_or(1024);
         require(
             (1024..=8192).contains(&dtls_rsa_min_bits),
@@ -222,6 +256,7 @@ impl Connectivity {
         )?;
         Ok(Self {
             dtls_rsa_min_bits,
+            congestion_control: rtc.congestion_control,
             stun_servers: rtc.stun_servers,
             tcp_port: rtc.tcp_port,
             force_tcp: rtc.force_tcp,
@@ -425,6 +460,15 @@ mod tests {
     fn invalid_turn_or_tls_setting_is_reported_with_its_config_key() {
         for (text, key) in [
             ("turn: {enabled: true}", "turn.enabled"),
+            (
+                "rtc: {stun_servers: ['stun:example.org']}",
+                "rtc.stun_servers",
+            ),
+            (
+                "rtc: {stun_servers: ['example.org:99999']}",
+                "rtc.stun_servers",
+            ),
+            ("rtc: {stun_servers: ['example.org:0']}", "rtc.stun_servers"),
             ("rtc: {dtls_rsa_min_bits: 512}", "rtc.dtls_rsa_min_bits"),
             (
                 "rtc: {stun_servers: ['stun:a.example.org:3478']}",

@@ -17,7 +17,11 @@ pub fn render() -> String {
          Keys marked **cluster** must be equal on all nodes: their hash is compared when a node joins.\n",
     );
     let mut section = "";
-    for key in keys::all() {
+    let mut sorted: Vec<_> = keys::all().collect();
+    sorted.sort_by_key(|key| {
+        keys::all().position(|first| section_of(first.path).0 == section_of(key.path).0)
+    });
+    for key in sorted {
         let (of, leaf) = section_of(key.path);
         if of != section || page.ends_with("joins.\n") {
             section = of;

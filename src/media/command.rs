@@ -142,6 +142,13 @@ pub enum Command {
         /// True to suspend the peer, false to resume it.
         suspended: bool,
     },
+    /// Sets the connection quality that subscribers learn about a publisher.
+    SetConnectionQuality {
+        /// The publisher's peer connection.
+        peer: PeerId,
+        /// The quality over all the participant's peer connections.
+        quality: flotilla_model::media::ConnectionQuality,
+    },
     /// A client's trickled ICE candidate. An ICE-lite agent learns addresses from connectivity
     /// checks, so the engine only validates and counts it.
     Candidate {

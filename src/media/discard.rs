@@ -46,11 +46,13 @@ pub enum Discard {
     LimitReached,
     /// An empty retransmission, sent as a bandwidth probe.
     Probe,
+    /// Transport-cc feedback about packets that were never sent, or with impossible arrival times.
+    ImpossibleFeedback,
 }
 
 impl Discard {
     /// All reasons, in discriminant order.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Truncated,
         Self::Malformed,
         Self::UnknownProtocol,
@@ -70,6 +72,7 @@ impl Discard {
         Self::StaleEpoch,
         Self::LimitReached,
         Self::Probe,
+        Self::ImpossibleFeedback,
     ];
 
     /// Returns the reason's stable metric label.
@@ -95,6 +98,7 @@ impl Discard {
             Self::StaleEpoch => "stale_epoch",
             Self::LimitReached => "limit_reached",
             Self::Probe => "probe",
+            Self::ImpossibleFeedback => "impossible_feedback",
         }
     }
 }

@@ -85,6 +85,8 @@ pub struct EngineConfig {
     pub fresh_certificate: Arc<Certificate>,
     /// The smallest RSA key accepted in a client's DTLS certificate, in bits.
     pub rsa_bits_min: usize,
+    /// Whether layers follow each subscriber's bandwidth.
+    pub has_congestion_control: bool,
     /// The shard's local ICE candidates, highest priority first.
     pub candidates: Vec<Candidate>,
     /// Initial value of the nonce counters for relay encryption. When a shard replaces its engine,
@@ -132,6 +134,7 @@ impl EngineConfig {
             relay_secret,
             fresh_certificate: certificate.clone(),
             rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
+            has_congestion_control: true,
             certificate,
             candidates: candidates.into_iter().map(Candidate::Udp).collect(),
             counters_from: 0,
@@ -218,6 +221,7 @@ impl Engine {
                 relay_secret: config.relay_secret,
                 counters_from: config.counters_from,
                 seed,
+                has_congestion_control: config.has_congestion_control,
             },
         );
         Self {

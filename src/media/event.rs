@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_model::id::{NodeId, TrackSid};
-use flotilla_model::media::PathEvent;
+use flotilla_model::media::{ConnectionQuality, PathEvent};
 use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
@@ -112,6 +112,31 @@ pub enum Event {
         peer: PeerId,
         /// The subscribed track.
         track: TrackSid,
+    },
+    /// A video subscription has paused for lack of bandwidth, or is active again.
+    StreamState {
+        /// The subscriber's peer connection.
+        peer: PeerId,
+        /// The subscribed track.
+        track: TrackSid,
+        /// False if the track is active again.
+        is_paused: bool,
+    },
+    /// The quality of a peer connection has reached another level. It starts as excellent.
+    ConnectionQuality {
+        /// The measured peer connection.
+        peer: PeerId,
+        /// The new quality.
+        quality: ConnectionQuality,
+    },
+    /// The connection quality of a subscribed track's publisher is first known, or has changed.
+    PublisherQuality {
+        /// The subscriber's peer connection.
+        peer: PeerId,
+        /// The subscribed track.
+        track: TrackSid,
+        /// The publisher's quality.
+        quality: ConnectionQuality,
     },
     /// A subscribed track is not sent, because the client does not support its codec.
     CodecUnsupported {

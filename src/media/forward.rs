@@ -6,7 +6,9 @@
 //! The engine feeds the router decrypted packets and commands, and implements [`Wire`](crate::wire::Wire) to transmit
 //! the output.
 
+mod numbering;
 pub mod peer;
+pub mod quality;
 pub mod rewrite;
 mod router;
 pub mod select;

@@ -4,6 +4,7 @@
 //! and sends its output. This crate uses no sockets, clocks, threads or locks.
 
 pub mod backlog;
+pub mod bwe;
 pub mod codec;
 pub mod command;
 mod contain;

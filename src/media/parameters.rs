@@ -16,8 +16,8 @@ pub struct ExtensionIds {
     pub repaired_rid: Option<u8>,
     /// `urn:ietf:params:rtp-hdrext:ssrc-audio-level` (RFC 6464).
     pub audio_level: Option<u8>,
-    /// `http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01`. Used only on
-    /// inbound packets, because congestion control towards subscribers uses REMB.
+    /// `http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01`. Outbound packets
+    /// have it only with RTX, because a repeated packet must not get a new number.
     pub twcc: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/abs-send-time`.
     pub abs_send_time: Option<u8>,

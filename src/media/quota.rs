@@ -4,6 +4,7 @@
 //! limiter therefore counts the requests and reports inside each packet.
 
 use crate::rtp::rtcp::{self, Packet};
+use crate::rtp::twcc;
 
 /// Maximum RTCP feedback per client and second, in the units of [`cost`].
 pub(crate) const FEEDBACK_MAX: u32 = 20_000;
@@ -24,6 +25,8 @@ pub(crate) fn cost(compound: &[u8]) -> u32 {
             }
             Ok(Packet::Fir(entries)) => 1 + entries.count() as u32,
             Ok(Packet::Bye(ssrcs)) => 1 + ssrcs.count() as u32,
+            // A few bytes of run-length chunks can describe thousands of packets.
+            Ok(Packet::Twcc(whole)) => 10 + u32::from(twcc::status_count(whole)) / 4,
             Ok(_) => 1,
             Err(_) => return cost,
         };

@@ -1,10 +1,10 @@
-//! Per-subscriber send state: sequence number mapping, retransmissions, RTCP reports and congestion
-//! control.
+//! Per-subscriber send state: sequence number mapping, retransmissions, RTCP reports and pauses
+//! for a stalled TCP connection.
 //!
 //! `segment` maps the publisher's sequence numbers to the subscriber's. `history` keeps earlier
 //! mappings to answer NACKs. `report` handles RTCP reports and measures the RTT.
 
-pub mod congestion;
 pub mod report;
 pub mod retransmit;
 pub mod segment;
+pub mod stall;

@@ -59,6 +59,61 @@ pub enum PathEvent {
     },
 }
 
+/// A participant's connection quality, in LiveKit's points from 20 to 100.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ConnectionQuality(u8);
+
+/// The levels of `livekit.ConnectionQuality`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QualityLevel {
+    /// A publisher sends nothing at all.
+    Lost,
+    /// Up to 40 points.
+    Poor,
+    /// Up to 80 points.
+    Good,
+    /// Above 80 points.
+    Excellent,
+}
+
+impl ConnectionQuality {
+    /// The quality of a publisher that sends nothing at all.
+    pub const LOST: Self = Self(20);
+    /// The lowest quality of a connection that still carries packets.
+    pub const WORST: Self = Self(30);
+    /// The quality without any loss.
+    pub const BEST: Self = Self(100);
+
+    /// Returns the quality with these points, limited to the valid range.
+    #[must_use]
+    pub fn new(points: u8) -> Self {
+        Self(points).clamp(Self::LOST, Self::BEST)
+    }
+
+    /// Returns the points.
+    #[must_use]
+    pub const fn points(self) -> u8 {
+        self.0
+    }
+
+    /// Returns the level that SDKs show.
+    #[must_use]
+    pub const fn level(self) -> QualityLevel {
+        match self.0 {
+            ..=20 => QualityLevel::Lost,
+            21..=40 => QualityLevel::Poor,
+            41..=80 => QualityLevel::Good,
+            _ => QualityLevel::Excellent,
+        }
+    }
+}
+
+impl Default for ConnectionQuality {
+    fn default() -> Self {
+        Self::BEST
+    }
+}
+
 /// Workarounds for clients whose behaviour differs from their SDP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Quirks {
@@ -79,7 +134,7 @@ pub struct Quirks {
 }
 
 /// A subscriber's settings for one track.
-#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Debug)]
 pub struct Settings {
     /// Whether the track is forwarded to the subscriber.
     #[n(0)]
@@ -90,6 +145,18 @@ pub struct Settings {
     /// Maximum frame rate; 0 means unlimited.
     #[n(2)]
     pub fps_max: u32,
+    /// Whether the track is a screen share, which gets bandwidth before all cameras.
+    #[cbor(n(3), default)]
+    pub is_screen_share: bool,
+    /// The subscriber's priority for the track: 1 is the highest, and 0 is unset and the lowest.
+    #[cbor(n(4), default)]
+    pub priority: u8,
+    /// The area on the subscriber's screen, in pixels; 0 if unknown. Larger tracks get bandwidth first.
+    #[cbor(n(5), default)]
+    pub pixels: u32,
+    /// Whether the lowest layer is sent even if it does not fit the subscriber's bandwidth.
+    #[cbor(n(6), default)]
+    pub never_pauses: bool,
 }
 
 impl Default for Settings {
@@ -98,6 +165,10 @@ impl Default for Settings {
             enabled: true,
             quality: Quality::High,
             fps_max: 0,
+            is_screen_share: false,
+            priority: 0,
+            pixels: 0,
+            never_pauses: false,
         }
     }
 }

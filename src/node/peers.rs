@@ -163,6 +163,10 @@ pub fn command(
                 .map(|peer| engine::Command::SetSuspended { peer, suspended })
                 .into();
         }
+        Command::SetConnectionQuality(quality) => engine::Command::SetConnectionQuality {
+            peer: of(Target::Publisher),
+            quality,
+        },
         Command::Candidate { target, candidate } => engine::Command::Candidate {
             peer: of(target),
             candidate,
@@ -279,6 +283,19 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
         From::TrackStarted { peer, track } => (peer, Event::TrackStarted { track }),
         From::TrackEnded { peer, track } => (peer, Event::TrackEnded { track }),
         From::SubscriptionStarted { peer, track } => (peer, Event::SubscriptionStarted { track }),
+        From::StreamState {
+            peer,
+            track,
+            is_paused,
+        } => (peer, Event::StreamState { track, is_paused }),
+        From::ConnectionQuality { peer, quality } => {
+            (peer, Event::ConnectionQuality(target(peer), quality))
+        }
+        From::PublisherQuality {
+            peer,
+            track,
+            quality,
+        } => (peer, Event::PublisherQuality(track, quality)),
         From::CodecUnsupported { peer, track } => (peer, Event::CodecUnsupported { track }),
         From::ChannelOpen { peer, channel } => (
             peer,

@@ -160,6 +160,8 @@ pub struct SessionConfig {
     pub ice_servers: Vec<IceServer>,
     /// The `stun:` URL of this node's media port, for clients that need an ICE server.
     pub own_stun_url: Option<String>,
+    /// Whether video may pause for a client that has not set `subscriber_allow_pause`.
+    pub allow_pause: bool,
     /// Whether this node offers ICE-TCP candidates.
     pub has_ice_tcp: bool,
     /// Conditions for a fallback from UDP.
@@ -222,6 +224,7 @@ impl SessionConfig {
             keys,
             ice_servers: Vec::new(),
             own_stun_url: None,
+            allow_pause: true,
             has_ice_tcp: true,
             fallback: FallbackConfig {
                 on_failure: true,

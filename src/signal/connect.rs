@@ -115,6 +115,8 @@ pub struct JoinParameters {
     pub auto_subscribe_data: bool,
     /// Whether the client requests video quality by the size of its video elements.
     pub adaptive_stream: bool,
+    /// The client's `subscriber_allow_pause` option, if it has set one.
+    pub allow_pause: Option<bool>,
     /// Participant metadata. Unless empty, it overrides the token's metadata.
     pub metadata: String,
     /// Participant attributes, merged into those of the token.
@@ -339,6 +341,7 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
             .as_ref()
             .is_some_and(|s| s.auto_subscribe_data_track()),
         adaptive_stream: settings.as_ref().is_some_and(|s| s.adaptive_stream),
+        allow_pause: settings.as_ref().and_then(|s| s.subscriber_allow_pause),
         metadata: request.metadata,
         attributes: request.participant_attributes.into_iter().collect(),
         add_tracks: request.add_track_requests,
@@ -385,6 +388,7 @@ fn from_query(query: &Query) -> Result<JoinParameters, HttpError> {
         auto_subscribe: query.flag("auto_subscribe").unwrap_or(true),
         auto_subscribe_data: query.flag("auto_subscribe_data_track").unwrap_or(false),
         adaptive_stream: query.flag("adaptive_stream").unwrap_or(false),
+        allow_pause: query.flag("subscriber_allow_pause"),
         attributes: attributes(query.get("attributes").unwrap_or_default())?,
         reconnect: query.flag("reconnect").unwrap_or(false).then(|| Reconnect {
             sid: some_sid(text("sid")),

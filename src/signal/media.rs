@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_model::id::{Epoch, TrackSid};
-pub use flotilla_model::media::{CandidateProtocol, Channel, PathEvent, Quirks, Settings};
+pub use flotilla_model::media::{
+    CandidateProtocol, Channel, ConnectionQuality, PathEvent, Quirks, Settings,
+};
 use flotilla_model::track::{Quality, Track, TrackCodec};
 
 /// Identifies one of a client's peer connections.
@@ -87,6 +89,8 @@ pub enum Command {
         /// True to suspend the peer connections, false to resume them.
         suspended: bool,
     },
+    /// Sets the connection quality that the subscribers of the client's tracks learn.
+    SetConnectionQuality(ConnectionQuality),
     /// Adds a remote ICE candidate.
     Candidate {
         /// The peer connection that the candidate belongs to.
@@ -235,6 +239,17 @@ pub enum Event {
         /// The track that is now being forwarded.
         track: TrackSid,
     },
+    /// A video subscription has paused for lack of bandwidth, or is active again.
+    StreamState {
+        /// The subscribed track.
+        track: TrackSid,
+        /// False if the track is active again.
+        is_paused: bool,
+    },
+    /// The quality of one of the client's peer connections has reached another level.
+    ConnectionQuality(Target, ConnectionQuality),
+    /// The connection quality of a subscribed track's publisher is first known, or has changed.
+    PublisherQuality(TrackSid, ConnectionQuality),
     /// A subscription cannot start, because the client does not support the track's codec.
     CodecUnsupported {
         /// The track with the unsupported codec.

@@ -29,6 +29,7 @@ use crate::media;
 use crate::token::Claims;
 
 mod blobs;
+mod connection_quality;
 mod core;
 mod data;
 mod data_tracks;

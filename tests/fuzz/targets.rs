@@ -56,6 +56,9 @@ pub(crate) const TARGETS: &[Target] = &[
     ("restore", restore),
     ("datagrams", datagrams),
     ("dtls", peer::dtls::check_handshake),
+    ("transport_cc", |bytes| {
+        flotilla_media::bwe::check_feedback(Instant::now(), bytes)
+    }),
     ("rtp", rtp_packet),
     ("rtcp", rtcp_compound),
     ("payload", payload),

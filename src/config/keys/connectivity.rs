@@ -1,19 +1,31 @@
-//! Descriptions of the configuration keys for STUN, DTLS, TLS and TURN.
+//! Descriptions of the configuration keys for congestion control, STUN, DTLS, TLS and TURN.
 
 use super::{Key, list, node};
 
 pub(super) const KEYS: &[Key] = &[
     list(node(
         "rtc.stun_servers",
-        "list of host:port",
+        "list of host or host:port",
         "[]",
         "STUN servers to name to clients. Clients reach a node without one. The ESP32 SDK gets the node itself if no STUN or TURN server is set.",
     )),
     node(
+        "rtc.congestion_control.enabled",
+        "true or false",
+        "true",
+        "Choose each subscriber's video layers by its bandwidth. See docs/media.md.",
+    ),
+    node(
+        "rtc.congestion_control.allow_pause",
+        "true or false",
+        "true",
+        "Pause video if even its lowest layer does not fit. A client's `subscriberAllowPause` overrides it. LiveKit's default is false.",
+    ),
+    node(
         "rtc.dtls_rsa_min_bits",
         "number",
         "1024",
-        "The smallest RSA key in a client's DTLS certificate, up to 8192. A higher bound excludes the ESP32 SDK before 0.3.10. See SECURITY.md.",
+        "The smallest RSA key in a client's DTLS certificate, from 1024 to 8192. A higher bound excludes the ESP32 SDK before 0.3.10. See SECURITY.md.",
     ),
     node(
         "tls.port",

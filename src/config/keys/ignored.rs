@@ -97,12 +97,22 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "send-side estimation is always on, and has no settings",
+        &[
+            "rtc.congestion_control.stream_allocator",
+            "rtc.congestion_control.remote_bwe",
+            "rtc.congestion_control.use_send_side_bwe_interceptor",
+            "rtc.congestion_control.use_send_side_bwe",
+            "rtc.congestion_control.send_side_bwe_pacer",
+            "rtc.congestion_control.send_side_bwe",
+        ],
+    ),
+    (
         "not supported by this version",
         &[
             "debug_handler",
             "debug_handler_port",
             "rtc.enable_warp",
-            "rtc.congestion_control",
             "audio",
             "video",
             "room.playout_delay",

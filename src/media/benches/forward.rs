@@ -84,6 +84,7 @@ struct Bench {
 impl Bench {
     fn new(start: Instant, subscribers: u64, profile: Option<Profile>) -> Self {
         let config = RouterConfig {
+            has_congestion_control: true,
             node: NodeId(1),
             boot: BootId(1),
             shard: 0,

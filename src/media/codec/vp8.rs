@@ -23,6 +23,8 @@ pub struct Descriptor {
     pub tl0: u8,
     /// Temporal layer, 0 if absent.
     pub temporal: u8,
+    /// Whether the frame depends only on temporal layer 0 (the Y bit).
+    pub is_layer_sync: bool,
     /// Whether this is the first packet of the frame's first partition.
     pub is_frame_start: bool,
 }
@@ -63,6 +65,7 @@ impl Descriptor {
             let byte = *payload.get(usize::from(at))?;
             if extended & 0x20 != 0 {
                 descriptor.temporal = byte >> 6;
+                descriptor.is_layer_sync = byte & 0x20 != 0;
             }
             at += 1;
         }

@@ -73,6 +73,9 @@ impl Engine {
                     self.advance(now, id);
                 }
             }
+            Command::SetConnectionQuality { peer, quality } => {
+                self.router.set_participant_quality(peer, quality)
+            }
             Command::Candidate { candidate, .. } => self.handle_candidate(&candidate),
             Command::Publish { peer, track, epoch } => self.publish(now, peer, track, epoch),
             Command::Unpublish { track } => self.unpublish(now, &track),
@@ -138,6 +141,11 @@ impl Engine {
             self.push_event(Event::Failed { peer: id, reason });
             return;
         }
+        let transport = params
+            .restore
+            .as_ref()
+            .and_then(|restore| restore.transport.as_ref());
+        let bandwidth = transport.and_then(|transport| transport.fields().bandwidth);
         let peer = match Peer::new(now, &self.config, params, &mut self.rng) {
             Ok(peer) => peer,
             Err(reason) => {
@@ -148,6 +156,7 @@ impl Engine {
         self.ufrags
             .insert(peer.transport.local_credentials().ufrag.clone(), id);
         self.peers.insert(id, Box::new(peer));
+        self.router.restore_bandwidth(now, id, bandwidth);
         self.advance(now, id);
     }
 

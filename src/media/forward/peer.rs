@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 
+use crate::bwe::Estimator;
+use crate::forward::quality::QualityMeter;
 use crate::index::IdMap;
 use crate::parameters::SendSection;
 use crate::peer::snapshot::SentStream;
 use crate::receive::demux::Demux;
 use crate::rtp::twcc::Arrivals;
-use crate::send::congestion::Congestion;
+use crate::send::stall::Stall;
 
 /// Assumed RTT to a publisher, until the delay between a NACK and its retransmission has been
 /// measured.
@@ -42,8 +44,14 @@ pub struct Peer {
     pub restored_streams: Vec<SentStream>,
     /// When the connection was restored on this node.
     pub restored_at: Option<Instant>,
-    /// Congestion control state for media sent to the client.
-    pub congestion: Congestion,
+    /// The bandwidth estimate, from the first video section on.
+    pub estimator: Option<Box<Estimator>>,
+    /// The id of the transport-cc extension on outbound video, if negotiated.
+    pub transport_cc: Option<u8>,
+    /// The video pause of a client that reads its TCP connection too slowly.
+    pub stall: Stall,
+    /// Measures the connection quality.
+    pub quality: QualityMeter,
     /// When the next receiver report is due.
     pub report_at: Instant,
     /// Last REMB estimate sent to the peer, in bits per second.
@@ -67,7 +75,10 @@ impl Peer {
             sent: IdMap::default(),
             restored_streams: Vec::new(),
             restored_at: None,
-            congestion: Congestion::default(),
+            estimator: None,
+            transport_cc: None,
+            stall: Stall::default(),
+            quality: QualityMeter::default(),
             report_at: now,
             remb_bps: 0,
             rtt: None,

@@ -107,6 +107,8 @@ impl Template {
             at += 1 + value.len();
             offset
         };
+        // The first element has a fixed offset, where `set_transport_sequence` finds it.
+        element(ids.twcc, &[0; 2]);
         template.abs_send_time_at = element(ids.abs_send_time, &[0; 3]);
         template.audio_level_at = element(ids.audio_level, &[0]);
         template.playout_delay_at = element(ids.playout_delay, &[0; 3]);
@@ -316,12 +318,47 @@ pub fn write_blank(
         }
         return start + len;
     }
-    // Set the P bit and put the padding length in the last byte (RFC 3550 §5.1).
-    let end = start + usize::from(PADDING_LEN);
+    pad(buffer, start, PADDING_LEN)
+}
+
+/// Writes a probe packet: the most padding that RTP allows, on the RTX stream. Returns its length.
+pub fn write_probe(
+    buffer: &mut [u8],
+    repair: &Template,
+    (sequence, timestamp): (u16, u32),
+    now: [u8; 3],
+) -> usize {
+    let fields = Fields {
+        marker: false,
+        payload_type: repair.payload_type,
+        sequence,
+        timestamp,
+        ssrc: repair.ssrc,
+    };
+    repair.write(buffer, fields, &ForwardedExtensions::default(), now);
+    pad(buffer, repair.header_len(), u8::MAX)
+}
+
+/// Appends `len` bytes of padding at `start` (RFC 3550 §5.1). Returns the packet's length.
+fn pad(buffer: &mut [u8], start: usize, len: u8) -> usize {
+    let end = start + usize::from(len);
     buffer[0] |= 0x20;
     buffer[start..end].fill(0);
-    buffer[end - 1] = PADDING_LEN;
+    buffer[end - 1] = len;
     end
+}
+
+/// Writes the result of `number` into a packet's transport-cc extension, if it has one with this id.
+#[inline]
+pub fn set_transport_sequence(packet: &mut [u8], id: u8, number: impl FnOnce() -> u16) {
+    const AT: usize = HEADER_LEN + 4;
+    let has_extensions = packet.first().is_some_and(|first| first & 0x10 != 0);
+    if let Some([tag, value @ ..]) = packet.get_mut(AT..AT + 3)
+        && has_extensions
+        && *tag == id << 4 | 1
+    {
+        value.copy_from_slice(&number().to_be_bytes());
+    }
 }
 
 /// Writes an RTX packet (RFC 4588 §4). `sequence` is the RTX stream's sequence number, and `now` is

@@ -15,6 +15,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use slab::Slab;
 
+use crate::bwe::Estimator;
 use crate::command::{PeerId, Settings};
 use crate::discard::{Discard, DiscardCounts};
 use crate::event::Event;
@@ -33,10 +34,12 @@ use crate::rtp::twcc::Arrivals;
 use crate::stats::{Stats, TrackSource, Traffic};
 use crate::wire::Wire;
 
+mod allocation;
 mod describe;
 mod detours;
 mod feedback;
 mod media;
+mod quality;
 mod relays;
 mod stats;
 mod timer;
@@ -63,6 +66,8 @@ pub struct RouterConfig {
     pub counters_from: u64,
     /// Seed for SSRCs and sequence numbers.
     pub seed: [u8; 32],
+    /// Whether layers follow each subscriber's bandwidth.
+    pub has_congestion_control: bool,
 }
 
 /// The properties of a track that a subscriber's SDP needs.
@@ -100,6 +105,10 @@ pub struct Router {
     /// traffic. Holds the sending node, the proxy header and the datagram's byte range.
     proxied: Option<(NodeId, ProxyHeader, Range<usize>)>,
     timers: Timers,
+    /// The peers whose video needs a new allocation before the next periodic one.
+    unallocated: IdSet<PeerId>,
+    /// The peers to which a probe is being sent.
+    probing: Vec<PeerId>,
     /// Indices in `tracks` of the tracks whose packets await fan-out, oldest first.
     pending: VecDeque<usize>,
     events: VecDeque<Event>,
@@ -128,6 +137,8 @@ impl Router {
             transit_packets: 0,
             proxied: None,
             timers: Timers::new(now),
+            unallocated: IdSet::default(),
+            probing: Vec::new(),
             pending: VecDeque::with_capacity(64),
             events: VecDeque::with_capacity(64),
             discards: DiscardCounts::default(),
@@ -170,11 +181,29 @@ impl Router {
     }
 
     /// Replaces the negotiated media sections on which the router sends to a peer.
-    pub fn set_send(&mut self, now: Instant, peer: PeerId, sections: Vec<SendSection>) {
+    pub fn set_send(&mut self, now: Instant, peer: PeerId, mut sections: Vec<SendSection>) {
         let state = self
             .peers
             .entry(peer)
             .or_insert_with(|| Peer::new(now, &mut self.rng));
+        // One connection has one sequence of transport-wide numbers, under one extension id.
+        let mut video = sections
+            .iter()
+            .filter(|section| section.kind == Kind::Video)
+            .peekable();
+        if video.peek().is_some() {
+            let id = video.find_map(|section| section.extensions.twcc);
+            state.transport_cc = id.filter(|_| self.config.has_congestion_control);
+            let estimator = state
+                .estimator
+                .get_or_insert_with(|| Box::new(Estimator::new(now, None)));
+            estimator.expect_feedback(state.transport_cc.is_some());
+        }
+        for section in &mut sections {
+            let is_numbered =
+                |id: &u8| section.kind == Kind::Video && Some(*id) == state.transport_cc;
+            section.extensions.twcc = section.extensions.twcc.filter(is_numbered);
+        }
         let before = std::mem::replace(&mut state.sections, sections);
         state.sent.clear();
         for section in &state.sections {
@@ -195,7 +224,7 @@ impl Router {
         for track in tracks {
             self.bind(peer, &track);
         }
-        self.timers.run_soon();
+        self.allocate_soon(peer);
     }
 
     /// Binds a subscription to its negotiated SDP media section, if both exist.
@@ -352,7 +381,7 @@ impl Router {
                 .insert(index, Subscription::new(now, peer, settings, start)),
         }
         self.bind(peer, track);
-        self.timers.run_soon();
+        self.allocate_soon(peer);
     }
 
     /// Removes a peer's subscription to a track.
@@ -376,7 +405,7 @@ impl Router {
         let known = self.by_sid.get(track).map(|key| &mut self.tracks[*key]);
         if let Some(subscription) = known.and_then(|known| known.subscription_mut(peer)) {
             subscription.settings = settings;
-            self.timers.run_soon();
+            self.allocate_soon(peer);
         }
     }
 
@@ -402,6 +431,7 @@ impl Router {
     /// the client again which qualities to publish (dynacast), because this node cannot know what
     /// the previous home last requested.
     pub fn peer_resumed(&mut self, now: Instant, peer_id: PeerId) {
+        self.allocate(now, peer_id);
         let Some(peer) = self.peers.get_mut(&peer_id) else {
             return;
         };
@@ -620,7 +650,11 @@ impl Router {
             let ping = links.map(Link::next_ping).min()?;
             return Some(ping.max(self.timers.next()));
         }
-        Some(self.timers.next())
+        let probes = self
+            .probing
+            .iter()
+            .filter_map(|id| self.peers.get(id)?.estimator.as_ref()?.probe_deadline());
+        probes.chain([self.timers.next()]).min()
     }
 
     /// Returns the next event. Call it until it returns `None`.

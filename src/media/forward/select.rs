@@ -41,26 +41,6 @@ pub fn better(a: Quality, b: Quality) -> Quality {
     }
 }
 
-/// Returns the next lower quality, stopping at `Low`.
-#[must_use]
-pub fn step_down(quality: Quality) -> Quality {
-    match quality {
-        Quality::High => Quality::Medium,
-        Quality::Off => Quality::Off,
-        _ => Quality::Low,
-    }
-}
-
-/// Returns the next higher quality, stopping at `High`.
-#[must_use]
-pub fn step_up(quality: Quality) -> Quality {
-    match quality {
-        Quality::Low => Quality::Medium,
-        Quality::Off => Quality::Low,
-        _ => Quality::High,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,8 +67,5 @@ mod tests {
         assert_eq!(better(Low, Medium), Medium);
         assert_eq!(lower(Off, High), Off);
         assert_eq!(lower(Medium, High), Medium);
-        assert_eq!(step_down(High), Medium);
-        assert_eq!(step_down(Low), Low);
-        assert_eq!(step_up(Medium), High);
     }
 }

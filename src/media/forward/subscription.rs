@@ -6,15 +6,18 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::TrackSid;
+use flotilla_model::media::ConnectionQuality;
 use flotilla_model::track::{Kind, Quality};
 use flotilla_model::unit::Bitrate;
 
+use crate::bwe::allocator::{ALL_FRAMES, VideoLayer};
 use crate::codec::Codec;
 use crate::command::{PeerId, Settings};
 use crate::forward::rewrite::{
-    SharedPacket, Template, abs_send_time, write_blank, write_media, write_repair,
+    SharedPacket, Template, abs_send_time, write_blank, write_media, write_probe, write_repair,
 };
 use crate::forward::select::lower;
+use crate::forward::track::quality_of;
 use crate::parameters::SendSection;
 use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
 use crate::receive::report::{SenderClock, to_ticks};
@@ -26,6 +29,10 @@ use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
 use crate::wire::{RtpSink, Wire};
+
+mod temporal;
+
+use temporal::{Decision, TemporalFilter};
 
 /// Sentinel layer index meaning that no layer is selected.
 pub const NO_LAYER: u8 = u8::MAX;
@@ -80,8 +87,9 @@ pub struct Subscription {
     silence_frames: u8,
     /// The subscriber's track settings.
     pub settings: Settings,
-    /// Quality limit set by [`crate::send::congestion`].
-    pub cap: Quality,
+    /// The highest layer that the subscriber's bandwidth allows. `None` pauses the track.
+    pub allocated: Option<VideoLayer>,
+    temporal: TemporalFilter,
     /// When the next sender report is due. `None` means immediately.
     pub report_at: Option<Instant>,
     /// State that is not needed for every packet.
@@ -96,6 +104,8 @@ pub struct Cold {
     pub nacks: u64,
     /// Number of key frame requests from the subscriber.
     pub plis: u64,
+    /// The publisher's connection quality, as last reported to the subscriber.
+    pub publisher_quality: Option<ConnectionQuality>,
     /// Number of layer switches, excluding the initial selection.
     pub switches: u64,
     /// Retransmission rate limiter.
@@ -157,12 +167,17 @@ impl Subscription {
             blanks: 0,
             silence_frames: 0,
             settings,
-            cap: Quality::High,
+            allocated: Some(VideoLayer {
+                spatial: 0,
+                temporal: ALL_FRAMES,
+            }),
+            temporal: TemporalFilter::default(),
             report_at: None,
             cold: Box::new(Cold {
                 reports: Reports::default(),
                 nacks: 0,
                 plis: 0,
+                publisher_quality: None,
                 switches: 0,
                 retransmissions: Retransmissions::default(),
                 history: History::default(),
@@ -192,10 +207,10 @@ impl Subscription {
         bit(self.layer) | bit(self.target)
     }
 
-    /// Returns whether the subscription is negotiated, connected and enabled.
+    /// Returns whether the subscription is negotiated, connected, enabled and not paused.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.is_ready && self.settings.enabled && self.settings.quality != Quality::Off
+        self.is_ready && self.wanted() != Quality::Off
     }
 
     /// Returns the outbound SSRC, if negotiated.
@@ -207,10 +222,9 @@ impl Subscription {
     /// Returns the quality that the subscriber requested, limited by congestion control.
     #[must_use]
     pub fn wanted(&self) -> Quality {
-        if self.settings.enabled {
-            lower(self.settings.quality, self.cap)
-        } else {
-            Quality::Off
+        match self.allocated.filter(|_| self.settings.enabled) {
+            Some(layer) => lower(self.settings.quality, quality_of(layer.spatial.into())),
+            None => Quality::Off,
         }
     }
 
@@ -343,6 +357,12 @@ impl Subscription {
         }
     }
 
+    /// Pauses, and retransmits nothing that was sent before.
+    pub fn abandon_layer(&mut self) {
+        self.pause();
+        self.cold.history.clear();
+    }
+
     /// Returns the RTT to the subscriber.
     #[must_use]
     pub fn rtt(&self) -> Duration {
@@ -370,8 +390,28 @@ impl Subscription {
         let sequence = packet.stored.sequence;
         if sequence >= self.next {
             if packet.stored.is_padding() && sequence == self.next {
-                self.skip();
+                self.skip_to(sequence + 1);
                 return false;
+            }
+            // While a switch to a better layer is pending, the current one keeps its frame rate.
+            let allocated = self
+                .allocated
+                .filter(|layer| layer.spatial <= self.layer || self.target == self.layer);
+            match self.temporal.decide(
+                packet.stored,
+                sequence == self.next,
+                allocated.map(|layer| layer.temporal),
+            ) {
+                Decision::Forward => {}
+                Decision::ForwardAfterGap => self.skip_to(sequence),
+                Decision::Drop { is_new_frame } => {
+                    self.skip_to(sequence + 1);
+                    self.segment.picture_offset = self
+                        .segment
+                        .picture_offset
+                        .wrapping_sub(is_new_frame.into());
+                    return false;
+                }
             }
             self.next = sequence + 1;
             self.advance(packet.stored);
@@ -523,19 +563,13 @@ impl Subscription {
         self.packets += 1;
     }
 
-    /// Drops a padding packet and adjusts the sequence number offset, so that outbound sequence
-    /// numbers stay contiguous.
-    fn skip(&mut self) {
-        if self.segment.first == self.next {
-            self.segment.first += 1;
-        } else {
-            let mut ended = self.segment;
-            ended.last = self.next - 1;
-            self.cold.history.push(ended);
-            self.segment.first = self.next + 1;
-        }
-        self.segment.sequence_offset = self.segment.sequence_offset.wrapping_sub(1);
-        self.next += 1;
+    /// Drops the inbound packets before `next`, and adjusts the sequence number offset, so that
+    /// outbound sequence numbers stay contiguous.
+    fn skip_to(&mut self, next: u64) {
+        self.close_segment();
+        self.segment.first = next;
+        self.segment.sequence_offset = self.segment.sequence_offset.wrapping_sub(next - self.next);
+        self.next = next;
     }
 
     fn close_segment(&mut self) {
@@ -589,6 +623,7 @@ impl Subscription {
             self.last_timestamp = first.timestamp.wrapping_sub(1);
         }
         self.layer = layer;
+        self.temporal = TemporalFilter::default();
         self.segment = segment;
         self.next = start;
         let mut is_first = false;
@@ -676,7 +711,7 @@ impl Subscription {
     }
 
     /// Retransmits a NACKed packet if it is still buffered and the retransmission rate limit allows
-    /// it.
+    /// it. Returns the bytes sent.
     pub fn retransmit<'r, W: Wire>(
         &mut self,
         now: Instant,
@@ -685,11 +720,10 @@ impl Subscription {
         bitrate: Bitrate,
         ring: impl FnOnce(u8, u32) -> Option<&'r Ring>,
         wire: &mut W,
-    ) {
-        self.cold.nacks += 1;
+    ) -> Option<usize> {
         let sent = extend_16(self.last_sent, sequence);
         if sent > self.last_sent || !self.is_active() {
-            return;
+            return None;
         }
         // Ignore the current sequence number mapping while paused. It includes the numbers of
         // silence and padding packets. Retransmitting media with those numbers would reuse an SRTP
@@ -697,19 +731,14 @@ impl Subscription {
         let is_current = self.layer != NO_LAYER && self.segment.received(sent).is_some();
         let current = is_current.then_some(&self.segment);
         let found = current.or_else(|| self.cold.history.find_sent(sent));
-        let Some(segment) = found.copied() else {
-            return;
-        };
+        let segment = *found?;
         let packet = segment.received(sent).and_then(|received| {
             SharedPacket::find(
                 ring(segment.layer, segment.generation)?,
                 received,
                 started_at,
             )
-        });
-        let Some(packet) = packet else {
-            return;
-        };
+        })?;
         let rtt = self.rtt();
         let len = packet.payload.len() + self.template.header_len();
         let allowed = self
@@ -717,7 +746,7 @@ impl Subscription {
             .retransmissions
             .allow(now, sent, len, rtt, bitrate);
         if !allowed {
-            return;
+            return None;
         }
         match &self.cold.repair {
             Some(repair) => {
@@ -734,6 +763,24 @@ impl Subscription {
                     write_media(buffer, template, &segment, &packet)
                 });
             }
+        }
+        Some(len)
+    }
+
+    /// Returns whether [`Self::send_probe`] works, which it does even while the track is paused.
+    #[must_use]
+    pub fn can_probe(&self) -> bool {
+        self.is_ready && self.cold.repair.is_some()
+    }
+
+    /// Sends one padding packet on the RTX stream.
+    pub fn send_probe(&mut self, now: Instant, started_at: Instant, sink: &mut impl RtpSink) {
+        if let Some(repair) = &self.cold.repair {
+            let numbers = (self.cold.repair_sequence, self.last_timestamp);
+            self.cold.repair_sequence = numbers.0.wrapping_add(1);
+            sink.send(|buffer| {
+                write_probe(buffer, repair, numbers, abs_send_time(started_at, now))
+            });
         }
     }
 }

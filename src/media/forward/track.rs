@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{NodeId, TrackSid, fnv1a};
+use flotilla_model::media::ConnectionQuality;
 use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, TrackCodec};
 
 use crate::command::PeerId;
@@ -19,6 +20,7 @@ use crate::index::IdMap;
 use crate::prefetch::prefetch;
 use crate::receive::audio_level::AudioLevel;
 use crate::receive::nack::Reordering;
+use crate::receive::rates::Rates;
 use crate::receive::stream::{Accepted, Stream};
 use crate::relay::link::Link;
 use crate::relay::message::{Media, TrackRef, write_media};
@@ -66,6 +68,8 @@ pub struct Layer {
     /// Whether the publisher is sending this layer, even if it is not relayed here.
     pub is_live: bool,
     liveness: Liveness,
+    /// The rates that the upstream node reports, also while it does not relay the layer.
+    pub upstream_rates: Rates,
     /// Receive state and packet buffer.
     pub stream: Stream,
     /// Number of times that this layer's stream has restarted at the upstream node. `None` until a
@@ -152,6 +156,8 @@ pub struct Track {
     pub outbound: Vec<Outbound>,
     /// The relay from the upstream node, if the publisher is remote.
     pub inbound: Option<Inbound>,
+    /// The publisher's connection quality. `None` until its home has reported it.
+    pub publisher_quality: Option<ConnectionQuality>,
     /// Audio level meter.
     pub level: AudioLevel,
     /// Last reported audio level.
@@ -216,6 +222,7 @@ impl Track {
             resume: None,
             outbound: vec![],
             inbound: None,
+            publisher_quality: None,
             level: AudioLevel::default(),
             level_reported: 0.0,
             last_status: (0, false),
@@ -257,6 +264,7 @@ impl Track {
                     is_declared: false,
                     is_live: false,
                     liveness: Liveness::default(),
+                    upstream_rates: Rates::default(),
                     stream,
                     remote_generation: None,
                 }

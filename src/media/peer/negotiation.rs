@@ -516,6 +516,8 @@ impl Negotiation {
             .iter()
             .find(|sub| sub.track == assignment.track)?;
         let codec = codec::select(&section.codecs, sub.format?)?;
+        let extensions = publish::extension_ids(&section.extensions);
+        let has_transport_cc = codec.feedback.transport_cc && codec.rtx_pt.is_some();
         Some(SendSection {
             mid: section.mid.clone(),
             track: assignment.track.clone(),
@@ -526,8 +528,8 @@ impl Negotiation {
             ssrc: assignment.ssrc,
             rtx_ssrc: assignment.rtx_ssrc,
             extensions: ExtensionIds {
-                twcc: None,
-                ..publish::extension_ids(&section.extensions)
+                twcc: extensions.twcc.filter(|_| has_transport_cc),
+                ..extensions
             },
             clock_rate: codec.clock_rate,
             mime: codec.format.mime().to_owned(),

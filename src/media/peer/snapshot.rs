@@ -17,7 +17,7 @@ use crate::discard::Discard;
 use crate::peer::sdp::Parsed;
 
 pub use path::{PathSnapshot, SRTCP_INDEX_SKIP, SRTP_INDEX_SKIP, SentStream};
-pub use transport::TransportSnapshot;
+pub use transport::{BandwidthSnapshot, TransportSnapshot};
 
 /// The state of one peer connection. It contains keys, so it must be encrypted before it is sent.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]

@@ -302,6 +302,7 @@ impl Transport {
         let ssrcs = sender.map_or(0, |sender| sender.ssrc_count());
         Some(TransportSnapshot::new(Fields {
             dtls: self.dtls.export()?,
+            bandwidth: None,
             local_fingerprint: self.local_fingerprint.0,
             sent: sender
                 .into_iter()

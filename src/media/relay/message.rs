@@ -6,8 +6,12 @@
 
 use std::time::Duration;
 
+use flotilla_model::media::ConnectionQuality;
+use flotilla_model::unit::Bitrate;
+
 use crate::codec::Codec;
 use crate::discard::Discard;
+use crate::receive::rates::{Rate, Rates};
 use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::rtp::extension::ForwardedExtensions;
 
@@ -74,13 +78,17 @@ pub struct Media {
 /// It is set when a subscriber's video resumes after an interruption. No layer uses this bit.
 pub const KEY_FRAME_URGENT: u8 = 1 << 7;
 
+/// Flag in [`LayerRequest::layers`]: the downstream node's subscribers are paused for lack of
+/// bandwidth. The upstream node then sends no other layer in place of the requested ones.
+pub const LAYERS_PAUSED: u8 = 1 << 7;
+
 /// A downstream node's request for simulcast layers of one relayed track. It is sent on change, and
 /// repeated periodically in case of loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LayerRequest {
     /// The requested track.
     pub track: TrackRef,
-    /// Bitmask of the layers to send.
+    /// Bitmask of the layers to send, optionally with [`LAYERS_PAUSED`].
     pub layers: u8,
     /// Bitmask of the layers that need a key frame, optionally with [`KEY_FRAME_URGENT`].
     pub key_frames: u8,
@@ -102,6 +110,17 @@ pub struct Status {
     pub is_muted: bool,
     /// The sender report timing of one layer, if included.
     pub clock: Option<Clock>,
+    /// What the downstream node cannot measure itself.
+    pub details: Option<Details>,
+}
+
+/// The optional end of a [`Status`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Details {
+    /// The rates of each simulcast layer. The message carries whole kbit/s.
+    pub rates: [Rates; 3],
+    /// The publisher's connection quality, if known.
+    pub quality: Option<ConnectionQuality>,
 }
 
 /// The NTP-to-RTP time mapping from a publisher's sender report.
@@ -267,7 +286,21 @@ fn parse_status(mut reader: Reader<'_>) -> Option<Status> {
             age: Duration::from_micros(u64::from(reader.u32()?)),
         })
     };
+    let details = if flags & 4 == 0 {
+        None
+    } else {
+        let mut rates = [Rates::default(); 3];
+        for rate in rates.as_flattened_mut() {
+            let [high, low, fps] = reader.array()?;
+            let bitrate = Bitrate(u64::from(u16::from_be_bytes([high, low])) * 1_000);
+            *rate = Rate { bitrate, fps };
+        }
+        let quality = Some(reader.byte()?).filter(|points| *points > 0);
+        let quality = quality.map(ConnectionQuality::new);
+        Some(Details { rates, quality })
+    };
     Some(Status {
+        details,
         track,
         live,
         is_muted: flags & 1 != 0,
@@ -355,13 +388,23 @@ pub fn write_status(buffer: &mut [u8], status: &Status) -> usize {
     writer.track(status.track);
     writer.put(&[
         status.live,
-        flag(status.is_muted, 1) | flag(status.clock.is_some(), 2),
+        flag(status.is_muted, 1)
+            | flag(status.clock.is_some(), 2)
+            | flag(status.details.is_some(), 4),
     ]);
     if let Some(clock) = &status.clock {
         writer.put(&[clock.layer]);
         writer.put(&clock.ntp.to_be_bytes());
         writer.put(&clock.rtp.to_be_bytes());
         writer.put(&micros(clock.age));
+    }
+    if let Some(details) = &status.details {
+        for rate in details.rates.as_flattened() {
+            let kbit = u16::try_from(rate.bitrate.0.div_ceil(1_000)).unwrap_or(u16::MAX);
+            writer.put(&kbit.to_be_bytes());
+            writer.put(&[rate.fps]);
+        }
+        writer.put(&[details.quality.map_or(0, ConnectionQuality::points)]);
     }
     writer.finish()
 }
@@ -538,6 +581,13 @@ mod tests {
                 track: TRACK,
                 live: 5,
                 is_muted: clock.is_none(),
+                details: clock.map(|_| Details {
+                    rates: [[Rate {
+                        bitrate: Bitrate(7_000),
+                        fps: 8,
+                    }; 3]; 3],
+                    quality: Some(ConnectionQuality::LOST),
+                }),
                 clock,
             };
             let len = write_status(&mut buffer, &status);

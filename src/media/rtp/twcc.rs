@@ -159,6 +159,13 @@ fn write_chunks(symbols: &[u8], out: &mut [u8]) -> usize {
     len
 }
 
+/// Returns the number of packets that a feedback packet, including its header, describes.
+#[must_use]
+pub fn status_count(packet: &[u8]) -> u16 {
+    let count = packet.get(14..).and_then(|rest| rest.first_chunk());
+    count.map_or(0, |bytes| u16::from_be_bytes(*bytes))
+}
+
 /// Parses a feedback packet, including its header. Calls `each` with every sequence number and its
 /// arrival in microseconds, or `None` if it was lost. Returns false for a malformed packet,
 /// possibly after some calls.
@@ -167,7 +174,7 @@ pub fn read(packet: &[u8], mut each: impl FnMut(u16, Option<u64>)) -> bool {
         return false;
     };
     let base = u16::from_be_bytes([head[12], head[13]]);
-    let count = usize::from(u16::from_be_bytes([head[14], head[15]]));
+    let count = usize::from(status_count(packet));
     let reference = u32::from_be_bytes([0, head[16], head[17], head[18]]);
     // First pass over the chunks finds where the deltas start.
     let Some(deltas_at) = for_each_symbol(packet, count, |_, _| ()) else {

@@ -1,6 +1,6 @@
 //! Maps received sequence numbers, timestamps and VP8 counters to those sent to a subscriber.
 //!
-//! The offsets change at layer switches, dropped padding and resumes. A [`Segment`] is a range of
+//! The offsets change at layer switches, dropped packets and resumes. A [`Segment`] is a range of
 //! packets with constant offsets. A sent packet depends only on its segment, the header template
 //! and the stored packet. Retransmissions are therefore rebuilt exactly from the shared ring
 //! buffer, without per-subscriber packet state.
@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 
 use crate::receive::ring::StoredPacket;
 
-/// Number of past [`Segment`]s kept for retransmissions. A new segment starts rarely, so the
-/// history normally covers all buffered packets.
+/// Number of past [`Segment`]s kept for retransmissions. Each dropped frame of a temporal
+/// layer starts one, so the history covers two seconds at least.
 const HISTORY: usize = 32;
 
 /// A range of packets from one layer that are forwarded with the same sequence number and timestamp

@@ -25,7 +25,17 @@ impl State {
         destination: &CreateRoom,
     ) -> Result<Reply, Rejection> {
         let participant = Arc::clone(self.present(room, identity)?.1);
+        // Removing an owner must end its publish-only connections, so they never change rooms.
+        if participant.owner.is_some() {
+            let text = "a publish-only participant cannot be moved";
+            return Err(Rejection::NotPermitted(text.to_owned()));
+        }
         self.open_destination(context, (room, &participant), destination)?;
+        if self.room(room)?.owned_by(identity).next().is_some() {
+            let mut edit = self.edit(room, context.at);
+            edit.remove_owned(identity);
+            edit.finish(context);
+        }
         let to = (
             destination.name.clone(),
             self.room(&destination.name)?.sid.clone(),

@@ -118,6 +118,11 @@ impl State {
         if self.is_revoked(&join.room, join.identities(), join.token_issued_at) {
             return Err(Rejection::TokenRevoked);
         }
+        let replaced = self.present(&join.room, &join.identity);
+        if join.owner.is_some() && replaced.is_ok_and(|(_, one)| one.owner != join.owner) {
+            let text = "another participant has this publish-only identity";
+            return Err(Rejection::NotPermitted(text.to_owned()));
+        }
         // Two attempts of a job must not share the room. The token of a job that has only ended
         // stays valid, because the Python framework reuses it after a code reload.
         if Self::job_of(join).is_some_and(|id| self.is_superseded(&id)) {

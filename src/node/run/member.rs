@@ -78,7 +78,7 @@ impl Member {
         };
         let joined = member.prepare(bootstrap).await?;
         let certificate = Certificate::from_pem(&joined.certificate)
-            .context("the cluster's DTLS certificate (dtls.pem in the data directory)")?;
+            .context("dtls.pem in the data directory must hold a certificate and its ECDSA P-256 key as PKCS#8")?;
 
         let own = LocalNode {
             node: id,

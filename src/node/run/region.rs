@@ -411,6 +411,7 @@ fn session_config(start: &Start) -> SessionConfig {
             .addresses
             .stun
             .map(|address| format!("stun:{address}")),
+        allow_pause: config.connectivity.congestion_control.allow_pause,
         fallback: config.connectivity.fallback,
         has_ice_tcp: start.addresses.ice_tcp_port.is_some(),
         limits: SessionLimits {

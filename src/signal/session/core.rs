@@ -36,6 +36,8 @@ pub(super) struct Core {
     /// `LeaveRequest`.
     pub(super) resumes_on_close: bool,
     pub(super) single: bool,
+    /// Whether video may pause when its lowest layer does not fit the client's bandwidth.
+    pub(super) allows_pause: bool,
     pub(super) quirks: Quirks,
     /// Whether a signal connection is open. Without one, responses are dropped, because a resume
     /// sends the full state again.
@@ -88,6 +90,7 @@ impl Core {
             sid,
             claims,
             protocol: 0,
+            allows_pause: true,
             sdk: 0,
             resumes_on_close: false,
             single: false,
@@ -158,6 +161,7 @@ impl Core {
     fn understands(&self, message: &Message) -> bool {
         match message {
             Message::SpeakersChanged(_) => self.protocol >= 3,
+            Message::ConnectionQuality(_) => self.protocol >= 5,
             // Old versions of the Rust SDK cannot decode an unknown message.
             Message::TrackSubscribed(_) | Message::RequestResponse(_) => {
                 self.protocol >= 10 || self.sdk != proto::client_info::Sdk::Rust as i32

@@ -47,6 +47,7 @@ impl Pending {
     ) -> Self {
         let client = convert::client(&parameters);
         core.set_client(&client, &parameters.client.device_model);
+        core.allows_pause = parameters.allow_pause.unwrap_or(core.config.allow_pause);
         if !parameters.metadata.is_empty() {
             core.claims.metadata.clone_from(&parameters.metadata);
         }

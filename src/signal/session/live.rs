@@ -12,6 +12,7 @@ use flotilla_model::room::Room;
 use flotilla_model::track::Track;
 use livekit_protocol::{SubscriptionError, UpdateParticipantMetadata};
 
+use super::connection_quality::Qualities;
 use super::core::{Core, Flow};
 use super::data::Channels;
 use super::data_tracks::DataTracks;
@@ -46,6 +47,7 @@ pub(super) struct Live {
     /// The tracks that the media engine forwards to the client.
     pub(super) subscribed: Subscribed,
     pub(super) stream_states: StreamStates,
+    pub(super) qualities: Qualities,
     /// Rate limiter for the client's SDP offers.
     pub(super) offers: Offers,
     pub(super) fallback: Fallback,
@@ -94,6 +96,7 @@ impl Live {
             published: Published::default(),
             subscribed: Subscribed::new(me.client.adaptive_stream),
             stream_states: StreamStates::default(),
+            qualities: Qualities::default(),
             offers: Offers::new(&core.config.limits),
             fallback: Fallback::new(&core.config, &me.client),
             channels: Channels::new(core.config.limits.data_queue_bytes_max),
@@ -229,6 +232,15 @@ impl Live {
             Event::SubscriptionStarted { track } => {
                 tracing::debug!(room = %core.room, participant = %core.sid, %track, "subscription started");
                 self.handle_subscription_started(core, track);
+            }
+            Event::StreamState { track, is_paused } => {
+                self.handle_stream_state(core, track, is_paused)
+            }
+            Event::ConnectionQuality(target, quality) => {
+                self.qualities.handle_own(core, target, quality)
+            }
+            Event::PublisherQuality(track, quality) => {
+                self.handle_publisher_quality(core, &track, quality)
             }
             Event::CodecUnsupported { track } => {
                 tracing::info!(room = %core.room, participant = %core.sid, %track, "client lacks the codec");
@@ -517,6 +529,7 @@ impl Live {
             self.sent.deadline(),
             self.published.deadline(),
             self.stream_states.deadline(),
+            self.qualities.deadline(),
             self.offers.deadline(),
             self.fallback.deadline(),
             self.reorder_buffer
@@ -551,6 +564,7 @@ impl Live {
         self.send_offer_if_due(core);
         self.flush_updates(core, now);
         self.repeat_stream_states(core);
+        self.qualities.handle_timeout(core);
         self.lower_qualities(core, now);
         self.end_inherited_tracks(core, now);
         if self.fallback.handle_timeout(core) {

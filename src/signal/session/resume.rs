@@ -104,6 +104,10 @@ impl Live {
         }
         // The resume request may carry a newer token. Keep the later of the two expiry times.
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
+        core.allows_pause = resuming
+            .parameters
+            .allow_pause
+            .unwrap_or(core.config.allow_pause);
         let reconnect = resuming.parameters.reconnect.as_ref();
         self.fallback
             .handle_resume(core, reconnect.map_or(0, |reconnect| reconnect.reason));
@@ -118,6 +122,8 @@ impl Live {
         self.send_room_update(core, now);
         self.refresh_token(core, now);
         self.resend_published(core);
+        self.resend_stream_states(core);
+        self.qualities.repeat(core);
         if !core.single {
             // The ICE restart has no effect directly after a takeover, because the peer connections
             // do not exist yet.

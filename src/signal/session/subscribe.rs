@@ -14,7 +14,7 @@ use flotilla_model::command::Command;
 use flotilla_model::id::{ParticipantSid, TrackSid};
 use flotilla_model::participant::Participant;
 use flotilla_model::placement;
-use flotilla_model::track::{Kind, Quality, Track};
+use flotilla_model::track::{Kind, Quality, Source, Track};
 use flotilla_model::unit::Size;
 use livekit_protocol as proto;
 use minicbor::{Decode, Encode};
@@ -76,6 +76,8 @@ pub(super) struct TrackSettings {
     size: Size,
     #[n(3)]
     fps_max: u32,
+    #[cbor(n(4), default)]
+    priority: u8,
 }
 
 /// Size threshold for the map of per-track settings. At this size, the session evicts the settings
@@ -138,22 +140,30 @@ impl Subscribed {
         self.adaptive && self.contains(track) && !self.track_settings.contains_key(track)
     }
 
-    fn settings(&self, track: &Track) -> Settings {
+    pub(super) fn tracks(&self) -> impl Iterator<Item = &TrackSid> {
+        self.sent.keys()
+    }
+
+    fn settings(&self, core: &Core, track: &Track) -> Settings {
+        let base = Settings {
+            is_screen_share: track.source == Source::ScreenShare,
+            never_pauses: !core.allows_pause,
+            ..Settings::default()
+        };
         match self.track_settings.get(&track.sid) {
             Some(requested) => Settings {
                 enabled: requested.enabled,
                 quality: requested.quality_of(track),
                 fps_max: requested.fps_max,
+                priority: requested.priority,
+                pixels: requested.size.width.saturating_mul(requested.size.height),
+                ..base
             },
-            None => Settings {
-                enabled: true,
-                quality: if self.adaptive && track.kind == Kind::Video {
-                    Quality::Low
-                } else {
-                    Quality::High
-                },
-                fps_max: 0,
+            None if self.adaptive && track.kind == Kind::Video => Settings {
+                quality: Quality::Low,
+                ..base
             },
+            None => base,
         }
     }
 }
@@ -312,7 +322,7 @@ impl Live {
         // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
         // before its media arrives.
         self.ensure_sent(core, publisher);
-        let settings = self.subscribed.settings(track);
+        let settings = self.subscribed.settings(core, track);
         let sent = LastSent {
             publisher: publisher.sid.clone(),
             kind: track.kind,
@@ -328,7 +338,7 @@ impl Live {
 
     /// Updates a subscription after its settings or the track's layers changed.
     fn adjust(&mut self, core: &mut Core, track: &Track) {
-        let settings = self.subscribed.settings(track);
+        let settings = self.subscribed.settings(core, track);
         if let Some(sent) = self.subscribed.sent.get_mut(&track.sid)
             && sent.settings != settings
         {
@@ -342,7 +352,16 @@ impl Live {
 
     pub(super) fn unsubscribe(&mut self, core: &mut Core, sid: &TrackSid) {
         self.end_speakers(core, |_, speaker| speaker.track == *sid);
-        if self.subscribed.sent.remove(sid).is_some() {
+        self.stream_states.forget(sid);
+        if let Some(ended) = self.subscribed.sent.remove(sid) {
+            if self
+                .subscribed
+                .sent
+                .values()
+                .all(|sent| sent.publisher != ended.publisher)
+            {
+                self.qualities.forget(&ended.publisher);
+            }
             core.media(media::Command::Unsubscribe { track: sid.clone() });
             if self.subscribed.pending == Pending::Blocked {
                 self.subscribed.pending = Pending::Retry;
@@ -440,6 +459,7 @@ impl Live {
                 height: request.height,
             },
             fps_max: request.fps,
+            priority: u8::try_from(request.priority).unwrap_or(u8::MAX),
         };
         let sids = &request.track_sids;
         for sid in sids.iter().take(core.config.limits.tracks_per_request_max) {
@@ -462,6 +482,7 @@ impl Live {
                         quality: Quality::High,
                         size: Size::default(),
                         fps_max: 0,
+                        priority: 0,
                     });
             let requested = TrackSettings {
                 enabled: false,

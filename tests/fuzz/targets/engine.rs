@@ -99,6 +99,7 @@ impl World {
             enabled: draw.flag(),
             quality: *draw.pick(&[Quality::High, Quality::Medium, Quality::Low, Quality::Off]),
             fps_max: u32::from(draw.byte()),
+            ..Settings::default()
         };
         let command = match draw.byte() % 19 {
             0 | 1 => Command::CreatePeer {
@@ -251,6 +252,7 @@ impl World {
                     track,
                     live: draw.byte(),
                     is_muted: draw.flag(),
+                    details: None,
                     clock: draw.flag().then(|| Clock {
                         layer,
                         ntp: u64::from(draw.u32()) << 32,

@@ -129,7 +129,7 @@ function ClusterPanel({ demo: { view, isUnreachable, nodes, relays, mayKill, kil
 function EventPanel({ demo: { events } }: { demo: Demo }) {
   return (
     <Panel id="events" title="Events">
-      {events.length === 0 && <Empty>Joins, kills and reconnects appear here.</Empty>}
+      {events.length === 0 && <Empty>Joins, kills and your own reconnects appear here.</Empty>}
       <ol id="log">
         {events.map(({ number, time, text }) => (
           <li key={number}>

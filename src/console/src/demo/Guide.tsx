@@ -127,7 +127,7 @@ function outcome({ node, rows, isFinal }: Failover, { nodes, settings }: Demo): 
   const longest = Math.max(0, ...gaps.map(({ ms }) => ms));
   if (gaps.length) sentences.push(longest > FREEZE_MS ? `The longest freeze was ${duration(longest)}.` : 'No picture froze.');
   if (rows.some(({ identity, from }) => identity === settings.identity && from === node)) {
-    sentences.push(`You received every picture through node ${node}.`);
+    sentences.push(`Node ${node} was your own node, so every picture was affected.`);
   }
   const isIntact = rows.every(({ to, gap }) => typeof to === 'number' && !(gap?.open && gap.ms > FREEZE_MS));
   return { title: isIntact ? `Node ${node} crashed, and the call continued` : `Node ${node} crashed`, text: sentences.join(' ') };

@@ -9,8 +9,8 @@ export function FailoverTable({ rows, nodes }: { rows: FailoverRow[]; nodes: Nod
       <thead>
         <tr>
           <th>Participant</th>
-          <th>Home</th>
-          <th className="number detail">New home committed</th>
+          <th>Node</th>
+          <th className="number detail">New node chosen</th>
           <th className="number detail">Session resumed</th>
           <th className="number">Picture froze</th>
         </tr>

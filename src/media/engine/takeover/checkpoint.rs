@@ -31,6 +31,7 @@ impl Engine {
         let Some(transport) = peer.transport.export() else {
             return;
         };
+        let transport = transport.with_bandwidth(self.router.bandwidth(now, id));
         let (mut path, mut descriptions) = (None, None);
         let mut credit = SendCredit::default();
         if self.config.has_floating_ip {

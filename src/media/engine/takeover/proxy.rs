@@ -175,6 +175,7 @@ impl Engine {
             .transport
             .export()
             .ok_or("connection not established")?;
+        let transport = transport.with_bandwidth(self.router.bandwidth(now, id));
         let path = peer.path_snapshot(now, id, &self.router);
         let path = path.ok_or("no selected path")?;
         if path.local().is_none() {

@@ -88,6 +88,8 @@ impl Engine {
         );
         self.peers.insert(id, Box::new(peer));
         self.router.restore(now, id, from.path.streams);
+        self.router
+            .restore_bandwidth(now, id, from.transport.fields().bandwidth);
         for (track, stream, settings) in assigned {
             self.subscribe(now, id, track, stream, settings);
         }
@@ -121,7 +123,11 @@ impl Engine {
                 peer = id.0,
                 "replacing restored connection: media sections differ"
             );
-            restore.transport = peer.transport.export();
+            let bandwidth = self.router.bandwidth(now, id);
+            restore.transport = peer
+                .transport
+                .export()
+                .map(|own| own.with_bandwidth(bandwidth));
             self.close_peer(now, id);
             return Some(params);
         }

@@ -1,15 +1,20 @@
-//! Handles RTCP from peers: sender reports from publishers, and receiver reports, NACK, PLI, FIR
-//! and REMB from subscribers.
+//! Handles RTCP from peers: sender reports from publishers, and receiver reports, NACK, PLI, FIR,
+//! transport-cc and REMB from subscribers.
 
 use std::time::Instant;
 
+use flotilla_model::track::Kind;
 use flotilla_model::unit::Bitrate;
 
+use crate::bwe::Estimator;
 use crate::command::PeerId;
 use crate::discard::Discard;
+use crate::forward::numbering::Numbering;
+use crate::forward::peer::Peer;
 use crate::forward::router::Router;
 use crate::forward::subscription::Subscription;
 use crate::forward::track::{Layer, Track};
+use crate::index::IdMap;
 use crate::receive::report::SenderClock;
 use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, SenderInfo};
 use crate::stats::TrackSource;
@@ -26,9 +31,11 @@ impl Router {
         compound: &[u8],
         wire: &mut W,
     ) -> Result<(), Discard> {
-        if !self.peers.contains_key(&peer) {
-            return Err(Discard::UnknownPeer);
-        }
+        self.peers
+            .get_mut(&peer)
+            .ok_or(Discard::UnknownPeer)?
+            .quality
+            .is_heard = true;
         for packet in rtcp::packets(compound) {
             match packet? {
                 Packet::SenderReport { ssrc, info, blocks } => {
@@ -46,8 +53,16 @@ impl Router {
                     }
                 }
                 Packet::Remb { bitrate_bps, .. } => {
-                    if let Some(peer) = self.peers.get_mut(&peer) {
-                        peer.congestion.estimated(now, Bitrate(bitrate_bps));
+                    let estimator = estimator_of(&mut self.peers, peer);
+                    if estimator.is_some_and(|one| one.handle_remb(now, Bitrate(bitrate_bps))) {
+                        self.allocate_soon(peer);
+                    }
+                }
+                Packet::Twcc(whole) => {
+                    if let Some(estimator) = estimator_of(&mut self.peers, peer)
+                        && estimator.handle_feedback(arrived, whole)?
+                    {
+                        self.allocate_soon(peer);
                     }
                 }
                 Packet::Bye(ssrcs) => {
@@ -57,7 +72,7 @@ impl Router {
                         }
                     }
                 }
-                Packet::SourceDescription | Packet::Twcc(_) | Packet::Other => (),
+                Packet::SourceDescription | Packet::Other => (),
             }
         }
         Ok(())
@@ -137,9 +152,15 @@ impl Router {
         wire: &mut W,
     ) {
         let started_at = self.started_at;
-        let Some(track) = self.sent_track(peer, media) else {
+        let hash = self
+            .peers
+            .get(&peer)
+            .and_then(|state| state.sent.get(&media));
+        let key = hash.and_then(|hash| self.by_hash.get(hash));
+        let Some(track) = key.and_then(|key| self.tracks.get_mut(*key)) else {
             return;
         };
+        let is_video = track.kind == Kind::Video;
         let Ok(index) = track.find_subscription(peer) else {
             return;
         };
@@ -152,6 +173,13 @@ impl Router {
             .get(usize::from(subscription.layer()))
             .map_or(Bitrate(0), |layer| layer.stream.bitrate);
         pairs.for_each_sequence(|sequence| {
+            subscription.cold.nacks += 1;
+            // Audio comes first, so only video is limited by the estimate.
+            if is_video
+                && estimator_of(&mut self.peers, peer).is_some_and(|one| !one.may_repair(now))
+            {
+                return;
+            }
             let ring = |layer: u8, generation: u32| {
                 layers
                     .get(usize::from(layer))
@@ -159,7 +187,23 @@ impl Router {
                     .filter(|stream| stream.generation == generation)
                     .map(|stream| &stream.ring)
             };
-            subscription.retransmit(now, sequence, started_at, bitrate, ring, wire);
+            let peers = is_video.then_some(&mut self.peers);
+            let wire = &mut Numbering {
+                now,
+                peers,
+                wire: &mut *wire,
+            };
+            let sent = subscription.retransmit(now, sequence, started_at, bitrate, ring, wire);
+            if let Some((len, estimator)) = sent
+                .filter(|_| is_video)
+                .zip(estimator_of(&mut self.peers, peer))
+            {
+                estimator.record_repair(now, len);
+            }
         });
     }
+}
+
+fn estimator_of(peers: &mut IdMap<PeerId, Peer>, peer: PeerId) -> Option<&mut Estimator> {
+    peers.get_mut(&peer)?.estimator.as_deref_mut()
 }

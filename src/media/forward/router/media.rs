@@ -3,10 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_model::track::Kind;
+
 use crate::codec::{Codec, opus, red};
 use crate::command::PeerId;
 use crate::discard::Discard;
 use crate::event::Event;
+use crate::forward::numbering::Numbering;
 use crate::forward::router::{Router, describe};
 use crate::forward::track::{FanOutContext, Track};
 use crate::receive::demux::{Binding, Section, UnboundPacket};
@@ -31,6 +34,7 @@ impl Router {
         let packet: &[u8] = packet;
         let header = Header::parse(packet)?;
         let peer = self.peers.get_mut(&peer_id).ok_or(Discard::UnknownPeer)?;
+        peer.quality.is_heard = true;
         let (identity, extensions) = match &header.extension {
             Some((profile, elements)) => {
                 extension::read(peer.demux.extensions(), *profile, &packet[elements.clone()])
@@ -242,11 +246,12 @@ impl Router {
             };
             track.level.observe(now, level, duration);
         }
+        let peers = (track.kind == Kind::Video).then_some(&mut self.peers);
         let mut context = FanOutContext {
             now,
             started_at: self.started_at,
             links: &mut self.links,
-            wire,
+            wire: &mut Numbering { now, peers, wire },
             events: &mut self.events,
         };
         if track.enqueue(layer_index, &accepted, &mut context) {
@@ -259,10 +264,16 @@ impl Router {
 impl Router {
     /// Sends pending packets to subscribers. Returns `false` if the transmit queue filled up. Drain
     /// the queue and call again before handling more packets.
-    pub fn forward<W: Wire>(&mut self, _now: Instant, wire: &mut W) -> bool {
+    pub fn forward<W: Wire>(&mut self, now: Instant, wire: &mut W) -> bool {
         while let Some(key) = self.pending.front() {
             // The track may have been removed since it was queued.
             if let Some(track) = self.tracks.get_mut(*key) {
+                let peers = (track.kind == Kind::Video).then_some(&mut self.peers);
+                let wire = &mut Numbering {
+                    now,
+                    peers,
+                    wire: &mut *wire,
+                };
                 if !track.fan_out(self.started_at, wire, &mut self.events) {
                     return false;
                 }

@@ -19,8 +19,8 @@ use crate::receive::report::SenderClock;
 use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::relay::keys;
 use crate::relay::message::{
-    self, KEY_FRAME_URGENT, LayerRequest, Media, Message, Sequences, Status, TrackRef, write_media,
-    write_pong,
+    self, KEY_FRAME_URGENT, LAYERS_PAUSED, LayerRequest, Media, Message, Sequences, Status,
+    TrackRef, write_media, write_pong,
 };
 use crate::relay::proxy::HEAD_LEN;
 use crate::relay::transit;
@@ -156,7 +156,7 @@ impl Router {
         let live = track.live_layers();
         let quality = quality_of(usize::from(want.quality));
         let mut layers = want.layers & ((1 << track.layers.len()) - 1);
-        if layers & live == 0 && quality != Quality::Off {
+        if layers & live == 0 && quality != Quality::Off && want.layers & LAYERS_PAUSED == 0 {
             // The publisher sends none of the requested layers, so add the live layer that best
             // matches the requested quality.
             let candidates = (0..track.layers.len()).map(|i| (quality_of(i), live & 1 << i != 0));
@@ -256,6 +256,12 @@ impl Router {
             && inbound.live.replace(status.live) != Some(status.live)
         {
             self.timers.run_soon();
+        }
+        if let Some(details) = status.details {
+            track.publisher_quality = details.quality;
+            for (layer, rates) in track.layers.iter_mut().zip(details.rates) {
+                layer.upstream_rates = rates;
+            }
         }
         if let Some(clock) = &status.clock
             && let Some(layer) = track.layers.get_mut(usize::from(clock.layer))

@@ -3,6 +3,7 @@
 
 mod audio;
 mod bad_input;
+mod bandwidth;
 mod clients;
 mod detours;
 mod fan_out;
@@ -10,4 +11,5 @@ mod mute;
 mod publish;
 mod relay;
 mod simulcast;
+mod viewer;
 mod world;

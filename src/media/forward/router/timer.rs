@@ -7,23 +7,20 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
-use flotilla_model::media::PathEvent;
 use flotilla_model::track::{Kind, Quality};
-use flotilla_model::unit::Bitrate;
 
 use crate::command::PeerId;
 use crate::event::Event;
+use crate::forward::numbering::Numbering;
+use crate::forward::quality::loss_points;
 use crate::forward::router::Router;
-use crate::forward::select::{lower, step_down, step_up};
-use crate::forward::subscription::NO_LAYER;
-use crate::forward::track::{RELAY_TIMEOUT, Track, quality_of};
+use crate::forward::track::{RELAY_TIMEOUT, Track};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
-    Clock, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LayerRequest, Status, write_layer_requests,
-    write_nack, write_status,
+    Clock, Details, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LAYERS_PAUSED, LayerRequest, Status,
+    write_layer_requests, write_nack, write_status,
 };
 use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, Writer};
-use crate::send::congestion::LayerChange;
 use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
@@ -34,8 +31,10 @@ use crate::wire::Wire;
 const RUN_INTERVAL_MIN: Duration = Duration::from_millis(3);
 /// Interval between audio level reports.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
-/// Interval between congestion checks of subscribers.
-const CONGESTION_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the periodic allocations of each subscriber's bandwidth.
+const ALLOCATION_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between samples of the connection quality.
+const QUALITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between simulcast layer requests to the upstream node of a relay.
 ///
 /// At first, the upstream node may not know the route yet. Requests therefore repeat faster until a
@@ -57,7 +56,8 @@ pub(super) struct Timers {
     tick: Instant,
     nack: Option<Instant>,
     level: Instant,
-    congestion: Instant,
+    allocation: Instant,
+    quality: Instant,
 }
 
 impl Timers {
@@ -68,7 +68,8 @@ impl Timers {
             tick: now,
             nack: None,
             level: now,
-            congestion: now,
+            allocation: now,
+            quality: now,
         }
     }
 
@@ -127,6 +128,9 @@ impl Router {
         if is_tick || is_urgent {
             self.timers.is_urgent = false;
             self.timers.last = now;
+            let is_periodic =
+                is_tick && take_due(&mut self.timers.allocation, now, ALLOCATION_INTERVAL);
+            self.allocate_due(now, is_periodic);
             self.select_all(now);
             self.request_key_frames(now, wire);
             self.send_layer_requests(now, wire);
@@ -146,9 +150,10 @@ impl Router {
         if is_tick && take_due(&mut self.timers.level, now, LEVEL_INTERVAL) {
             self.report_levels(now);
         }
-        if is_tick && take_due(&mut self.timers.congestion, now, CONGESTION_INTERVAL) {
-            self.update_congestion(now);
+        if is_tick && take_due(&mut self.timers.quality, now, QUALITY_INTERVAL) {
+            self.update_quality(now);
         }
+        self.send_probes(now, wire);
         if self.timers.nack.is_some_and(|at| at <= now) {
             self.send_nacks(now, wire);
         }
@@ -262,6 +267,12 @@ impl Router {
     /// tracks.
     fn send_blanks<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in self.tracks.iter_mut().filter(|(_, track)| track.is_muted) {
+            let peers = (track.kind == Kind::Video).then_some(&mut self.peers);
+            let wire = &mut Numbering {
+                now,
+                peers,
+                wire: &mut *wire,
+            };
             for subscription in &mut track.subscriptions {
                 subscription.send_blank(now, self.started_at, track.is_encrypted, wire);
             }
@@ -316,6 +327,11 @@ impl Router {
                     continue;
                 };
                 let feedback = section.negotiated.feedback;
+                let has_red = section
+                    .negotiated
+                    .codecs
+                    .iter()
+                    .any(|codec| codec.mime == "audio/red");
                 wants_remb |= feedback.remb && peer.arrivals.is_none();
                 for layer in &mut track.layers {
                     let stream = &mut layer.stream;
@@ -325,6 +341,13 @@ impl Router {
                     blocks[count] = stream.reception.take_block(now, stream.ssrc);
                     ssrcs[count] = stream.ssrc;
                     fraction_lost = fraction_lost.max(blocks[count].fraction_lost);
+                    if !track.is_muted {
+                        peer.quality.observe(loss_points(
+                            track.kind,
+                            has_red,
+                            blocks[count].fraction_lost,
+                        ));
+                    }
                     received += stream.bitrate.0;
                     count += 1;
                 }
@@ -392,6 +415,16 @@ impl Router {
                     live,
                     is_muted,
                     clock: None,
+                    details: Some(Details {
+                        rates: std::array::from_fn(|index| {
+                            track
+                                .layers
+                                .get(index)
+                                .and_then(|layer| layer.rates())
+                                .unwrap_or_default()
+                        }),
+                        quality: track.publisher_quality,
+                    }),
                 };
                 let mut is_sent = false;
                 for (index, layer) in track.layers.iter().enumerate() {
@@ -430,107 +463,6 @@ impl Router {
             self.events.push_back(Event::AudioLevels { levels });
         }
     }
-
-    /// Pauses all video to a client whose TCP send queue dropped video packets. Video later resumes
-    /// one simulcast layer lower.
-    pub fn peer_stalled(&mut self, now: Instant, id: PeerId) {
-        let Some(peer) = self.peers.get_mut(&id) else {
-            return;
-        };
-        peer.congestion.stalled(now);
-        for section in peer.sections.iter().filter(|one| one.kind == Kind::Video) {
-            let key = self.by_sid.get(&section.track);
-            if let Some(subscription) = key.and_then(|key| self.tracks[*key].subscription_mut(id)) {
-                if subscription.layer() != NO_LAYER {
-                    subscription.cap = step_down(quality_of(subscription.layer().into()));
-                }
-                subscription.set_stalled(true);
-            }
-        }
-        self.timers.run_soon();
-    }
-
-    /// Lowers the maximum simulcast layer of congested subscribers, and raises it again when they
-    /// recover.
-    fn update_congestion(&mut self, now: Instant) {
-        for (id, peer) in &mut self.peers {
-            if peer.congestion.is_stalled(now) {
-                continue;
-            }
-            let mut sent = 0;
-            let mut fraction_lost = 0;
-            let mut rtt = None;
-            // Find the track to downgrade on congestion (highest bitrate), and the track to upgrade
-            // on recovery (lowest quality limit).
-            let mut highest: Option<(u64, usize)> = None;
-            let mut lowest: Option<(Quality, usize)> = None;
-            for section in &peer.sections {
-                let Some(&key) = self.by_sid.get(&section.track) else {
-                    continue;
-                };
-                if let Some(subscription) = self.tracks[key].subscription_mut(*id) {
-                    subscription.set_stalled(false);
-                }
-                let Some((kind, subscription, bitrate)) =
-                    active_subscription(&mut self.tracks[key], *id)
-                else {
-                    continue;
-                };
-                sent += bitrate.0;
-                fraction_lost = fraction_lost.max(subscription.cold.reports.fraction_lost());
-                rtt = rtt.max(subscription.cold.reports.rtt());
-                if kind == Kind::Audio {
-                    continue;
-                }
-                if subscription.layer() > 0 && highest.is_none_or(|(most, _)| bitrate.0 > most) {
-                    highest = Some((bitrate.0, key));
-                }
-                let cap = subscription.cap;
-                if cap < subscription.settings.quality && lowest.is_none_or(|(l, _)| cap < l) {
-                    lowest = Some((cap, key));
-                }
-            }
-            if peer.note_loss(fraction_lost)
-                && let Some(rtt) = rtt
-            {
-                let event = PathEvent::Unstable { rtt };
-                self.events.push_back(Event::Path { peer: *id, event });
-            }
-            let is_lowered = lowest.is_some();
-            let advice = peer
-                .congestion
-                .evaluate(now, Bitrate(sent), fraction_lost, is_lowered);
-            let key = match advice {
-                LayerChange::Keep => None,
-                LayerChange::Lower => highest.map(|(_, key)| key),
-                LayerChange::Raise => lowest.map(|(_, key)| key),
-            };
-            let Some(track) = key.and_then(|key| self.tracks.get_mut(key)) else {
-                continue;
-            };
-            let Some(subscription) = track.subscription_mut(*id) else {
-                continue;
-            };
-            let current = quality_of(usize::from(subscription.layer()));
-            subscription.cap = match advice {
-                LayerChange::Raise => step_up(subscription.cap),
-                _ => step_down(lower(current, subscription.cap)),
-            };
-            self.timers.is_urgent = true;
-        }
-    }
-}
-
-/// Returns the track's kind, the subscription of `peer`, and the bitrate of the forwarded layer.
-/// Returns `None` if no layer is forwarded to `peer`.
-fn active_subscription(
-    track: &mut Track,
-    peer: PeerId,
-) -> Option<(Kind, &crate::forward::subscription::Subscription, Bitrate)> {
-    let index = track.find_subscription(peer).ok()?;
-    let subscription = track.subscriptions.get(index)?;
-    let layer = track.layers.get(usize::from(subscription.layer()))?;
-    Some((track.kind, subscription, layer.stream.bitrate))
 }
 
 const EMPTY_LAYER_REQUEST: LayerRequest = LayerRequest {
@@ -551,6 +483,11 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
     let initial = track.initial_layers();
     let best = track.highest_desired_quality();
     let is_started = track.is_started;
+    let is_paused = needed == 0
+        && track
+            .subscriptions
+            .iter()
+            .any(|one| one.allocated.is_none());
     let inbound = track.inbound.as_mut()?;
     let layers = match inbound.live {
         Some(_) => needed,
@@ -613,7 +550,11 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
     }
     Some(LayerRequest {
         track: track.reference,
-        layers,
+        layers: if is_paused {
+            layers | LAYERS_PAUSED
+        } else {
+            layers
+        },
         key_frames,
         quality: best as u8,
         fraction_lost,

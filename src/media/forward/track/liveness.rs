@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::{Layer, Track, quality_of};
 use crate::forward::select::better;
+use crate::receive::rates::Rates;
 
 /// A layer is overdue after this many of its frame intervals, within the two bounds. The lower bound
 /// covers the frames that an encoder skips after a key frame.
@@ -31,6 +32,13 @@ pub(super) struct Liveness {
 }
 
 impl Layer {
+    /// Returns the layer's rates, or `None` if no node has measured them yet.
+    #[must_use]
+    pub fn rates(&self) -> Option<Rates> {
+        let known = [self.upstream_rates, self.stream.meter.rates()];
+        known.into_iter().find(|[.., all]| all.bitrate.0 > 0)
+    }
+
     fn is_flowing(&self, now: Instant) -> bool {
         let [.., all] = self.stream.meter.rates();
         let intervals = (Duration::from_secs(1) * INTERVALS_MAX).checked_div(all.fps.into());

@@ -266,15 +266,11 @@ impl Section {
     }
 
     /// Returns the codecs to list in the SDP, with the sent track's codec first.
-    ///
-    /// Only publishing sections get transport-cc feedback, because subscribers use REMB. All
-    /// sections keep the transport-cc header extension, because Chromium would otherwise omit it
-    /// from later sections.
     pub(super) fn written_codecs(&self, sent: Option<&Subscription>) -> Vec<Accepted> {
         let mut codecs = self.codecs.clone();
         let opus = self.receive.as_ref().and_then(|receive| receive.opus);
         for codec in &mut codecs {
-            if self.receive.is_none() || self.media.kind() == Some(Kind::Audio) {
+            if self.media.kind() == Some(Kind::Audio) {
                 codec.feedback.transport_cc = false;
             }
             if codec.format == Format::Opus {

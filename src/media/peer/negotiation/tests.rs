@@ -256,7 +256,7 @@ fn subscription_is_assigned_to_an_unused_media_section() {
     let pair = answer.sections[3].ssrcs[0];
     assert_eq!((video.ssrc, Some(video.rtx_ssrc)), (pair.ssrc, pair.repair));
     assert_eq!(video.extensions.mid, Some(4));
-    assert_eq!(video.extensions.twcc, None);
+    assert_eq!(video.extensions.twcc, Some(3));
     assert_eq!(fixture.due(), None);
     // An identical offer gets the same answer.
     let (again, _) = fixture.offer(captures::JS_V1_JOIN);

@@ -237,7 +237,7 @@ pub fn offer(kind: Kind) -> Vec<Accepted> {
         pli: true,
         fir: true,
         remb: true,
-        transport_cc: false,
+        transport_cc: true,
     };
     let h264 = |pt, profile, id| Accepted {
         pt,

@@ -96,13 +96,14 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     accepted
 }
 
-/// Returns the header extensions and ids to offer on a subscriber peer connection. Subscribers use
-/// REMB, which needs abs-send-time but not transport-cc.
+/// Returns the header extensions and ids to offer on a subscriber peer connection. A subscriber
+/// without transport-cc needs abs-send-time for REMB.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<(Extension, u8)> {
-    const OFFERED: [(Extension, u8); 4] = [
+    const OFFERED: [(Extension, u8); 5] = [
         (Extension::AudioLevel, 1),
         (Extension::AbsSendTime, 2),
+        (Extension::TransportCc, 3),
         (Extension::Mid, 4),
         (Extension::PlayoutDelay, 5),
     ];

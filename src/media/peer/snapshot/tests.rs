@@ -121,7 +121,9 @@ fn sctp_association_encoding_is_stable() {
 
 #[test]
 fn peer_connection_snapshot_encodes_to_and_decodes_from_golden_cbor_bytes() {
-    let settings = record(&[TRUE, &[0x82, 2, 0x80], &[0]]);
+    let settings = record(&[TRUE, &[0x82, 2, 0x80], &[0], FALSE, &[0], &[0], FALSE]);
+    let older = record(&[TRUE, &[0x82, 2, 0x80], &[0]]);
+    assert_eq!(decode(&older), Ok(Settings::default()));
     let stream = record(&[
         b"\x64TR_1",
         &[7],
@@ -165,7 +167,10 @@ fn takeover_snapshot_decodes_with_unknown_fields_added_or_optional_fields_omitte
         record.extend(b"\x82\x63new\x01");
         record
     };
-    let transport = with_new_field(encoded_transport(Some(NULL)));
+    let mut transport = encoded_transport(Some(NULL));
+    transport[0] += 1;
+    transport.extend(NULL);
+    let transport = with_new_field(transport);
     // Append a null for the omitted `successor` field, so that the unknown field gets the next
     // array index.
     let mut path = encode(&snapshot().path);

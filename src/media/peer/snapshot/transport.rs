@@ -42,6 +42,26 @@ pub(crate) struct Fields {
     /// The state of the data channels' SCTP association, if established.
     #[n(6)]
     pub(crate) sctp: Option<AssociationState>,
+    /// The bandwidth estimate, if the client has received video.
+    #[n(7)]
+    pub(crate) bandwidth: Option<BandwidthSnapshot>,
+}
+
+/// The state of a subscriber's bandwidth estimator.
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
+pub struct BandwidthSnapshot {
+    /// The next transport-wide sequence number.
+    #[n(0)]
+    pub sequence: u16,
+    /// The estimate, in bits per second. `u32::MAX` if nothing limits the subscriber.
+    #[n(1)]
+    pub estimate_bps: u32,
+    /// The rate of audio and of the allocated layers, in bits per second.
+    #[n(2)]
+    pub allocated_bps: u32,
+    /// Whether the link has recently been too narrow.
+    #[n(3)]
+    pub is_narrow: bool,
 }
 
 impl<'b, C> Decode<'b, C> for TransportSnapshot {
@@ -95,6 +115,11 @@ impl TransportSnapshot {
     #[must_use]
     pub fn received(&self) -> &[(u32, u64)] {
         &self.0.received
+    }
+
+    pub(crate) const fn with_bandwidth(mut self, bandwidth: Option<BandwidthSnapshot>) -> Self {
+        self.0.bandwidth = bandwidth;
+        self
     }
 
     pub(crate) const fn new(fields: Fields) -> Self {

@@ -54,3 +54,21 @@ fn revocation_of_the_owner_refuses_its_publish_only_participants() {
     );
     replica.done(join("room", "alice#camera", 1));
 }
+
+#[test]
+fn publish_only_participant_replaces_no_stranger_and_stays_in_no_room_without_its_owner() {
+    let mut replica = Replica::new();
+    for identity in ["alice", "alice#1234"] {
+        replica.done(join("room", identity, 1));
+    }
+    replica.refused(publisher("alice#1234", "alice"));
+    replica.done(publisher("alice#camera", "alice"));
+    let moved = |identity: &str| Command::MoveParticipant {
+        room: "room".into(),
+        identity: identity.into(),
+        destination: create("other").into(),
+    };
+    replica.refused(moved("alice#camera"));
+    replica.done(moved("alice"));
+    assert_eq!(identities(&replica), ["alice", "alice#1234"]);
+}

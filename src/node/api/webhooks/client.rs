@@ -83,6 +83,11 @@ impl HttpClient {
             let response = sent.map_err(|error| {
                 if hop == 0 && error.downcast_ref().is_none_or(legacy::Error::is_connect) {
                     PostError::NotSent(error)
+                } else if hop > 0 {
+                    PostError::NoResponse(error.context(format!(
+                        "redirected to {}",
+                        url.origin().ascii_serialization()
+                    )))
                 } else {
                     PostError::NoResponse(error)
                 }

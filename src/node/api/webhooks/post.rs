@@ -99,7 +99,18 @@ impl Poster {
                 let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
                 let retry_after = Duration::from_secs(seconds.unwrap_or(0));
                 let outcome = Outcome::of_status(response.status.as_u16(), retry_after);
-                (outcome, response.status.to_string())
+                let location = response
+                    .headers
+                    .get(http::header::LOCATION)
+                    .filter(|_| response.status.is_redirection());
+                let to = location.and_then(|to| to.to_str().ok()?.split(['?', '#']).next());
+                (
+                    outcome,
+                    to.map_or_else(
+                        || response.status.to_string(),
+                        |to| format!("{} to {to}", response.status),
+                    ),
+                )
             }
             Err(PostError::NotSent(error)) => (Outcome::Unreachable, format!("{error:#}")),
             Err(PostError::NoResponse(error)) => (Outcome::NO_RESPONSE, format!("{error:#}")),

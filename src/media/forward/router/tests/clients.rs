@@ -76,6 +76,8 @@ pub(super) struct Publisher {
     pub(super) padding: u16,
     /// Payload and timestamp of the previous packet, if audio is sent as RED.
     before: Option<(Vec<u8>, u32)>,
+    /// Whether to send real bitrates, large key frames and three temporal layers.
+    pub(super) is_realistic: bool,
 }
 
 pub(super) fn track_info(sid: &str, kind: Kind) -> TrackInfo {
@@ -190,6 +192,7 @@ impl Publisher {
             start: None,
             padding: 0,
             before: None,
+            is_realistic: false,
         }
     }
 
@@ -238,9 +241,25 @@ impl Publisher {
         let encoding = &mut self.encodings[index];
         let is_key = std::mem::take(&mut encoding.needs_key_frame) || kind == Kind::Audio;
         encoding.picture = (encoding.picture + 1) & 0x7fff;
-        let is_base = is_key || frame.is_multiple_of(2);
-        encoding.tl0 = encoding.tl0.wrapping_add(u8::from(is_base));
-        let count = encoding.packets_per_frame * if is_key { 2 } else { 1 };
+        let is_realistic = self.is_realistic;
+        // The descriptor's last byte: the temporal layer and the layer sync bit.
+        let pattern: &[u8] = if is_realistic {
+            &[0, 0xa0, 0x60, 0x80]
+        } else {
+            &[0, 0x40]
+        };
+        let temporal = if is_key {
+            0
+        } else {
+            pattern[frame as usize % pattern.len()]
+        };
+        encoding.tl0 = encoding.tl0.wrapping_add(u8::from(temporal == 0));
+        let (key_factor, filler) = match (is_realistic, kind) {
+            (false, _) => (2, 0),
+            (true, Kind::Audio) => (1, 200),
+            (true, Kind::Video) => (5, [620, 420, 980][index]),
+        };
+        let count = encoding.packets_per_frame * if is_key { key_factor } else { 1 };
         for part in 0..count {
             let mut payload = vec![];
             if kind == Kind::Video {
@@ -248,7 +267,7 @@ impl Publisher {
                 let [high, low] = (encoding.picture | 0x8000).to_be_bytes();
                 let first = if part == 0 { 0x90 } else { 0x80 };
                 payload.extend_from_slice(&[first, 0xe0, high, low, encoding.tl0]);
-                payload.push(if is_base { 0 } else { 0x40 });
+                payload.push(temporal);
                 payload.extend_from_slice(&[u8::from(!is_key), 0, 0]);
                 if is_key && part == 0 {
                     payload.extend_from_slice(&[0x9d, 0x01, 0x2a]);
@@ -258,6 +277,7 @@ impl Publisher {
             } else {
                 payload.push(0xfc); // CELT, 20 ms
             }
+            payload.resize(payload.len() + filler, 0);
             payload.extend_from_slice(&frame.to_be_bytes());
             payload.extend_from_slice(&part.to_be_bytes());
             payload.extend_from_slice(&count.to_be_bytes());
@@ -527,7 +547,7 @@ impl Subscriber {
                 rtx_pt: (has_rtx && kind == Kind::Video).then_some(121),
                 ssrc: peer as u32 * 1_000 + 7,
                 rtx_ssrc: peer as u32 * 1_000 + 8,
-                extensions: IDS,
+                extensions: ExtensionIds { twcc: None, ..IDS },
                 mime: match kind {
                     Kind::Video => "video/VP8".to_owned(),
                     Kind::Audio => "audio/opus".to_owned(),

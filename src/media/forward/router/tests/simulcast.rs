@@ -199,13 +199,13 @@ fn low_remb_selects_a_lower_layer() {
     world.subscribe(0, subscriber);
     world.run_ms(5_000);
     assert_eq!(world.subscriber(2).layers().last(), Some(&2));
-    world.subscriber_mut(2).remb = Some(20_000);
-    world.run_ms(5_000);
-    assert_eq!(world.subscriber(2).layers().last(), Some(&1));
+    world.subscriber_mut(2).remb = Some(35_000);
+    world.run_ms(1_500);
+    assert_eq!(world.subscriber(2).layers().last(), Some(&0));
     world.subscriber_mut(2).remb = Some(1_000_000);
-    world.run_ms(12_000);
+    world.run_ms(2_000);
     assert_eq!(world.subscriber(2).layers().last(), Some(&2));
-    world.subscriber(2).assert_decodable();
+    assert_eq!(world.subscriber(2).gaps(), 0);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::clients::{Publisher, Subscriber};
+use super::viewer::Viewer;
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::forward::{Router, RouterConfig};
@@ -92,6 +93,8 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) publishers: BTreeMap<PeerId, (usize, Publisher)>,
     pub(super) subscribers: BTreeMap<PeerId, (usize, Subscriber)>,
+    /// Subscribers behind a narrow link, by peer, each with its node.
+    pub(super) viewers: BTreeMap<PeerId, (usize, Viewer)>,
     in_flight: BTreeMap<(Instant, u64), (To, Vec<u8>)>,
     order: u64,
     pub(super) client_network: Network,
@@ -127,6 +130,7 @@ pub(super) fn router(now: Instant, node: usize, boot: u64) -> Router {
             relay_secret: [9; 32],
             counters_from: elapsed,
             seed,
+            has_congestion_control: true,
         },
     )
 }
@@ -141,6 +145,7 @@ impl World {
             nodes: vec![],
             publishers: BTreeMap::new(),
             subscribers: BTreeMap::new(),
+            viewers: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             order: 0,
             client_network: PERFECT,
@@ -299,6 +304,15 @@ impl World {
                 out.push((to, bytes));
             }
         }
+        for (peer, (node, viewer)) in &mut self.viewers {
+            let node = &mut self.nodes[*node];
+            for bytes in viewer.step(now) {
+                let handled = node
+                    .router
+                    .handle_rtcp(now, now, *peer, &bytes, &mut node.wire);
+                assert_eq!(handled, Ok(()));
+            }
+        }
         for (to, bytes) in out {
             self.send(to, bytes, self.client_network);
         }
@@ -355,6 +369,11 @@ impl World {
         }
         for (out, bytes) in std::mem::take(&mut node.wire.packets) {
             match out {
+                Out::Rtp(peer) | Out::Rtcp(peer) if self.viewers.contains_key(&peer) => {
+                    if let (Out::Rtp(_), Some((_, viewer))) = (out, self.viewers.get_mut(&peer)) {
+                        viewer.send(now, bytes);
+                    }
+                }
                 Out::Rtp(peer) => {
                     let to = To::Peer {
                         peer,
