@@ -47,6 +47,8 @@ const DOWNGRADE_SHARE: f64 = 0.8;
 const CONGESTION_MAX: Duration = Duration::from_secs(2);
 /// Time without congestion before layers rise or a probe starts.
 const CALM_MIN: Duration = Duration::from_secs(1);
+/// Time after a change of layers in which its key frame may fill the link's queue.
+const KEY_FRAME_GRACE: Duration = Duration::from_millis(2_500);
 /// How long an overload shows that the link is narrow.
 const OVERLOAD_MEMORY: Duration = Duration::from_secs(20);
 /// How long a new home relies on the previous home's allocation.
@@ -101,6 +103,8 @@ pub struct Estimator {
     congestion: Option<(Instant, Instant)>,
     /// The previous home's total, and the time until which it is available.
     restored: Option<(u64, Instant)>,
+    /// The time of the last change of layers, and the total after it.
+    changed: Option<(Instant, u64)>,
     usage: Usage,
     repairs: RateLimiter,
 }
@@ -118,12 +122,15 @@ impl Estimator {
             monitor: Monitor::default(),
             prober: Prober::new(now),
             reports: Reports::default(),
-            backoff: narrow.map_or_else(Backoff::default, |from| Backoff::waiting(now, from.estimate_bps.into())),
+            backoff: narrow.map_or_else(Backoff::default, |from| {
+                Backoff::waiting(now, from.estimate_bps.into())
+            }),
             measured: from.map_or(START_BPS, |from| from.estimate_bps.into()),
             overload: None,
             overloaded_at: narrow.map(|_| now),
             congestion: None,
             restored: from.map(|from| (from.allocated_bps.into(), now + RESTORED_FOR)),
+            changed: None,
             usage: Usage::default(),
             repairs: RateLimiter::new(REPAIR_BURST),
         }
@@ -184,6 +191,15 @@ impl Estimator {
         match self.monitor.update(media) {
             Load::Clear => {}
             Load::Congested => self.note_congestion(at),
+            // The link carries the new layers, and only their key frame was too much.
+            Load::Overloaded { delivered }
+                if self
+                    .total_in_grace(at)
+                    .is_some_and(|total| delivered >= share(total, OVERLOAD_SHARE)) =>
+            {
+                self.monitor.clear();
+                self.note_congestion(at);
+            }
             Load::Overloaded { delivered } => self.note_overload(at, delivered, true),
         }
         Ok(is_first || self.overload.is_some() || self.prober.is_answered(&self.history))
@@ -238,7 +254,9 @@ impl Estimator {
         if total > self.usage.current {
             self.backoff.record_upgrade(now, self.usable());
         }
-        self.usage.current = total;
+        if std::mem::replace(&mut self.usage.current, total) != total {
+            self.changed = Some((now, total));
+        }
     }
 
     /// Returns when [`Self::needs_padding`] is next due, or `None` while no probe is being sent.
@@ -299,6 +317,11 @@ impl Estimator {
     /// Returns whether the link's capacity is known, from an overload or from a probe.
     fn is_limited(&self, now: Instant) -> bool {
         self.is_narrow(now) || self.prober.has_found_limit()
+    }
+
+    fn total_in_grace(&self, now: Instant) -> Option<u64> {
+        let recent = self.changed.filter(|(at, _)| now < *at + KEY_FRAME_GRACE);
+        recent.map(|(_, total)| total)
     }
 
     fn note_congestion(&mut self, now: Instant) {
@@ -371,6 +394,7 @@ impl Estimator {
         let current = self.usage.current;
         if let (Some(controller), Some((since, last))) = (&self.controller, self.congestion)
             && now < last + CALM_MIN / 2
+            && self.total_in_grace(now).is_none()
         {
             let is_lasting = last >= since + CONGESTION_MAX;
             let bound = if is_lasting {

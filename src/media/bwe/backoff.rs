@@ -33,8 +33,15 @@ struct Limit {
 impl Backoff {
     /// Starts with a limit, for a link that the previous home has found narrow.
     pub(super) fn waiting(now: Instant, bps: u64) -> Self {
-        let limit = Limit { bps, until: now + WAIT_MIN, estimate: bps };
-        Self { limit: Some(limit), ..Self::default() }
+        let limit = Limit {
+            bps,
+            until: now + WAIT_MIN,
+            estimate: bps,
+        };
+        Self {
+            limit: Some(limit),
+            ..Self::default()
+        }
     }
 
     pub(super) fn record_upgrade(&mut self, now: Instant, estimate: u64) {

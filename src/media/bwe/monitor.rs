@@ -10,6 +10,8 @@ use super::history::PacketResult;
 /// Lengths of the two windows, in microseconds of send time.
 const SHORT_US: i64 = 250_000;
 const LONG_US: i64 = 1_000_000;
+/// The arrival time over which the rate of a suddenly narrow link is measured, in microseconds.
+const RECENT_US: i64 = 150_000;
 /// Samples older than this are dropped, in microseconds.
 const AGE_US_MAX: i64 = 2_500_000;
 /// Maximum number of samples. Clients send about 20 feedback packets a second.
@@ -151,6 +153,19 @@ impl Monitor {
         None
     }
 
+    /// Returns the delivered rate of the latest arrivals.
+    fn recent_bps(&self) -> Option<u64> {
+        let mut sum = Sample::EMPTY;
+        for sample in self.samples.iter().rev() {
+            if sum.packets > sum.lost + 1 && sum.arrived_at - sample.arrived_at >= RECENT_US {
+                sum.arrived_at -= sample.arrived_at;
+                return Some(sum.delivered_bps());
+            }
+            sum = sum.merge(*sample);
+        }
+        None
+    }
+
     fn judge(&self, base: i64) -> Load {
         let Some(short) = self.window(SHORT_US, base) else {
             return Load::Clear;
@@ -165,9 +180,16 @@ impl Monitor {
                 || long.delay >= DEEP_QUEUE_US && long.delivers_under(98)
                 || long.lost >= LOSSES_MIN && long.loses(25)
         });
-        if let Some(window) = is_sudden.then_some(short).or(slow) {
+        if is_sudden {
+            // The window may begin before the link narrowed.
+            let recent = self.recent_bps().unwrap_or(u64::MAX);
             return Load::Overloaded {
-                delivered: window.delivered_bps(),
+                delivered: short.delivered_bps().min(recent),
+            };
+        }
+        if let Some(long) = slow {
+            return Load::Overloaded {
+                delivered: long.delivered_bps(),
             };
         }
         let has_loss = long.is_some_and(|long| long.lost >= LOSSES_MIN / 2 && long.loses(10));

@@ -21,6 +21,10 @@ const REORDER_PACKETS_MAX: u64 = 96;
 /// Maximum age of a packet to NACK. A subscriber's jitter buffer would discard an older one.
 const AGE_MAX: Duration = Duration::from_secs(2);
 
+/// Retransmissions cannot keep up if this many packets are missing, the oldest for this long.
+const BACKLOG_PACKETS: usize = 10;
+const BACKLOG_AGE: Duration = Duration::from_millis(400);
+
 /// Tolerance for packet reordering. A missing packet is NACKed when either threshold is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reordering {
@@ -291,6 +295,13 @@ impl NackGenerator {
         }
         self.next = next;
         count
+    }
+
+    /// Returns whether retransmissions cannot keep up with the losses.
+    #[must_use]
+    pub fn has_backlog(&self, now: Instant) -> bool {
+        let is_old = |oldest: &Missing| now >= oldest.since + BACKLOG_AGE;
+        self.missing.len() >= BACKLOG_PACKETS && self.missing.front().is_some_and(is_old)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Steers routine RTCP receiver reports, those without a NACK, PLI or FIR, to a second socket on
-//! the same port.
+//! Steers routine RTCP receiver reports and transport-cc feedback, those without a NACK, PLI or
+//! FIR, to a second socket on the same port.
 //!
 //! The sockets form an `SO_REUSEPORT` group, and a classic BPF program picks the socket for each
 //! datagram (socket(7)). That needs no privilege. SRTCP encrypts everything after the first header
@@ -19,6 +19,9 @@ use super::set_option;
 /// Mask for the version and packet type in the first two bytes of RTCP (RFC 3550 §6.4.2).
 const VERSION_AND_TYPE: u32 = 0xc0ff;
 const RECEIVER_REPORT: u32 = 0x8000 | 201;
+/// The same with the feedback message type, and its value for transport-cc (RFC 4585 §6.1).
+const VERSION_FORMAT_AND_TYPE: u32 = 0xdfff;
+const TRANSPORT_CC: u32 = 0x8f00 | 205;
 /// Maximum length of a receiver report that goes to the second socket, in 32-bit words. It allows
 /// 31 report blocks. Longer datagrams could fill that socket's buffer.
 const WORDS_MAX: u32 = 1 + 31 * 6;
@@ -46,6 +49,8 @@ fn program() -> Vec<sock_filter> {
     let step = |code, k| jump(code, k, 0, 0);
     let mut program = vec![
         step(BPF_LD | BPF_H | BPF_ABS, 0),
+        step(BPF_ALU | BPF_AND, VERSION_FORMAT_AND_TYPE),
+        jump(BPF_JMP | BPF_JEQ, TRANSPORT_CC, 3, 0),
         step(BPF_ALU | BPF_AND, VERSION_AND_TYPE),
         jump(BPF_JMP | BPF_JEQ, RECEIVER_REPORT, 1, 0),
         step(BPF_RET, MAIN),

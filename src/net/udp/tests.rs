@@ -296,8 +296,11 @@ fn rtcp_receiver_reports_without_nack_or_pli_arrive_on_a_dedicated_udp_socket() 
         bytes.resize((usize::from(words) + 1) * 4 + trailing, 0);
         bytes
     };
-    // The last two reports include a REMB, and are as long as those of the Python SDK.
+    // The first two are transport-cc feedback. The last two reports include a REMB, and are as long
+    // as those of the Python SDK.
     let reports = [
+        packet(0x8f, 205, 6, 20),
+        packet(0xaf, 205, 9, 14),
         packet(0x81, 201, 7, 20),
         packet(0x80, 201, 1, 14),
         packet(0x81, 201, 7, 44),

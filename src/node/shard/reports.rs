@@ -1,6 +1,6 @@
-//! Diverts RTCP receiver reports to a separate socket, which the shard reads in batches.
+//! Diverts RTCP receiver reports and transport-cc feedback to a second socket, read in batches.
 //!
-//! Each subscriber sends several reports per second, and a wakeup costs far more than a read. Most
+//! Each subscriber sends over 20 reports per second, and a wakeup costs far more than a read. Most
 //! NACKs and keyframe requests reach the main socket. If one arrives on the report socket, batching
 //! is suspended temporarily.
 
@@ -13,8 +13,9 @@ use flotilla_net::udp::Socket;
 /// Maximum interval between reads of RTCP receiver reports.
 const INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// If RTCP receiver reports have not been read for this long, the shard reads them at its next
-/// wakeup. With an engine tick every 50 ms, a report waits at most 125 ms.
-const OVERDUE: Duration = Duration::from_millis(75);
+/// wakeup. With an engine tick every 50 ms, a report waits at most 70 ms. A longer wait would delay
+/// the reaction to congestion.
+const OVERDUE: Duration = Duration::from_millis(20);
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// If one read returns this many receiver reports, the read interval is halved. The kernel's
 /// default socket buffer holds a few hundred reports.

@@ -378,7 +378,10 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
     // Check that the new home requests a key frame before any media arrives. Without a snapshot, it
     // does not know the subscriber's bandwidth, and starts with the lowest layer.
     let requests = key_frame_requests(&call.world, call.alice, rtcp);
-    assert_eq!(requests, BTreeSet::from([if with_keys { 0x1002 } else { 0x1000 }]));
+    assert_eq!(
+        requests,
+        BTreeSet::from([if with_keys { 0x1002 } else { 0x1000 }])
+    );
 
     let wanted =
         |e: &Event| matches!(e, Event::QualityWanted { quality, .. } if *quality == Quality::High);

@@ -3,7 +3,8 @@
 //! A layer has stopped if it is overdue while other layers deliver frames. If all layers are idle,
 //! the publisher has paused the track, or its picture stands still, and nothing changes.
 //! A publisher that stopped a layer for lack of bandwidth often stops it again. Such a layer must
-//! therefore flow for a while before subscribers get it.
+//! therefore flow for a while before subscribers get it. The same holds for all upper layers when
+//! the uplink loses more than retransmissions repair.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,10 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(300);
 const TIMEOUT_MAX: Duration = Duration::from_millis(1_200);
 /// Number of frames on other layers without which an overdue layer has not stopped.
 const MISSED_MIN: u8 = 4;
-/// How long a returning layer must flow.
-const STEADY_AFTER: Duration = Duration::from_millis(1_500);
+/// How long a returning layer must flow, with at least three quarters of the other layers' frame
+/// rate, and with less.
+const STEADY_AFTER: Duration = Duration::from_secs(2);
+const SLOW_STEADY_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
@@ -39,9 +42,13 @@ impl Layer {
         known.into_iter().find(|[.., all]| all.bitrate.0 > 0)
     }
 
-    fn is_flowing(&self, now: Instant) -> bool {
+    fn fps(&self) -> u32 {
         let [.., all] = self.stream.meter.rates();
-        let intervals = (Duration::from_secs(1) * INTERVALS_MAX).checked_div(all.fps.into());
+        all.fps.into()
+    }
+
+    fn is_flowing(&self, now: Instant) -> bool {
+        let intervals = (Duration::from_secs(1) * INTERVALS_MAX).checked_div(self.fps());
         let timeout = intervals.map_or(TIMEOUT_MAX, |time| time.clamp(TIMEOUT_MIN, TIMEOUT_MAX));
         let arrival = self.stream.last_arrival;
         arrival.is_some_and(|at| self.liveness.missed < MISSED_MIN || now < at + timeout)
@@ -73,11 +80,33 @@ impl Track {
         if !self.layers.iter().any(|layer| layer.is_flowing(now)) {
             return;
         }
+        if self.inbound.is_none()
+            && self
+                .layers
+                .iter()
+                .any(|layer| layer.stream.nack.has_backlog(now))
+        {
+            for upper in self
+                .layers
+                .iter_mut()
+                .filter(|layer| layer.is_flowing(now))
+                .skip(1)
+            {
+                (upper.liveness.is_unsteady, upper.liveness.returned_at) = (true, Some(now));
+            }
+        }
+        let live = self.layers.iter().filter(|layer| layer.is_live);
+        let fps_min = live.map(Layer::fps).max().unwrap_or(0) * 3 / 4;
         let is_steady = |layer: &Layer| layer.is_flowing(now) && !layer.liveness.is_unsteady;
         let has_steady = self.layers.iter().any(is_steady);
         let wanted = self.wanted.reported;
         for (index, layer) in self.layers.iter_mut().enumerate() {
             let is_flowing = layer.is_flowing(now);
+            let wait = if layer.fps() >= fps_min {
+                STEADY_AFTER
+            } else {
+                SLOW_STEADY_AFTER
+            };
             let liveness = &mut layer.liveness;
             if !is_flowing {
                 let is_wanted =
@@ -87,7 +116,7 @@ impl Track {
                 liveness.returned_at = None;
             } else if liveness.is_unsteady {
                 let since = *liveness.returned_at.get_or_insert(now);
-                liveness.is_unsteady = has_steady && now < since + STEADY_AFTER;
+                liveness.is_unsteady = has_steady && now < since + wait;
             }
             layer.is_live = is_flowing && !liveness.is_unsteady;
         }

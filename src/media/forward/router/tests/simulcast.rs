@@ -134,9 +134,28 @@ fn subscriber_falls_back_to_a_lower_layer_while_its_layer_is_inactive() {
         world.run_ms(1_000);
         assert_eq!(world.subscriber(2).layers().last(), Some(&1));
     }
-    world.run_ms(1_000);
+    world.run_ms(1_500);
     assert_eq!(world.subscriber(2).layers().last(), Some(&2));
     world.subscriber(2).assert_decodable();
+}
+
+#[test]
+fn only_the_lowest_layer_is_live_while_the_uplink_loses_more_than_is_repaired() {
+    let mut world = World::new(1, 16);
+    world.publish(0, Publisher::video(1, "TR_v", true));
+    let mut live_after = |loss, ms| {
+        world.client_network.loss = loss;
+        world.run_ms(ms);
+        let stats = world.nodes[0].router.stats(world.now);
+        stats.tracks[0]
+            .layers
+            .iter()
+            .filter(|layer| layer.is_live)
+            .count()
+    };
+    assert_eq!(live_after(0.1, 3_000), 3);
+    assert_eq!(live_after(0.7, 700), 1);
+    assert_eq!(live_after(0.0, 3_500), 3);
 }
 
 #[test]
