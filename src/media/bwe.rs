@@ -39,6 +39,8 @@ const START_BPS: u64 = 300_000;
 const FIRST_FEEDBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The share of the delivered rate that is used after an overload. The rest drains the queue.
 const OVERLOAD_SHARE: f64 = 0.85;
+/// The same on a link that carries mostly audio, whose delivery is assumed and not measured.
+const AUDIO_OVERLOAD_SHARE: f64 = 0.75;
 /// The share of the estimate that higher layers may fill. Layer rates vary by a few percent.
 const UPGRADE_SHARE: f64 = 0.95;
 /// During congestion, layers fall at once if the estimate is below this share of their rate.
@@ -53,9 +55,6 @@ const KEY_FRAME_GRACE: Duration = Duration::from_millis(2_500);
 const OVERLOAD_MEMORY: Duration = Duration::from_secs(20);
 /// How long a new home relies on the previous home's allocation.
 const RESTORED_FOR: Duration = Duration::from_secs(3);
-/// Transport-wide sequence numbers that a new home skips, because the previous home may have used
-/// them since its checkpoint.
-const SEQUENCE_SKIP: u16 = 4_096;
 /// Retransmissions get the unused part of the estimate, and at least this share of the media rate.
 const REPAIR_SHARE_MIN: f64 = 0.25;
 const REPAIR_BURST: Duration = Duration::from_millis(750);
@@ -80,7 +79,23 @@ pub struct Usage {
 struct Overload {
     /// The rate that the link delivers, in bits per second.
     delivered: u64,
+    /// The queuing delay, if known.
+    queue: Duration,
     may_pause: bool,
+}
+
+/// The last change of layers, with the total after it in bits per second.
+#[derive(Clone, Copy)]
+struct Change {
+    at: Instant,
+    after: u64,
+    has_excused: bool,
+}
+
+impl Change {
+    fn is_recent(&self, now: Instant) -> bool {
+        now < self.at + KEY_FRAME_GRACE
+    }
 }
 
 /// The bandwidth estimate of one peer connection that receives video.
@@ -103,8 +118,7 @@ pub struct Estimator {
     congestion: Option<(Instant, Instant)>,
     /// The previous home's total, and the time until which it is available.
     restored: Option<(u64, Instant)>,
-    /// The time of the last change of layers, and the total after it.
-    changed: Option<(Instant, u64)>,
+    change: Option<Change>,
     usage: Usage,
     repairs: RateLimiter,
 }
@@ -113,7 +127,7 @@ impl Estimator {
     /// Creates the estimator of a new connection, or continues from a previous home's snapshot.
     #[must_use]
     pub fn new(now: Instant, from: Option<BandwidthSnapshot>) -> Self {
-        let first = from.map_or(0, |from| from.sequence.wrapping_add(SEQUENCE_SKIP));
+        let first = from.map_or(0, |from| from.first_sequence());
         let narrow = from.filter(|from| from.is_narrow);
         Self {
             history: History::new(now, first),
@@ -130,7 +144,7 @@ impl Estimator {
             overloaded_at: narrow.map(|_| now),
             congestion: None,
             restored: from.map(|from| (from.allocated_bps.into(), now + RESTORED_FOR)),
-            changed: None,
+            change: None,
             usage: Usage::default(),
             repairs: RateLimiter::new(REPAIR_BURST),
         }
@@ -190,13 +204,11 @@ impl Estimator {
             .filter(|result| !self.prober.contains(result.number));
         match self.monitor.update(media) {
             Load::Clear => {}
+            Load::Congested if self.delays_audio(at) => {
+                self.note_overload(at, self.usage.current, true)
+            }
             Load::Congested => self.note_congestion(at),
-            // The link carries the new layers, and only their key frame was too much.
-            Load::Overloaded { delivered }
-                if self
-                    .total_in_grace(at)
-                    .is_some_and(|total| delivered >= share(total, OVERLOAD_SHARE)) =>
-            {
+            Load::Overloaded { delivered } if self.excuses_key_frame(at, delivered) => {
                 self.monitor.clear();
                 self.note_congestion(at);
             }
@@ -252,10 +264,15 @@ impl Estimator {
     /// Records the total bitrate after an allocation, in bits per second.
     pub fn allocated(&mut self, now: Instant, total: u64) {
         if total > self.usage.current {
-            self.backoff.record_upgrade(now, self.usable());
+            self.backoff
+                .record_upgrade(now, self.usage.current, self.usable());
         }
         if std::mem::replace(&mut self.usage.current, total) != total {
-            self.changed = Some((now, total));
+            self.change = Some(Change {
+                at: now,
+                after: total,
+                has_excused: false,
+            });
         }
     }
 
@@ -319,9 +336,23 @@ impl Estimator {
         self.is_narrow(now) || self.prober.has_found_limit()
     }
 
-    fn total_in_grace(&self, now: Instant) -> Option<u64> {
-        let recent = self.changed.filter(|(at, _)| now < *at + KEY_FRAME_GRACE);
-        recent.map(|(_, total)| total)
+    /// Returns whether an overload may be due to the key frame of a recent change of layers. Without
+    /// a queue, the delivered rate of a single burst says nothing, so the first overload is excused.
+    fn excuses_key_frame(&mut self, now: Instant, delivered: u64) -> bool {
+        let Some(change) = self.change.as_mut().filter(|change| change.is_recent(now)) else {
+            return false;
+        };
+        let is_carried = delivered >= share(change.after, OVERLOAD_SHARE);
+        is_carried || !self.monitor.has_queue() && !std::mem::replace(&mut change.has_excused, true)
+    }
+
+    /// Returns whether a queue has stood for a while on a link that carries mostly audio. Feedback
+    /// covers only video, so it shows little of such a link's losses.
+    fn delays_audio(&self, now: Instant) -> bool {
+        let is_lasting = self
+            .congestion
+            .is_some_and(|(since, last)| now >= since + CALM_MIN && now < last + CALM_MIN / 2);
+        is_lasting && self.monitor.has_queue() && self.usage.current < 2 * self.usage.audio
     }
 
     fn note_congestion(&mut self, now: Instant) {
@@ -337,6 +368,7 @@ impl Estimator {
             self.note_congestion(now);
             self.overload = Some(Overload {
                 delivered,
+                queue: self.monitor.queue(),
                 may_pause,
             });
         }
@@ -346,20 +378,30 @@ impl Estimator {
     /// take several seconds to get there.
     fn resolve(&mut self, now: Instant, overload: Overload) -> Budget {
         let delivered = overload.delivered.min(self.usage.current);
-        self.backoff
+        let worked = self
+            .backoff
             .record_overload(now, delivered, self.controller.is_some());
-        self.measured = share(delivered, OVERLOAD_SHARE);
+        let is_mostly_audio = delivered < 2 * self.usage.audio;
+        let used = if is_mostly_audio {
+            AUDIO_OVERLOAD_SHARE
+        } else {
+            OVERLOAD_SHARE
+        };
+        self.measured = share(delivered, used).max(worked.unwrap_or(0));
         if let Some(controller) = &mut self.controller {
             *controller = Controller::new(self.history.time(now), self.measured);
         }
         // The packets in flight would report the same overload again.
         self.history.forget();
         self.monitor.clear();
+        self.congestion = Some((now, now));
         self.reports.ignore_for_a_while(now);
         self.prober.cancel(now);
         (self.overloaded_at, self.restored) = (Some(now), None);
         Budget {
-            mode: Mode::Overload,
+            mode: Mode::Overload {
+                queue: overload.queue,
+            },
             bps: self.measured,
             may_pause: overload.may_pause,
         }
@@ -380,8 +422,14 @@ impl Estimator {
         } = self.usage;
         if current < wanted && share(self.usable(), UPGRADE_SHARE) < wanted && self.is_calm(now) {
             let (known, is_limited) = (self.usable().max(current), self.is_limited(now));
-            self.prober
-                .start_if_due(now, &mut self.history, known, wanted, is_limited);
+            let has_started =
+                self.prober
+                    .start_if_due(now, &mut self.history, known, wanted, is_limited);
+            // A controller with a history delays or ignores a probe's result. That history matters
+            // only on a link with loss.
+            if has_started && !self.monitor.has_loss() {
+                self.controller = Some(Controller::new(self.history.time(now), self.usable()));
+            }
         }
     }
 
@@ -394,7 +442,7 @@ impl Estimator {
         let current = self.usage.current;
         if let (Some(controller), Some((since, last))) = (&self.controller, self.congestion)
             && now < last + CALM_MIN / 2
-            && self.total_in_grace(now).is_none()
+            && !self.change.is_some_and(|change| change.is_recent(now))
         {
             let is_lasting = last >= since + CONGESTION_MAX;
             let bound = if is_lasting {

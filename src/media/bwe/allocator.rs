@@ -4,6 +4,7 @@
 //! the tracks of the highest rank in turn, then those of the next rank.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use flotilla_model::media::Settings;
 use smallvec::SmallVec;
@@ -25,7 +26,10 @@ pub enum Mode {
     /// Lower the layers until they fit.
     Downgrade,
     /// Like `Downgrade`, but the former layers must stop at once.
-    Overload,
+    Overload {
+        /// How long the link needs to drain its queue.
+        queue: Duration,
+    },
 }
 
 /// The rate that an allocation may use.
@@ -290,9 +294,9 @@ mod tests {
             Settings::default(),
             with(|settings| settings.never_pauses = true),
         );
-        assert_eq!(layers(&[camera], Mode::Overload, 25), [Some((0, 0))]);
+        assert_eq!(layers(&[camera], Mode::Downgrade, 25), [Some((0, 0))]);
         assert_eq!(
-            layers(&[camera, never], Mode::Overload, 24),
+            layers(&[camera, never], Mode::Downgrade, 24),
             [None, Some((0, 0))]
         );
     }

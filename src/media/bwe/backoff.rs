@@ -15,12 +15,20 @@ const WAIT_MAX: Duration = Duration::from_secs(32);
 
 #[derive(Default)]
 pub(super) struct Backoff {
-    /// The time of the last rise since the last overload, and the estimate that allowed it.
-    upgrade: Option<(Instant, u64)>,
+    /// The last rise since the last overload.
+    upgrade: Option<Upgrade>,
     /// The time of the last overload, and the rate that the link delivered.
     overload: Option<(Instant, u64)>,
     failures: u32,
     limit: Option<Limit>,
+}
+
+#[derive(Clone, Copy)]
+struct Upgrade {
+    at: Instant,
+    /// The total before the rise, and the estimate that allowed the rise.
+    before: u64,
+    estimate: u64,
 }
 
 struct Limit {
@@ -44,34 +52,50 @@ impl Backoff {
         }
     }
 
-    pub(super) fn record_upgrade(&mut self, now: Instant, estimate: u64) {
-        self.upgrade = Some((now, estimate));
+    pub(super) fn record_upgrade(&mut self, at: Instant, before: u64, estimate: u64) {
+        self.upgrade = Some(Upgrade {
+            at,
+            before,
+            estimate,
+        });
     }
 
-    pub(super) fn record_overload(&mut self, now: Instant, delivered: u64, has_probes: bool) {
+    /// Records an overload. If it is the failure of a rise, returns the total that worked before.
+    pub(super) fn record_overload(
+        &mut self,
+        now: Instant,
+        delivered: u64,
+        has_probes: bool,
+    ) -> Option<u64> {
         let last = self.overload.replace((now, delivered));
         let is_repeated = last.is_some_and(|(at, before)| {
             now < at + REPEAT_WINDOW && before.abs_diff(delivered) < before / 4
         });
         let upgrade = self.upgrade.take();
-        match upgrade {
-            Some((at, _)) if now < at + FAILURE_WINDOW || is_repeated => self.failures += 1,
-            Some(_) => self.failures = 0,
-            None => {}
+        // If not even half of the former total arrives, the link has narrowed.
+        let failed = upgrade.filter(|upgrade| {
+            (now < upgrade.at + FAILURE_WINDOW || is_repeated) && delivered >= upgrade.before / 2
+        });
+        let is_aftermath =
+            upgrade.is_none() && last.is_some_and(|(at, _)| now < at + FAILURE_WINDOW);
+        if is_aftermath && has_probes {
+            return None;
         }
+        self.failures = failed.map_or(0, |_| self.failures + 1);
+        let worked = failed.map(|upgrade| upgrade.before);
         let doublings = if has_probes {
             self.failures.checked_sub(1)
         } else {
             Some(self.failures + 1)
         };
-        let estimate = upgrade
-            .map(|(_, estimate)| estimate)
-            .or(self.limit.as_ref().map(|limit| limit.estimate));
         self.limit = doublings.map(|doublings| Limit {
-            bps: delivered,
+            bps: delivered.max(worked.unwrap_or(0)),
             until: now + (WAIT_MIN * (1 << doublings.min(8))).min(WAIT_MAX),
-            estimate: estimate.filter(|_| has_probes).unwrap_or(u64::MAX),
+            estimate: failed
+                .filter(|_| has_probes)
+                .map_or(u64::MAX, |upgrade| upgrade.estimate),
         });
+        worked.filter(|worked| *worked < delivered * 3 / 2)
     }
 
     /// Returns the highest rate to use now, in bits per second.

@@ -4,6 +4,7 @@
 //! delay only some packets, so they do not count as a queue.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use super::history::PacketResult;
 
@@ -114,6 +115,30 @@ impl Monitor {
         self.samples.clear();
     }
 
+    /// Returns the queuing delay of the latest feedback.
+    pub(super) fn queue(&self) -> Duration {
+        let latest = self.samples.back().zip(self.base);
+        let delay = latest.map_or(0, |(sample, (_, current, last))| {
+            sample.delay - current.min(last)
+        });
+        Duration::from_micros(delay.max(0) as u64)
+    }
+
+    /// Returns whether the latest feedback shows a queue.
+    pub(super) fn has_queue(&self) -> bool {
+        self.queue().as_micros() as i64 >= QUEUE_US
+    }
+
+    /// Returns whether the link has recently lost more than 8 % of the packets.
+    pub(super) fn has_loss(&self) -> bool {
+        let all = self
+            .samples
+            .iter()
+            .copied()
+            .fold(Sample::EMPTY, Sample::merge);
+        all.lost >= LOSSES_MIN / 2 && all.loses(8)
+    }
+
     /// Adds the results of one feedback packet, and returns the state of the link.
     pub(super) fn update<'a>(&mut self, results: impl Iterator<Item = &'a PacketResult>) -> Load {
         let sample = results.map(Sample::of).fold(Sample::EMPTY, Sample::merge);
@@ -166,19 +191,45 @@ impl Monitor {
         None
     }
 
+    /// Returns whether the queue has shrunk during the last `length` microseconds of send time.
+    fn is_draining(&self, length: i64) -> bool {
+        let Some(newest) = self.samples.back() else {
+            return false;
+        };
+        let oldest = self
+            .samples
+            .iter()
+            .find(|sample| sample.sent_at > newest.sent_at - length);
+        oldest.is_some_and(|oldest| newest.delay < oldest.delay - QUEUE_US)
+    }
+
     fn judge(&self, base: i64) -> Load {
         let Some(short) = self.window(SHORT_US, base) else {
             return Load::Clear;
         };
         let long = self.window(LONG_US, base);
+        // An outage is no overload. After it, the losses stop at once, and the queue drains.
+        let is_losing = self
+            .samples
+            .iter()
+            .rev()
+            .take(4)
+            .filter(|sample| sample.lost > 0)
+            .count()
+            >= 3;
+        let has_loss = |window: &Sample, percent| {
+            is_losing && window.lost >= LOSSES_MIN && window.loses(percent)
+        };
+        let has_queue =
+            |window: &Sample, us| window.delay >= us && !self.is_draining(window.sent_at);
         // A link that is far too narrow, with or without a queue.
-        let is_sudden = short.delay >= QUEUE_US && short.delivers_under(70)
-            || short.lost >= LOSSES_MIN && short.loses(40);
+        let is_sudden =
+            has_queue(&short, QUEUE_US) && short.delivers_under(70) || has_loss(&short, 40);
         // A link that is a little too narrow: a full queue, a growing deep queue, or a policer.
         let slow = long.filter(|long| {
-            long.delay >= QUEUE_US && (long.loses(4) || long.delivers_under(90))
-                || long.delay >= DEEP_QUEUE_US && long.delivers_under(98)
-                || long.lost >= LOSSES_MIN && long.loses(25)
+            has_queue(long, QUEUE_US) && (long.loses(4) || long.delivers_under(90))
+                || has_queue(long, DEEP_QUEUE_US) && long.delivers_under(98)
+                || has_loss(long, 25)
         });
         if is_sudden {
             // The window may begin before the link narrowed.
@@ -192,8 +243,7 @@ impl Monitor {
                 delivered: long.delivered_bps(),
             };
         }
-        let has_loss = long.is_some_and(|long| long.lost >= LOSSES_MIN / 2 && long.loses(10));
-        if short.delay >= QUEUE_US || has_loss {
+        if has_queue(&short, QUEUE_US) || long.is_some_and(|long| has_loss(&long, 10)) {
             Load::Congested
         } else {
             Load::Clear

@@ -95,6 +95,7 @@ impl Prober {
 
     /// Starts a probe above the rate `known`, unless one is under way or has just failed. `wanted`
     /// is the highest useful rate. On a link with a known limit, the rate rises in smaller steps.
+    /// Returns whether a probe has started.
     pub(super) fn start_if_due(
         &mut self,
         now: Instant,
@@ -102,9 +103,9 @@ impl Prober {
         known: u64,
         wanted: u64,
         is_limited: bool,
-    ) {
+    ) -> bool {
         if self.cluster.is_some() || now < self.next_at {
-            return;
+            return false;
         }
         history.skip_audio(now);
         self.last_id = self.last_id % i32::MAX + 1;
@@ -118,6 +119,7 @@ impl Prober {
             due: Some(now),
             requested: None,
         });
+        true
     }
 
     /// Ends a probe that has been answered or has timed out. `estimate` is the controller's rate

@@ -88,6 +88,8 @@ pub(crate) struct Checkpoint {
     pub(crate) due: Option<Instant>,
     /// Whether to emit the next takeover checkpoint even if the connection has had no traffic.
     pub(crate) is_urgent: bool,
+    /// The bandwidth estimate in the last checkpoint.
+    pub(crate) bandwidth: Option<crate::peer::snapshot::BandwidthSnapshot>,
 }
 
 pub(crate) struct Peer {

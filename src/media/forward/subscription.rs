@@ -106,6 +106,8 @@ pub struct Cold {
     pub plis: u64,
     /// The publisher's connection quality, as last reported to the subscriber.
     pub publisher_quality: Option<ConnectionQuality>,
+    /// The earliest time to request a key frame for a layer switch.
+    pub key_frame_at: Instant,
     /// Number of layer switches, excluding the initial selection.
     pub switches: u64,
     /// Retransmission rate limiter.
@@ -178,6 +180,7 @@ impl Subscription {
                 nacks: 0,
                 plis: 0,
                 publisher_quality: None,
+                key_frame_at: now,
                 switches: 0,
                 retransmissions: Retransmissions::default(),
                 history: History::default(),
@@ -357,8 +360,9 @@ impl Subscription {
         }
     }
 
-    /// Pauses, and retransmits nothing that was sent before.
-    pub fn abandon_layer(&mut self) {
+    /// Pauses, and retransmits nothing that was sent before. Requests no key frame until `until`.
+    pub fn abandon_layer(&mut self, until: Instant) {
+        self.cold.key_frame_at = until;
         self.pause();
         self.cold.history.clear();
     }

@@ -568,7 +568,9 @@ impl Track {
             let Some(layer) = layers.get_mut(target) else {
                 continue;
             };
-            if subscription.is_on(subscription.target, layer.stream.generation) {
+            if subscription.is_on(subscription.target, layer.stream.generation)
+                || now < subscription.cold.key_frame_at
+            {
                 continue;
             }
             let is_usable =

@@ -31,7 +31,8 @@ impl Engine {
         let Some(transport) = peer.transport.export() else {
             return;
         };
-        let transport = transport.with_bandwidth(self.router.bandwidth(now, id));
+        peer.checkpoint.bandwidth = self.router.bandwidth(now, id);
+        let transport = transport.with_bandwidth(peer.checkpoint.bandwidth);
         let (mut path, mut descriptions) = (None, None);
         let mut credit = SendCredit::default();
         if self.config.has_floating_ip {
@@ -104,6 +105,9 @@ impl Engine {
         }
         let progress = peer.transport.progress();
         let is_known = peer.checkpoint.made.is_some_and(|(_, at)| at == progress);
+        let stored = peer.checkpoint.bandwidth;
+        let is_outdated = |newer| stored.is_none_or(|stored| stored.is_outdated_by(&newer));
+        let is_known = is_known && !self.router.bandwidth(now, id).is_some_and(is_outdated);
         if std::mem::take(&mut peer.checkpoint.is_urgent) || !is_known {
             peer.checkpoint.due = None;
             self.checkpoint_before(now, next, id);

@@ -337,7 +337,8 @@ pub(super) fn key_frame_requests(world: &World, client: usize, from: usize) -> B
 
 fn a_call_continues(protocol: Protocol, with_keys: bool) {
     let mut call = Call::new(protocol);
-    call.play(0..100);
+    // Play until a checkpoint records that the subscriber sends no transport-cc feedback.
+    call.play(0..160);
     call.assert_media();
     call.assert_data_exchange(call.alice, 0, 0);
     call.assert_data_exchange(call.bob, 0, 0);
@@ -391,7 +392,7 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
         .iter()
         .filter(|(engine, event)| *engine == 1 && wanted(event));
     assert_eq!(at_new.count(), 1, "the quality is requested again");
-    call.play(120..220);
+    call.play(180..280);
     let layers = call.assert_media();
     assert_eq!(layers.last(), Some(&2), "the best layer is reached");
     call.assert_data_exchange(call.alice, 1, 1);
@@ -544,7 +545,7 @@ fn previous_and_new_home_never_send_on_the_same_ssrc() {
 #[test]
 fn subscriber_reconnect_after_takeover_triggers_a_key_frame_request_despite_a_recent_one() {
     let mut call = Call::new(Protocol::V0);
-    call.play(0..60);
+    call.play(0..180);
     call.world.dead.push(0);
     let restore = call.restore(call.alice, true);
     call.world
@@ -557,7 +558,7 @@ fn subscriber_reconnect_after_takeover_triggers_a_key_frame_request_despite_a_re
     call.sends_mid_and_rid = false;
     call.world.run(CONNECT_TIME);
     // This key frame satisfies Carol's request. Further requests are throttled for a second.
-    call.play(60..62);
+    call.play(180..182);
     let restore = call.restore(call.bob, true);
     call.world
         .take_over(call.bob, 1, PeerRole::Subscriber, restore);
@@ -565,7 +566,7 @@ fn subscriber_reconnect_after_takeover_triggers_a_key_frame_request_despite_a_re
     call.world.subscribe(call.bob, "TR_VC");
     call.resume_bob(1);
     let rtcp = call.world.clients[call.alice].rtcp.len();
-    call.play(62..80);
+    call.play(182..200);
     let requests = key_frame_requests(&call.world, call.alice, rtcp);
     assert!(requests.contains(&0x1002), "{requests:?}");
 }

@@ -1,7 +1,7 @@
 //! Applies each subscriber's bandwidth estimate to its video subscriptions, and sends its probes.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_model::track::{Kind, Quality};
 use flotilla_model::unit::Bitrate;
@@ -26,6 +26,10 @@ use crate::wire::Wire;
 /// The rates assumed for simulcast layers that have not been measured yet, in bits per second.
 /// These are the SDKs' presets for 180, 360 and 720 lines.
 const ASSUMED_BPS: [u64; LAYERS_MAX] = [180_000, 500_000, 1_800_000];
+/// Bounds of the wait for a queue to drain. A policer needs time to gain tokens, and a deep queue has
+/// room for a key frame.
+const DRAIN_MIN: Duration = Duration::from_millis(150);
+const DRAIN_MAX: Duration = Duration::from_millis(400);
 
 impl Router {
     /// Returns the state of a peer's bandwidth estimator, for a takeover.
@@ -142,8 +146,13 @@ impl Router {
         }
         peer.quality.missing_layers = demands.iter().map(missing_layers).max().unwrap_or(0);
         for demand in &demands {
-            self.events
-                .extend(apply(&mut self.tracks[demand.track], id, demand, budget));
+            self.events.extend(apply(
+                now,
+                &mut self.tracks[demand.track],
+                id,
+                demand,
+                budget,
+            ));
         }
     }
 
@@ -248,7 +257,13 @@ fn missing_layers(demand: &Demand) -> u8 {
 }
 
 /// Passes an allocation to its subscription. Returns the event for a pause or its end.
-fn apply(track: &mut Track, peer: PeerId, demand: &Demand, budget: Budget) -> Option<Event> {
+fn apply(
+    now: Instant,
+    track: &mut Track,
+    peer: PeerId,
+    demand: &Demand,
+    budget: Budget,
+) -> Option<Event> {
     let index = track.find_subscription(peer).ok()?;
     let subscription = &mut track.subscriptions[index];
     let mut layer = demand.layer();
@@ -258,9 +273,11 @@ fn apply(track: &mut Track, peer: PeerId, demand: &Demand, budget: Budget) -> Op
     }
     let was_paused = std::mem::replace(&mut subscription.allocated, layer).is_none();
     let current = Some(subscription.layer()).filter(|current| *current != NO_LAYER);
-    if budget.mode == Mode::Overload && layer.map(|layer| layer.spatial) < current {
-        // The former layer would keep the queue full, and the new layer's key frame would be lost.
-        subscription.abandon_layer();
+    if let Mode::Overload { queue } = budget.mode
+        && layer.map(|layer| layer.spatial) < current
+    {
+        // The former layer would keep the queue full, and a full queue would drop the key frame.
+        subscription.abandon_layer(now + queue.clamp(DRAIN_MIN, DRAIN_MAX));
         if let Some(next) = layer.and_then(|layer| track.layers.get_mut(usize::from(layer.spatial)))
         {
             next.stream.key_frames.mark_urgent();

@@ -64,6 +64,27 @@ pub struct BandwidthSnapshot {
     pub is_narrow: bool,
 }
 
+impl BandwidthSnapshot {
+    /// Sequence numbers that a new home skips, because the previous home may have used them.
+    const SEQUENCE_SKIP: u16 = 8_192;
+
+    /// Returns the first transport-wide sequence number of a new home.
+    #[must_use]
+    pub const fn first_sequence(&self) -> u16 {
+        self.sequence.wrapping_add(Self::SEQUENCE_SKIP)
+    }
+
+    /// Returns whether a new home needs `newer` in place of this snapshot.
+    #[must_use]
+    pub fn is_outdated_by(&self, newer: &Self) -> bool {
+        let differs = |old: u32, new: u32| old.abs_diff(new) > old / 5;
+        newer.sequence.wrapping_sub(self.sequence) > Self::SEQUENCE_SKIP / 2
+            || self.is_narrow != newer.is_narrow
+            || differs(self.estimate_bps, newer.estimate_bps)
+            || differs(self.allocated_bps, newer.allocated_bps)
+    }
+}
+
 impl<'b, C> Decode<'b, C> for TransportSnapshot {
     fn decode(decoder: &mut Decoder<'b>, context: &mut C) -> Result<Self, decode::Error> {
         let fields = Fields::decode(decoder, context)?;

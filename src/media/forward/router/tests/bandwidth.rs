@@ -261,6 +261,24 @@ fn random_loss_and_jitter_keep_the_top_layer() {
 }
 
 #[test]
+fn outage_of_a_second_keeps_the_layer() {
+    let link = Link::of(10_000);
+    // The link either drops all packets, or holds them back.
+    for outage in [
+        Link { loss: 1.0, ..link },
+        Link {
+            delay_ms: 1_000,
+            ..link
+        },
+    ] {
+        let mut call = Call::new(link, 1);
+        call.run(link, 5);
+        call.run(outage, 1);
+        call.run(link, 4).shows(1..4, "H").freezes_at_most(1_200);
+    }
+}
+
+#[test]
 fn failed_upgrades_behind_a_policer_become_rare() {
     let link = Link {
         bucket: 64_000,
