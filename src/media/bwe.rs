@@ -20,6 +20,7 @@ mod reports;
 use std::time::{Duration, Instant};
 
 use flotilla_model::rate::{RateLimiter, cost};
+use flotilla_model::track::Kind;
 use flotilla_model::unit::Bitrate;
 
 use crate::discard::Discard;
@@ -51,6 +52,10 @@ const CONGESTION_MAX: Duration = Duration::from_secs(2);
 const CALM_MIN: Duration = Duration::from_secs(1);
 /// Time after a change of layers in which its key frame may fill the link's queue.
 const KEY_FRAME_GRACE: Duration = Duration::from_millis(2_500);
+/// A client that sends other RTCP, but no feedback for this long, gets no video through its link.
+const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the feedback to follow, in case the client itself has just ended a stall.
+const FEEDBACK_GRACE: Duration = Duration::from_millis(400);
 /// How long an overload shows that the link is narrow.
 const OVERLOAD_MEMORY: Duration = Duration::from_secs(20);
 /// How long a new home relies on the previous home's allocation.
@@ -119,6 +124,9 @@ pub struct Estimator {
     /// The previous home's total, and the time until which it is available.
     restored: Option<(u64, Instant)>,
     change: Option<Change>,
+    feedback_at: Instant,
+    /// When the client was first heard while its feedback was overdue.
+    starved_since: Option<Instant>,
     usage: Usage,
     repairs: RateLimiter,
 }
@@ -145,6 +153,8 @@ impl Estimator {
             congestion: None,
             restored: from.map(|from| (from.allocated_bps.into(), now + RESTORED_FOR)),
             change: None,
+            feedback_at: now,
+            starved_since: None,
             usage: Usage::default(),
             repairs: RateLimiter::new(REPAIR_BURST),
         }
@@ -189,6 +199,7 @@ impl Estimator {
     /// # Errors
     /// [`Discard::Malformed`] or [`Discard::ImpossibleFeedback`].
     pub fn handle_feedback(&mut self, at: Instant, packet: &[u8]) -> Result<bool, Discard> {
+        (self.feedback_at, self.starved_since) = (at, None);
         let Some(results) = self.history.read(packet)? else {
             return Ok(false);
         };
@@ -215,6 +226,17 @@ impl Estimator {
             Load::Overloaded { delivered } => self.note_overload(at, delivered, true),
         }
         Ok(is_first || self.overload.is_some() || self.prober.is_answered(&self.history))
+    }
+
+    /// Notes that the client has sent any RTCP. A full queue that counts bytes can drop every video
+    /// packet and still pass audio. Such a link causes no feedback at all.
+    pub fn handle_rtcp(&mut self, now: Instant) {
+        if self.controller.is_some()
+            && now >= self.feedback_at + FEEDBACK_TIMEOUT
+            && self.history.is_overdue(now, FEEDBACK_TIMEOUT)
+        {
+            self.starved_since.get_or_insert(now);
+        }
     }
 
     /// Handles a REMB. Returns whether the tracks need a new allocation at once.
@@ -247,13 +269,20 @@ impl Estimator {
     /// Returns what the allocator may use now. Call it several times a second, and pass the
     /// resulting total to [`Self::allocated`].
     pub fn budget(&mut self, now: Instant, usage: Usage) -> Budget {
-        let has_new_demands = std::mem::replace(&mut self.usage, usage).demands != usage.demands;
+        let before = std::mem::replace(&mut self.usage, usage);
         self.history.update(usage.audio);
+        if self
+            .starved_since
+            .take_if(|since| now >= *since + FEEDBACK_GRACE)
+            .is_some()
+        {
+            self.note_overload(now, usage.audio, true);
+        }
         if let Some(overload) = self.overload.take() {
             return self.resolve(now, overload);
         }
         self.update_estimate(now);
-        let (mode, bps) = self.decide(now, has_new_demands);
+        let (mode, bps) = self.decide(now, before);
         Budget {
             mode,
             bps,
@@ -287,10 +316,16 @@ impl Estimator {
         self.prober.needs_padding(now, &self.history)
     }
 
-    /// Returns whether the estimate has room for a retransmission.
+    /// Returns whether the link has room for a retransmission. Audio lacks it only while the link
+    /// is full, because its retransmissions would then cause as many new losses.
     #[must_use]
-    pub fn may_repair(&self, now: Instant) -> bool {
-        self.repairs.blocked_until(now).is_none()
+    pub fn may_repair(&self, now: Instant, kind: Kind) -> bool {
+        let is_full =
+            self.usage.is_any_paused || self.overloaded_at.is_some_and(|at| now < at + CALM_MIN);
+        match kind {
+            Kind::Audio => !is_full,
+            Kind::Video => self.repairs.blocked_until(now).is_none(),
+        }
     }
 
     /// Counts a retransmission of `len` bytes against the estimate.
@@ -420,6 +455,9 @@ impl Estimator {
         let Usage {
             current, wanted, ..
         } = self.usage;
+        if current >= wanted {
+            self.prober.forget_limit();
+        }
         if current < wanted && share(self.usable(), UPGRADE_SHARE) < wanted && self.is_calm(now) {
             let (known, is_limited) = (self.usable().max(current), self.is_limited(now));
             let has_started =
@@ -438,7 +476,8 @@ impl Estimator {
             .is_none_or(|(_, last)| now >= last + CALM_MIN)
     }
 
-    fn decide(&mut self, now: Instant, has_new_demands: bool) -> (Mode, u64) {
+    fn decide(&mut self, now: Instant, before: Usage) -> (Mode, u64) {
+        let has_new_demands = before.demands != self.usage.demands;
         let current = self.usage.current;
         if let (Some(controller), Some((since, last))) = (&self.controller, self.congestion)
             && now < last + CALM_MIN / 2
@@ -460,7 +499,8 @@ impl Estimator {
         let restored = self.restored.filter(|(_, until)| now < *until);
         match restored {
             Some((total, _)) if has_new_demands => (Mode::Share, bps.max(total + total / 16)),
-            _ if has_new_demands && self.is_limited(now) => (Mode::Share, bps),
+            // The link has carried the former total, whatever the estimate says.
+            _ if has_new_demands && self.is_limited(now) => (Mode::Share, bps.max(before.current)),
             // Each switch costs a key frame, so wait for the end of a series of probes.
             _ if !self.is_calm(now) || self.prober.is_rising() => (Mode::Upgrade, 0),
             _ => (Mode::Upgrade, bps),

@@ -3,7 +3,7 @@
 //! Audio has no transport-wide sequence numbers: it has no RTX, and a retransmission under the same
 //! SRTP index must not differ. Each video packet instead counts the audio sent since the last one.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::discard::Discard;
 use crate::rtp::sequence::extend_16;
@@ -14,6 +14,8 @@ const OVERHEAD_LEN: u64 = 44;
 /// Initial and maximum number of packets kept. The maximum covers two seconds at 40 Mbit/s.
 const CAPACITY_MIN: usize = 256;
 const CAPACITY_MAX: usize = 8_192;
+/// Fewer packets without feedback may be a random loss.
+const UNREPORTED_MIN: u64 = 10;
 /// Maximum time whose audio one packet counts, in microseconds.
 const AUDIO_US_MAX: i64 = 250_000;
 /// Period of the feedback's reference time, in microseconds.
@@ -96,6 +98,17 @@ impl History {
 
     pub(super) const fn first_sent(&self) -> Option<Instant> {
         self.first_sent
+    }
+
+    /// Returns whether many packets have had no feedback, the oldest of them for `timeout`.
+    pub(super) fn is_overdue(&self, now: Instant, timeout: Duration) -> bool {
+        let oldest = self
+            .first
+            .max(self.reported)
+            .max(self.next - self.packets.len() as u64);
+        let sent = self.packets[oldest as usize & (self.packets.len() - 1)];
+        self.next - oldest >= UNREPORTED_MIN
+            && self.time(now) - sent.at >= timeout.as_micros() as i64
     }
 
     fn slot(&mut self, number: u64) -> &mut Sent {
@@ -198,8 +211,6 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::rtp::rtcp::Writer;
     use crate::rtp::twcc::Arrivals;

@@ -78,6 +78,11 @@ impl Prober {
         self.has_passed == Some(false)
     }
 
+    /// Forgets the last result, because the subscriber has all the layers that it wants.
+    pub(super) fn forget_limit(&mut self) {
+        (self.has_passed, self.pause) = (None, PAUSE_MIN);
+    }
+
     /// Returns whether a probe is under way, and the last one has passed.
     pub(super) fn is_rising(&self) -> bool {
         self.cluster.is_some() && self.has_passed == Some(true)

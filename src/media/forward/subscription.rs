@@ -48,6 +48,8 @@ const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 const SILENCE_FRAMES: u8 = 5;
 /// Duration of one silence frame.
 const SILENCE_DURATION: Duration = Duration::from_millis(20);
+/// From this reported loss, each audio packet is retransmitted only once. In 1/256: 15 %.
+const AUDIO_LOSS_HIGH: u8 = 38;
 /// Assumed RTT until the subscriber's first receiver report.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
@@ -743,6 +745,13 @@ impl Subscription {
                 started_at,
             )
         })?;
+        // Behind a full queue, a client repeats each NACK before the answer can arrive. Repeated
+        // audio would then keep the queue full.
+        let is_lossy_audio =
+            self.cold.codec == Codec::Opus && self.cold.reports.fraction_lost() >= AUDIO_LOSS_HIGH;
+        if is_lossy_audio && self.cold.retransmissions.has_sent(sent) {
+            return None;
+        }
         let rtt = self.rtt();
         let len = packet.payload.len() + self.template.header_len();
         let allowed = self

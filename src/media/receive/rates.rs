@@ -20,6 +20,16 @@ pub struct Rate {
     pub fps: u8,
 }
 
+impl Rate {
+    /// Returns the bits per second without headers, for a stream with one packet per frame.
+    #[must_use]
+    pub fn payload_bps(self) -> u64 {
+        self.bitrate
+            .0
+            .saturating_sub(8 * HEADERS_LEN * u64::from(self.fps))
+    }
+}
+
 /// The cumulative rates by temporal layer. All are zero until they have been measured.
 pub type Rates = [Rate; TEMPORAL_LAYERS_MAX];
 

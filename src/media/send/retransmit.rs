@@ -44,6 +44,14 @@ impl Retransmissions {
         self.sent
     }
 
+    /// Returns whether packet `key` is among the recent retransmissions.
+    #[must_use]
+    pub fn has_sent(&self, key: u64) -> bool {
+        self.recent
+            .iter()
+            .any(|(known, at)| *known == key && at.is_some())
+    }
+
     /// Returns whether packet `key` may be retransmitted now. If so, takes `bytes` from a token
     /// bucket. The bucket refills at the stream's `bitrate`, so retransmissions at most double the
     /// load.

@@ -17,6 +17,8 @@ use crate::media::{self, Target};
 
 /// Time from the first established peer connection to the client's first entry about itself.
 const FIRST_AFTER: Duration = Duration::from_secs(3);
+/// The same on a new home. The client keeps its former entry until the engine has measured.
+const FIRST_AFTER_MOVE: Duration = Duration::from_secs(7);
 
 #[derive(Debug, Default)]
 pub(super) struct Qualities {
@@ -32,9 +34,16 @@ impl Qualities {
         self.first_at
     }
 
-    pub(super) fn handle_connected(&mut self, core: &Core) {
+    pub(super) fn handle_connected(&mut self, core: &Core, has_moved: bool) {
         if !self.sent.contains_key(&core.sid) {
-            self.first_at.get_or_insert(core.now + FIRST_AFTER);
+            self.first_at.get_or_insert(
+                core.now
+                    + if has_moved {
+                        FIRST_AFTER_MOVE
+                    } else {
+                        FIRST_AFTER
+                    },
+            );
         }
     }
 

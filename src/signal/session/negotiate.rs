@@ -117,7 +117,8 @@ impl Live {
 
     pub(super) fn handle_connected(&mut self, core: &mut Core, target: Target) {
         self.fallback.handle_connected(target);
-        self.qualities.handle_connected(core);
+        self.qualities
+            .handle_connected(core, self.me.presence.moves > 0);
         self.media_closed &= target != core.primary();
         if target == core.primary() {
             self.activate(core);

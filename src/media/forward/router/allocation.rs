@@ -197,13 +197,13 @@ impl Router {
 
 /// Returns the rate of an audio track on the subscriber's link, in bits per second.
 fn audio_bps(track: &Track, section: &SendSection) -> u64 {
-    let Some(layer) = track.layers.first().filter(|_| !track.is_muted) else {
+    let rates = track.layers.first().and_then(|layer| layer.rates());
+    let Some([.., all]) = rates.filter(|_| !track.is_muted) else {
         return 0;
     };
-    let [.., all] = layer.stream.meter.rates();
     // RED sends each payload twice.
     let is_red = Codec::from_mime(&section.mime) == Codec::Red;
-    all.bitrate.0 + if is_red { layer.stream.bitrate.0 } else { 0 }
+    all.bitrate.0 + if is_red { all.payload_bps() } else { 0 }
 }
 
 /// Describes a video subscription to the allocator. Returns `None` if it needs no bandwidth.

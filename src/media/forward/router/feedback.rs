@@ -31,11 +31,11 @@ impl Router {
         compound: &[u8],
         wire: &mut W,
     ) -> Result<(), Discard> {
-        self.peers
-            .get_mut(&peer)
-            .ok_or(Discard::UnknownPeer)?
-            .quality
-            .is_heard = true;
+        let state = self.peers.get_mut(&peer).ok_or(Discard::UnknownPeer)?;
+        state.quality.is_heard = true;
+        if let Some(estimator) = &mut state.estimator {
+            estimator.handle_rtcp(now);
+        }
         for packet in rtcp::packets(compound) {
             match packet? {
                 Packet::SenderReport { ssrc, info, blocks } => {
@@ -160,7 +160,7 @@ impl Router {
         let Some(track) = key.and_then(|key| self.tracks.get_mut(*key)) else {
             return;
         };
-        let is_video = track.kind == Kind::Video;
+        let (kind, is_video) = (track.kind, track.kind == Kind::Video);
         let Ok(index) = track.find_subscription(peer) else {
             return;
         };
@@ -174,10 +174,7 @@ impl Router {
             .map_or(Bitrate(0), |layer| layer.stream.bitrate);
         pairs.for_each_sequence(|sequence| {
             subscription.cold.nacks += 1;
-            // Audio comes first, so only video is limited by the estimate.
-            if is_video
-                && estimator_of(&mut self.peers, peer).is_some_and(|one| !one.may_repair(now))
-            {
+            if estimator_of(&mut self.peers, peer).is_some_and(|one| !one.may_repair(now, kind)) {
                 return;
             }
             let ring = |layer: u8, generation: u32| {

@@ -331,6 +331,90 @@ fn active_stream_state_is_repeated_until_an_adaptive_subscriber_sends_settings()
 }
 
 #[test]
+fn pause_is_reported_and_its_end_is_repeated_after_a_resume() {
+    let mut world = World::new();
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let track = world.publish(alice, camera());
+    let states = |world: &mut World| {
+        let states = world.clients[bob]
+            .take()
+            .into_iter()
+            .filter_map(|reply| match reply {
+                Message::StreamStateUpdate(update) => Some(update.stream_states[0].state()),
+                _ => None,
+            });
+        states.collect::<Vec<_>>()
+    };
+    let event = |is_paused| media::Event::StreamState {
+        track: track.clone(),
+        is_paused,
+    };
+    world.media(bob, event(true));
+    assert_eq!(states(&mut world), [proto::StreamState::Paused]);
+    world.input(bob, Input::SignalClosed);
+    world.media(bob, event(false));
+    world.resume(bob, parameters(true));
+    assert_eq!(states(&mut world), [proto::StreamState::Active]);
+}
+
+#[test]
+fn clients_pause_option_overrides_the_configuration() {
+    for (allow_pause, option, never_pauses) in [
+        (true, None, false),
+        (false, None, true),
+        (true, Some(false), true),
+        (false, Some(true), false),
+    ] {
+        let config = crate::config::SessionConfig {
+            allow_pause,
+            ..crate::session::testing::config()
+        };
+        let (mut world, mut parameters) = (World::with(config), parameters(true));
+        parameters.allow_pause = option;
+        let (alice, bob) = (
+            world.join_default("alice"),
+            world.join(claims("bob"), parameters),
+        );
+        world.publish(alice, camera());
+        assert_eq!(
+            settings(&mut world, bob).map(|sent| sent.never_pauses),
+            Some(never_pauses)
+        );
+    }
+}
+
+#[test]
+fn connection_quality_is_sent_on_change_and_never_lost_without_a_lease() {
+    use media::ConnectionQuality as Points;
+    use proto::ConnectionQuality::{Excellent, Lost, Poor};
+    let mut world = World::new();
+    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let tracks = [camera(), microphone()].map(|request| world.publish(alice, request));
+    let levels = |world: &mut World| {
+        let levels = world.clients[bob]
+            .take()
+            .into_iter()
+            .filter_map(|reply| match reply {
+                Message::ConnectionQuality(update) => Some(update.updates[0].quality()),
+                _ => None,
+            });
+        levels.collect::<Vec<_>>()
+    };
+    for quality in [Points::BEST, Points::LOST] {
+        for track in &tracks {
+            world.media(bob, media::Event::PublisherQuality(track.clone(), quality));
+        }
+    }
+    assert_eq!(levels(&mut world), [Excellent, Lost]);
+    world.input(bob, Input::LeaseExpired);
+    world.media(
+        bob,
+        media::Event::ConnectionQuality(media::Target::Publisher, Points::LOST),
+    );
+    assert_eq!(levels(&mut world), [Poor]);
+}
+
+#[test]
 fn sound_of_a_shared_screen_makes_no_speaker() {
     let mut world = World::new();
     let alice = world.join_default("alice");

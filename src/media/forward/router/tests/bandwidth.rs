@@ -219,6 +219,20 @@ fn video_pauses_for_audio_and_resumes_when_the_link_widens() {
 }
 
 #[test]
+fn video_pauses_if_none_of_its_packets_passes() {
+    let mut call = Call::new(Link::of(3_000), 1);
+    call.run(Link::of(3_000), 3);
+    call.run(
+        Link {
+            len_max: 280,
+            ..Link::of(150)
+        },
+        3,
+    );
+    assert_eq!(call.pauses(0), [true]);
+}
+
+#[test]
 fn video_does_not_pause_if_the_client_forbids_it() {
     let settings = Settings {
         never_pauses: true,
@@ -262,19 +276,29 @@ fn random_loss_and_jitter_keep_the_top_layer() {
 
 #[test]
 fn outage_of_a_second_keeps_the_layer() {
-    let link = Link::of(10_000);
+    let link = Link {
+        queue_ms: 2_000,
+        ..Link::of(10_000)
+    };
     // The link either drops all packets, or holds them back.
-    for outage in [
-        Link { loss: 1.0, ..link },
-        Link {
-            delay_ms: 1_000,
-            ..link
-        },
-    ] {
+    for drops in [true, false] {
         let mut call = Call::new(link, 1);
         call.run(link, 5);
-        call.run(outage, 1);
-        call.run(link, 4).shows(1..4, "H").freezes_at_most(1_200);
+        if !drops {
+            let end = call.world.now + Duration::from_secs(1);
+            call.world
+                .viewers
+                .entry(VIEWER)
+                .and_modify(|(_, viewer)| viewer.idle_at = end);
+        }
+        call.run(
+            Link {
+                loss: drops.into(),
+                ..link
+            },
+            1,
+        );
+        call.run(link, 4).shows(0..4, "H").freezes_at_most(500);
     }
 }
 

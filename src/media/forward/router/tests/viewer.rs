@@ -32,6 +32,8 @@ pub(super) struct Link {
     pub(super) delay_ms: u64,
     pub(super) jitter_ms: u64,
     pub(super) loss: f64,
+    /// Larger packets are dropped, as by a full queue that counts bytes.
+    pub(super) len_max: usize,
 }
 
 impl Link {
@@ -43,6 +45,7 @@ impl Link {
             delay_ms: 20,
             jitter_ms: 2,
             loss: 0.0,
+            len_max: usize::MAX,
         }
     }
 }
@@ -157,7 +160,7 @@ pub(super) struct Viewer {
     rng: ChaCha8Rng,
     start: Instant,
     /// When the link's queue is empty, or its bucket full.
-    idle_at: Instant,
+    pub(super) idle_at: Instant,
     down: VecDeque<(Instant, Vec<u8>)>,
     up: VecDeque<(Instant, Vec<u8>)>,
     arrivals: Arrivals,
@@ -189,7 +192,10 @@ impl Viewer {
         } else {
             ms(link.queue_ms)
         };
-        if self.idle_at > now + backlog_max || self.rng.random_bool(link.loss) {
+        if self.idle_at > now + backlog_max
+            || bytes.len() > link.len_max
+            || self.rng.random_bool(link.loss)
+        {
             self.audio_losses
                 .extend((bytes[1] & 0x7f == 111).then_some(now));
             return;
@@ -213,6 +219,9 @@ impl Viewer {
             let mut writer = Writer::new(&mut buffer);
             if elapsed.is_multiple_of(50) && self.arrivals.is_pending() {
                 writer.twcc(|body| self.arrivals.write(1, 2, body));
+            }
+            if elapsed.is_multiple_of(500) {
+                writer.receiver_report(1, &[]);
             }
             for (index, decoder) in &mut self.decoders {
                 let rtt = ms(2 * self.link.delay_ms + 30);
