@@ -31,6 +31,8 @@ OTHER_CLIENTS = {
     "test_go_sdk_resumes_when_its_node_dies": "Go",
     "test_chromium_negotiates_per_track_codecs_stereo_audio_and_data_tracks": "Chromium",
     "test_chromium_obeys_*": "Chromium",
+    "test_viewer_keeps_*": "Chromium",
+    "test_video_pauses_*": "Chromium",
     "test_demo_page_plays_media_across_nodes": "Chromium, Python",
     "test_demo_call_survives_region_failures": "Chromium, Node, Python",
     "test_node_sdk_exchanges_media_and_data": "Node",

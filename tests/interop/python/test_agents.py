@@ -108,6 +108,7 @@ def print_durations(what, seconds):
     print(f"{len(seconds)} {what} after {statistics.median(seconds):.1f} s, at worst {max(seconds):.1f} s")
 
 
+@pytest.mark.long
 def test_jobs_that_start_slowly_finish_or_never_connect_run_once_across_a_worker_drain(cluster, room):
     async def drain(framework):
         async with contextlib.AsyncExitStack() as stack:

@@ -3,11 +3,13 @@
 import asyncio
 import os
 
+import pytest
 from media import Client, together, until
 
 SECONDS = float(os.environ.get("FLOTILLA_COUNT_SECONDS", "60"))
 
 
+@pytest.mark.long
 def test_frame_loss_between_nodes_is_below_one_in_a_thousand(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
