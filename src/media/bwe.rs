@@ -5,7 +5,7 @@
 //!                    ▲    └► monitor ─► congestion, overload ──┼─► Budget ─► allocator
 //!                  probes      REMB, receiver reports ─────────┘
 //! ```
-//! Only a probe raises the layers, and only a standing queue or loss lowers them. A low estimate
+//! Only a probe raises the layers, and only a persistent queue or loss lowers them. A low estimate
 //! alone lowers nothing, because key frames and a busy client cause low estimates too.
 //! See `docs/media.md`.
 
@@ -49,7 +49,7 @@ const UPGRADE_SHARE: f64 = 0.95;
 const DOWNGRADE_SHARE: f64 = 0.8;
 const CONGESTION_MAX: Duration = Duration::from_secs(2);
 /// Time without congestion before layers rise or a probe starts.
-const CALM_MIN: Duration = Duration::from_secs(1);
+const STEADY_MIN: Duration = Duration::from_secs(1);
 /// Time after a change of layers in which its key frame may fill the link's queue.
 const KEY_FRAME_GRACE: Duration = Duration::from_millis(2_500);
 /// A client that sends other RTCP, but no feedback for this long, gets no video through its link.
@@ -321,7 +321,7 @@ impl Estimator {
     #[must_use]
     pub fn may_repair(&self, now: Instant, kind: Kind) -> bool {
         let is_full =
-            self.usage.is_any_paused || self.overloaded_at.is_some_and(|at| now < at + CALM_MIN);
+            self.usage.is_any_paused || self.overloaded_at.is_some_and(|at| now < at + STEADY_MIN);
         match kind {
             Kind::Audio => !is_full,
             Kind::Video => self.repairs.blocked_until(now).is_none(),
@@ -386,14 +386,14 @@ impl Estimator {
     fn delays_audio(&self, now: Instant) -> bool {
         let is_lasting = self
             .congestion
-            .is_some_and(|(since, last)| now >= since + CALM_MIN && now < last + CALM_MIN / 2);
+            .is_some_and(|(since, last)| now >= since + STEADY_MIN && now < last + STEADY_MIN / 2);
         is_lasting && self.monitor.has_queue() && self.usage.current < 2 * self.usage.audio
     }
 
     fn note_congestion(&mut self, now: Instant) {
         let continued = self
             .congestion
-            .filter(|(_, last)| now < *last + CALM_MIN / 2);
+            .filter(|(_, last)| now < *last + STEADY_MIN / 2);
         self.congestion = Some((continued.map_or(now, |(since, _)| since), now));
     }
 
@@ -458,7 +458,7 @@ impl Estimator {
         if current >= wanted {
             self.prober.forget_limit();
         }
-        if current < wanted && share(self.usable(), UPGRADE_SHARE) < wanted && self.is_calm(now) {
+        if current < wanted && share(self.usable(), UPGRADE_SHARE) < wanted && self.is_steady(now) {
             let (known, is_limited) = (self.usable().max(current), self.is_limited(now));
             let has_started =
                 self.prober
@@ -471,16 +471,16 @@ impl Estimator {
         }
     }
 
-    fn is_calm(&self, now: Instant) -> bool {
+    fn is_steady(&self, now: Instant) -> bool {
         self.congestion
-            .is_none_or(|(_, last)| now >= last + CALM_MIN)
+            .is_none_or(|(_, last)| now >= last + STEADY_MIN)
     }
 
     fn decide(&mut self, now: Instant, before: Usage) -> (Mode, u64) {
         let has_new_demands = before.demands != self.usage.demands;
         let current = self.usage.current;
         if let (Some(controller), Some((since, last))) = (&self.controller, self.congestion)
-            && now < last + CALM_MIN / 2
+            && now < last + STEADY_MIN / 2
             && !self.change.is_some_and(|change| change.is_recent(now))
         {
             let is_lasting = last >= since + CONGESTION_MAX;
@@ -502,7 +502,7 @@ impl Estimator {
             // The link has carried the former total, whatever the estimate says.
             _ if has_new_demands && self.is_limited(now) => (Mode::Share, bps.max(before.current)),
             // Each switch costs a key frame, so wait for the end of a series of probes.
-            _ if !self.is_calm(now) || self.prober.is_rising() => (Mode::Upgrade, 0),
+            _ if !self.is_steady(now) || self.prober.is_rising() => (Mode::Upgrade, 0),
             _ => (Mode::Upgrade, bps),
         }
     }

@@ -1,4 +1,4 @@
-//! Detects a standing queue, loss and overload in transport-cc feedback.
+//! Detects a persistent queue, loss and overload in transport-cc feedback.
 //!
 //! The queuing delay of a window is its lowest delay. Jitter, a key frame and a stalled client
 //! delay only some packets, so they do not count as a queue.
@@ -21,7 +21,7 @@ const SAMPLES_MAX: usize = 256;
 const PACKETS_MIN: u32 = 5;
 /// The lowest delay is that of the last one or two periods of this length, in microseconds.
 const BASE_PERIOD_US: i64 = 10_000_000;
-/// Queuing delays that count as a standing queue, and as a deep one, in microseconds.
+/// Queuing delays that count as a persistent queue, and as a deep one, in microseconds.
 const QUEUE_US: i64 = 60_000;
 const DEEP_QUEUE_US: i64 = 400_000;
 /// Fewer losses than this prove nothing without a queue.
@@ -31,7 +31,7 @@ const LOSSES_MIN: u32 = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Load {
     Clear,
-    /// The link has a standing queue or much loss. Other traffic or random loss may be the cause.
+    /// The link has a persistent queue or much loss. Other traffic or random loss may be the cause.
     Congested,
     /// The link delivers less than it is offered, at this rate in bits per second.
     Overloaded {
@@ -158,7 +158,7 @@ impl Monitor {
         self.samples
             .drain(..expired.max(usize::from(self.samples.len() == SAMPLES_MAX)));
         self.samples.push_back(sample);
-        self.judge(current.min(last))
+        self.classify(current.min(last))
     }
 
     /// Sums the newest samples that span `length` microseconds. Returns `None` if there are too few.
@@ -203,7 +203,7 @@ impl Monitor {
         oldest.is_some_and(|oldest| newest.delay < oldest.delay - QUEUE_US)
     }
 
-    fn judge(&self, base: i64) -> Load {
+    fn classify(&self, base: i64) -> Load {
         let Some(short) = self.window(SHORT_US, base) else {
             return Load::Clear;
         };

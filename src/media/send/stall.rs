@@ -39,11 +39,11 @@ mod tests {
     #[test]
     fn pause_doubles_while_stalls_repeat() {
         let (mut now, mut stall) = (crate::test_epoch(), Stall::default());
-        for (pause_ms, calm_ms) in [(500, 0), (1_000, 9_000), (2_000, 10_000), (500, 0)] {
+        for (pause_ms, steady_ms) in [(500, 0), (1_000, 9_000), (2_000, 10_000), (500, 0)] {
             assert!(stall.begin(now) && !stall.begin(now));
             now += Duration::from_millis(pause_ms);
             assert!(stall.is_active(now - Duration::from_millis(1)) && !stall.is_active(now));
-            now += Duration::from_millis(calm_ms);
+            now += Duration::from_millis(steady_ms);
         }
     }
 }

@@ -77,7 +77,7 @@ fn room_commands() -> Vec<Command> {
             sid: "PA_a".into(),
         },
         publish("hall", "a", "TR_1", Source::Camera),
-        publish("hall", "a", "TR_2", Source::Microphone),
+        crate::fixture::publish("hall", "a", track("TR_2", Source::Microphone, true)),
         update_track(described),
         Command::SetTrackMuted {
             room: "hall".into(),

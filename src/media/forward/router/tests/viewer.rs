@@ -21,7 +21,7 @@ const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// The link from the node to the viewer. The way back has only the delay.
+/// The link from the node to the viewer. The reverse direction has only the delay.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link {
     pub(super) kbit: u64,
