@@ -102,13 +102,15 @@ impl History {
 
     /// Returns whether many packets have had no feedback, the oldest of them for `timeout`.
     pub(super) fn is_overdue(&self, now: Instant, timeout: Duration) -> bool {
-        let oldest = self
-            .first
-            .max(self.reported)
-            .max(self.next - self.packets.len() as u64);
+        let oldest = self.oldest().max(self.reported);
         let sent = self.packets[oldest as usize & (self.packets.len() - 1)];
         self.next - oldest >= UNREPORTED_MIN
             && self.time(now) - sent.at >= timeout.as_micros() as i64
+    }
+
+    /// Returns the oldest packet that is still kept, and whose feedback counts.
+    fn oldest(&self) -> u64 {
+        self.first.max(self.next - self.packets.len() as u64)
     }
 
     fn slot(&mut self, number: u64) -> &mut Sent {
@@ -160,7 +162,7 @@ impl History {
     /// Returns the new results of a feedback packet, in send order. At least one has an arrival
     /// time. Ignores packets that are no longer kept, or that a previous home sent.
     pub(super) fn read(&mut self, packet: &[u8]) -> Result<Option<Vec<PacketResult>>, Discard> {
-        let oldest = self.first.max(self.next - self.packets.len() as u64);
+        let oldest = self.oldest();
         let (mut results, mut number, mut is_possible) = (Vec::new(), None, true);
         let mut offset = self.offset;
         let is_valid = twcc::read(packet, |sequence, arrival| {

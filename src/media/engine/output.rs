@@ -27,10 +27,9 @@ pub enum Output<'a> {
 }
 
 /// The progress of the current batch of datagrams.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Batch {
     /// No batch has begun.
-    #[default]
     None,
     /// The engine waits for the rest of a video frame until this time.
     Gathering(Instant),

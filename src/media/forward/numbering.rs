@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use flotilla_model::track::Kind;
+
 use crate::bwe::Estimator;
 use crate::forward::peer::Peer;
 use crate::forward::rewrite::set_transport_sequence;
@@ -12,10 +14,23 @@ use crate::wire::{RtpSink, Wire};
 
 /// A [`Wire`] that numbers RTP packets, and records them in their subscriber's estimator.
 pub(super) struct Numbering<'a, W> {
-    pub(super) now: Instant,
+    now: Instant,
     /// `None` for audio, which has no such numbers.
-    pub(super) peers: Option<&'a mut IdMap<PeerId, Peer>>,
-    pub(super) wire: &'a mut W,
+    peers: Option<&'a mut IdMap<PeerId, Peer>>,
+    wire: &'a mut W,
+}
+
+impl<'a, W> Numbering<'a, W> {
+    /// Wraps `wire` for the packets of a track of this kind.
+    pub(super) fn new(
+        now: Instant,
+        kind: Kind,
+        peers: &'a mut IdMap<PeerId, Peer>,
+        wire: &'a mut W,
+    ) -> Self {
+        let peers = (kind == Kind::Video).then_some(peers);
+        Self { now, peers, wire }
+    }
 }
 
 /// Numbers the packets for one peer.

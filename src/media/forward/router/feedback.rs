@@ -160,7 +160,7 @@ impl Router {
         let Some(track) = key.and_then(|key| self.tracks.get_mut(*key)) else {
             return;
         };
-        let (kind, is_video) = (track.kind, track.kind == Kind::Video);
+        let kind = track.kind;
         let Ok(index) = track.find_subscription(peer) else {
             return;
         };
@@ -184,15 +184,10 @@ impl Router {
                     .filter(|stream| stream.generation == generation)
                     .map(|stream| &stream.ring)
             };
-            let peers = is_video.then_some(&mut self.peers);
-            let wire = &mut Numbering {
-                now,
-                peers,
-                wire: &mut *wire,
-            };
+            let wire = &mut Numbering::new(now, kind, &mut self.peers, wire);
             let sent = subscription.retransmit(now, sequence, started_at, bitrate, ring, wire);
             if let Some((len, estimator)) = sent
-                .filter(|_| is_video)
+                .filter(|_| kind == Kind::Video)
                 .zip(estimator_of(&mut self.peers, peer))
             {
                 estimator.record_repair(now, len);

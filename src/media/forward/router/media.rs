@@ -3,8 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_model::track::Kind;
-
 use crate::codec::{Codec, opus, red};
 use crate::command::PeerId;
 use crate::discard::Discard;
@@ -246,12 +244,11 @@ impl Router {
             };
             track.level.observe(now, level, duration);
         }
-        let peers = (track.kind == Kind::Video).then_some(&mut self.peers);
         let mut context = FanOutContext {
             now,
             started_at: self.started_at,
             links: &mut self.links,
-            wire: &mut Numbering { now, peers, wire },
+            wire: &mut Numbering::new(now, track.kind, &mut self.peers, wire),
             events: &mut self.events,
         };
         if track.enqueue(layer_index, &accepted, &mut context) {
@@ -268,12 +265,7 @@ impl Router {
         while let Some(key) = self.pending.front() {
             // The track may have been removed since it was queued.
             if let Some(track) = self.tracks.get_mut(*key) {
-                let peers = (track.kind == Kind::Video).then_some(&mut self.peers);
-                let wire = &mut Numbering {
-                    now,
-                    peers,
-                    wire: &mut *wire,
-                };
+                let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
                 if !track.fan_out(self.started_at, wire, &mut self.events) {
                     return false;
                 }

@@ -267,12 +267,7 @@ impl Router {
     /// tracks.
     fn send_blanks<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in self.tracks.iter_mut().filter(|(_, track)| track.is_muted) {
-            let peers = (track.kind == Kind::Video).then_some(&mut self.peers);
-            let wire = &mut Numbering {
-                now,
-                peers,
-                wire: &mut *wire,
-            };
+            let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
             for subscription in &mut track.subscriptions {
                 subscription.send_blank(now, self.started_at, track.is_encrypted, wire);
             }
