@@ -83,6 +83,8 @@ fn record_of(change: &RoomEvent) -> Option<&Participant> {
         | RoomEvent::Closed(_)
         | RoomEvent::SubscriptionsChanged { .. }
         | RoomEvent::SubscriptionPermissionChanged { .. }
+        | RoomEvent::SubscriptionPermissionSet(_)
+        | RoomEvent::AudienceNodesChanged
         | RoomEvent::RoutesChanged => None,
     }
 }

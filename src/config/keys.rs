@@ -200,7 +200,7 @@ const KEYS: &[Key] = &[
         "rtc.udp_port",
         "port, or \"first-last\"",
         "7882",
-        "First UDP port of media; shard number n uses this port plus n. Clients and the other nodes' relays must reach them all.",
+        "UDP ports of media, one per shard. Give a range with a port per core, so that media uses all cores. Clients and the other nodes' relays must reach them all.",
     ),
     node(
         "rtc.tcp_port",
@@ -298,11 +298,11 @@ const KEYS: &[Key] = &[
         "0",
         "Reliable data queued for one receiver, beyond which it misses messages. Applies only if `datachannel_slow_threshold` is 0. 0: 16 MiB.",
     ),
-    cluster(
+    node(
         "rtc.shards",
         "number, 1 to 64",
-        "1",
-        "Media threads, each with its own UDP port. A room lives on one shard, the same on every node. About one per two cores; changing it needs a restart of the whole cluster.",
+        "one per core, as far as `udp_port` has ports",
+        "Media threads, each with its own UDP port. Nodes may differ. With `floating_ip` the default is 1, and all nodes need the same number.",
     ),
     cluster(
         "room.auto_create",
@@ -327,6 +327,18 @@ const KEYS: &[Key] = &[
         "seconds",
         "20",
         "How long a room is kept after the last participant left.",
+    ),
+    node(
+        "room.audience_after",
+        "number",
+        "500",
+        "Once a room has this many participants, further clients that may not publish join as viewers, outside the log. See audience.md. 0: never.",
+    ),
+    node(
+        "room.audience_messages_per_second",
+        "number",
+        "5",
+        "Broadcasts a second that reach a room's viewers from all clients that may not publish. Further ones reach the stage. 0: no limit.",
     ),
     node(
         "room.enable_full_room_in_webhooks",

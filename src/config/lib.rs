@@ -21,6 +21,7 @@ mod limit;
 pub mod reference;
 mod region;
 mod services;
+mod shards;
 pub mod strict;
 mod value;
 
@@ -29,6 +30,7 @@ use limit::NodeFile;
 pub use limit::{LimitConfig, NodeLimits};
 pub use region::RegionConfig;
 pub use services::{Services, Webhooks};
+pub use shards::Shards;
 pub use value::parse_duration;
 use value::{IpList, Period, PortRange};
 
@@ -92,8 +94,6 @@ impl ConfigError {
 pub struct ClusterConfig {
     /// Name of the cluster.
     pub name: String,
-    /// Media threads per node.
-    pub shards: u16,
     /// Number of Raft voters per region.
     pub voters: u16,
     /// Raft heartbeat interval.
@@ -214,6 +214,8 @@ pub struct Config {
     pub prometheus_port: Option<u16>,
     /// User and password of the metrics port.
     pub prometheus_auth: Option<(String, Secret)>,
+    /// The media threads.
+    pub shards: Shards,
     /// UDP media port of the first shard. Further shards use the following ports.
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
@@ -494,13 +496,13 @@ impl Config {
             };
             keys.extend(parse_keys(&map)?);
         }
-        let shards = range("rtc.shards", u64::from(file.rtc.shards.unwrap_or(1)), 1, 64)? as u16;
         let udp = file.rtc.udp_port.unwrap_or(PortRange {
             first: 7882,
             last: None,
         });
-        check_ports(udp, shards)?;
-        let mut cluster = parse_cluster(&file, shards)?;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let shards = Shards::choose(file.rtc.shards, udp, file.rtc.floating_ip.is_some(), cores)?;
+        let mut cluster = parse_cluster(&file)?;
         room.apply(&mut cluster.limit);
         let secret =
             access::cluster_secret(file.cluster.secret, file.cluster.secret_file.as_deref())?;
@@ -570,6 +572,7 @@ impl Config {
             log_json: file.logging.json,
             prometheus_port: file.prometheus.port.or(file.prometheus_port),
             prometheus_auth,
+            shards,
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
             floating,
@@ -630,7 +633,7 @@ impl Config {
     /// UDP addresses that the shards bind, in shard order.
     #[must_use]
     pub fn media_bind(&self) -> Vec<SocketAddr> {
-        (0..self.cluster.shards)
+        (0..self.shards.count)
             .map(|shard| {
                 let port = match self.udp_port {
                     0 => 0,
@@ -639,6 +642,14 @@ impl Config {
                 SocketAddr::new(self.media_ips[0], port)
             })
             .collect()
+    }
+
+    /// Returns the warning for a node whose UDP ports leave cores without a shard.
+    #[must_use]
+    pub fn shards_warning(&self) -> Option<String> {
+        self.shards
+            .warning(self.udp_port)
+            .filter(|_| !self.development)
     }
 
     /// The secret of one API key.
@@ -661,7 +672,7 @@ impl ClusterConfig {
     }
 }
 
-fn parse_cluster(file: &File, shards: u16) -> Result<ClusterConfig, ConfigError> {
+fn parse_cluster(file: &File) -> Result<ClusterConfig, ConfigError> {
     let given = &file.cluster;
     let period = |given: &Option<Period>, default_ms: u64| {
         given
@@ -670,7 +681,6 @@ fn parse_cluster(file: &File, shards: u16) -> Result<ClusterConfig, ConfigError>
     };
     let cluster = ClusterConfig {
         name: given.name.clone().unwrap_or_else(|| "flotilla".into()),
-        shards,
         voters: given.voters.unwrap_or(3),
         heartbeat: period(&given.heartbeat, 50),
         election_timeout_min: period(&given.election_timeout_min, 150),
@@ -822,19 +832,6 @@ fn floating(
             interface: rtc.floating_interface.clone(),
         },
     }))
-}
-
-fn check_ports(udp: PortRange, shards: u16) -> Result<(), ConfigError> {
-    let room = udp
-        .last
-        .map_or(u16::MAX - udp.first, |last| last.saturating_sub(udp.first));
-    if udp.first != 0 && room < shards - 1 {
-        return Err(ConfigError::value(
-            "rtc.udp_port",
-            format!("{shards} shards need {shards} consecutive ports"),
-        ));
-    }
-    Ok(())
 }
 
 fn address(

@@ -1,4 +1,4 @@
-//! The keys for webhooks, agents, data tracks and named room configurations.
+//! The keys for webhooks, agents, data tracks, audiences and named room configurations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use super::{ApiKey, ConfigError, access};
 /// LiveKit's open server does not send these events, and a receiver may fail on an unknown one.
 const AGENT_JOB_EVENTS: [&str; 3] = ["agent_job_pending", "agent_job_started", "agent_job_ended"];
 
-/// Settings for webhooks, room presets, data tracks and agents.
+/// Settings for webhooks, room presets, data tracks, agents and audiences.
 #[derive(Clone, Debug)]
 pub struct Services {
     /// Webhook settings.
@@ -30,6 +30,11 @@ pub struct Services {
     pub revoke_tokens_on_removal: bool,
     /// Whether a job that fails on a connected worker runs again.
     pub restart_failed_agent_jobs: bool,
+    /// Number of logged participants from which further clients that may not publish join as viewers.
+    /// 0 means never.
+    pub audience_after: u32,
+    /// Broadcasts per second that reach an audience from outside the stage. 0 means all.
+    pub audience_messages_per_second: u32,
     /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
 }
@@ -68,6 +73,8 @@ struct RoomSection {
     enable_full_room_in_webhooks: bool,
     revoke_tokens_on_removal: bool,
     restart_failed_agent_jobs: bool,
+    audience_after: Option<u32>,
+    audience_messages_per_second: Option<u32>,
     room_configurations: BTreeMap<String, RoomConfigClaim>,
 }
 
@@ -147,6 +154,8 @@ impl Services {
             data_tracks: file.enable_data_tracks.unwrap_or(true),
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,
             restart_failed_agent_jobs: file.room.restart_failed_agent_jobs,
+            audience_after: file.room.audience_after.unwrap_or(500),
+            audience_messages_per_second: file.room.audience_messages_per_second.unwrap_or(5),
             worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
                 Some(0) => usize::MAX,
                 given => given.unwrap_or(2 << 20),

@@ -240,11 +240,7 @@ fn config_hash_covers_only_cluster_wide_settings() {
             .cluster
             .hash()
     );
-    for text in [
-        "rtc:\n  shards: 2\n",
-        "cluster:\n  voters: 5\n",
-        "room:\n  empty_timeout: 1\n",
-    ] {
+    for text in ["cluster:\n  voters: 5\n", "room:\n  empty_timeout: 1\n"] {
         assert_ne!(base, load(text).expect("valid").cluster.hash(), "{text}");
     }
 }

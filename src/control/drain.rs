@@ -92,7 +92,7 @@ impl Plan {
         let rooms = state.rooms.values();
         let rooms = rooms.filter(|room| room.homes.contains_key(&self.node));
         for (room, participant) in rooms.flat_map(|room| {
-            let present = room.participants.values();
+            let present = room.participants.at(self.node);
             present.map(move |participant| (room, participant))
         }) {
             if self.tokens < 1.0 || moves.len() >= MOVES_MAX {
@@ -100,9 +100,7 @@ impl Plan {
             }
             let key = (room.name.clone(), participant.sid.clone());
             let requested = self.requested.get(&key);
-            if participant.home != self.node
-                || requested.is_some_and(|(epoch, _)| *epoch == participant.epoch)
-            {
+            if requested.is_some_and(|(epoch, _)| *epoch == participant.epoch) {
                 continue;
             }
             let standby = state.standby(participant).filter(|_| is_draining);
@@ -122,6 +120,15 @@ impl Plan {
         }
         moves
     }
+
+    /// Spends what [`Self::pick`] has left of the rate on viewers. `drain` asks up to the given
+    /// number of them to move, and returns how many it asked.
+    pub fn pick_viewers(&mut self, state: &State, drain: impl FnOnce(usize) -> usize) {
+        let can_move = || has_successor(state, self.node) || state.regions.has_alternative();
+        if self.tokens >= 1.0 && can_move() {
+            self.tokens -= drain(self.tokens as usize) as f64;
+        }
+    }
 }
 
 /// Returns whether another serving node in the region could take over this node's participants.
@@ -136,11 +143,11 @@ pub fn has_successor(state: &State, node: NodeId) -> bool {
     })
 }
 
-/// Returns true if no participant has `node` as its home.
+/// Returns true if `node` serves no participant and no viewer.
 #[must_use]
 pub fn is_empty(state: &State, node: NodeId) -> bool {
     let mut rooms = state.rooms.values();
-    !rooms.any(|room| room.homes.contains_key(&node))
+    !rooms.any(|room| room.is_served_by(node))
 }
 
 #[cfg(test)]

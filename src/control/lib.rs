@@ -3,6 +3,7 @@
 //! Each module takes the time and its observations as arguments and returns actions.
 //! `flotilla-node` runs them with real clocks and sockets, the simulator with virtual ones.
 
+pub mod audience;
 pub mod detours;
 pub mod drain;
 #[cfg(any(test, feature = "fixture"))]

@@ -155,6 +155,9 @@ impl Mirror {
             }
         }
         for (name, room) in &state.rooms {
+            if !room.audience_nodes().is_empty() {
+                self.pending.insert(Key::Room(name.clone()));
+            }
             let theirs = room
                 .services
                 .dispatches

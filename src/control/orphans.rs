@@ -77,8 +77,8 @@ impl Orphans {
             if !room.homes.contains_key(&self.node) {
                 continue;
             }
-            for participant in room.participants.values() {
-                if participant.home != self.node || has_session(&room.name, &participant.sid) {
+            for participant in room.participants.at(self.node) {
+                if has_session(&room.name, &participant.sid) {
                     continue;
                 }
                 let key = (room.name.clone(), participant.sid.clone());

@@ -104,8 +104,7 @@ impl Plan {
         let rooms = state.rooms.values();
         let rooms = rooms.filter(|room| room.homes.contains_key(&self.node));
         let served = rooms.flat_map(|room| {
-            let here = room.participants.values();
-            let here = here.filter(|participant| participant.home == self.node);
+            let here = room.participants.at(self.node);
             here.map(|participant| (&room.name, participant))
         });
         let chosen: Vec<SelectedParticipant> = served

@@ -6,6 +6,7 @@
 //! maintains the version, deadlines, counts and routes.
 
 mod agent;
+mod audience;
 mod data_track;
 mod edit;
 mod expire;
@@ -31,6 +32,7 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
 
+pub use self::audience::Promotion;
 use crate::agent::Agents;
 use crate::cluster::Node;
 use crate::command::{Command, LoggedCommand, Origin, Outcome, Rejection, Reply};
@@ -205,6 +207,12 @@ impl State {
             .fold(self.log_version(), u8::min)
     }
 
+    /// Whether all nodes of all regions can serve an audience. False during a rolling upgrade.
+    #[must_use]
+    pub fn supports_audience(&self) -> bool {
+        self.version_for(&Command::Noop) >= 13
+    }
+
     /// Whether a token for `room`, issued at `issued_at`, is revoked for one of `identities`.
     #[must_use]
     pub fn is_revoked<'a>(
@@ -364,6 +372,16 @@ impl State {
                 };
                 self.store_data_blob(context, room, (identity, sid), &blob)
             }
+            Command::SetAudienceNode {
+                room,
+                node,
+                has_viewers,
+            } => self.set_audience_node(context, room, *node, *has_viewers),
+            Command::Promote {
+                room,
+                viewer,
+                logged_max,
+            } => self.promote(context, room, viewer, *logged_max),
             Command::Rehome { moves } => self.rehome(context, moves),
             Command::Expire => Ok(self.expire(context)),
             Command::Noop => Ok(done(Version(0))),
@@ -423,7 +441,7 @@ impl State {
         for (name, room) in &self.rooms.clone() {
             self.deadlines
                 .change(Due::Room(name.clone()), None, room.close_at);
-            for (identity, participant) in &room.participants {
+            for (identity, participant) in room.participants.iter() {
                 let due = Due::Participant(name.clone(), identity.clone());
                 self.deadlines.change(due, None, participant.activate_by);
             }
@@ -492,22 +510,10 @@ fn room_of(command: &Command) -> Result<&RoomName, Rejection> {
     }
 }
 
-/// Returns the room and the participant that a command refers to.
+/// Returns the room and the participant that a command's reply refers to.
 fn participant_of(command: &Command) -> Result<(&RoomName, &Identity), Rejection> {
     match command {
-        Command::Join(join) => Ok((&join.room, &join.identity)),
-        Command::Activate { room, identity, .. }
-        | Command::UpdateParticipant { room, identity, .. }
-        | Command::PublishTrack { room, identity, .. }
-        | Command::UpdateTrack { room, identity, .. }
-        | Command::SetTrackMuted { room, identity, .. }
-        | Command::UpdateSubscriptions { room, identity, .. }
-        | Command::SetSubscriptionPermission { room, identity, .. }
-        | Command::UpdateDataTracks { room, identity, .. }
-        | Command::MoveParticipant { room, identity, .. }
-        | Command::ForwardParticipant { room, identity, .. }
-        | Command::SetCandidateProtocol { room, identity, .. }
-        | Command::StoreDataBlob { room, identity, .. } => Ok((room, identity)),
-        _ => Err(Rejection::ParticipantNotFound),
+        Command::Promote { room, viewer, .. } => Ok((room, &viewer.identity)),
+        other => other.participant().ok_or(Rejection::ParticipantNotFound),
     }
 }

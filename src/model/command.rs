@@ -19,7 +19,7 @@ use crate::id::{
     TrackSid, UnixMillis, Version,
 };
 use crate::media::CandidateProtocol;
-use crate::participant::{Client, LeaveReason, Participant};
+use crate::participant::{Client, KIND_STANDARD, LeaveReason, Participant, needs_seat};
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::region::RegionCommand;
 use crate::room::{Room, RoomOptions, RoomSetup};
@@ -107,9 +107,33 @@ pub struct Join {
     /// See [`Participant::owner`](crate::participant::Participant::owner).
     #[cbor(n(15), tag(12))]
     pub owner: Option<Identity>,
+    /// If the log has this many participants of the room, a new identity is refused with
+    /// [`Rejection::AudienceOnly`]. Set only if [`Join::may_be_viewer`].
+    #[cbor(n(16), tag(13))]
+    pub audience_after: Option<u32>,
 }
 
 impl Join {
+    /// Whether the client can be part of an audience: it is an ordinary client that may not publish
+    /// tracks.
+    #[must_use]
+    pub fn may_be_viewer(&self) -> bool {
+        self.kind == KIND_STANDARD && !self.permission.is_for_stage() && self.owner.is_none()
+    }
+
+    /// Whether the participant counts toward `max_participants`.
+    #[must_use]
+    pub fn needs_seat(&self) -> bool {
+        needs_seat(self.kind, &self.permission)
+    }
+
+    /// Whether the client must join `room` as a viewer, outside the log.
+    #[must_use]
+    pub fn is_viewer_of(&self, room: &Room) -> bool {
+        let is_large = |after| room.participants.len() >= after as usize;
+        self.audience_after.is_some_and(is_large) && !room.participants.contains_key(&self.identity)
+    }
+
     /// Returns the identities whose revocations apply to the join's token.
     pub fn identities(&self) -> impl Iterator<Item = &Identity> {
         std::iter::once(&self.identity).chain(&self.owner)
@@ -504,6 +528,33 @@ pub enum Command {
         #[cbor(n(2), tag(11))]
         protocol: CandidateProtocol,
     },
+    /// Adds a node to a room's audience nodes, or removes it.
+    #[cbor(n(32), tag(13))]
+    SetAudienceNode {
+        /// The room that the viewers watch.
+        #[cbor(n(0), tag(13))]
+        room: RoomName,
+        /// The viewers' node.
+        #[cbor(n(1), tag(13))]
+        node: NodeId,
+        /// Whether the node serves viewers of the room from now on.
+        #[cbor(n(2), tag(13))]
+        has_viewers: bool,
+    },
+    /// Adds a viewer to the log under its sid. Queues no `participant_joined` webhook.
+    #[cbor(n(33), tag(13))]
+    Promote {
+        /// The viewer's room.
+        #[cbor(n(0), tag(13))]
+        room: RoomName,
+        /// The record that the viewer's node holds.
+        #[cbor(n(1), tag(13))]
+        viewer: Box<Participant>,
+        /// If the log has this many participants of the room, the command is refused with
+        /// [`Rejection::AudienceOnly`].
+        #[cbor(n(2), tag(13))]
+        logged_max: Option<u32>,
+    },
 }
 
 impl From<AgentCommand> for Command {
@@ -519,6 +570,29 @@ impl From<RegionCommand> for Command {
 }
 
 impl Command {
+    /// Returns the room and identity of the existing participant that the command changes or
+    /// removes.
+    #[must_use]
+    pub fn participant(&self) -> Option<(&RoomName, &Identity)> {
+        match self {
+            Self::Activate { room, identity, .. }
+            | Self::Leave { room, identity, .. }
+            | Self::UpdateParticipant { room, identity, .. }
+            | Self::PublishTrack { room, identity, .. }
+            | Self::UpdateTrack { room, identity, .. }
+            | Self::UnpublishTrack { room, identity, .. }
+            | Self::SetTrackMuted { room, identity, .. }
+            | Self::UpdateSubscriptions { room, identity, .. }
+            | Self::SetSubscriptionPermission { room, identity, .. }
+            | Self::UpdateDataTracks { room, identity, .. }
+            | Self::MoveParticipant { room, identity, .. }
+            | Self::ForwardParticipant { room, identity, .. }
+            | Self::SetCandidateProtocol { room, identity, .. }
+            | Self::StoreDataBlob { room, identity, .. } => Some((room, identity)),
+            _ => None,
+        }
+    }
+
     /// Builds a [`Self::NodeLost`] without a successor node. The command takes effect even if the
     /// node has since recovered, as long as its boot id is still `boot`.
     #[must_use]
@@ -676,4 +750,8 @@ pub enum Rejection {
     #[error("the destination room has a participant with this identity")]
     #[n(14)]
     ParticipantExists,
+    /// The log takes no further viewers of this room. Their nodes serve them.
+    #[error("the room admits further viewers only as audience")]
+    #[cbor(n(15), tag(13))]
+    AudienceOnly,
 }

@@ -110,6 +110,11 @@ pub enum RoomEvent {
         /// Whether the subscription is now allowed.
         allowed: bool,
     },
+    /// A publisher changed its subscription permission. Viewers check their subscriptions again.
+    /// Only rooms with an audience have this event.
+    SubscriptionPermissionSet(Arc<Participant>),
+    /// The set of nodes that serve viewers changed.
+    AudienceNodesChanged,
     /// The room's relay routes changed. This is always the command's last event for the room.
     RoutesChanged,
 }

@@ -149,6 +149,9 @@ pub struct RoomHeader {
     /// Whether the exporting region serves a client in the room.
     #[n(7)]
     pub is_occupied: bool,
+    /// The room's audience nodes in the exporting region. Never an empty set.
+    #[cbor(n(8), tag(13))]
+    pub audience_nodes: Option<BTreeSet<NodeId>>,
 }
 
 /// One message of the replication stream between regions: the changes to an export between two
@@ -236,13 +239,20 @@ impl State {
 
     /// Whether this region serves a client in a room.
     pub(crate) fn is_occupied(&self, room: &Room) -> bool {
-        let people = room.participants.values().filter(|one| one.needs_seat());
-        room.homes
-            .keys()
-            .any(|home| self.nodes.contains_key(home) || *home == FORWARDED_HOME)
-            && people
-                .map(|one| &one.presence)
-                .any(|one| one.imported_from.is_none() && !one.awaits_client)
+        let homes = room.homes.keys();
+        let own = homes.filter(|home| self.nodes.contains_key(*home) || **home == FORWARDED_HOME);
+        let mut present = own.flat_map(|home| room.participants.at(*home));
+        self.own_audience_nodes(room).next().is_some()
+            || present.any(|one| {
+                one.needs_seat()
+                    && one.presence.imported_from.is_none()
+                    && !one.presence.awaits_client
+            })
+    }
+
+    fn own_audience_nodes<'a>(&'a self, room: &'a Room) -> impl Iterator<Item = NodeId> + 'a {
+        let all = room.audience_nodes().iter().copied();
+        all.filter(|node| self.nodes.contains_key(node))
     }
 
     fn header(&self, room: &Room) -> Record {
@@ -255,6 +265,8 @@ impl State {
             stamps: room.stamps(),
             close_at: room.close_at,
             is_occupied: self.is_occupied(room),
+            audience_nodes: Some(self.own_audience_nodes(room).collect())
+                .filter(|nodes: &BTreeSet<_>| !nodes.is_empty()),
         }))
     }
 }
@@ -262,7 +274,7 @@ impl State {
 impl Batch {
     fn add_contents(&mut self, name: &RoomName, rooms: [Option<&Arc<Room>>; 2]) {
         let [old, new] = rooms.map(|room| {
-            room.map(|room| room.participants.clone())
+            room.map(|room| Map::clone(&room.participants))
                 .unwrap_or_default()
         });
         self.add_changes(&old, &new, |_, one| {

@@ -94,6 +94,7 @@ pub fn join_of(room: &str, identity: &str, home: u64) -> Join {
         home: NodeId(home),
         setup: None,
         owner: None,
+        audience_after: None,
     }
 }
 

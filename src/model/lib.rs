@@ -22,6 +22,7 @@ pub mod limit;
 pub mod map;
 pub mod media;
 pub mod participant;
+pub mod participants;
 pub mod permission;
 pub mod placement;
 pub mod rate;
@@ -32,4 +33,4 @@ pub mod track;
 pub mod unit;
 pub mod webhook;
 
-pub use apply::State;
+pub use apply::{Promotion, State};

@@ -208,6 +208,9 @@ pub struct Presence {
     /// record sequence numbers, so that two homes never use the same number.
     #[n(3)]
     pub moves: u32,
+    /// The shard of the home that serves a promoted viewer. `None` means the room's shard.
+    #[cbor(n(4), tag(13))]
+    pub shard: Option<u16>,
 }
 
 impl Presence {
@@ -228,6 +231,8 @@ impl Presence {
     }
 }
 
+/// `livekit.ParticipantInfo.Kind` of ordinary clients.
+pub(crate) const KIND_STANDARD: i32 = 0;
 /// `livekit.ParticipantInfo.Kind` of egress.
 const KIND_EGRESS: i32 = 2;
 /// `livekit.ParticipantInfo.Kind` of agents.
@@ -259,6 +264,19 @@ impl Participant {
         !self.data_tracks.is_empty() || self.tracks.values().any(|track| track.announced)
     }
 
+    /// Whether the participant has a media track or a data track, announced or not.
+    #[must_use]
+    pub fn has_tracks(&self) -> bool {
+        !self.tracks.is_empty() || !self.data_tracks.is_empty()
+    }
+
+    /// Whether the audience sees the participant: it may publish, has a track or is no ordinary
+    /// client.
+    #[must_use]
+    pub fn is_on_stage(&self) -> bool {
+        self.kind != KIND_STANDARD || self.permission.is_for_stage() || self.has_tracks()
+    }
+
     /// Whether the participant records the room, according to its kind or its permission.
     #[must_use]
     pub const fn is_recorder(&self) -> bool {
@@ -275,7 +293,7 @@ impl Participant {
 /// Whether a participant of this kind counts toward `max_participants`: agents, egress and
 /// recorders do not.
 #[must_use]
-pub fn needs_seat(kind: i32, permission: &Permission) -> bool {
+pub(crate) fn needs_seat(kind: i32, permission: &Permission) -> bool {
     !(permission.agent || permission.recorder || kind == KIND_EGRESS || kind == KIND_AGENT)
 }
 

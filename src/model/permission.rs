@@ -44,6 +44,12 @@ pub struct Permission {
 }
 
 impl Permission {
+    /// Whether the permission puts a participant on the stage, where the audience sees it.
+    #[must_use]
+    pub const fn is_for_stage(&self) -> bool {
+        self.can_publish || self.agent || self.recorder
+    }
+
     /// Returns whether the participant may publish a track of this kind from this source.
     ///
     /// The client chooses both values. A list of sources therefore also restricts the kind, or a

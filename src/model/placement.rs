@@ -5,7 +5,8 @@
 //! [`routes`].
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::State;
 use crate::cluster::{Node, NodeState};
@@ -60,27 +61,20 @@ pub fn routes(room: &Room) -> Map<TrackSid, BTreeSet<Route>> {
 /// Computes the routes of one track: one for each other node that has a subscriber.
 #[must_use]
 pub fn track_routes(room: &Room, publisher: &Participant, track: &Track) -> BTreeSet<Route> {
-    let mut routes = BTreeSet::new();
-    let nodes = room
-        .homes
-        .keys()
-        .filter(|node| **node != publisher.home)
-        .count();
-    if !track.announced || nodes == 0 {
-        return routes;
-    }
-    for subscriber in room.participants.values() {
-        let Some(route) = route(subscriber.home, publisher) else {
-            continue;
-        };
-        if !routes.contains(&route) && is_subscribed(subscriber, publisher, track) {
-            routes.insert(route);
-            if routes.len() == nodes {
-                break;
-            }
-        }
-    }
+    let nodes = room.homes.keys().chain(room.audience_nodes());
+    let routes = nodes.filter_map(|node| route(*node, publisher));
     routes
+        .filter(|route| is_needed_at(room, route.to, publisher, track))
+        .collect()
+}
+
+/// Returns whether `node` has a subscriber of `track`. An audience node counts as one.
+#[must_use]
+pub fn is_needed_at(room: &Room, node: NodeId, publisher: &Participant, track: &Track) -> bool {
+    let mut local = room.participants.at(node);
+    track.announced
+        && (room.audience_nodes().contains(&node)
+            || local.any(|subscriber| is_subscribed(subscriber, publisher, track)))
 }
 
 /// Returns the route from a publisher's home to the node `to`, or `None` if they are the same node.
@@ -91,6 +85,12 @@ pub fn route(to: NodeId, publisher: &Participant) -> Option<Route> {
         to,
         epoch: publisher.epoch,
     })
+}
+
+/// Returns the index of a room's own shard on a node with `shards` shards.
+#[must_use]
+pub fn shard_of(room: &RoomName, shards: usize) -> usize {
+    (fnv1a(room.as_str().as_bytes()) % shards.max(1) as u64) as usize
 }
 
 impl State {
@@ -119,10 +119,13 @@ impl State {
             return routes;
         }
         let region_of = |id| self.node(id).map(|node| &node.region);
-        let mut relays = BTreeSet::new();
+        let (mut relays, mut gateways) = (BTreeSet::new(), BTreeMap::new());
         for route in routes.iter() {
             let entered = region_of(route.to).filter(|to| Some(*to) != region_of(route.from));
-            let gateway = entered.and_then(|region| self.gateway(&room.name, region));
+            let gateway = entered.and_then(|region| {
+                let known = gateways.entry(region);
+                *known.or_insert_with(|| self.gateway(&room.name, region))
+            });
             let gateway = gateway.unwrap_or(route.to);
             relays.insert(Route {
                 to: gateway,
@@ -188,10 +191,74 @@ impl State {
             .and_then(|home| {
                 self.serving_peers(home)
                     .filter(|node| Some(*node) != first)
-                    .max_by_key(|node| (weight(&participant.sid, *node), *node))
+                    .max_by_key(|node| (weight(participant.sid.as_str(), *node), *node))
             });
         let remote = self.remote_standby(&participant.sid, participant.home);
         first.into_iter().chain(second).chain(remote)
+    }
+
+    /// Returns the nodes that may hold a participant's takeover checkpoints, or know its last data
+    /// message. `former` is its previous home. Their number does not grow with the cluster.
+    ///
+    /// These are `former`, the room's homes, and the standbys of participant and room. Nodes that
+    /// drain or are lost count too, because they may have served the client before `former`.
+    #[must_use]
+    pub fn takeover_sources(
+        &self,
+        room: &RoomName,
+        sid: &ParticipantSid,
+        former: NodeId,
+    ) -> BTreeSet<NodeId> {
+        let homes = self.rooms.get(room).map(|room| room.homes.keys());
+        let mut nodes: BTreeSet<_> = homes.into_iter().flatten().copied().collect();
+        nodes.insert(former);
+        nodes.extend(
+            self.ranked_peers(former, sid.as_str())
+                .take(POSSIBLE_STANDBYS),
+        );
+        nodes.extend(
+            self.ranked_peers(former, room.as_str())
+                .take(POSSIBLE_STANDBYS),
+        );
+        nodes.extend(self.floating_ip_successor(former));
+        nodes.extend(self.remote_standby(sid, former));
+        if let Some(former) = self.node(former) {
+            let absent = self.nodes_in(&former.region);
+            let absent = absent.filter(|node| node.state != NodeState::Serving);
+            nodes.extend(absent.map(|node| node.id));
+        }
+        nodes.retain(|node| self.node(*node).is_some());
+        nodes
+    }
+
+    /// Returns the other serving nodes in the region of `home`, by falling rendezvous weight for
+    /// `key`.
+    fn ranked_peers(&self, home: NodeId, key: &str) -> impl Iterator<Item = NodeId> + use<> {
+        let peers = self.node(home).map(|home| self.nodes_in(&home.region));
+        let peers = peers.into_iter().flatten();
+        let peers = peers.filter(|node| node.id != home && node.state == NodeState::Serving);
+        let mut ranked: Vec<_> = peers.map(|node| node.id).collect();
+        ranked.sort_by_cached_key(|node| Reverse((weight(key, *node), *node)));
+        ranked.into_iter()
+    }
+
+    /// Returns the node that caches the data messages of a room whose sender and recipients are all
+    /// on `home`.
+    #[must_use]
+    pub fn data_standby(&self, room: &RoomName, home: NodeId) -> Option<NodeId> {
+        let peers = self.serving_peers(self.nodes.get(&home)?);
+        self.floating_ip_successor(home)
+            .or_else(|| peers.max_by_key(|peer| (weight(room.as_str(), *peer), *peer)))
+    }
+
+    /// Returns the node that stores the webhook state of the viewers of `node`, in another region
+    /// if possible.
+    #[must_use]
+    pub fn audience_standby(&self, node: NodeId) -> Option<NodeId> {
+        let key = ParticipantSid(node.to_string());
+        let peers = self.serving_peers(self.nodes.get(&node)?);
+        self.remote_standby(&key, node)
+            .or_else(|| peers.max_by_key(|peer| (weight(key.as_str(), *peer), *peer)))
     }
 
     /// Returns a standby in another serving region, chosen by rendezvous hashing.
@@ -206,7 +273,7 @@ impl State {
         let serving = nodes
             .filter(|node| node.state == NodeState::Serving)
             .map(|node| node.id);
-        serving.max_by_key(|node| (weight(sid, *node), *node))
+        serving.max_by_key(|node| (weight(sid.as_str(), *node), *node))
     }
 
     /// Returns the new home of a participant whose home is lost: [`Self::floating_ip_successor`], or else [`Self::standby`].
@@ -249,22 +316,25 @@ impl State {
     pub fn standby(&self, participant: &Participant) -> Option<NodeId> {
         let home = self.nodes.get(&participant.home)?;
         self.serving_peers(home)
-            .max_by_key(|node| (weight(&participant.sid, *node), *node))
+            .max_by_key(|node| (weight(participant.sid.as_str(), *node), *node))
     }
 }
 
 /// A participant gets a second standby if at least this many nodes are serving besides its home. A
 /// cluster of fewer than five nodes loses its quorum after two failures anyway.
 const SECOND_STANDBY_PEERS_MIN: usize = 4;
+/// Number of nodes per region that a new home asks for checkpoints: two standbys, and one more.
+const POSSIBLE_STANDBYS: usize = 3;
 
-/// Returns a node's rendezvous hashing weight for a participant. The highest weight wins.
-fn weight(sid: &ParticipantSid, node: NodeId) -> u64 {
-    mix(fnv1a(sid.as_str().as_bytes()) ^ mix(node.0))
+/// Returns a node's rendezvous hashing weight for a sid or a room. The highest weight wins.
+fn weight(key: &str, node: NodeId) -> u64 {
+    mix(fnv1a(key.as_bytes()) ^ mix(node.0))
 }
 
 /// Spreads each bit of the input over all of the output: the finalizer of SplitMix64 (Steele, Lea,
 /// Flood 2014).
-const fn mix(input: u64) -> u64 {
+#[must_use]
+pub const fn mix(input: u64) -> u64 {
     let mut value = input.wrapping_add(0x9e37_79b9_7f4a_7c15);
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -39,6 +39,12 @@ impl Default for RateLimiter {
 }
 
 impl RateLimiter {
+    /// Whether the limiter allows a full burst at `now`, like a new one.
+    #[must_use]
+    pub fn is_idle(&self, now: Instant) -> bool {
+        self.full_at.is_none_or(|at| at <= now)
+    }
+
     /// Creates a limiter with the whole `burst` available.
     #[must_use]
     pub const fn new(burst: Duration) -> Self {

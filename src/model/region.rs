@@ -357,24 +357,6 @@ impl State {
         }
     }
 
-    /// Returns the nodes that may hold a participant's buffered data messages or takeover
-    /// checkpoints.
-    ///
-    /// The result has all nodes of this region and of the region of `former`, the previous home. It
-    /// also has every node that serves the room.
-    pub fn takeover_sources(
-        &self,
-        room: &RoomName,
-        former: NodeId,
-    ) -> impl Iterator<Item = &Arc<Node>> {
-        let (room, former) = (self.rooms.get(room), self.node(former));
-        let remote = self.regions.nodes.values().filter(move |node| {
-            former.is_some_and(|former| former.region == node.region)
-                || room.is_some_and(|room| room.homes.contains_key(&node.id))
-        });
-        self.nodes.values().chain(remote)
-    }
-
     /// The nodes of one region.
     pub fn nodes_in<'a>(&'a self, region: &'a Region) -> impl Iterator<Item = &'a Arc<Node>> {
         self.all_nodes().filter(move |node| node.region == *region)

@@ -11,7 +11,8 @@ use crate::id::{
     DispatchId, Epoch, Identity, NodeId, RoomName, RoomSid, TrackSid, UnixMillis, Version,
 };
 use crate::map::Map;
-use crate::participant::Participant;
+use crate::participant::{FORWARDED_HOME, Participant};
+use crate::participants::Participants;
 use crate::region::{Stamp, Stamps};
 use crate::track::Track;
 use crate::webhook::Webhook;
@@ -81,9 +82,9 @@ pub struct Room {
     /// Number of changes applied to the room.
     #[n(6)]
     pub version: Version,
-    /// Participants by identity.
-    #[cbor(n(7), with = "adapter")]
-    pub participants: Map<Identity, Arc<Participant>>,
+    /// The participants in the log. Viewers are not among them.
+    #[n(7)]
+    pub participants: Participants,
     /// Number of participants per home node. Nodes without participants are absent.
     #[n(8)]
     pub homes: BTreeMap<NodeId, u32>,
@@ -105,6 +106,9 @@ pub struct Room {
     /// The room's agent dispatches and webhooks.
     #[n(13)]
     pub services: RoomServices,
+    /// See [`Room::audience_nodes`]. Never an empty set.
+    #[cbor(n(14), tag(13))]
+    pub(crate) audience: Option<BTreeSet<NodeId>>,
 }
 
 /// A room's agent dispatches, and the webhooks configured for this room only.
@@ -174,7 +178,9 @@ pub struct RoomDetails {
 }
 
 impl RoomSummary {
-    pub(crate) fn name_only(&self) -> Self {
+    /// Returns the summary without its details.
+    #[must_use]
+    pub fn name_only(&self) -> Self {
         Self {
             name: self.name.clone(),
             sid: self.sid.clone(),
@@ -242,22 +248,48 @@ impl Room {
             created_at,
             close_at: Some(close_at),
             version: Version(0),
-            participants: Map::new(),
+            participants: Participants::default(),
             homes: BTreeMap::new(),
             publishers: Map::new(),
             routes: Map::new(),
             epoch_max: Epoch(0),
             written: None,
             services: RoomServices::default(),
+            audience: None,
         }
     }
 
-    /// Returns the room's summary. Scans all participants.
+    /// Returns the nodes of all regions that serve viewers of this room. Each counts as a subscriber
+    /// of every track, and keeps the room open.
     #[must_use]
-    pub fn summary(&self) -> RoomSummary {
-        let count = |counts: fn(&Participant) -> bool| {
-            self.participants.values().filter(|one| counts(one)).count() as u32
-        };
+    pub fn audience_nodes(&self) -> &BTreeSet<NodeId> {
+        const NONE: &BTreeSet<NodeId> = &BTreeSet::new();
+        self.audience.as_ref().unwrap_or(NONE)
+    }
+
+    /// Returns the nodes that serve a participant or a viewer of this room, each once.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        let homes = self.homes.keys().filter(|home| **home != FORWARDED_HOME);
+        let others = self.audience_nodes().iter();
+        let others = others.filter(|node| !self.homes.contains_key(node));
+        homes.chain(others).copied()
+    }
+
+    /// Whether `node` serves a participant or a viewer of this room.
+    #[must_use]
+    pub fn is_served_by(&self, node: NodeId) -> bool {
+        self.homes.contains_key(&node) || self.audience_nodes().contains(&node)
+    }
+
+    /// Whether a viewer or a participant other than agents and recorders keeps the room open.
+    pub(crate) fn is_used(&self) -> bool {
+        self.participants.counts().seats > 0 || self.audience.is_some()
+    }
+
+    /// Returns the room's summary. `viewers` is added to the number of participants.
+    #[must_use]
+    pub fn summary(&self, viewers: u32) -> RoomSummary {
+        let counts = self.participants.counts();
         let details = RoomDetails {
             options: RoomOptions {
                 tags: BTreeMap::new(),
@@ -266,9 +298,9 @@ impl Room {
             metadata: self.metadata.clone(),
             created_at: self.created_at,
             version: self.version,
-            participants: count(Participant::needs_seat),
-            publishers: count(Participant::is_publisher),
-            is_recorded: (count(Participant::is_recorder) > 0).then_some(true),
+            participants: counts.seats.saturating_add(viewers),
+            publishers: counts.publishers,
+            is_recorded: (counts.recorders > 0).then_some(true),
         };
         RoomSummary {
             name: self.name.clone(),
@@ -333,18 +365,13 @@ impl Room {
         })
     }
 
-    /// Whether `max_participants` allows one more participant, not counting `leaving`.
+    /// Whether `max_participants` allows one more participant beside `viewers`, not counting
+    /// `leaving`.
     #[must_use]
-    pub fn has_free_seat(&self, leaving: Option<&Identity>) -> bool {
-        let limit = self.options.max_participants as usize;
-        if limit == 0 || self.participants.len() < limit {
-            return true;
-        }
-        let counted = self
-            .participants
-            .values()
-            .filter(|present| present.needs_seat() && Some(&present.identity) != leaving)
-            .count();
-        counted < limit
+    pub fn has_free_seat(&self, leaving: &Identity, viewers: u32) -> bool {
+        let limit = self.options.max_participants;
+        let leaves = self.participants.get(leaving);
+        let freed = u32::from(leaves.is_some_and(|one| one.needs_seat()));
+        limit == 0 || (self.participants.counts().seats - freed).saturating_add(viewers) < limit
     }
 }

@@ -52,7 +52,9 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    pub(crate) fn wants(&self, event: &str) -> bool {
+    /// Whether the filter selects the event with this name.
+    #[must_use]
+    pub fn wants(&self, event: &str) -> bool {
         self.include.contains(event) || self.include.is_empty() && !self.exclude.contains(event)
     }
 }
@@ -275,7 +277,7 @@ impl Outbox {
 
     /// Queues an event. A full outbox drops the oldest events of the longest queue, so an
     /// unreachable receiver does not affect other receivers.
-    pub(crate) fn push(&mut self, receiver: &Receiver, event: Arc<QueuedEvent>) {
+    pub fn push(&mut self, receiver: &Receiver, event: Arc<QueuedEvent>) {
         let of_room = self.bytes_of(receiver, &event.room) + event.size();
         if of_room > ROOM_BYTES_MAX {
             self.dropped += 1;
@@ -315,7 +317,8 @@ impl Outbox {
         ))
     }
 
-    pub(crate) fn remove(&mut self, receiver: &Receiver, numbers: &[u64]) {
+    /// Removes events from a receiver's queue, by sequence number.
+    pub fn remove(&mut self, receiver: &Receiver, numbers: &[u64]) {
         let Some(queue) = self.queues.get_mut(receiver) else {
             return;
         };

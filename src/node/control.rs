@@ -192,7 +192,7 @@ impl Follower {
         let mut published = [0; 2];
         for room in state.rooms.values() {
             let here = room.homes.get(&self.node).copied().unwrap_or(0);
-            rooms += i64::from(here > 0);
+            rooms += i64::from(room.is_served_by(self.node));
             participants += i64::from(here);
             for (publisher, track) in room.tracks() {
                 if publisher.home == self.node {
@@ -201,7 +201,9 @@ impl Follower {
             }
         }
         self.metrics.rooms.set(rooms);
-        self.metrics.participants.set(participants);
+        let viewers = self.hub.with_rooms(|rooms, _| rooms.local_viewers());
+        self.metrics.audience.observe_viewers(viewers);
+        self.metrics.participants.set(participants + viewers as i64);
         for (kind, count) in ["audio", "video"].into_iter().zip(published) {
             self.metrics
                 .tracks_published

@@ -5,6 +5,7 @@
 //! messages and joins a single order. If this node applies a join late, it replays the missed
 //! messages from a cache. The sans-IO routing logic is in [`rooms::Rooms`].
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use flotilla_signal::data::DataOut;
 use flotilla_signal::session::Departure;
 use tokio::sync::{Notify, oneshot};
 
-use crate::clock::wall_clock_ms;
+use crate::clock::{sleep_until, wall_clock_ms};
 use crate::inbox::{Inbox, Message};
 use crate::mesh::{Body, Inbound, Mesh, proto};
 use crate::receipt::Pending;
@@ -26,7 +27,7 @@ use crate::telemetry::Metrics;
 pub mod calls;
 pub mod rooms;
 
-use rooms::{Outgoing, Rooms};
+use rooms::{Now, Outgoing, Rooms};
 
 /// Interval for checking whether backpressure on data message senders can be lifted. A higher value
 /// leaves receivers idle; a lower one costs CPU.
@@ -48,6 +49,10 @@ struct Shared {
     sessions_ended: AtomicU64,
     /// Wakes the backpressure task when a sender is paused.
     paused: Notify,
+    /// Wakes the timer task when [`Rooms::deadline`] moves forward.
+    rescheduled: Notify,
+    /// Wakes the task that posts the viewers' webhooks.
+    webhooks_changed: Notify,
 }
 
 impl Hub {
@@ -62,6 +67,8 @@ impl Hub {
                 calls: Default::default(),
                 sessions_ended: AtomicU64::new(0),
                 paused: Notify::new(),
+                rescheduled: Notify::new(),
+                webhooks_changed: Notify::new(),
             }),
         }
     }
@@ -77,7 +84,17 @@ impl Hub {
     /// under the lock preserves their order.
     fn change<T>(&self, act: impl FnOnce(&mut Rooms, Instant) -> T) -> T {
         let mut rooms = self.lock();
+        let deadline = rooms.deadline();
         let result = act(&mut rooms, Instant::now());
+        if rooms
+            .deadline()
+            .is_some_and(|new| deadline.is_none_or(|old| new < old))
+        {
+            self.shared.rescheduled.notify_one();
+        }
+        if rooms.has_webhook_changes() {
+            self.shared.webhooks_changed.notify_one();
+        }
         for outgoing in rooms.take_outgoing() {
             let Outgoing {
                 to,
@@ -97,10 +114,46 @@ impl Hub {
         metrics.mesh_malformed.inc_by(rooms.take_malformed());
         metrics.reliable_skipped.inc_by(missed.reliable);
         metrics.lossy_dropped.inc_by(missed.lossy);
+        metrics.audience.count(rooms.take_limited().by_outcome());
         if rooms.has_paused() {
             self.shared.paused.notify_one();
         }
         result
+    }
+
+    /// Runs `act` on the routing state, for the methods of [`Rooms`] that concern viewers. `act` must
+    /// not block.
+    pub fn with_rooms<T>(&self, act: impl FnOnce(&mut Rooms, Now) -> T) -> T {
+        let wall = UnixMillis(wall_clock_ms());
+        self.change(|rooms, instant| act(rooms, Now { instant, wall }))
+    }
+
+    /// Runs forever, sending the batches of participant updates and the audience reports.
+    pub async fn run_timers(&self) {
+        loop {
+            let deadline = self.lock().deadline();
+            tokio::select! {
+                () = self.shared.rescheduled.notified() => {}
+                () = sleep_until(deadline) => self.with_rooms(Rooms::handle_timeout),
+            }
+        }
+    }
+
+    /// Waits until the webhook state of this node's viewers has changed.
+    pub async fn webhooks_changed(&self) {
+        self.shared.webhooks_changed.notified().await;
+    }
+
+    /// See [`Rooms::takeover_sources`].
+    #[must_use]
+    pub fn takeover_sources(
+        &self,
+        room: &RoomName,
+        sid: &ParticipantSid,
+        former: NodeId,
+    ) -> BTreeSet<NodeId> {
+        self.lock()
+            .takeover_sources(Instant::now(), room, sid, former)
     }
 
     /// Registers a session before its join commits, so that it receives all later room events.
@@ -153,8 +206,8 @@ impl Hub {
     }
 
     /// Removes a session that has ended.
-    pub fn unregister(&self, room: &RoomName, sid: &ParticipantSid) {
-        self.lock().unregister(room, sid);
+    pub fn unregister(&self, room: &RoomName, sid: &ParticipantSid, inbox: &Inbox) {
+        self.lock().end_session(Instant::now(), room, sid, inbox);
         self.shared.sessions_ended.fetch_add(1, Ordering::Release);
     }
 

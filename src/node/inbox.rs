@@ -9,11 +9,13 @@ use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
+use flotilla_model::room::Room;
 use flotilla_raft::Change;
 use flotilla_signal::data::DataOut;
 use flotilla_signal::media::{self, Target};
 use flotilla_signal::proto::SignalRequest;
-use flotilla_signal::session::Resuming;
+use flotilla_signal::roster::Batch;
+use flotilla_signal::session::{Resuming, ViewerChange};
 use tokio::sync::{mpsc, oneshot};
 
 pub mod connection;
@@ -38,6 +40,12 @@ pub enum Message {
         /// Index into the change's events.
         index: usize,
     },
+    /// The participant updates that a large room has batched.
+    Batch(Arc<Batch>),
+    /// The room's current state, and its number of viewers.
+    Refresh(Arc<Room>, u32),
+    /// The node has changed this session's viewer.
+    Viewer(ViewerChange),
     /// An event from the media engine.
     Media(media::Event),
     /// A data message from this session's client.
@@ -154,6 +162,12 @@ impl Inbox {
     /// Queues reliable data. Drops it and returns false if the queue is three quarters full.
     pub fn pass(&self, message: Message) -> bool {
         self.queue.capacity() > RESERVED && self.queue.try_send(message).is_ok()
+    }
+
+    /// Returns whether both belong to the same session.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.queue.same_channel(&other.queue)
     }
 
     /// Returns whether the inbox is open and empty.

@@ -8,6 +8,7 @@
 //! the order.
 
 pub mod api;
+pub mod audience;
 pub mod budget;
 pub mod clock;
 pub mod control;

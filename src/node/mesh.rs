@@ -20,6 +20,7 @@ use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
 use queue::{Queue, Queued};
 
+mod claims;
 mod convert;
 pub mod enroll;
 mod link;
@@ -139,6 +140,7 @@ struct Shared {
 struct Link {
     address: String,
     queue: Queue,
+    claims: claims::ClaimQueue,
     /// Interrupts the reconnect backoff.
     reconnect: Arc<Notify>,
     tasks: [AbortHandle; 2],
@@ -322,6 +324,7 @@ impl Mesh {
         Link {
             address: address.to_owned(),
             queue,
+            claims: Default::default(),
             reconnect,
             tasks: [task.abort_handle(), ping.abort_handle()],
         }
@@ -465,12 +468,17 @@ impl Mesh {
         request: proto::ClaimRequest,
         within: Duration,
     ) -> Option<proto::ClaimReply> {
-        let address = lock(&self.shared.links).get(&node)?.address.clone();
-        let channels = &self.shared.channels;
-        let channel = channels.get(&address, flotilla_raft::Lane::Mesh).ok()?;
-        let mut client = proto::mesh_client::MeshClient::new(channel);
-        let reply = tokio::time::timeout(within, client.claim(request)).await;
-        Some(reply.ok()?.ok()?.into_inner())
+        let (claims, address) = {
+            let links = lock(&self.shared.links);
+            let link = links.get(&node)?;
+            (link.claims.clone(), link.address.clone())
+        };
+        let channel = self
+            .shared
+            .channels
+            .get(&address, flotilla_raft::Lane::Mesh);
+        let reply = claims.send(channel.ok()?, request, within);
+        tokio::time::timeout(within, reply).await.ok()?.ok()
     }
 
     /// Asks a node to kill its own process (demo mode only).

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use flotilla_model::id::RequestId;
+use flotilla_raft::ProposeError;
 use flotilla_raft::{Role, Status};
+use flotilla_signal::session::CommitError;
 
 /// The Raft leader stops accepting joins when no quorum has responded for this long. The timeout is
 /// longer than an election or a scheduling delay on a busy host.
@@ -40,5 +42,14 @@ mod tests {
         assert!(has_lost_quorum(3, Some(long)));
         assert!(!has_lost_quorum(1, Some(long)), "its own majority");
         assert!(!has_lost_quorum(3, None), "has just begun");
+    }
+}
+
+/// Converts a proposal's failure to the error that sessions and the server API handle.
+#[must_use]
+pub fn commit_error(error: ProposeError) -> CommitError {
+    match error {
+        ProposeError::Rejected(rejection) => CommitError::Rejected(rejection),
+        other => CommitError::Unavailable(other.to_string()),
     }
 }

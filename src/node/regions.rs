@@ -12,7 +12,6 @@ use flotilla_model::State;
 use flotilla_model::command::{Command, Join, LoggedCommand, Rejection, Reply};
 use flotilla_model::encoding::{decode_reply, encode_entry};
 use flotilla_model::id::{Region, RequestId, Revision, UnixMillis};
-use flotilla_model::participant::needs_seat;
 use flotilla_model::region::RegionCommand;
 use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError, ReadError};
 use futures_util::future::join_all;
@@ -63,8 +62,8 @@ pub fn client(
         .map_err(|error| Status::unavailable(error.to_string()))
 }
 
-/// Encodes a command for sending to another region.
-fn encode(request: RequestId, command: Command) -> Vec<u8> {
+/// Encodes a command for sending to another node.
+pub(crate) fn encode(request: RequestId, command: Command) -> Vec<u8> {
     encode_entry(&LoggedCommand {
         at: UnixMillis(0),
         request,
@@ -289,7 +288,7 @@ impl Remote {
         let options = options.or(join.create.as_ref().map(|create| &create.options));
         let limit = options.map_or(0, |options| options.max_participants);
         let needs_seat = limit > 0
-            && needs_seat(join.kind, &join.permission)
+            && join.needs_seat()
             && !state.is_revoked(&join.room, join.identities(), join.token_issued_at);
         let Some(home) = state.home_region(&join.room).filter(|_| needs_seat) else {
             return Ok(());

@@ -264,7 +264,7 @@ async fn receive(
             }
         }
     };
-    tokio::join!(receive, hub.run_backpressure());
+    tokio::join!(receive, hub.run_backpressure(), hub.run_timers());
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
 use flotilla_model::State;
@@ -21,21 +22,22 @@ use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_raft::{Change, Group, ProposeError, ReadError};
+use flotilla_raft::{Change, Group, ReadError};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::media as signal_media;
-use flotilla_signal::proto::SignalResponse;
 use flotilla_signal::proto::signal_request::Message as RequestMessage;
 use flotilla_signal::session::{
     Claimed, Close, CommitError, Discards, Input, Joining, Output, Resuming, Session,
     resume_refusal,
 };
 use futures_util::FutureExt as _;
+use prost::Message as _;
 use rand::RngCore as _;
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, debug, error, info, trace, warn};
 
+use crate::audience::Audience;
 use crate::budget::{self, WriteBudget, WriteRates};
 use crate::clock::{sleep_until, wall_clock_ms};
 use crate::hub::Hub;
@@ -43,15 +45,17 @@ use crate::peers::{self, SessionKey, Transports};
 use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
 use crate::regions::Remote;
-use crate::shard::{ShardCommand, ShardHandle, Shards};
+use crate::shard::{Assignment, ShardCommand, ShardHandle, Shards};
 use crate::takeover::Takeover;
 use crate::takeover::checkpoint::CheckpointSender;
 use crate::telemetry::{Metrics, protocol_label};
 
+mod commit;
 mod takeover;
 
 use crate::inbox::connection::Connection;
 use crate::inbox::{Inbox, InboxReceiver, Message};
+use commit::{Commit, Role};
 
 /// Maximum time from accepting a join to completing the WebSocket upgrade.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,6 +78,8 @@ pub struct Sessions {
     pub shards: Arc<Shards>,
     /// Moves sessions between nodes.
     pub takeover: Arc<Takeover>,
+    /// Admits and changes viewers.
+    pub audience: Audience,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     writes: WriteRates,
@@ -95,7 +101,7 @@ impl Sessions {
         group: Group,
         hub: Hub,
         shards: Arc<Shards>,
-        takeover: Arc<Takeover>,
+        (takeover, audience): (Arc<Takeover>, Audience),
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -108,6 +114,7 @@ impl Sessions {
             hub,
             shards,
             takeover,
+            audience,
             metrics,
             writes,
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
@@ -179,7 +186,8 @@ impl Sessions {
         Task {
             node: self.clone(),
             key: self.shards.new_session_key(),
-            shard: self.shards.of_room(session.room().as_str()).clone(),
+            shard: self.shards.assign(session.room(), None),
+            viewer_shard: None,
             session,
             single,
             inbox,
@@ -222,7 +230,9 @@ struct Task {
     node: Arc<Sessions>,
     session: Session,
     key: SessionKey,
-    shard: ShardHandle,
+    shard: Assignment,
+    /// The shard that a joining client gets if it becomes a viewer.
+    viewer_shard: Option<Assignment>,
     single: bool,
     inbox: Inbox,
     connection: Option<Connection>,
@@ -233,7 +243,7 @@ struct Task {
     admission: Option<oneshot::Sender<Result<(), HttpError>>>,
     /// Deadline for the WebSocket upgrade.
     upgrade_deadline: Option<Instant>,
-    early: Vec<SignalResponse>,
+    early: Vec<Bytes>,
     proposal: Option<Proposal>,
     /// The linearizable read in flight.
     read: Option<Read>,
@@ -283,7 +293,6 @@ impl Task {
             self.session.sid().clone(),
             self.session.identity().clone(),
         );
-        let (shard, key) = (self.shard.clone(), self.key);
         let started = Instant::now();
         let outcome = AssertUnwindSafe(self.event_loop(&mut receiver))
             .catch_unwind()
@@ -291,8 +300,8 @@ impl Task {
         if outcome.is_ok() {
             self.start_proxy(&mut receiver).await;
         }
-        node.hub.unregister(&room, &sid);
-        shard.send(ShardCommand::Detach(key)).await;
+        node.hub.unregister(&room, &sid, &self.inbox);
+        self.shard.handle.send(ShardCommand::Detach(self.key)).await;
         // Unblock any takeover claim that waits for this session to end.
         drop(receiver);
         if let Some(on_release) = self.on_release.take() {
@@ -327,7 +336,7 @@ impl Task {
                 revoke_before: None,
                 epoch: self.session.epoch(),
             };
-            if let Err(error) = node.group.propose(new_request(), leave).await {
+            if let Err(error) = self.commit(new_request(), &leave).run(leave).await {
                 debug!(%error, "leaving failed");
             }
         }
@@ -344,6 +353,7 @@ impl Task {
                 (Some(a), Some(b)) => Some(a.min(b)),
                 (a, b) => a.or(b),
             };
+            let was_viewer = self.session.is_viewer();
             tokio::select! {
                 message = receiver.receive() => match message {
                     Some(message) => self.handle_message(message),
@@ -354,8 +364,7 @@ impl Task {
                 },
                 (request, result) = finish(&mut self.proposal) => {
                     self.proposal = None;
-                    self.is_unsettled = matches!(result, Err(CommitError::Unavailable(_)));
-                    self.session.handle(Instant::now(), Input::Committed { request, result });
+                    self.handle_committed(request, result);
                 }
                 (claimed, transports) = finish(&mut self.claim) => {
                     self.claim = None;
@@ -382,7 +391,9 @@ impl Task {
             }
             (self.receipt, self.share) = (None, None);
             self.count_discards();
-            if self.session.take_snapshot_changed() {
+            if was_viewer && !self.session.is_viewer() {
+                self.begin_checkpoints().await;
+            } else if self.session.take_snapshot_changed() && !self.session.is_viewer() {
                 self.checkpoint_session();
             }
         }
@@ -420,6 +431,11 @@ impl Task {
         }
         match message {
             Message::Event { change, index } => self.handle_event(now, &change, index),
+            Message::Batch(batch) => self.session.handle(now, Input::Batch(&batch)),
+            Message::Refresh(ref room, viewers) => {
+                self.session.handle(now, Input::Refresh { room, viewers })
+            }
+            Message::Viewer(change) => self.session.handle(now, Input::Viewer(change)),
             Message::Media(event) => {
                 trace!(event = variant(&event), "from media");
                 self.record_first_packet(&event);
@@ -432,7 +448,7 @@ impl Task {
                 number,
                 share,
             } => {
-                self.receipt = receipt_of(&self.shard, self.key.peer(target), number);
+                self.receipt = receipt_of(&self.shard.handle, self.key.peer(target), number);
                 self.share = Some(share);
                 let event = signal_media::Event::Data { channel, payload };
                 self.session.handle(now, Input::Media(event));
@@ -461,7 +477,7 @@ impl Task {
                 let sent = self
                     .early
                     .drain(..)
-                    .all(|response| connection.send(Box::new(response)));
+                    .all(|response| connection.send_encoded(response));
                 self.newest = connection.id();
                 self.connection = Some(connection);
                 if !sent {
@@ -539,7 +555,7 @@ impl Task {
             .as_ref()
             .is_some_and(|reconnect| self.session.is_resumable_by(&resuming.claims, reconnect));
         if !may_have {
-            let _ = connection.send(Box::new(resume_refusal()));
+            let _ = connection.send(&resume_refusal());
             connection.close();
             return;
         }
@@ -555,6 +571,7 @@ impl Task {
     fn pass_departures(&mut self, now: Instant) {
         let departures = self.node.hub.departures(self.session.room());
         self.session.handle(now, Input::Departures(departures));
+        self.pass_roster();
     }
 
     fn lose_connection(&mut self, now: Instant) {
@@ -573,7 +590,11 @@ impl Task {
     async fn drain(&mut self) {
         while let Some(output) = self.session.poll() {
             match output {
-                Output::Reply(response) => self.reply(response),
+                Output::Reply(response) => {
+                    trace!(message = variant(&response.message), "to the client");
+                    self.reply(response.encode_to_vec().into());
+                }
+                Output::Encoded(response) => self.reply(response),
                 Output::Propose { request, command } => self.propose(request, command),
                 Output::Claim { epoch, replaced } => {
                     self.claim = Some(self.claim(epoch, replaced).await);
@@ -584,10 +605,11 @@ impl Task {
                 }
                 Output::Media(command) => self.send_media_command(command).await,
                 Output::Data(data) => {
-                    let pending = Pending {
-                        receipt: self.receipt.clone(),
-                        share: self.share.clone(),
-                    };
+                    let mut pending = Pending::default();
+                    if !self.session.is_viewer() {
+                        (pending.receipt, pending.share) =
+                            (self.receipt.clone(), self.share.clone());
+                    }
                     self.node.hub.distribute(self.session.room(), data, pending);
                 }
                 Output::Refuse(refusal) => {
@@ -619,8 +641,7 @@ impl Task {
         }
     }
 
-    fn reply(&mut self, response: Box<SignalResponse>) {
-        trace!(message = variant(&response.message), "to the client");
+    fn reply(&mut self, response: Bytes) {
         if let Some(admission) = self.admission.take() {
             // The first signalling response means that the join has committed, so notify the
             // waiting HTTP handler. This fails if the client has disconnected.
@@ -631,14 +652,14 @@ impl Task {
             }
         }
         if let Some(connection) = &self.connection {
-            if !connection.send(response) {
+            if !connection.send_encoded(response) {
                 let connection = connection.id();
                 debug!("the client does not read; cutting it off");
                 self.node.metrics.slow_sockets.inc();
                 self.inbox.deliver(Message::SignalClosed { connection });
             }
         } else if self.upgrade_deadline.is_some() && self.early.len() < EARLY_RESPONSES_MAX {
-            self.early.push(*response);
+            self.early.push(response);
         }
     }
 
@@ -673,41 +694,50 @@ impl Task {
     }
 
     fn propose_now(&mut self, request: RequestId, command: Command) {
-        let origin = self.session.origin();
-        // Reject the command early if a newer session has replaced this session. The Raft state
-        // machine repeats this check.
-        if let Err(late) = self.node.group.state().check_origin(&origin, &command) {
-            let refused = Err(CommitError::Rejected(late));
-            self.proposal = Some(Box::pin(std::future::ready((request, refused))));
-            return;
+        let commit = self.commit(request, &command);
+        self.proposal = Some(Box::pin(
+            async move { (request, commit.run(command).await) },
+        ));
+    }
+
+    fn commit(&mut self, request: RequestId, command: &Command) -> Commit {
+        let role = match command {
+            Command::Join(join) if join.audience_after.is_some() => {
+                let shard = self.node.shards.assign_viewer(&join.room);
+                Role::MayBeViewer(self.viewer_shard.insert(shard).handle.index as u16)
+            }
+            _ if self.session.is_viewer() => Role::Viewer,
+            _ => Role::Logged,
+        };
+        Commit {
+            node: self.node.clone(),
+            origin: self.session.origin(),
+            request,
+            is_unsettled: self.is_unsettled,
+            role,
         }
-        let group = self.node.group.with_origin(origin);
-        let is_unsettled = self.is_unsettled;
-        let node = self.node.clone();
-        self.proposal = Some(Box::pin(async move {
-            if let Command::Join(join) = &command
-                && let Err(full) = node.remote.reserve_seat(join).await
-            {
-                return (request, Err(CommitError::Rejected(full)));
-            }
-            let proposed = if is_unsettled {
-                group.propose(request, command).await
-            } else {
-                group.propose_unless_noop(request, command).await
-            };
-            if matches!(proposed, Err(ProposeError::Overloaded)) {
-                node.metrics
-                    .writes_limited
-                    .with_label_values(&["node"])
-                    .inc();
-            }
-            let result = match proposed {
-                Ok(reply) => Ok(reply),
-                Err(ProposeError::Rejected(rejection)) => Err(CommitError::Rejected(rejection)),
-                Err(other) => Err(CommitError::Unavailable(other.to_string())),
-            };
-            (request, result)
-        }));
+    }
+
+    fn handle_committed(&mut self, request: RequestId, result: Result<Reply, CommitError>) {
+        self.is_unsettled = matches!(result, Err(CommitError::Unavailable(_)));
+        if self.admission.is_some() {
+            self.pass_roster();
+        }
+        self.session
+            .handle(Instant::now(), Input::Committed { request, result });
+        if let Some(shard) = self
+            .viewer_shard
+            .take()
+            .filter(|_| self.session.is_viewer())
+        {
+            self.shard = shard;
+        }
+    }
+
+    fn pass_roster(&mut self) {
+        let room = self.session.room();
+        let (infos, viewers) = self.node.hub.with_rooms(|rooms, _| rooms.roster(room));
+        self.session.set_roster(infos, viewers);
     }
 
     /// Registers the session's inbox with its shard, unless already registered.
@@ -715,7 +745,7 @@ impl Task {
         if !std::mem::replace(&mut self.attached, true) {
             let attach =
                 ShardCommand::Attach(self.key, self.session.sid().clone(), self.inbox.clone());
-            self.shard.send(attach).await;
+            self.shard.handle.send(attach).await;
         }
     }
 
@@ -736,9 +766,9 @@ impl Task {
                 share.clone_from(&self.share);
             }
             if may_be_lost {
-                self.shard.offer(ShardCommand::Engine(command));
+                self.shard.handle.offer(ShardCommand::Engine(command));
             } else {
-                self.shard.command(command).await;
+                self.shard.handle.command(command).await;
             }
         }
     }
@@ -746,7 +776,7 @@ impl Task {
     /// Tells the client to join again, and closes the signal connection.
     fn request_full_reconnect(&mut self) {
         if let Some(connection) = self.connection.take() {
-            let _ = connection.send(Box::new(resume_refusal()));
+            let _ = connection.send(&resume_refusal());
             connection.close();
         }
     }

@@ -25,7 +25,8 @@ use flotilla_media::path::{ConnectionId, Local, Path, PathKind};
 use flotilla_media::peer::ice::Candidate;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_media::transmit::TransmitQueue;
-use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
+use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid};
+use flotilla_model::placement::shard_of;
 use flotilla_net::priority;
 use flotilla_net::udp::{Socket, Waker};
 use flotilla_signal::media::Target;
@@ -190,10 +191,19 @@ impl ShardHandle {
     }
 }
 
+/// A session's shard. It counts toward that shard's load until it is dropped.
+pub struct Assignment {
+    /// The shard.
+    pub handle: ShardHandle,
+    _load: Arc<()>,
+}
+
 /// All shards of a node.
 pub struct Shards {
     lease: Lease,
     handles: Vec<ShardHandle>,
+    /// One reference per [`Assignment`] of each shard, and one more.
+    loads: Vec<Arc<()>>,
     threads: Vec<JoinHandle<()>>,
     next_key: AtomicU64,
 }
@@ -218,6 +228,7 @@ impl Shards {
         let mut shards = Self {
             lease: lease.clone(),
             handles: Vec::new(),
+            loads: sockets.iter().map(|_| Arc::new(())).collect(),
             threads: Vec::new(),
             next_key: AtomicU64::new(1),
         };
@@ -270,11 +281,29 @@ impl Shards {
         Ok((shards, events_out))
     }
 
-    /// Returns the shard that hosts a room. The index is the same on every node.
+    /// Returns a room's own shard, which serves its logged participants.
     #[must_use]
-    pub fn of_room(&self, room: &str) -> &ShardHandle {
-        let hash = flotilla_model::id::fnv1a(room.as_bytes());
-        &self.handles[(hash % self.handles.len() as u64) as usize]
+    pub fn of_room(&self, room: &RoomName) -> &ShardHandle {
+        &self.handles[shard_of(room, self.handles.len())]
+    }
+
+    /// Assigns a session to the shard with this index, or to the room's own shard.
+    #[must_use]
+    pub fn assign(&self, room: &RoomName, index: Option<u16>) -> Assignment {
+        let handle = index.and_then(|index| self.handles.get(usize::from(index)));
+        let handle = handle.unwrap_or_else(|| self.of_room(room)).clone();
+        let _load = Arc::clone(&self.loads[handle.index]);
+        Assignment { handle, _load }
+    }
+
+    /// Assigns a viewer to the shard with the fewest sessions. The room's own shard comes last,
+    /// because it also feeds the others.
+    #[must_use]
+    pub fn assign_viewer(&self, room: &RoomName) -> Assignment {
+        let own = self.of_room(room).index;
+        let load = |index: &usize| (Arc::strong_count(&self.loads[*index]), *index == own);
+        let least = (0..self.handles.len()).min_by_key(load);
+        self.assign(room, least.map(|index| index as u16))
     }
 
     /// Returns the lease that shards check before sending.

@@ -17,6 +17,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+pub mod audience;
 mod escape;
 pub mod media;
 mod rate_limit;
@@ -182,6 +183,8 @@ pub struct Metrics {
     pub turn_refused: Counters,
     /// Webhook and agent metrics.
     pub services: services::ServiceMetrics,
+    /// Metrics about viewers.
+    pub audience: audience::AudienceMetrics,
     /// Packets dropped for TCP clients that read too slowly.
     pub congestion_drops: Counters,
     /// Failed `accept` calls.
@@ -334,6 +337,7 @@ impl Metrics {
             )?,
             turn_allocations: make.gauge("flotilla_turn_allocations", "TURN allocations")?,
             services: services::ServiceMetrics::new(&make)?,
+            audience: audience::AudienceMetrics::new(&make)?,
             turn_refused: make.counters(
                 "flotilla_turn_refused_total",
                 "TURN messages that were refused",

@@ -506,7 +506,7 @@ fn termination(id: &JobId) -> Message {
 
 /// Converts a job to protobuf, with the current state of its room and participant.
 pub(crate) fn job_in_room(view: JobView<'_>, config: &SessionConfig) -> proto::Job {
-    let room = convert::room(view.room, &config.enabled_codecs);
+    let room = convert::room(view.room, 0, &config.enabled_codecs);
     let mut job = job_info(
         Some(room),
         (view.dispatch_id, &view.dispatch.request),

@@ -3,7 +3,7 @@
 //! `flotilla-node` verifies the token and passes the method, body and claims to [`parse`]. It then
 //! executes the returned [`Call`], which also encodes the response. Errors follow Twirp version 7.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use flotilla_model::command::{Command, CreateRoom, Rejection};
 use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
@@ -22,7 +22,7 @@ pub mod webhook;
 
 pub use error::{ApiError, Code};
 use json::Described;
-pub use room::{Query, Responder, SendData};
+pub use room::{ListWriter, Query, Responder, SendData};
 
 /// The encoding of request and response bodies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,6 +98,8 @@ pub struct ApiRequest<'a> {
     pub request_id: Option<RequestId>,
     /// The current wall clock time, never earlier than the latest timestamp that the node has seen.
     pub now: UnixMillis,
+    /// The number of viewers of each room that has any.
+    pub viewers: &'a BTreeMap<RoomName, u32>,
 }
 
 /// The action that the node must execute for a server API request.

@@ -59,8 +59,6 @@ pub struct SessionLimits {
     pub data_blob_key_bytes_max: usize,
     /// Maximum total size of a participant's data blobs and their keys, in bytes.
     pub data_blobs_bytes_max: usize,
-    /// Maximum size of a participant update, in bytes. Larger updates are split.
-    pub update_bytes_max: usize,
     /// Maximum number of tracks in one client request.
     pub tracks_per_request_max: usize,
     /// Maximum SDP offers answered per second and connection, or 0 for no limit. Above this rate,
@@ -93,7 +91,6 @@ impl Default for SessionLimits {
             data_message_bytes_max: 256 << 10,
             data_blob_key_bytes_max: 256,
             data_blobs_bytes_max: 64_000,
-            update_bytes_max: 128 << 10,
             tracks_per_request_max: 10_000,
             offers_per_second: 10,
             update_bytes_per_second: 16 << 10,
@@ -198,10 +195,9 @@ pub struct SessionConfig {
     /// Timeout for a client to resume if its media connection has failed or never connected. It is
     /// shorter than `resume_timeout`.
     pub media_failed_timeout: Duration,
-    /// Room size above which join and leave updates of non-publishers are batched.
-    pub update_batch_above: usize,
-    /// Interval between batched participant updates.
-    pub update_batch_interval: Duration,
+    /// Number of participants in the log from which further clients that may not publish join as
+    /// viewers. 0 means never.
+    pub audience_after: u32,
     /// Minimum interval between `room_update` messages that only change participant counts.
     pub room_update_interval: Duration,
     /// Delay before retrying a Raft proposal that failed for lack of a quorum.
@@ -259,8 +255,7 @@ impl SessionConfig {
             refresh_lifetime: Duration::from_secs(600),
             resume_timeout: Duration::from_secs(20),
             media_failed_timeout: Duration::from_secs(5),
-            update_batch_above: 100,
-            update_batch_interval: Duration::from_secs(1),
+            audience_after: 0,
             room_update_interval: Duration::from_secs(5),
             proposal_retry_interval: Duration::from_secs(1),
         }

@@ -19,10 +19,10 @@ mod track;
 
 pub use track::{codecs, features, track_info, track_of};
 
-/// Converts a room to protobuf. Takes time linear in the number of participants.
+/// Converts a room to protobuf. `viewers` is added to its number of participants.
 #[must_use]
-pub fn room(room: &Room, enabled_codecs: &[EnabledCodec]) -> proto::Room {
-    room_summary(&room.summary(), enabled_codecs)
+pub fn room(room: &Room, viewers: u32, enabled_codecs: &[EnabledCodec]) -> proto::Room {
+    room_summary(&room.summary(viewers), enabled_codecs)
 }
 
 /// Converts a room summary to protobuf.
@@ -189,21 +189,13 @@ pub fn subscription_permission(
         // All participants may subscribe, so per-participant entries are redundant.
         return SubscriptionPermission::default();
     }
-    let by_sid = info.track_permissions.iter();
-    let by_sid = by_sid.filter(|entry| entry.participant_identity.is_empty());
-    let sids: BTreeSet<&str> = by_sid.map(|entry| entry.participant_sid.as_str()).collect();
-    let mut named = BTreeMap::new();
-    if !sids.is_empty() {
-        for participant in room.participants.values() {
-            if sids.contains(participant.sid.as_str()) {
-                named.insert(participant.sid.as_str(), &participant.identity);
-            }
-        }
-    }
     let mut allowed: BTreeMap<Identity, Option<BTreeSet<TrackSid>>> = BTreeMap::new();
     for entry in &info.track_permissions {
         let identity = if entry.participant_identity.is_empty() {
-            named.get(entry.participant_sid.as_str()).copied().cloned()
+            let named = room
+                .participants
+                .with_sid(&entry.participant_sid.as_str().into());
+            named.map(|one| one.identity.clone())
         } else {
             Some(Identity(entry.participant_identity.clone()))
         };

@@ -35,6 +35,9 @@ pub struct DataOut {
     pub content: u32,
     /// The encoded `livekit.DataPacket` for the recipients.
     pub payload: Bytes,
+    /// The sender's encoded `ParticipantInfo`, for recipients that do not see the sender. Empty if
+    /// all of them do.
+    pub sender: Bytes,
 }
 
 /// Byte range of the track handle in a data track packet's header.
@@ -63,7 +66,7 @@ impl DataOut {
 
     /// Returns a predicate that tests whether a participant receives this message. Unlike
     /// [`Self::is_for`], it limits data track packets to the track's subscribers.
-    pub fn audience<'a>(&'a self, room: Option<&'a Room>) -> impl Fn(&Identity) -> bool + 'a {
+    pub fn recipients<'a>(&'a self, room: Option<&'a Room>) -> impl Fn(&Identity) -> bool + 'a {
         let is_of_track = self.channel == Channel::DataTrack;
         let source = room
             .filter(|_| is_of_track)

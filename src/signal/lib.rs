@@ -17,6 +17,7 @@ pub mod id_source;
 pub mod media;
 pub mod quirks;
 pub mod room_config;
+pub mod roster;
 pub mod session;
 pub mod token;
 pub mod wire;

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use flotilla_model::State;
 use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::event::RoomEvent;
@@ -26,6 +27,7 @@ use crate::connect::{Connect, HttpError, JoinParameters, Reconnect};
 use crate::data::DataOut;
 use crate::id_source::IdSource;
 use crate::media;
+use crate::roster::{Batch, Infos};
 use crate::token::Claims;
 
 mod blobs;
@@ -52,6 +54,7 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 mod update;
+mod viewer;
 
 use self::core::{Core, Flow};
 use join::Pending;
@@ -67,6 +70,7 @@ pub use leave::RESUME_SETTLE;
 pub use resume::refusal as resume_refusal;
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
 pub use takeover::rejoin::may_rejoin;
+pub use viewer::{ViewerChange, viewer_of_token};
 
 /// Arguments for starting a new session.
 #[derive(Clone, Debug)]
@@ -96,8 +100,9 @@ pub struct Resuming {
 pub enum Input<'a> {
     /// A signal request from the client.
     Request(Box<SignalRequest>),
-    /// A change to the room's replicated state. Events must arrive in Raft log order without gaps,
-    /// even during the join. The session ignores duplicates.
+    /// A change to the room's replicated state. Events must arrive in Raft log order, even during
+    /// the join. Only those that a [`crate::roster::Roster`] withholds may be missing. The session
+    /// ignores duplicates.
     Event {
         /// The change to the room.
         change: &'a RoomEvent,
@@ -111,6 +116,17 @@ pub enum Input<'a> {
         /// The room, or `None` if it is closed.
         room: Option<&'a Arc<Room>>,
     },
+    /// The changes that a [`crate::roster::Roster`] has withheld.
+    Batch(&'a Batch),
+    /// The room's current state and number of viewers, for a session that gets only some events.
+    Refresh {
+        /// The room as of the last dispatched event.
+        room: &'a Arc<Room>,
+        /// The number of viewers on all nodes.
+        viewers: u32,
+    },
+    /// The node has changed this session's viewer.
+    Viewer(ViewerChange),
     /// Outcome of a [`Output::Propose`].
     Committed {
         /// The id of the proposal.
@@ -187,6 +203,8 @@ pub enum CommitError {
 pub enum Output {
     /// Send this response to the client on the current signal connection.
     Reply(Box<SignalResponse>),
+    /// Like [`Self::Reply`], for a `SignalResponse` that is already encoded as protobuf.
+    Encoded(Bytes),
     /// Propose a command through Raft and respond with [`Input::Committed`]. One proposal is in
     /// flight at a time.
     Propose {
@@ -352,6 +370,9 @@ impl Session {
             input,
             Input::Data(_) | Input::Speakers(_) | Input::Media(media::Event::Data { .. })
         );
+        if let Input::Refresh { viewers, .. } = input {
+            self.core.viewers = viewers;
+        }
         let flow = match input {
             Input::Committed { request, result } => self.handle_committed(now, request, result),
             Input::Timeout => self.handle_timeout(now),
@@ -405,6 +426,11 @@ impl Session {
             self.transition(flow);
         }
         self.suspend_if_fenced();
+    }
+
+    /// Supplies what the node knows about the room, for the next join response or participant list.
+    pub fn set_roster(&mut self, infos: Infos, viewers: u32) {
+        (self.core.infos, self.core.viewers) = (infos, viewers);
     }
 
     /// Forwards a reliable data message to the room, even after another node took over the session.

@@ -199,6 +199,27 @@ pub struct Claims {
     /// refreshed for such a connection have this claim.
     #[serde(rename = "flotillaOwner", skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// The session of a viewer. Only tokens that a node refreshed for a viewer have this claim.
+    #[serde(rename = "flotillaViewer", skip_serializing_if = "Option::is_none")]
+    pub viewer: Option<ViewerClaim>,
+}
+
+/// The state from which any node can continue a viewer's session, beside the token's other claims.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ViewerClaim {
+    /// The participant's sid.
+    pub sid: String,
+    /// Id of the node that issued the token.
+    pub node: u64,
+    /// Time of the join, in Unix milliseconds.
+    pub joined_at_ms: u64,
+    /// Time at which the node issued the token, in Unix milliseconds.
+    pub issued_at_ms: u64,
+    /// The `ParticipantInfo.version` that the client has.
+    pub version: u32,
+    /// Whether the client's media transport had connected.
+    pub is_active: bool,
 }
 
 impl Claims {

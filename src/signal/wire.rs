@@ -3,10 +3,13 @@
 //! The node keeps one [`Codec`] per connection. Responses use the frame type of the client's latest
 //! request.
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use flotilla_model::id::UnixMillis;
-use livekit_protocol::{Pong, SignalRequest, SignalResponse, signal_request, signal_response};
+use livekit_protocol::{
+    JoinResponse, Pong, SignalRequest, SignalResponse, signal_request, signal_response,
+};
 use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use thiserror::Error;
 
 /// A WebSocket data frame.
@@ -30,6 +33,66 @@ pub fn pong_for(request: &SignalRequest, now: UnixMillis) -> Option<signal_respo
         })),
         _ => None,
     }
+}
+
+/// Size above which participant updates are split into several messages, in bytes.
+const UPDATE_BYTES_MAX: usize = 128 << 10;
+
+/// Encodes a `SignalResponse` with `join`, and appends the encoded `ParticipantInfo`s of `others`
+/// as its `other_participants`.
+pub(crate) fn join_response(join: &JoinResponse, others: &[Bytes]) -> Bytes {
+    const JOIN: u32 = 1;
+    const OTHER_PARTICIPANTS: u32 = 3;
+    response(JOIN, &join.encode_to_vec(), OTHER_PARTICIPANTS, others)
+}
+
+/// Encodes `SignalResponse`s with a `ParticipantUpdate` each, for the encoded `ParticipantInfo`s
+/// in `infos`. One of them is never split across messages.
+pub(crate) fn participant_updates(mut infos: &[Bytes]) -> Vec<Bytes> {
+    const UPDATE: u32 = 5;
+    const PARTICIPANTS: u32 = 1;
+    let mut responses = Vec::new();
+    while !infos.is_empty() {
+        let mut bytes = 0;
+        let fitting = infos.iter().take_while(|info| {
+            bytes += info.len();
+            bytes <= UPDATE_BYTES_MAX
+        });
+        let part;
+        (part, infos) = infos.split_at(fitting.count().max(1));
+        responses.push(response(UPDATE, &[], PARTICIPANTS, part));
+    }
+    responses
+}
+
+/// Encodes a `SignalResponse` whose field `kind` holds the fields in `head`, and `items` as the
+/// repeated field `field`. Both field numbers are below 16, so their keys take one byte.
+fn response(kind: u32, head: &[u8], field: u32, items: &[Bytes]) -> Bytes {
+    let field_len = |len: usize| 1 + encoded_len_varint(len as u64) + len;
+    let len = head.len()
+        + items
+            .iter()
+            .map(|item| field_len(item.len()))
+            .sum::<usize>();
+    let mut bytes = Vec::with_capacity(field_len(len));
+    encode_key(kind, WireType::LengthDelimited, &mut bytes);
+    encode_varint(len as u64, &mut bytes);
+    bytes.put_slice(head);
+    for item in items {
+        encode_key(field, WireType::LengthDelimited, &mut bytes);
+        encode_varint(item.len() as u64, &mut bytes);
+        bytes.put_slice(item);
+    }
+    bytes.into()
+}
+
+/// Decodes the bytes of a [`crate::session::Output::Encoded`].
+///
+/// # Panics
+/// If `encoded` is not a `SignalResponse`.
+#[must_use]
+pub fn decode_response(encoded: &[u8]) -> Box<SignalResponse> {
+    Box::new(SignalResponse::decode(encoded).expect("a session encoded the response"))
 }
 
 /// An invalid signal frame. The node closes the connection.
@@ -127,6 +190,15 @@ impl Codec {
             return Frame::Text(text);
         }
         Frame::Binary(response.encode_to_vec().into())
+    }
+
+    /// Like [`Self::encode`], for a response that is already encoded as protobuf.
+    #[must_use]
+    pub fn frame(&self, encoded: Bytes) -> Frame {
+        if self.text {
+            return self.encode(&decode_response(&encoded));
+        }
+        Frame::Binary(encoded)
     }
 }
 

@@ -172,6 +172,7 @@ fn room_service_call(bytes: &[u8]) {
         ..Claims::default()
     };
     let request = ApiRequest {
+        viewers: &Default::default(),
         method: methods[usize::from(first >> 1) % methods.len()],
         format: if first & 1 == 0 {
             Format::Protobuf

@@ -429,6 +429,7 @@ impl World {
         }
         for other in open {
             let request = proto::ClaimRequest {
+                batch: Vec::new(),
                 room: room.0.clone(),
                 sid: sid.0.clone(),
                 epoch: epoch.0,

@@ -538,6 +538,9 @@ impl World {
             let (room, sid) = (task.room.clone(), task.sid.clone());
             match output {
                 Output::Reply(response) => self.reply(id, key, response),
+                Output::Encoded(response) => {
+                    self.reply(id, key, flotilla_signal::wire::decode_response(&response))
+                }
                 Output::Propose { request, command } => {
                     let origin = task.session.origin();
                     if let Err(late) = state.check_origin(&origin, &command) {

@@ -13,6 +13,7 @@ const NODE: &[&str] = &[
     "control",
     "session",
     "takeover",
+    "audience",
     "regions",
     "hub",
     "shard",

@@ -156,6 +156,7 @@ async fn join_room(cluster: &Cluster, identity: &str) {
         sid: "PA_1".into(),
         identity: identity.into(),
         owner: None,
+        audience_after: None,
         name: String::new(),
         metadata: String::new(),
         attributes: BTreeMap::new(),

@@ -282,6 +282,9 @@ impl Client {
         while let Some(output) = self.session.poll() {
             match output {
                 Output::Reply(response) => self.reply(response.message),
+                Output::Encoded(response) => {
+                    self.reply(flotilla_signal::wire::decode_response(&response).message)
+                }
                 Output::Propose { request, command } => {
                     assert!(self.proposal.is_none(), "one proposal at a time");
                     let group = self.group.clone();

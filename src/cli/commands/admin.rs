@@ -15,6 +15,7 @@ mod json;
 mod table;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod watch;
 
 /// Inspect or change a cluster through a node's admin port.
@@ -93,7 +94,7 @@ enum AdminCommand {
         /// Room name.
         room: String,
     },
-    /// List the tracks that are relayed between nodes.
+    /// List the tracks that are relayed between nodes, and draw the tree of each room with viewers.
     Routes {
         /// Show only the routes of this room.
         room: Option<String>,
@@ -272,7 +273,9 @@ async fn execute(
         }
         AdminCommand::Routes { room } => {
             let list = client.routes(room.as_deref().unwrap_or_default()).await?;
-            (json::routes(&list), table::routes(&list.entries))
+            let audience = client.audience(room.as_deref().unwrap_or_default()).await?;
+            let text = table::routes(&list.entries) + &tree::trees(&list.entries, &audience);
+            (json::routes(&list, &audience), text)
         }
         AdminCommand::Takeovers => {
             let list = client.takeovers().await?;

@@ -168,8 +168,8 @@ impl Liveness {
 /// rooms.
 #[must_use]
 pub fn is_idle(state: &State) -> bool {
-    let mut homes = state.rooms.values().flat_map(|room| room.homes.keys());
-    !homes.any(|home| state.nodes.contains_key(home))
+    let mut homes = state.rooms.values().flat_map(|room| room.nodes());
+    !homes.any(|home| state.nodes.contains_key(&home))
 }
 
 /// Returns whether it is the turn of `own` to ping `other`. The two nodes swap turns every

@@ -239,6 +239,8 @@ impl Router {
         };
         if let Some(subscription) = track.subscription_mut(peer) {
             subscription.set_section(section, start);
+            let mut others = state.sections.iter().filter(|other| other.track != *sid);
+            subscription.cold.has_other_video = others.any(|other| other.kind == Kind::Video);
             let from = state
                 .restored_streams
                 .iter()
@@ -450,7 +452,8 @@ impl Router {
             }
         }
         for (_, track) in &mut self.tracks {
-            if track.subscription_mut(peer_id).is_some() {
+            if let Some(subscription) = track.subscription_mut(peer_id) {
+                subscription.cold.has_resumed = true;
                 for layer in &mut track.layers {
                     layer.stream.key_frames.mark_urgent();
                 }

@@ -30,8 +30,10 @@ use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
 use crate::wire::{RtpSink, Wire};
 
+mod catch_up;
 mod temporal;
 
+use catch_up::CatchUp;
 use temporal::{Decision, TemporalFilter};
 
 /// Sentinel layer index meaning that no layer is selected.
@@ -66,6 +68,7 @@ pub struct Subscription {
     is_started: bool,
     /// Whether the stream was restored from a previous home.
     is_restored: bool,
+    is_catching_up: bool,
     /// Whether the RTP header in `template` includes the MID extension.
     has_mid: bool,
     segment: Segment,
@@ -114,6 +117,13 @@ pub struct Cold {
     pub switches: u64,
     /// Retransmission rate limiter.
     pub retransmissions: Retransmissions,
+    /// Whether the client showed the track before a takeover.
+    pub has_resumed: bool,
+    /// Whether a key frame was requested for the time at which the client connects.
+    pub has_prefetched: bool,
+    /// Whether the client also receives another video track.
+    pub has_other_video: bool,
+    catch_up: Option<CatchUp>,
     history: History,
     /// The RTP header template that is not in use. The two templates differ in whether they include
     /// the MID extension.
@@ -157,6 +167,7 @@ impl Subscription {
             is_ready: false,
             is_started: false,
             is_restored: false,
+            is_catching_up: false,
             has_mid: true,
             segment: Segment::empty(),
             next: 0,
@@ -185,6 +196,10 @@ impl Subscription {
                 key_frame_at: now,
                 switches: 0,
                 retransmissions: Retransmissions::default(),
+                has_resumed: false,
+                has_prefetched: false,
+                has_other_video: false,
+                catch_up: None,
                 history: History::default(),
                 other: placeholder,
                 repair: None,
@@ -218,6 +233,15 @@ impl Subscription {
         self.is_ready && self.wanted() != Quality::Off
     }
 
+    /// Returns whether the subscription is negotiated and enabled, but its peer has yet to connect.
+    #[must_use]
+    pub fn is_connecting(&self) -> bool {
+        !self.is_ready
+            && !self.cold.connected
+            && self.cold.section.is_some()
+            && self.wanted() != Quality::Off
+    }
+
     /// Returns the outbound SSRC, if negotiated.
     #[must_use]
     pub fn ssrc(&self) -> Option<u32> {
@@ -245,7 +269,7 @@ impl Subscription {
         };
         self.cold.history.clear();
         self.segment = Segment::empty();
-        self.layer = NO_LAYER;
+        (self.layer, self.is_catching_up) = (NO_LAYER, false);
         self.cold.section = section.cloned();
         if let Some(section) = section {
             self.template = Template::new(section, true);
@@ -358,7 +382,7 @@ impl Subscription {
     pub fn pause(&mut self) {
         if self.layer != NO_LAYER {
             self.close_segment();
-            self.layer = NO_LAYER;
+            (self.layer, self.is_catching_up) = (NO_LAYER, false);
         }
     }
 
@@ -598,9 +622,28 @@ impl Subscription {
         started_at: Instant,
         sink: &mut impl RtpSink,
     ) -> bool {
-        let Some(first) = stream.ring.find(start).copied() else {
+        if self.begin_segment(layer, stream, before, start).is_none() {
             return false;
-        };
+        }
+        let mut is_first = false;
+        for sequence in start..=stream.highest().unwrap_or(start) {
+            if let Some(packet) = SharedPacket::find(&stream.ring, sequence, started_at) {
+                is_first |= self.forward(&packet, sink);
+            }
+        }
+        is_first
+    }
+
+    /// Makes `layer` the current one from sequence number `start` on. Returns that packet, or `None`
+    /// if the ring lacks it.
+    fn begin_segment(
+        &mut self,
+        layer: u8,
+        stream: &Stream,
+        before: Option<&Stream>,
+        start: u64,
+    ) -> Option<StoredPacket> {
+        let first = *stream.ring.find(start)?;
         let has_sent = self.has_begun();
         if self.layer != NO_LAYER {
             self.close_segment();
@@ -631,14 +674,8 @@ impl Subscription {
         self.layer = layer;
         self.temporal = TemporalFilter::default();
         self.segment = segment;
-        self.next = start;
-        let mut is_first = false;
-        for sequence in start..=stream.highest().unwrap_or(start) {
-            if let Some(packet) = SharedPacket::find(&stream.ring, sequence, started_at) {
-                is_first |= self.forward(&packet, sink);
-            }
-        }
-        is_first
+        (self.next, self.is_catching_up) = (start, false);
+        Some(first)
     }
 
     /// Returns the outbound timestamp of the first packet after a layer switch. Uses both layers'

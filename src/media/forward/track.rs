@@ -14,8 +14,8 @@ use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, Track
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::forward::rewrite::SharedPacket;
-use crate::forward::select::{LAYERS_MAX, better, choose};
-use crate::forward::subscription::{NO_LAYER, Subscription};
+use crate::forward::select::{LAYERS_MAX, better};
+use crate::forward::subscription::Subscription;
 use crate::index::IdMap;
 use crate::prefetch::prefetch;
 use crate::receive::audio_level::AudioLevel;
@@ -28,7 +28,9 @@ use crate::send::retransmit::Retransmissions;
 use crate::stats::{TrackSource, Traffic};
 use crate::wire::{RtpSink, Wire};
 
+pub mod cache;
 mod liveness;
+mod selection;
 mod traffic;
 
 use liveness::Liveness;
@@ -150,6 +152,8 @@ pub struct Track {
     pending: Vec<PendingPacket>,
     /// Whether the track is in the router's fan-out queue.
     pub is_queued: bool,
+    /// Whether a subscriber may be waiting for [`Self::send_cached`].
+    pub is_catching_up: bool,
     /// The next subscriber to serve, if a full transmit queue interrupted fan-out.
     resume: Option<PeerId>,
     /// Relays to downstream nodes.
@@ -219,6 +223,7 @@ impl Track {
             subscriptions: vec![],
             pending: vec![],
             is_queued: false,
+            is_catching_up: false,
             resume: None,
             outbound: vec![],
             inbound: None,
@@ -347,6 +352,7 @@ impl Track {
         let needed = self.needed_layers();
         for (index, layer) in self.layers.iter_mut().enumerate() {
             if is_muted {
+                layer.stream.forget_key_frame();
                 layer.stream.key_frames.cancel();
                 layer.stream.nack.clear();
             } else {
@@ -493,13 +499,21 @@ impl Track {
             let frame = packets.iter().zip(&self.pending);
             let frame = frame.filter_map(|(packet, pending)| Some((pending, packet.as_ref()?)));
             let peer = subscription.peer;
-            let is_first = forward_to_subscriber(
+            let mut is_first = forward_to_subscriber(
                 subscription,
                 frame,
                 &self.layers,
                 started_at,
                 &mut wire.sink(peer),
             );
+            // Under backpressure the pacing timer never finds the queue empty.
+            if subscription.is_catching_up()
+                && let Some(now) = arrived
+                && let Some(layer) = self.layers.get(usize::from(subscription.layer()))
+            {
+                let sink = &mut wire.sink(peer);
+                is_first |= subscription.catch_up(now, &layer.stream, started_at, sink);
+            }
             // If a sender report is due, send it right after the frame, so that both share one GSO
             // batch.
             if let Some((due, now)) = subscription.report_at.zip(arrived)
@@ -542,55 +556,13 @@ impl Track {
         self.fan_out(started_at, &mut unbounded, events);
     }
 
-    /// Updates which simulcast layers are active, selects each subscription's target layer, and
-    /// requests key frames for pending switches.
-    pub fn select(&mut self, now: Instant) {
-        self.update_live(now);
-        let layers = &mut self.layers;
-        for subscription in &mut self.subscriptions {
-            if !subscription.is_active() {
-                subscription.pause();
-                subscription.target = NO_LAYER;
-                continue;
-            }
-            let live = layers
-                .iter()
-                .enumerate()
-                .map(|(index, layer)| (quality_of(index), layer.is_live));
-            // Keep the current target layer if the publisher is sending no layer.
-            let chosen = choose(live, subscription.wanted());
-            if let Some(target) = chosen {
-                subscription.target = target as u8;
-            }
-            let current = layers.get(usize::from(subscription.layer()));
-            let is_frozen = current.is_some_and(|layer| !layer.is_live);
-            let target = usize::from(subscription.target);
-            let Some(layer) = layers.get_mut(target) else {
-                continue;
-            };
-            if subscription.is_on(subscription.target, layer.stream.generation)
-                || now < subscription.cold.key_frame_at
-            {
-                continue;
-            }
-            let is_usable =
-                layer.stream.highest().is_none() || subscription.accepts(layer.stream.codec);
-            if is_usable && self.kind == Kind::Video && layer.is_live && !self.is_muted {
-                layer.stream.key_frames.request();
-                if is_frozen {
-                    layer.stream.key_frames.mark_urgent();
-                }
-            }
-        }
-    }
-
     /// Returns a bitmask of the layers that local subscribers or downstream nodes need.
     #[must_use]
     pub fn needed_layers(&self) -> u8 {
         let local = self
             .subscriptions
             .iter()
-            .filter(|subscription| subscription.is_active())
+            .filter(|subscription| subscription.is_active() || subscription.is_connecting())
             .fold(0, |bits, subscription| bits | subscription.layers());
         self.outbound
             .iter()
@@ -711,7 +683,9 @@ fn forward_to_subscriber<'p>(
             continue;
         }
         if subscription.is_on(number, pending.generation) {
-            is_first |= subscription.forward(packet, sink);
+            if !subscription.awaits_cached(pending.sequence) {
+                is_first |= subscription.forward(packet, sink);
+            }
         } else if let Some(start) = pending.key_frame_start
             && subscription.target == number
             && subscription.is_active()

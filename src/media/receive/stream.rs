@@ -28,6 +28,12 @@ const AUDIO_SLOTS: usize = 128;
 const SLOTS_MAX: usize = 1_024;
 /// Duration of media that the packet ring buffer is sized for.
 const RING_SPAN: Duration = Duration::from_millis(1_500);
+/// Maximum age of the key frame from which a new subscriber starts. While viewers keep joining, the
+/// publisher gets one PLI per this interval.
+pub const CACHE_AGE_MAX: Duration = Duration::from_secs(3);
+/// Maximum payload bytes since that key frame. They reach the subscriber faster than real time, so a
+/// higher value congests slow links.
+const CACHE_BYTES_MAX: u64 = 256 << 10;
 /// Largest accepted forward jump in sequence numbers. A larger jump resets the stream's receive
 /// state.
 const JUMP_MAX: u64 = 4_096;
@@ -99,6 +105,16 @@ pub struct Counters {
     pub key_frames: u64,
 }
 
+/// A key frame in the ring.
+#[derive(Clone, Copy)]
+struct KeyFrame {
+    /// The sequence number of its first packet.
+    start: u64,
+    at: Instant,
+    /// [`Counters::bytes`] when it began.
+    bytes: u64,
+}
+
 /// The receive state of one layer.
 pub struct Stream {
     /// The publisher's SSRC, or 0 for a relayed layer.
@@ -131,6 +147,8 @@ pub struct Stream {
     pub last_arrival: Option<Instant>,
     /// The rates of the temporal layers.
     pub meter: RateMeter,
+    /// The last key frame, unless packets have been left out since.
+    key_frame: Option<KeyFrame>,
     /// RTP timestamp of the newest frame.
     frame: Option<u32>,
     /// Smoothed payload bitrate.
@@ -167,6 +185,7 @@ impl Stream {
             counters: Counters::default(),
             last_arrival: None,
             meter: RateMeter::default(),
+            key_frame: None,
             frame: None,
             bitrate: Bitrate(0),
             first: 0,
@@ -187,9 +206,32 @@ impl Stream {
         self.highest
     }
 
+    /// Returns the first sequence number of the last key frame, if a new subscriber can start there
+    /// and it is younger than `age_max`.
+    #[must_use]
+    pub fn cached_key_frame(&self, now: Instant, age_max: Duration) -> Option<u64> {
+        let KeyFrame { start, at, bytes } = self.key_frame.filter(|_| !self.expects_gap)?;
+        // The rest of the ring is for the packets that arrive while the subscriber catches up.
+        let fits = (self.highest? - start) * 4 < self.ring.capacity() as u64 * 3;
+        let is_small = self.counters.bytes - bytes <= CACHE_BYTES_MAX;
+        (fits && is_small && now < at + age_max).then_some(start)
+    }
+
+    /// Returns when the last key frame began to arrive.
+    #[must_use]
+    pub fn key_frame_at(&self) -> Option<Instant> {
+        self.key_frame.map(|key_frame| key_frame.at)
+    }
+
+    /// Stops new subscribers from starting at the last key frame.
+    pub fn forget_key_frame(&mut self) {
+        self.key_frame = None;
+    }
+
     /// Resets the sequence number state after the stream's sender or SSRC changed.
     pub fn restart(&mut self) {
         self.highest = None;
+        self.key_frame = None;
         self.clock = None;
         self.stale = 0;
         self.expects_gap = false;
@@ -291,6 +333,13 @@ impl Stream {
         if arrival.codec.has_key_frames() && key_frame_start == Some(sequence) {
             self.counters.key_frames += 1;
             self.key_frames.arrived();
+            if self.key_frame.is_none_or(|last| last.start < sequence) {
+                self.key_frame = Some(KeyFrame {
+                    start: sequence,
+                    at: now,
+                    bytes: self.counters.bytes,
+                });
+            }
         }
         Ok(Accepted {
             sequence,
@@ -374,6 +423,9 @@ impl Stream {
             Some(highest) => {
                 if sequence > highest + 1 && use_nack && !self.expects_gap {
                     self.nack.lost(now, highest + 1, sequence);
+                }
+                if self.expects_gap {
+                    self.key_frame = None;
                 }
                 self.highest = Some(sequence);
                 self.expects_gap = false;

@@ -435,6 +435,7 @@ impl State {
                     change:
                         RoomEvent::Updated
                         | RoomEvent::RoutesChanged
+                        | RoomEvent::AudienceNodesChanged
                         | RoomEvent::SubscriptionsChanged { .. },
                     ..
                 } => {}

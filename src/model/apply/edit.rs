@@ -94,18 +94,14 @@ impl Edit<'_> {
         identity: &Identity,
         change: impl FnOnce(&mut Participant),
     ) -> Arc<Participant> {
-        let present = self
-            .room
-            .participants
-            .get_mut(identity)
-            .expect("the caller looked it up");
-        let participant = Arc::make_mut(present);
-        let (deadline, had_seat) = (participant.activate_by, participant.needs_seat());
-        change(participant);
+        let (mut deadline, mut had_seat) = (None, false);
+        let changed = self.room.participants.update(identity, |participant| {
+            (deadline, had_seat) = (participant.activate_by, participant.needs_seat());
+            change(participant);
+        });
+        let changed = changed.expect("the caller looked it up");
         let due = Due::Participant(self.room.name.clone(), identity.clone());
-        self.deadlines
-            .change(due, deadline, participant.activate_by);
-        let changed = Arc::clone(present);
+        self.deadlines.change(due, deadline, changed.activate_by);
         if changed.needs_seat() != had_seat {
             self.update_close_at();
         }
@@ -130,10 +126,7 @@ impl Edit<'_> {
         }
         self.record_forwards(&participant);
         *self.room.homes.entry(participant.home).or_default() += 1;
-        let before = self
-            .room
-            .participants
-            .insert(participant.identity.clone(), Arc::clone(&participant));
+        let before = self.room.participants.insert(Arc::clone(&participant));
         assert!(before.is_none(), "an earlier session has left before");
         self.push(RoomEvent::ParticipantJoined(Arc::clone(&participant)));
         self.add_subscriber(&participant);
@@ -281,8 +274,8 @@ impl Edit<'_> {
     }
 
     /// Starts the departure timeout if only agents and recorders remain, and otherwise stops it.
-    fn update_close_at(&mut self) {
-        if self.room.participants.values().any(|one| one.needs_seat()) {
+    pub(super) fn update_close_at(&mut self) {
+        if self.room.is_used() {
             self.set_close_at(None);
         } else {
             self.close_after_departure();
@@ -291,7 +284,9 @@ impl Edit<'_> {
 
     /// Starts the departure timeout, after the last participant has left.
     pub(super) fn close_after_departure(&mut self) {
-        self.set_close_at(Some(self.at.after(self.room.options.departure_timeout_ms)));
+        if !self.room.is_used() {
+            self.set_close_at(Some(self.at.after(self.room.options.departure_timeout_ms)));
+        }
     }
 
     fn set_close_at(&mut self, close_at: Option<UnixMillis>) {

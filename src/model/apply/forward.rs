@@ -93,7 +93,7 @@ impl State {
                 // That is no conflict, because a move replaces the copy.
                 Some(present) if present.forwarded_from.as_ref() == Some(from) => {}
                 Some(_) => return Err(Rejection::ParticipantExists),
-                None if one.needs_seat() && !room.has_free_seat(None) => {
+                None if one.needs_seat() && !room.has_free_seat(&one.identity, 0) => {
                     return Err(Rejection::RoomFull);
                 }
                 None => limit::check(

@@ -104,7 +104,13 @@ impl State {
             Record::Revocation(room, identity, revocation) => {
                 self.import_revocation(context, (room, identity), *revocation)
             }
-            Record::Room(header) => self.import_room(context, header),
+            Record::Room(header) => {
+                let is_merged = self.import_room(context, header);
+                let is_deleted = self.deleted_up_to(&header.name) >= Some(header.created_at);
+                let nodes = header.audience_nodes.clone().filter(|_| !is_deleted);
+                self.import_audience_nodes(context, &header.name, from, &nodes.unwrap_or_default())
+                    || is_merged
+            }
             Record::Worker(id, worker) => {
                 let is_theirs = self
                     .regions
@@ -159,14 +165,14 @@ impl State {
                 }
                 is_change
             }
+            Key::Room(name) => self.import_audience_nodes(context, name, from, &BTreeSet::new()),
             // Keep these kinds of record when the other region stops exporting them, because they
             // expire by themselves or are permanent.
             Key::Region(_)
             | Key::Report
             | Key::Tombstone(_)
             | Key::Revocation(..)
-            | Key::Webhooks(_)
-            | Key::Room(_) => false,
+            | Key::Webhooks(_) => false,
         }
     }
 
@@ -194,6 +200,7 @@ impl State {
             .get(&id)
             .is_some_and(|node| node.region == *from);
         if is_known {
+            self.remove_audience_nodes(context, &[id].into());
             self.regions.nodes.remove(&id);
             context.events.push(Event::NodeRemoved(id));
         }
@@ -257,7 +264,8 @@ impl State {
         let mut presences = room.participants.values().map(|one| &one.presence);
         room.close_at > Some(at)
             || self.is_occupied(room)
-            || !is_stale && presences.any(|one| one.imported_from.is_some())
+            || !is_stale
+                && (room.audience.is_some() || presences.any(|one| one.imported_from.is_some()))
     }
 
     /// Imports a token revocation. Removes the participants that have already joined with a revoked

@@ -9,7 +9,7 @@ use crate::command::{Join, Outcome, Rejection, Reply};
 use crate::id::{Epoch, JobId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
-    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions, needs_seat,
+    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions,
 };
 use crate::permission::SubscriptionPermission;
 use crate::room::Room;
@@ -31,6 +31,9 @@ impl State {
                 let present = room.participants.get(&join.identity);
                 if let Some(present) = present.filter(|present| present.sid == join.sid) {
                     return Ok(joined(room, present));
+                }
+                if join.is_viewer_of(room) {
+                    return Err(Rejection::AudienceOnly);
                 }
                 check_capacity(room, join)?;
             }
@@ -164,7 +167,7 @@ impl State {
     }
 }
 
-fn check_limits(join: &Join) -> Result<(), Rejection> {
+pub(super) fn check_limits(join: &Join) -> Result<(), Rejection> {
     limit::check_name("bytes of an identity", join.identity.as_str())?;
     limit::check_name("bytes of a participant's sid", join.sid.as_str())?;
     limit::check_name("bytes of a participant's name", &join.name)?;
@@ -183,13 +186,13 @@ fn check_capacity(room: &Room, join: &Join) -> Result<(), Rejection> {
     let replaces = room.participants.contains_key(&join.identity);
     let after = room.participants.len() + usize::from(!replaces);
     limit::check("participants", after, limit::PARTICIPANTS_MAX)?;
-    if needs_seat(join.kind, &join.permission) && !room.has_free_seat(Some(&join.identity)) {
+    if join.needs_seat() && !room.has_free_seat(&join.identity, 0) {
         return Err(Rejection::RoomFull);
     }
     Ok(())
 }
 
-fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Participant {
+pub(super) fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Participant {
     Participant {
         sid: join.sid.clone(),
         identity: join.identity.clone(),

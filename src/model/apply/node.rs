@@ -262,6 +262,7 @@ impl State {
         before.presence.imported_from.as_ref()?;
         let mut after = Participant::clone(before);
         after.home = rehome.home;
+        after.presence.shard = None;
         after.presence.moves = after.presence.moves.saturating_add(1);
         self.begin_term(context.at, &rehome.room, &mut after);
         Some((Arc::clone(before), after))
@@ -275,20 +276,21 @@ impl State {
         self.check_home(rehome.home)
     }
 
-    /// Moves each participant of `home` to the node that `to` returns, if any. Scans all rooms,
-    /// which is acceptable because node loss is rare.
+    /// Moves each participant of `home` to the node that `to` returns, if any, and removes `home`
+    /// from all audience nodes. Scans all rooms, which is acceptable because node loss is rare.
     fn move_all_at(
         &mut self,
         context: &mut Context<'_>,
         home: NodeId,
         to: impl Fn(&Self, &Participant) -> Option<NodeId>,
     ) {
+        self.remove_audience_nodes(context, &[home].into());
         let moves: Vec<(RoomName, Vec<(Identity, NodeId)>)> = self
             .rooms
             .values()
             .filter(|room| room.homes.contains_key(&home))
             .map(|room| {
-                let served = room.participants.values().filter(|p| p.home == home);
+                let served = room.participants.at(home);
                 let moves = served.filter_map(|p| Some((p.identity.clone(), to(self, p)?)));
                 (room.name.clone(), moves.collect())
             })
@@ -310,9 +312,8 @@ impl State {
             .values()
             .filter(|room| room.homes.contains_key(&home))
             .map(|room| {
-                let served = room.participants.values().filter(|p| p.home == home);
-                let served = served.map(|p| p.identity.clone()).collect();
-                (room.name.clone(), served)
+                let served = room.participants.at(home).map(|p| p.identity.clone());
+                (room.name.clone(), served.collect())
             })
             .collect();
         for (room, served) in rooms {
@@ -333,6 +334,9 @@ impl super::edit::Edit<'_> {
         self.leave_home(&before);
         *self.room.homes.entry(home).or_default() += 1;
         let after = self.participant(identity, |participant| {
+            if participant.home != home || awaits_client {
+                participant.presence.shard = None;
+            }
             participant.home = home;
             // The participant's epoch must increase. The room's `epoch` alone can be too low after
             // a rejoin or region change.

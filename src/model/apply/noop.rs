@@ -68,19 +68,23 @@ impl State {
 }
 
 fn matches_update(participant: &Participant, update: &ParticipantUpdate) -> bool {
+    let permission = update.permission.as_ref();
+    matches_details(participant, update)
+        && permission.is_none_or(|permission| *permission == participant.permission)
+}
+
+/// Whether the participant already has the update's name, metadata and attributes.
+pub(super) fn matches_details(participant: &Participant, update: &ParticipantUpdate) -> bool {
     let ParticipantUpdate {
         name,
         metadata,
         attributes,
-        permission,
+        permission: _,
     } = update;
     let present = |key| participant.attributes.get(key).map_or("", String::as_str);
     name.as_ref().is_none_or(|name| *name == participant.name)
         && metadata
             .as_ref()
             .is_none_or(|metadata| *metadata == participant.metadata)
-        && permission
-            .as_ref()
-            .is_none_or(|permission| *permission == participant.permission)
         && attributes.iter().all(|(key, value)| present(key) == value)
 }

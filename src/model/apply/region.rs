@@ -1,10 +1,9 @@
 //! Applies region commands, and records the tombstones and write timestamps that other regions
 //! import.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Context, State, done, participant_of};
+use super::{Context, State, done};
 use crate::agent::AgentCommand;
 use crate::cluster::Node;
 use crate::command::{Command, CreateRoom, Rejection, Reply};
@@ -43,11 +42,8 @@ impl State {
     }
 
     pub(super) fn target_of(&self, command: &Command) -> Option<&Participant> {
-        let (room, identity) = match command {
-            Command::Join(_) => return None,
-            Command::UnpublishTrack { room, identity, .. } => (room, identity),
-            other => participant_of(other).ok()?,
-        };
+        let is_leave = matches!(command, Command::Leave { .. });
+        let (room, identity) = command.participant().filter(|_| !is_leave)?;
         let (_, participant) = self.present(room, identity).ok()?;
         Some(participant)
     }
@@ -259,6 +255,9 @@ impl State {
     }
 
     fn evict(&mut self, context: &mut Context<'_>, region: &Region) {
+        let nodes = self.regions.nodes.values();
+        let nodes = nodes.filter(|node| node.region == *region);
+        self.remove_audience_nodes(context, &nodes.map(|node| node.id).collect());
         let imported = self.imported_from(region);
         let imported: Vec<_> = imported
             .map(|(room, p)| (room.clone(), p.identity.clone()))
@@ -283,17 +282,17 @@ impl State {
     ) -> Result<(), Rejection> {
         limit::check_name("bytes of a room's name", room.as_str())?;
         limit::check_name("bytes of an identity", identity.as_str())?;
-        let present = self
-            .rooms
-            .get(room)
-            .into_iter()
-            .flat_map(|room| room.participants.values());
-        let seated = present.filter(|present| present.needs_seat());
-        let mut taken: BTreeSet<_> = seated.map(|present| &present.identity).collect();
+        let present = self.rooms.get(room).map(|room| &room.participants);
+        let is_seated = |identity: &Identity| {
+            let one = present.and_then(|present| present.get(identity));
+            one.is_some_and(|one| one.needs_seat())
+        };
         let reserved = self.regions.seats.iter();
         let reserved = reserved.filter(|((name, _), until)| name == room && **until > at);
-        taken.extend(reserved.map(|((_, identity), _)| identity));
-        if !taken.contains(identity) && taken.len() >= limit as usize {
+        let reserved = reserved.map(|((_, identity), _)| identity);
+        let waiting: Vec<_> = reserved.filter(|one| !is_seated(one)).collect();
+        let taken = present.map_or(0, |present| present.counts().seats as usize) + waiting.len();
+        if !is_seated(identity) && !waiting.contains(&identity) && taken >= limit as usize {
             return Err(Rejection::RoomFull);
         }
         let seats = &mut self.regions.seats;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::edit::Edit;
 use crate::id::{Identity, NodeId, TrackSid};
 use crate::participant::Participant;
-use crate::placement::{is_subscribed, route, routes, track_routes};
+use crate::placement::{is_needed_at, is_subscribed, route, routes, track_routes};
 use crate::room::{Room, Route};
 use crate::track::Track;
 
@@ -62,13 +62,8 @@ impl Edit<'_> {
     /// Removes the routes that only this participant needed. Call it after the participant has left
     /// its home or lost permission to subscribe. `before` is its record before that change.
     pub(super) fn remove_subscriber(&mut self, before: &Participant) {
-        let tracks = remote_tracks(self.room, before);
-        if tracks.is_empty() {
-            return;
-        }
-        let remaining = participants_at(self.room, before.home);
-        for (publisher, track) in tracks {
-            if !is_needed(&remaining, &publisher, &track) {
+        for (publisher, track) in remote_tracks(self.room, before) {
+            if !is_needed_at(self.room, before.home, &publisher, &track) {
                 self.remove_route(before.home, &publisher, &track);
             }
         }
@@ -84,11 +79,7 @@ impl Edit<'_> {
         };
         let (publisher, track) = (Arc::clone(publisher), Arc::clone(track));
         if is_subscribed(&subscriber, &publisher, &track)
-            || is_needed(
-                &participants_at(self.room, subscriber.home),
-                &publisher,
-                &track,
-            )
+            || is_needed_at(self.room, subscriber.home, &publisher, &track)
         {
             self.add_route(subscriber.home, &publisher, &track);
         } else {
@@ -158,21 +149,4 @@ fn remote_tracks(room: &Room, subscriber: &Participant) -> Vec<(Arc<Participant>
         .filter(wanted)
         .map(shared)
         .collect()
-}
-
-fn participants_at(room: &Room, home: NodeId) -> Vec<Arc<Participant>> {
-    if !room.homes.contains_key(&home) {
-        return Vec::new();
-    }
-    room.participants
-        .values()
-        .filter(|present| present.home == home)
-        .cloned()
-        .collect()
-}
-
-fn is_needed(subscribers: &[Arc<Participant>], publisher: &Participant, track: &Track) -> bool {
-    subscribers
-        .iter()
-        .any(|subscriber| is_subscribed(subscriber, publisher, track))
 }

@@ -121,9 +121,12 @@ fn check_size(permission: &SubscriptionPermission) -> Result<(), Rejection> {
 pub(super) fn permission_changes(
     room: &Room,
     before: &Participant,
-    after: &Participant,
+    after: &Arc<Participant>,
 ) -> Vec<RoomEvent> {
     let mut changes = Vec::new();
+    if room.audience.is_some() {
+        changes.push(RoomEvent::SubscriptionPermissionSet(Arc::clone(after)));
+    }
     for subscriber in room.participants.values() {
         if subscriber.identity == after.identity {
             continue;

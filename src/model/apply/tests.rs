@@ -161,6 +161,8 @@ fn describe(events: &[Event]) -> Vec<String> {
                 allowed,
                 ..
             } => format!("{subscriber} may have {track}: {allowed}"),
+            RoomEvent::SubscriptionPermissionSet(p) => format!("{} set permissions", p.identity),
+            RoomEvent::AudienceNodesChanged => "audience nodes".to_owned(),
             RoomEvent::RoutesChanged => "routes".to_owned(),
         },
     };

@@ -137,7 +137,9 @@ impl State {
             }
             // This arm matches only participants forwarded from another room, which are already
             // active when they join. Their tracks get separate events.
-            RoomEvent::ParticipantJoined(one) if is_reported(one) => {
+            RoomEvent::ParticipantJoined(one)
+                if is_reported(one) && !matches!(command, Command::Promote { .. }) =>
+            {
                 vec![Notice::Joined(for_event(one))]
             }
             RoomEvent::ParticipantUpdated {
@@ -180,14 +182,16 @@ impl State {
         }
     }
 
+    /// Returns the webhooks that get a room's events: those of all nodes, and the room's own.
+    #[must_use]
+    pub fn webhooks_of<'a>(&'a self, room: &'a Room) -> BTreeSet<&'a Webhook> {
+        let configured = self.outbox.configured.values().flat_map(|all| &**all);
+        configured.chain(&room.services.webhooks).collect()
+    }
+
     fn queue(&mut self, at: UnixMillis, room: &Room, notices: &[Notice]) {
-        let configured = self.outbox.configured.clone();
-        let webhooks: BTreeSet<_> = configured
-            .values()
-            .flat_map(|all| &**all)
-            .chain(&room.services.webhooks)
-            .collect();
-        let summary = room.summary();
+        let webhooks: Vec<_> = self.webhooks_of(room).into_iter().cloned().collect();
+        let summary = room.summary(0);
         let name_only = summary.name_only();
         for notice in notices {
             let wanting = webhooks

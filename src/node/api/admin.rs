@@ -24,6 +24,7 @@ use tracing::info;
 use self::auth::TokenInterceptor;
 use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
+use crate::hub::Hub;
 use crate::mesh::Mesh;
 use crate::shard::paths::PathService;
 use crate::takeover::history::History;
@@ -84,6 +85,8 @@ pub struct AdminContext {
     pub group: Group,
     /// Links to other nodes.
     pub mesh: Mesh,
+    /// Knows the numbers of viewers.
+    pub hub: Hub,
     /// Callback that collects the statistics of each shard's media engine.
     pub media: MediaStats,
     /// Queries any node for the ICE candidate pairs that its participants use.

@@ -284,6 +284,12 @@ async fn admit(
     if let Some(inbox) = find() {
         return Ok(resumed(inbox, connect));
     }
+    // A viewer's token may also be that of a participant that was promoted since.
+    if shared.sessions.find_here(&connect).is_none()
+        && let Some(inbox) = shared.sessions.resume_viewer(&connect).await
+    {
+        return Ok(Admission::Joined(inbox));
+    }
     let Some(participant) = shared.sessions.find_elsewhere(&connect).await else {
         return Ok(Admission::Unknown);
     };

@@ -10,20 +10,26 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::RequestId;
-use flotilla_raft::ProposeError;
+use flotilla_model::id::{Identity, RequestId};
+use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
-use flotilla_signal::api::{self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch};
+use flotilla_signal::api::{
+    self, ApiError, ApiRequest, Call, Code, Format, Query, SendData, dispatch,
+};
+use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
+use flotilla_signal::proto::ParticipantInfo;
 use flotilla_signal::session::CommitError;
 use flotilla_signal::token::Claims;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rand::RngCore as _;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
 use super::{Shared, bearer};
-use crate::proposal::new_request;
+use crate::audience::service::{Silent, ViewerList};
+use crate::proposal::{commit_error, new_request};
 use crate::receipt::Pending;
 use crate::telemetry::{known_label, status_label};
 
@@ -78,7 +84,7 @@ async fn call(
         .observe(started.elapsed().as_secs_f64() * 1000.0);
     match result {
         Ok((format, body)) => respond(200, format.content_type(), body),
-        Err(error) => respond(error.status(), "application/json", error.body()),
+        Err(error) => respond(error.status(), "application/json", error.body().into()),
     }
 }
 
@@ -91,7 +97,7 @@ fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
     }
 }
 
-fn respond(status: u16, content_type: &'static str, body: Vec<u8>) -> Response {
+fn respond(status: u16, content_type: &'static str, body: Body) -> Response {
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let content_type = HeaderValue::from_static(content_type);
     (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
@@ -103,7 +109,7 @@ async fn answer(
     method: &str,
     headers: &HeaderMap,
     body: Body,
-) -> Result<(Format, Vec<u8>), ApiError> {
+) -> Result<(Format, Body), ApiError> {
     let route = format!("POST /twirp/{service}/{method}");
     // Authenticate before reading the body.
     let (format, claims) = match admit(shared, (service, method), &route, headers).await {
@@ -131,6 +137,10 @@ async fn answer(
         config: &shared.sessions.config,
         request_id,
         now: shared.group.time(),
+        viewers: &shared
+            .sessions
+            .hub
+            .with_rooms(|rooms, _| rooms.viewer_counts()),
     };
     let call =
         api::parse(&request, &mut IdSource::new(seed)).map_err(|error| error.with_route(&route))?;
@@ -183,10 +193,78 @@ async fn answer(
             call.finish(&request, &before, &shared.group.state())
         }
         Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
-        Call::Read(query) => query.run(&*read(shared).await?)?,
+        Call::Read(query) => return Ok((format, run_query(shared, &query).await?)),
         Call::Send(send) => send_data(shared, &send).await?,
     };
-    Ok((format, body))
+    Ok((format, body.into()))
+}
+
+/// Runs a read-only request. The viewers of a room come from its audience nodes.
+async fn run_query(shared: &Shared, query: &Query) -> Result<Body, ApiError> {
+    let (state, audience) = (read(shared).await?, &shared.sessions.audience);
+    let subject = query.subject();
+    let room = subject.and_then(|(name, _)| state.rooms.get(name));
+    let room = room.filter(|room| !room.audience_nodes().is_empty());
+    match room.zip(subject) {
+        Some((room, (_, None))) => {
+            let viewers = audience.list(room).await?;
+            return Ok(list_participants(shared, query, Arc::clone(room), viewers));
+        }
+        Some((room, (_, Some(identity)))) if !room.participants.contains_key(identity) => {
+            if let Some(viewer) = find_viewer(shared, room, identity).await? {
+                return Ok(query.write_viewer(&viewer).into());
+            }
+        }
+        _ => {}
+    }
+    Ok(query.run(&state)?.into())
+}
+
+/// Streams the logged participants, and then the viewers. A node that fails meanwhile aborts the
+/// response, so that the caller never takes a partial list for a complete one.
+fn list_participants(shared: &Shared, query: &Query, room: Arc<Room>, viewers: ViewerList) -> Body {
+    let region = &shared.sessions.config.region;
+    let logged = room
+        .participants
+        .values()
+        .map(|one| participant_info(one, region));
+    let logged = stream::iter([Ok(logged.collect())]);
+    let viewers = viewers.map_ok(move |mut part| {
+        part.retain(|one| {
+            !room
+                .participants
+                .contains_key(&Identity(one.identity.clone()))
+        });
+        part
+    });
+    let parts = Some((logged.chain(viewers), query.list_writer()));
+    Body::from_stream(stream::try_unfold(parts, |parts| async {
+        let Some((mut parts, mut writer)) = parts else {
+            return Ok::<_, Silent>(None);
+        };
+        Ok(Some(match parts.try_next().await? {
+            Some(part) => (writer.write(part), Some((parts, writer))),
+            None => (writer.finish(), None),
+        }))
+    }))
+}
+
+async fn find_viewer(
+    shared: &Shared,
+    room: &Room,
+    identity: &Identity,
+) -> Result<Option<ParticipantInfo>, Silent> {
+    let found = shared
+        .sessions
+        .audience
+        .find(room, std::slice::from_ref(identity), Vec::new());
+    Ok(found.await?.pop())
+}
+
+impl From<Silent> for ApiError {
+    fn from(silent: Silent) -> Self {
+        Self::new(Code::Unavailable, silent.to_string())
+    }
 }
 
 /// Validates the request's path and access token. Returns the body's format and the token's claims.
@@ -273,14 +351,52 @@ async fn propose(
     command: Command,
     needs_replication: bool,
 ) -> Result<Reply, CommitError> {
+    if let Some(result) = change_viewer(shared, request, &command).await {
+        return result;
+    }
     match shared.sessions.remote.propose(request, command).await {
         Ok((_, false)) if needs_replication => Err(CommitError::Unavailable(
             "the change is made, but no second region has confirmed it".to_owned(),
         )),
         Ok((reply, _)) => Ok(reply),
-        Err(ProposeError::Rejected(rejection)) => Err(CommitError::Rejected(rejection)),
-        Err(other) => Err(CommitError::Unavailable(other.to_string())),
+        Err(error) => Err(commit_error(error)),
     }
+}
+
+/// Applies a command to the viewer that it names. Returns `None` if the command belongs in the log:
+/// no node has such a viewer, or the command revokes tokens.
+async fn change_viewer(
+    shared: &Shared,
+    request: RequestId,
+    command: &Command,
+) -> Option<Result<Reply, CommitError>> {
+    let revokes = matches!(
+        command,
+        Command::Leave {
+            revoke_before: Some(_),
+            ..
+        }
+    );
+    let (name, identity) = command.participant().filter(|_| !revokes)?;
+    let lacks = |state: &flotilla_model::State| {
+        let room = state.rooms.get(name);
+        room.filter(|room| !room.participants.contains_key(identity))
+            .cloned()
+    };
+    lacks(&shared.group.state())?;
+    // Without a quorum, this node's copy of the audience nodes is the best there is.
+    let state = shared
+        .sessions
+        .remote
+        .read()
+        .await
+        .unwrap_or_else(|_| shared.group.state());
+    let room = lacks(&state)?;
+    shared
+        .sessions
+        .audience
+        .change_anywhere(&room, request, command)
+        .await
 }
 
 async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {
@@ -293,7 +409,13 @@ async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError
         ));
     };
     let hub = &shared.sessions.hub;
-    let message = Arc::new(send.message(room)?);
+    let viewers = shared
+        .sessions
+        .audience
+        .find(room, &[], send.unknown_sids(room))
+        .await?;
+    let viewers = viewers.into_iter().map(|one| Identity(one.identity));
+    let message = Arc::new(send.message(room, viewers.collect())?);
     if hub.is_new_nonce(&send.room, send.nonce) {
         hub.distribute(&send.room, message, Pending::default());
     }
@@ -317,14 +439,25 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
             .and_then(|room| room.participants.get(&rpc.callee))
             .is_none_or(|one| one.is_forwarded())
     };
-    if is_absent(&*read(shared).await?) {
-        return Err(ApiError::rejected(&Rejection::ParticipantNotFound));
+    let state = read(shared).await?;
+    let is_viewer = is_absent(&state);
+    if is_viewer {
+        let room = state.rooms.get(&rpc.room);
+        let viewer = match room {
+            Some(room) => find_viewer(shared, room, &rpc.callee).await?,
+            None => None,
+        };
+        viewer.ok_or_else(|| ApiError::rejected(&Rejection::ParticipantNotFound))?;
     }
     let hub = &shared.sessions.hub;
     let answer = hub.calls().expect(rpc.caller.clone());
     hub.distribute(&rpc.room, Arc::new(rpc.message.clone()), Pending::default());
     let left = async {
-        shared.group.wait_for(is_absent).await;
+        // The log does not show when a viewer leaves, so that call times out.
+        shared
+            .group
+            .wait_for(|state| !is_viewer && is_absent(state))
+            .await;
         // The participant may have responded just before leaving, so allow time for that response
         // to arrive.
         sleep(Duration::from_millis(500)).await;

@@ -27,6 +27,7 @@ mod connect;
 mod post;
 mod proxy;
 mod tls;
+pub mod viewers;
 
 pub use post::Poster;
 
@@ -128,7 +129,7 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
         tokio::select! {
             Some((number, event, outcome, why)) = posts.next() => {
                 let outcome = delivery.handle_outcome(Instant::now(), number, outcome);
-                poster.report(receiver, &event, outcome, &why);
+                poster.report(receiver, &event, outcome, &why, "see `flotilla admin webhooks`");
                 if outcome == Outcome::Delivered {
                     delivered.push(number);
                 } else if outcome == Outcome::Refused {

@@ -54,12 +54,29 @@ pub async fn watch(
         };
         for step in steps {
             match step {
-                Step::IndirectPing(node, others) => {
-                    let Some(boot) = group.state().node(node).map(|node| node.boot) else {
+                Step::IndirectPing(node, mut others) => {
+                    let state = group.state();
+                    let Some(target) = state.node(node) else {
                         detours.handle_ping_result(Instant::now(), node, &[]);
                         continue;
                     };
-                    pings.spawn(ping_indirectly(mesh.clone(), node, boot, others, bound / 2));
+                    // A node can forward the packets only of the shards that it has itself.
+                    let needed = target.relay_addresses.len().min(shards.handles().len());
+                    let is_small = |id: &NodeId| {
+                        state
+                            .node(*id)
+                            .is_none_or(|via| via.relay_addresses.len() < needed)
+                    };
+                    if !others.iter().all(is_small) {
+                        others.retain(|other| !is_small(other));
+                    }
+                    pings.spawn(ping_indirectly(
+                        mesh.clone(),
+                        node,
+                        target.boot,
+                        others,
+                        bound / 2,
+                    ));
                 }
                 Step::Packets(node, via) => {
                     for shard in shards.handles() {

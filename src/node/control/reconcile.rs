@@ -7,14 +7,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 
 use flotilla_media::command::Command;
 use flotilla_media::relay::link::{NODE_ID_MAX, sibling};
 use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
-use flotilla_model::id::{BootId, Epoch, NodeId, RoomName, TrackSid, fnv1a};
-use flotilla_model::participant::FORWARDED_HOME;
+use flotilla_model::id::{BootId, Epoch, NodeId, RoomName, TrackSid};
+use flotilla_model::map::changes;
+use flotilla_model::participant::{FORWARDED_HOME, Participant};
+use flotilla_model::placement::shard_of;
+use flotilla_model::room::Room;
 use flotilla_model::track::Track;
 
 /// An engine command for one shard.
@@ -37,10 +41,12 @@ pub struct Reconciler {
     /// The UDP address of each shard.
     shards: Vec<SocketAddr>,
     links: Vec<BTreeMap<NodeId, (BootId, SocketAddr)>>,
+    /// A state with only the node tables, as of the last change.
+    nodes: State,
     /// Lost nodes that have already been reported to the shards.
     lost: BTreeSet<NodeId>,
-    /// Configured relays by room and shard index. A track forwarded to another room also has relays
-    /// on that room's shard.
+    /// Configured relays by room and shard index. A track also has relays on the shards of viewers,
+    /// and on that of a room to which it is forwarded.
     rooms: HashMap<RoomName, BTreeMap<usize, ShardRelays>>,
 }
 
@@ -94,27 +100,23 @@ impl Reconciler {
             boot,
             links: vec![BTreeMap::new(); shards.len()],
             shards,
+            nodes: State::default(),
             lost: BTreeSet::new(),
             rooms: HashMap::new(),
         }
     }
 
-    fn shard_of(&self, room: &RoomName) -> usize {
-        (fnv1a(room.as_str().as_bytes()) % self.shards.len() as u64) as usize
-    }
-
     /// Returns the media engine commands that the events of a committed change require.
     pub fn change(&mut self, events: &[Event], state: &State) -> Vec<ReconcileAction> {
         let mut actions = Vec::new();
-        let mut rooms = BTreeSet::new();
+        let (mut rooms, mut of_nodes) = (BTreeSet::new(), BTreeSet::new());
+        if events.iter().any(Event::is_node_event) {
+            self.links(state, &mut actions);
+            of_nodes = self.rooms_of_changed_nodes(state);
+        }
         for event in events {
             match event {
-                // Reconcile the relays too, because a changed or removed node can alter a room's
-                // gateways.
-                Event::NodeChanged(_) | Event::NodeRemoved(_) if state.regions.own.is_some() => {
-                    return self.reconcile_all(state);
-                }
-                Event::NodeChanged(_) | Event::NodeRemoved(_) => self.links(state, &mut actions),
+                Event::NodeChanged(_) | Event::NodeRemoved(_) => {}
                 Event::Room { room, change, .. } => match change {
                     RoomEvent::RoutesChanged
                     | RoomEvent::Closed(_)
@@ -129,10 +131,21 @@ impl Reconciler {
                     RoomEvent::ParticipantMoved {
                         participant: one, ..
                     } if !one.forwards.is_empty() => _ = rooms.insert(room),
+                    // These can change the relays between this node's shards.
+                    RoomEvent::AudienceNodesChanged
+                    | RoomEvent::TrackPublished { .. }
+                    | RoomEvent::TrackUnpublished { .. }
+                    | RoomEvent::ParticipantMoved { .. }
+                        if self.shards.len() > 1 =>
+                    {
+                        rooms.insert(room);
+                        rooms.extend(sources(state, room));
+                    }
                     _ => {}
                 },
             }
         }
+        rooms.extend(&of_nodes);
         for room in rooms {
             self.room(room, state, &mut actions);
         }
@@ -143,18 +156,62 @@ impl Reconciler {
     pub fn reconcile_all(&mut self, state: &State) -> Vec<ReconcileAction> {
         let mut actions = Vec::new();
         self.links(state, &mut actions);
-        let mut rooms: BTreeSet<RoomName> = self.rooms.keys().cloned().collect();
-        rooms.extend(
-            state
-                .rooms
-                .iter()
-                .filter(|(_, room)| !room.routes.is_empty())
-                .flat_map(|(name, _)| sources(state, name).chain([name]).cloned()),
-        );
-        for room in &rooms {
+        self.record_nodes(state);
+        for room in &self.relayed_rooms(state) {
             self.room(room, state, &mut actions);
         }
         actions
+    }
+
+    /// Returns the rooms that have or need relays.
+    fn relayed_rooms(&self, state: &State) -> BTreeSet<RoomName> {
+        let rooms = state.rooms.values();
+        let rooms =
+            rooms.filter(|room| !room.routes.is_empty() || self.serving_shards(room).len() > 1);
+        let rooms = rooms.flat_map(|room| sources(state, &room.name).chain([&room.name]));
+        rooms.chain(self.rooms.keys()).cloned().collect()
+    }
+
+    /// Stores the node table of `state`, and returns the previous one.
+    fn record_nodes(&mut self, state: &State) -> State {
+        let mut nodes = State::default();
+        (nodes.nodes, nodes.regions.nodes) = (state.nodes.clone(), state.regions.nodes.clone());
+        std::mem::replace(&mut self.nodes, nodes)
+    }
+
+    /// Returns the rooms whose relays depend on the nodes that have changed: a gateway has moved, or
+    /// a node at the end of a relay has another number of shards.
+    fn rooms_of_changed_nodes(&mut self, state: &State) -> BTreeSet<RoomName> {
+        let before = self.record_nodes(state);
+        let own = changes(&before.nodes, &state.nodes);
+        let changed = own.chain(changes(&before.regions.nodes, &state.regions.nodes));
+        let (mut regions, mut resized) = (BTreeSet::new(), Vec::new());
+        for (id, old, new) in changed {
+            let [was, is] = [old, new].map(|node| node.map(|node| node.relay_addresses.len()));
+            if was.zip(is).is_some_and(|(was, is)| was != is) {
+                return self.relayed_rooms(state);
+            }
+            resized.extend(Some(*id).filter(|_| was != is));
+            if old.map(|node| node.state) != new.map(|node| node.state)
+                && state.regions.own.is_some()
+            {
+                regions.extend(old.or(new).map(|node| &node.region));
+            }
+        }
+        if regions.is_empty() && resized.is_empty() {
+            return BTreeSet::new();
+        }
+        let mut rooms = self.relayed_rooms(state);
+        rooms.retain(|name| {
+            let room = state.rooms.get(name);
+            regions
+                .iter()
+                .any(|region| before.gateway(name, region) != state.gateway(name, region))
+                || resized
+                    .iter()
+                    .any(|node| room.is_none_or(|room| room.is_served_by(*node)))
+        });
+        rooms
     }
 
     /// Returns true if `action` stops relaying a track that is still published. Such an action is
@@ -189,12 +246,8 @@ impl Reconciler {
         track: &TrackSid,
         state: &State,
     ) -> bool {
-        let room = state
-            .rooms
-            .get(name)
-            .filter(|_| shard == self.shard_of(name));
-        room.and_then(|room| room.track(track))
-            .is_some_and(|(publisher, _)| publisher.home == self.node)
+        let found = state.rooms.get(name).and_then(|room| room.track(track));
+        found.is_some_and(|(publisher, _)| self.publishing_shard(name, publisher) == Some(shard))
     }
 
     /// Clears a shard's links and relays after its engine has restarted.
@@ -337,53 +390,89 @@ impl Reconciler {
         }
     }
 
+    /// Computes each shard's relays of a room. A track enters the node on one shard, which relays it
+    /// to the other shards that need it.
     fn desired(&self, name: &RoomName, state: &State) -> BTreeMap<usize, ShardRelays> {
-        let (mut desired, own) = (BTreeMap::<_, ShardRelays>::new(), self.shard_of(name));
+        let mut desired = BTreeMap::<_, ShardRelays>::new();
         let Some(room) = state.rooms.get(name) else {
             return desired;
         };
         for (publisher, track) in room.tracks() {
-            let incoming = |from, epoch| Incoming {
+            let incoming = |from| Incoming {
                 from,
-                epoch,
+                epoch: publisher.epoch,
                 track: track.clone(),
             };
             let sid = || track.sid.clone();
+            let mut source = self.publishing_shard(name, publisher);
+            let mut needed: BTreeSet<_> = self.serving_shards(room).collect();
             for route in state.relays(room, &track.sid).iter() {
                 if route.from == self.node {
+                    let shard = self.link_shard(name, route.to, state);
                     desired
-                        .entry(own)
+                        .entry(shard)
                         .or_default()
                         .outgoing
                         .insert((sid(), route.to));
+                    needed.insert(shard);
                 } else if route.to == self.node {
+                    let shard = *source.insert(self.link_shard(name, route.from, state));
                     desired
-                        .entry(own)
+                        .entry(shard)
                         .or_default()
                         .incoming
-                        .insert(sid(), incoming(route.from, route.epoch));
+                        .insert(sid(), incoming(route.from));
                 }
             }
-            let here = state
-                .forwarded_to(publisher, &track.sid)
-                .filter(|(_, node)| *node == self.node);
-            for other in here
-                .map(|(room, _)| self.shard_of(room))
-                .filter(|other| *other != own)
-            {
+            let forwarded = state.forwarded_to(publisher, &track.sid);
+            let here = forwarded.filter(|(_, node)| *node == self.node);
+            let rooms = here.filter_map(|(name, _)| state.rooms.get(name));
+            needed.extend(rooms.flat_map(|room| self.serving_shards(room)));
+            let Some(source) = source.filter(|_| track.announced) else {
+                continue;
+            };
+            for shard in needed.into_iter().filter(|shard| *shard != source) {
+                let (from, to) = (sibling(source as u16), sibling(shard as u16));
                 desired
-                    .entry(own)
+                    .entry(source)
                     .or_default()
                     .outgoing
-                    .insert((sid(), sibling(other as u16)));
+                    .insert((sid(), to));
                 desired
-                    .entry(other)
+                    .entry(shard)
                     .or_default()
                     .incoming
-                    .insert(sid(), incoming(sibling(own as u16), publisher.epoch));
+                    .insert(sid(), incoming(from));
             }
         }
         desired
+    }
+
+    /// Returns the shard that serves `publisher`, if this node is its home.
+    fn publishing_shard(&self, room: &RoomName, publisher: &Participant) -> Option<usize> {
+        let promoted = publisher.presence.shard.map(usize::from);
+        let promoted = promoted.filter(|shard| *shard < self.shards.len());
+        (publisher.home == self.node)
+            .then(|| promoted.unwrap_or_else(|| shard_of(room, self.shards.len())))
+    }
+
+    /// Returns the shards on which the room can have subscribers.
+    fn serving_shards(&self, room: &Room) -> Range<usize> {
+        let has_promoted = room.participants.counts().promoted > 0 && room.is_served_by(self.node);
+        if has_promoted || room.audience_nodes().contains(&self.node) {
+            return 0..self.shards.len();
+        }
+        let own = shard_of(&room.name, self.shards.len());
+        own..own + 1
+    }
+
+    /// Returns the shard whose link to node `other` carries a room. Links connect shards of the same
+    /// index, so the node with fewer shards decides.
+    fn link_shard(&self, room: &RoomName, other: NodeId, state: &State) -> usize {
+        let theirs = state
+            .node(other)
+            .map_or(usize::MAX, |node| node.relay_addresses.len());
+        shard_of(room, self.shards.len().min(theirs))
     }
 }
 
@@ -407,7 +496,7 @@ fn sources<'a>(state: &'a State, name: &RoomName) -> impl Iterator<Item = &'a Ro
         .get(name)
         .filter(|room| room.homes.contains_key(&FORWARDED_HOME));
     room.into_iter()
-        .flat_map(|room| room.participants.values())
+        .flat_map(|room| room.participants.at(FORWARDED_HOME))
         .filter_map(|one| one.forwarded_from.as_ref())
 }
 

@@ -3,7 +3,7 @@
 //! It handles committed changes and data messages, and emits [`Outgoing`] messages. [`super::Hub`]
 //! owns it behind a lock and sends those messages to the other nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use flotilla_model::id::{
 use flotilla_raft::Change;
 use flotilla_signal::data::{Cache, CachedMessage, DataOut, Nonces, nonce};
 use flotilla_signal::media::Channel;
+use flotilla_signal::roster::Roster;
 use flotilla_signal::session::Departures;
 use tokio::sync::oneshot;
 
@@ -23,20 +24,27 @@ use crate::inbox::{Inbox, Message};
 use crate::mesh::{Body, Inbound, proto};
 use crate::receipt::{Pending, Receipt};
 
+mod audience;
 mod backpressure;
 mod convert;
 mod deferred;
+mod dispatch;
 mod recipients;
 mod replay;
 mod replay_requests;
+mod sources;
 
+pub use audience::chat::Limited;
+use audience::{Audience, Audiences};
+pub use audience::{ChangeLock, Now, Refusal, Released};
 use backpressure::{PausedBy, RemoteSender};
 use convert::from_proto;
 pub(super) use convert::to_proto;
 use deferred::{Deferred, DeferredQueue};
-use recipients::{deliver, deliver_levels, nodes_for, nodes_of_audience};
+use recipients::{deliver, homes_of_recipients};
 use replay::{Origin, age, boot_of};
 use replay_requests::ReplayRequests;
+use sources::FormerHomes;
 
 /// A message to send to another node.
 #[derive(Debug)]
@@ -100,6 +108,12 @@ pub struct Rooms {
     last_request_id: u64,
     outgoing: Vec<Outgoing>,
     pub(super) departures: Departures,
+    former_homes: FormerHomes,
+    /// The rooms with a batch of participant updates, by due time.
+    batches: VecDeque<(Instant, RoomName)>,
+    audiences: Audiences,
+    /// Counts since the last call of [`Rooms::take_limited`].
+    limited: Limited,
     malformed: u64,
     /// Drop counts since the last call of [`Rooms::take_drop_counts`].
     missed: DropCounts,
@@ -120,7 +134,11 @@ pub struct DropCounts {
 }
 
 struct LocalRoom {
+    /// The sessions of logged participants, and of clients that are joining.
     sessions: BTreeMap<ParticipantSid, LocalSession>,
+    roster: Roster,
+    /// Present while the room has viewers on any node.
+    audience: Option<Box<Audience>>,
     /// Recent data messages from local participants. If this node learns of a join late, it replays
     /// the messages that the new participant missed.
     cache: Cache,
@@ -154,6 +172,8 @@ impl Default for LocalRoom {
     fn default() -> Self {
         Self {
             sessions: BTreeMap::new(),
+            roster: Roster::default(),
+            audience: None,
             cache: Cache::for_joins(),
             moves: BTreeMap::new(),
             replayed: BTreeMap::new(),
@@ -248,6 +268,10 @@ impl Rooms {
             last_request_id: 0,
             outgoing: Vec::new(),
             departures: Departures::default(),
+            former_homes: FormerHomes::default(),
+            batches: VecDeque::new(),
+            audiences: Audiences::new(node),
+            limited: Limited::default(),
             malformed: 0,
             missed: DropCounts::default(),
             paused_remote: BTreeSet::new(),
@@ -268,6 +292,22 @@ impl Rooms {
     /// Returns and resets the counts of dropped data messages.
     pub fn take_drop_counts(&mut self) -> DropCounts {
         std::mem::take(&mut self.missed)
+    }
+
+    /// Returns and resets the counts of the messages that the limits for audiences affected.
+    pub fn take_limited(&mut self) -> Limited {
+        std::mem::take(&mut self.limited)
+    }
+
+    /// Sets how many broadcasts per second reach an audience from outside the stage. 0 means all.
+    pub fn limit_broadcasts(&mut self, per_second: u32) {
+        self.audiences.messages_per_second = per_second;
+    }
+
+    /// Sends the batches and reports that are due.
+    pub fn handle_timeout(&mut self, now: Now) {
+        self.send_batches(now.instant);
+        self.tick_audiences(now);
     }
 
     /// Returns the number of rooms with local state.
@@ -363,9 +403,27 @@ impl Rooms {
     pub fn unregister(&mut self, room: &RoomName, sid: &ParticipantSid) {
         if let Some(local) = self.rooms.get_mut(room) {
             local.sessions.remove(sid);
-            if local.sessions.is_empty() && !self.state.rooms.contains_key(room) {
+            if !local.has_clients() && !self.state.rooms.contains_key(room) {
                 self.rooms.remove(room);
             }
+        }
+    }
+
+    /// Removes a session that has ended, which may be that of a viewer.
+    pub fn end_session(
+        &mut self,
+        now: Instant,
+        room: &RoomName,
+        sid: &ParticipantSid,
+        inbox: &Inbox,
+    ) {
+        self.detach_viewer(now, room, sid, inbox);
+        let session = self
+            .rooms
+            .get(room)
+            .and_then(|local| local.sessions.get(sid));
+        if session.is_none_or(|session| session.inbox.is_same(inbox)) {
+            self.unregister(room, sid);
         }
     }
 
@@ -377,6 +435,9 @@ impl Rooms {
         identity: &Identity,
         sid: Option<&ParticipantSid>,
     ) -> Option<Inbox> {
+        if let Some(inbox) = self.find_viewer(room, identity, sid) {
+            return Some(inbox);
+        }
         let sessions = &self.rooms.get(room)?.sessions;
         let session = match sid {
             Some(sid) => sessions.get(sid)?,
@@ -392,7 +453,8 @@ impl Rooms {
     /// Returns the number of local sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
-        self.rooms.values().map(|room| room.sessions.len()).sum()
+        let logged: usize = self.rooms.values().map(|room| room.sessions.len()).sum();
+        logged + self.local_viewers()
     }
 
     /// Returns whether a local session's participant has another home in `state`, or has left.
@@ -411,10 +473,8 @@ impl Rooms {
 
     /// Delivers a message to every local session.
     pub fn broadcast(&self, message: impl Fn() -> Message) {
-        for room in self.rooms.values() {
-            for session in room.sessions.values() {
-                session.inbox.deliver(message());
-            }
+        for inbox in self.rooms.values().flat_map(LocalRoom::inboxes) {
+            inbox.deliver(message());
         }
     }
 
@@ -424,26 +484,23 @@ impl Rooms {
         self.state = change.state.clone();
         self.revision = change.revision;
         self.log_time = change.at;
-        let before = &change.before;
+        let (before, clocks) = (&change.before, Now { instant: now, wall });
         for (index, event) in change.events.iter().enumerate() {
             let (name, event) = match event {
                 Event::Room { room, change, .. } => (room, change),
                 Event::NodeChanged(node) | Event::NodeRemoved(node) => {
+                    self.record_reset(wall, *node, before);
                     self.replay_for_failed_node(now, *node, before);
                     continue;
                 }
             };
-            if let Some(local) = self.rooms.get(name) {
-                for session in local.sessions.values() {
-                    session.inbox.deliver(Message::Event {
-                        change: change.clone(),
-                        index,
-                    });
-                }
-            }
+            self.handle_audience_event(clocks, name, event);
+            self.deliver_event(now, name, event, (change, index));
+            self.former_homes.record(now, name, event, before);
             self.departures.record(change.at, name, event);
             self.handle_room_event((now, wall), name, event, before);
         }
+        self.remove_revoked(clocks, before);
         if change.events.iter().any(Event::is_node_event) {
             self.cancel_stale_replay_requests();
         }
@@ -544,26 +601,29 @@ impl Rooms {
     pub fn restart(&mut self, now: Instant, wall: UnixMillis, state: Arc<State>) {
         self.tracks.clear();
         for (name, room) in state.rooms.iter() {
-            for participant in room.participants.values() {
-                if participant.home == self.node {
-                    for track in participant.tracks.keys() {
-                        self.tracks.insert(track.clone(), name.clone());
-                    }
+            for participant in room.participants.at(self.node) {
+                for track in participant.tracks.keys() {
+                    self.tracks.insert(track.clone(), name.clone());
                 }
             }
         }
+        self.revision = state.revision;
+        let before = std::mem::replace(&mut self.state, Arc::clone(&state));
+        self.former_homes.handle_gap(now, &before, &state);
+        for node in before.all_nodes() {
+            self.record_reset(wall, node.id, &before);
+        }
+        self.restart_audiences(Now { instant: now, wall }, &before);
         for (name, local) in &mut self.rooms {
             let room = state.rooms.get(name);
             for (sid, session) in &mut local.sessions {
-                session.joined |= room
-                    .and_then(|room| room.participants.get(&session.identity))
-                    .is_some_and(|participant| participant.sid == *sid);
-                session.inbox.deliver(Message::Snapshot(state.clone()));
+                session.joined |=
+                    room.is_some_and(|room| room.participants.with_sid(sid).is_some());
+            }
+            for inbox in local.inboxes() {
+                inbox.deliver(Message::Snapshot(state.clone()));
             }
         }
-        self.revision = state.revision;
-        let before = std::mem::replace(&mut self.state, state);
-        let state = Arc::clone(&self.state);
         self.rooms
             .retain(|name, local| !local.sessions.is_empty() || state.rooms.contains_key(name));
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
@@ -646,6 +706,7 @@ impl Rooms {
         let at = now.checked_sub(age).unwrap_or(now);
         let log_time = UnixMillis(data.log_time);
         let only = (!data.only.is_empty()).then(|| ParticipantSid(data.only.clone()));
+        let (reach, is_from_viewer) = (data.reach(), data.is_from_viewer);
         let sent_at = if is_remote {
             self.revision
         } else {
@@ -665,16 +726,13 @@ impl Rooms {
             None if local.is_first_delivery(&message) => {
                 let late = (is_lost && message.is_replayable()).then(|| sent.clone());
                 local.record(origin, sent);
-                let sender = local.remote_senders.entry(message.from.clone());
-                let share = sender
-                    .or_insert_with(|| RemoteSender::new(from))
-                    .add(from, message.payload.len());
-                self.missed += deliver(
-                    (local, room.map(Arc::as_ref)),
-                    &message,
-                    sent_at,
-                    Some(&share),
-                );
+                let share = (!is_from_viewer).then(|| {
+                    let sender = local.remote_senders.entry(message.from.clone());
+                    let sender = sender.or_insert_with(|| RemoteSender::new(from));
+                    sender.add(from, message.payload.len())
+                });
+                self.missed += deliver((local, room), (&message, reach), sent_at, share.as_ref());
+                self.deliver_to_viewers(now, &name, &message, reach);
                 self.update_backpressure(now, &name, &message.from);
                 if let Some(sent) = late {
                     self.replay_late(now, &name, &sent);
@@ -705,8 +763,13 @@ impl Rooms {
         message: Arc<DataOut>,
         Pending { receipt, share }: Pending,
     ) {
-        let room = self.state.rooms.get(name).map(Arc::as_ref);
-        let elsewhere = nodes_of_audience(&self.state, name, self.node, &message);
+        let Some(reach) = self.reach(now, name, &message) else {
+            return;
+        };
+        let is_from_viewer = self.viewer_with_sid(name, &message.from).is_some();
+        let room = self.state.rooms.get(name);
+        let elsewhere = homes_of_recipients(&self.state, name, self.node, &message, reach);
+        let audience_nodes = self.audience_nodes_for(name, &message, reach);
         let standby = if elsewhere.iter().all(|node| self.is_remote(*node)) {
             self.standby(name, &message)
         } else {
@@ -726,17 +789,21 @@ impl Rooms {
             message: Arc::clone(&message),
         };
         if local.is_first_delivery(&message) {
-            self.missed += deliver((local, room), &message, revision, share.as_ref());
+            self.missed += deliver((local, room), (&message, reach), revision, share.as_ref());
             local.cache.push(sent.clone());
             local.record(origin, sent.clone());
+            self.deliver_to_viewers(now, name, &message, reach);
         }
         let reliable = message.channel == Channel::Reliable;
-        for node in elsewhere {
-            let data = to_proto(now, name, &sent, None, revision);
+        for node in elsewhere.union(&audience_nodes) {
+            let mut data = to_proto(now, name, &sent, None, revision);
+            (data.reach, data.is_from_viewer) = (reach.into(), is_from_viewer);
+            // Viewers never delay an acknowledgement or pause a sender.
+            let is_home = elsewhere.contains(node);
             self.outgoing.push(Outgoing {
-                receipt: receipt.clone(),
-                share: share.clone(),
-                ..Outgoing::new(&self.state, node, Body::Data(data), reliable)
+                receipt: receipt.clone().filter(|_| is_home),
+                share: share.clone().filter(|_| is_home),
+                ..Outgoing::new(&self.state, *node, Body::Data(data), reliable)
             });
         }
         if let Some(standby) = standby {
@@ -768,7 +835,7 @@ impl Rooms {
         let room = self.state.rooms.get(name)?;
         let sender = room.participants.get(&message.from_identity)?;
         let has_others = room.participants.len() > 1;
-        let standby = self.state.successor(sender);
+        let standby = self.state.data_standby(name, sender.home);
         standby.filter(|node| has_others && *node != self.node)
     }
 
@@ -782,45 +849,6 @@ impl Rooms {
             .insert(nonce)
     }
 
-    /// Distributes the audio levels of locally published tracks.
-    pub fn distribute_levels(&mut self, levels: &[(TrackSid, f32)]) {
-        let mut by_room: BTreeMap<&RoomName, Vec<(TrackSid, f32)>> = BTreeMap::new();
-        for (track, level) in levels {
-            let own = self.tracks.get(track);
-            let publisher = own.and_then(|name| self.state.rooms.get(name)?.track(track));
-            let forwards = publisher
-                .into_iter()
-                .flat_map(|(one, _)| one.forwards.keys());
-            for room in forwards.chain(own) {
-                by_room
-                    .entry(room)
-                    .or_default()
-                    .push((track.clone(), *level));
-            }
-        }
-        for (name, levels) in by_room {
-            let elsewhere = nodes_for(&self.state, name, self.node, |_| true);
-            for node in elsewhere {
-                let speakers = proto::Speakers {
-                    room: name.0.clone(),
-                    speakers: levels
-                        .iter()
-                        .map(|(track, level)| proto::Speaker {
-                            track: track.0.clone(),
-                            level: *level,
-                        })
-                        .collect(),
-                };
-                let body = Body::Speakers(speakers);
-                self.outgoing
-                    .push(Outgoing::new(&self.state, node, body, false));
-            }
-            if let Some(local) = self.rooms.get(name) {
-                deliver_levels(local, levels.into());
-            }
-        }
-    }
-
     /// Handles a message from another node.
     pub fn receive(&mut self, now: Instant, inbound: Inbound) {
         let from = inbound.from;
@@ -832,6 +860,8 @@ impl Rooms {
             Body::ReplayRequest(request) => self.defer(now, from, Deferred::ReplayRequest(request)),
             Body::ReplayEnd(end) => self.defer(now, from, Deferred::ReplayEnd(inbound.boot, end)),
             Body::Backpressure(update) => self.handle_backpressure(now, from, update),
+            Body::AudienceReport(report) => self.handle_report(now, from, &report),
+            Body::ViewerBackup(backup) => self.handle_backup(now, (from, inbound.boot), backup),
             Body::Speakers(speakers) => {
                 if let Some(local) = self.rooms.get(&RoomName(speakers.room)) {
                     let levels = speakers
@@ -839,46 +869,9 @@ impl Rooms {
                         .into_iter()
                         .map(|speaker| (TrackSid(speaker.track), speaker.level.clamp(0.0, 1.0)))
                         .collect();
-                    deliver_levels(local, levels);
+                    local.deliver_levels(levels);
                 }
             }
-        }
-    }
-
-    /// Builds the part of a takeover claim reply that concerns data messages. The reply reports the
-    /// highest reliable sequence numbers that this node has received from the participant.
-    #[must_use]
-    pub fn claim_reply(
-        &self,
-        now: Instant,
-        name: &RoomName,
-        sid: &ParticipantSid,
-    ) -> proto::ClaimReply {
-        let local = self.rooms.get(name);
-        let others = || {
-            let sessions = local.map(|local| &local.sessions);
-            let sessions = sessions.into_iter().flatten();
-            sessions.filter(|(other, _)| *other != sid)
-        };
-        let dispatched = local.and_then(|local| local.dispatched.get(sid).copied());
-        let cached = local.and_then(|local| local.standby_sequences.get(sid).copied());
-        // `in_room` says whether this node had a recipient for the participant's data messages. If
-        // no message arrived, sessions that just moved here do not count: the messages went to
-        // their previous home.
-        let in_room = if dispatched.is_some() {
-            others().next().is_some()
-        } else {
-            others().any(|(_, other)| !other.is_recently_adopted(now))
-        };
-        proto::ClaimReply {
-            in_room,
-            last_sequence: dispatched.unwrap_or_default(),
-            reached: dispatched
-                .into_iter()
-                .chain(cached)
-                .max()
-                .unwrap_or_default(),
-            ..proto::ClaimReply::default()
         }
     }
 }

@@ -144,6 +144,7 @@ fn message(from: &str, sequence: u32, to: &[&str]) -> Arc<DataOut> {
     Arc::new(DataOut {
         from: ParticipantSid(format!("PA_{from}")),
         from_identity: from.into(),
+        sender: Default::default(),
         channel: Channel::Reliable,
         destinations: to.iter().map(|to| Identity::from(*to)).collect(),
         sequence,
@@ -326,7 +327,7 @@ async fn claim_reply_omits_the_last_data_message_number_if_the_node_stopped_host
     let moves = vec![world.to("anna", 2), world.to("bert", 2)];
     world.apply(Command::Rehome { moves });
     for gone in ["PA_anna", "PA_bert"] {
-        world.hub.unregister(&"r".into(), &gone.into());
+        world.hub.lock().unregister(&"r".into(), &gone.into());
     }
     let (inbox, _receiver) = Inbox::new();
     let bert = ParticipantSid("PA_bert".into());
@@ -357,9 +358,9 @@ async fn data_message_waits_until_the_receiving_nodes_raft_state_is_as_new_as_th
     world.apply(Command::Rehome {
         moves: vec![world.to("ben", 2), world.to("x", 3)],
     });
-    world.hub.unregister(&"r".into(), &"PA_x".into());
+    world.hub.lock().unregister(&"r".into(), &"PA_x".into());
     let sid = ParticipantSid("PA_ben".into());
-    world.hub.unregister(&"r".into(), &sid);
+    world.hub.lock().unregister(&"r".into(), &sid);
     let (inbox, mut receiver) = Inbox::new();
     let name = "r".into();
     assert!(
@@ -371,6 +372,7 @@ async fn data_message_waits_until_the_receiving_nodes_raft_state_is_as_new_as_th
         let message = Arc::new(DataOut {
             from: "PA_x".into(),
             from_identity: "x".into(),
+            sender: Default::default(),
             channel: Channel::Reliable,
             destinations: [].into(),
             sequence,
@@ -417,12 +419,13 @@ async fn new_home_delivers_cached_data_messages_even_if_the_senders_node_restart
         });
         let sid = ParticipantSid("PA_ben".into());
         for gone in ["PA_ben", "PA_x"] {
-            world.hub.unregister(&"r".into(), &gone.into());
+            world.hub.lock().unregister(&"r".into(), &gone.into());
         }
         let name = "r".into();
         let message = Arc::new(DataOut {
             from: "PA_x".into(),
             from_identity: "x".into(),
+            sender: Default::default(),
             channel: Channel::Reliable,
             destinations: [].into(),
             sequence: 1,
@@ -512,7 +515,7 @@ async fn routing_state_of_a_deleted_room_is_freed_when_its_last_session_ends() {
         1,
         "the session has not ended yet"
     );
-    world.hub.unregister(&"r".into(), &"PA_anna".into());
+    world.hub.lock().unregister(&"r".into(), &"PA_anna".into());
     assert_eq!(world.hub.lock().count(), 0);
 }
 
@@ -556,7 +559,7 @@ async fn session_still_registered_after_its_participant_left_is_reported_as_stal
         epoch: None,
     });
     assert!(world.hub.has_stale_sessions(&world.state));
-    world.hub.unregister(&"r".into(), &"PA_alice".into());
+    world.hub.lock().unregister(&"r".into(), &"PA_alice".into());
     assert!(!world.hub.has_stale_sessions(&world.state));
     let (inbox, _receiver) = Inbox::new();
     world

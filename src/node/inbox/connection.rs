@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::extract::ws::{CloseFrame, Message as Frame, WebSocket};
+use bytes::Bytes;
 use flotilla_model::id::UnixMillis;
 use flotilla_net::memory::{Budget, Share};
 use flotilla_signal::proto::{SignalRequest, SignalResponse, signal_request};
@@ -48,10 +49,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const NORMAL: u16 = 1000;
 const TOO_LARGE: u16 = 1009;
 
-/// An item in a socket's send queue.
+/// An item in a socket's send queue. A response is encoded as protobuf.
 #[derive(Debug)]
 enum Outgoing {
-    Response(Box<SignalResponse>, Reservation),
+    Response(Bytes, Reservation),
     /// Flushes the socket, then closes it with WebSocket close code 1000.
     Close,
 }
@@ -154,8 +155,14 @@ impl Connection {
     /// Queues a response. Disconnects and returns false if the queue is full or the socket is
     /// closed.
     #[must_use]
-    pub fn send(&self, response: Box<SignalResponse>) -> bool {
-        let reservation = self.unread.reserve(response.encoded_len());
+    pub fn send(&self, response: &SignalResponse) -> bool {
+        self.send_encoded(response.encode_to_vec().into())
+    }
+
+    /// Like [`Self::send`], for a response that is already encoded as protobuf.
+    #[must_use]
+    pub fn send_encoded(&self, response: Bytes) -> bool {
+        let reservation = self.unread.reserve(response.len());
         let sent = reservation.is_some_and(|reservation| {
             let outgoing = Outgoing::Response(response, reservation);
             self.outgoing.try_send(outgoing).is_ok()
@@ -243,7 +250,7 @@ impl ConnectionIds {
 
 /// Sends one signalling response and closes the WebSocket, without creating a session.
 pub async fn send_and_close(mut socket: WebSocket, response: &SignalResponse, bytes_max: usize) {
-    let frame = encode(&Codec::new(bytes_max), response);
+    let frame = to_frame(Codec::new(bytes_max).encode(response));
     let _ = tokio::time::timeout(WRITE_TIMEOUT, socket.send(frame)).await;
     close(&mut socket, NORMAL, "").await;
 }
@@ -289,7 +296,7 @@ impl ConnectionTask {
                         drop(reservation);
                         let begun = Instant::now();
                         self.ping_bypass_from.get_or_insert(begun + PING_BYPASS_DELAY);
-                        if !self.write(&response, responses.is_empty()).await {
+                        if !self.write(self.codec.frame(response), responses.is_empty()).await {
                             return self.drain_after_error().await;
                         }
                         if begun.elapsed() > SLOW_WRITE {
@@ -389,7 +396,7 @@ impl ConnectionTask {
                 // Answer a ping here if possible. If the write fails, pass the ping to the session.
                 // The session's pong then fails too, which closes the connection.
                 if let Some(pong) = self.pong_for(&request)
-                    && self.write(&pong, true).await
+                    && self.write(self.codec.encode(&pong), true).await
                 {
                     return None;
                 }
@@ -442,8 +449,8 @@ impl ConnectionTask {
 
     /// Writes a response. Without `flush`, it may share a TCP segment with the next one. The
     /// responses to a join then fit into the initial congestion window more often (RFC 6928).
-    async fn write(&mut self, response: &SignalResponse, flush: bool) -> bool {
-        let frame = encode(&self.codec, response);
+    async fn write(&mut self, frame: wire::Frame, flush: bool) -> bool {
+        let frame = to_frame(frame);
         let writing = &self.unread.writing;
         writing.store(self.unread.now(), Ordering::Relaxed);
         let sending = async {
@@ -459,8 +466,8 @@ impl ConnectionTask {
     }
 }
 
-fn encode(codec: &Codec, response: &SignalResponse) -> Frame {
-    match codec.encode(response) {
+fn to_frame(frame: wire::Frame) -> Frame {
+    match frame {
         wire::Frame::Binary(bytes) => Frame::Binary(bytes),
         wire::Frame::Text(text) => Frame::Text(text.into()),
     }

@@ -56,6 +56,8 @@ impl Queued {
             Body::ReplayEnd(end) => end.encoded_len(),
             Body::CheckpointAck(ack) => ack.encoded_len(),
             Body::Backpressure(update) => update.encoded_len(),
+            Body::AudienceReport(report) => report.encoded_len(),
+            Body::ViewerBackup(backup) => backup.encoded_len(),
         };
         body + BYTES_OVERHEAD
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_model::id::{BootId, NodeId};
+use futures_util::future::join_all;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, mpsc};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -318,7 +319,11 @@ impl Mesh for MeshService {
 
     async fn claim(&self, request: Request<ClaimRequest>) -> Result<Response<ClaimReply>, Status> {
         let claims = &self.shared.config.claims;
-        Ok(Response::new(claims.claim(request.into_inner()).await))
+        let mut first = request.into_inner();
+        let batch = std::mem::take(&mut first.batch).into_iter();
+        let batch = join_all(batch.map(|request| claims.claim(request)));
+        let (reply, batch) = tokio::join!(claims.claim(first), batch);
+        Ok(Response::new(ClaimReply { batch, ..reply }))
     }
 
     type TunnelStream =

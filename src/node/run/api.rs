@@ -129,6 +129,7 @@ impl Api<'_> {
             node: self.start.id,
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
+            hub: sessions.hub.clone(),
             paths: self.paths.clone(),
             media: media_stats(&sessions.shards),
             takeovers: sessions.takeover.history.clone(),

@@ -13,12 +13,15 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::membership::Membership;
 use super::{BootstrapMode, Start, Tasks, channels, halted, start_group};
+use crate::audience::Audience;
+use crate::audience::service::ViewerService;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::enroll::Enrollment;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
+use crate::mesh::proto::viewers_server::ViewersServer;
 use crate::mesh::{INBOUND_MAX, Inbound, LocalHealth, LocalNode, Mesh, MeshService, ServiceConfig};
 use crate::regions::Remote;
 use crate::regions::service::RegionService;
@@ -36,6 +39,7 @@ pub(super) struct Member {
     pub(super) mesh: Mesh,
     pub(super) hub: Hub,
     pub(super) takeover: Arc<Takeover>,
+    pub(super) audience: Audience,
     pub(super) paths: PathService,
     pub(super) local_health: LocalHealth,
     pub(super) secret: String,
@@ -128,8 +132,9 @@ impl Member {
             mesh: mesh.clone(),
         };
         let paths = PathService::new(id, mesh.clone());
-        let stop_cluster_port =
-            serve_cluster_port(tasks, port, &channels, remote, (service, paths.clone()));
+        let audience = Audience::new(id, group.clone(), hub.clone(), metrics.clone());
+        let services = (service, paths.clone(), ViewerService(audience.clone()));
+        let stop_cluster_port = serve_cluster_port(tasks, port, &channels, remote, services);
         tokio::select! {
             joined = member.join(&joined) => joined?,
             reason = group.stopped() => return Err(halted(&reason)),
@@ -141,6 +146,7 @@ impl Member {
             mesh,
             hub,
             takeover,
+            audience,
             paths,
             local_health,
             secret,
@@ -157,7 +163,7 @@ fn serve_cluster_port(
     port: Port,
     channels: &Channels,
     remote: Remote,
-    (service, paths): (MeshService, PathService),
+    (service, paths, viewers): (MeshService, PathService, ViewerService),
 ) -> oneshot::Sender<()> {
     let (stop, stopped) = oneshot::channel::<()>();
     let groups = Groups::from(remote.group.clone());
@@ -166,6 +172,7 @@ fn serve_cluster_port(
     let routes = groups.routes(channels).add_service(channels.guard(mesh));
     let routes = routes.add_service(channels.guard(regions));
     let routes = routes.add_service(channels.guard(PathsServer::new(paths)));
+    let routes = routes.add_service(channels.guard(ViewersServer::new(viewers)));
     let routes = routes.into_axum_router().layer(from_fn(admit_callers));
     let channels = channels.clone();
     tasks.spawn(async move {

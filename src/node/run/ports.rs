@@ -12,7 +12,7 @@ use flotilla_net::tcp::limiter::{ConnectionLimiter, ConnectionLimits};
 use flotilla_net::tcp::{Port, PortMetrics, PortQuotas, raise_fd_limit};
 use flotilla_net::udp::{Socket, Waker};
 use tokio::net::TcpListener;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::client_ports::ClientPorts;
 use crate::api;
@@ -35,6 +35,9 @@ impl Ports {
             api::listen(address, false).with_context(|| taken("TCP", key, address))
         };
         let clients = ClientPorts::open(config)?;
+        if let Some(warning) = config.shards_warning() {
+            warn!("{warning}");
+        }
         let further = secondary_addresses(&config.media_ips);
         let (mut media, mut secondary) = (Vec::new(), Vec::new());
         for (shard, address) in config.media_bind().into_iter().enumerate() {

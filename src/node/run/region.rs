@@ -68,9 +68,13 @@ impl Region {
             group.clone(),
             member.hub.clone(),
             shards.clone(),
-            member.takeover.clone(),
+            (member.takeover.clone(), member.audience.clone()),
             metrics.clone(),
         );
+        let per_second = config.services.audience_messages_per_second;
+        member
+            .hub
+            .with_rooms(|rooms, _| rooms.limit_broadcasts(per_second));
         let outcomes = JoinOutcomes::default();
         let follower = Follower {
             node: start.id,
@@ -190,6 +194,11 @@ impl Region {
         if !webhooks::configure(id, &group, &config.all).await {
             tracing::warn!("cannot configure webhooks; retrying");
         }
+        let (hub, metrics) = (self.sessions.hub.clone(), start.metrics.clone());
+        clients.spawn(
+            tasks,
+            infallible(webhooks::viewers::deliver(hub, poster.clone(), metrics)),
+        );
         clients.spawn(tasks, async move {
             while !webhooks::configure(id, &group, &config.all).await {
                 tokio::time::sleep(REGIONS_INTERVAL).await;
@@ -267,7 +276,7 @@ impl Region {
         let (moves, move_queue) = mpsc::channel(drain::MOVE_QUEUE_MAX);
         let plan =
             flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
-        tasks.spawn(infallible(drain::watch(plan, group(), moves)));
+        tasks.spawn(infallible(drain::watch(plan, group(), hub(), moves)));
         tasks.spawn(infallible(drain::execute(id, group(), hub(), move_queue)));
         let (per_second, after) = (config.rebalance_per_second, config.rebalance_after);
         let plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
@@ -275,6 +284,7 @@ impl Region {
         let timeout = sessions.config.resume_timeout;
         let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
         tasks.spawn(infallible(orphans));
+        tasks.spawn(infallible(sessions.audience.clone().leave_vacant_rooms()));
     }
 }
 
@@ -450,6 +460,7 @@ fn session_config(start: &Start) -> SessionConfig {
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,
         revoke_tokens_on_removal: config.services.revoke_tokens_on_removal,
+        audience_after: config.services.audience_after,
         room_presets: config.services.room_presets.clone(),
         ..defaults
     }

@@ -4,21 +4,24 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_control::audience::webhooks::RESUME_WINDOW;
+use flotilla_media::command::Command;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
+use flotilla_model::placement::shard_of;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::media::{self, Channel, Target};
 use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
-use rand::RngCore as _;
 use tracing::info;
 
 use super::{PendingClaim, Sessions, Task, UPGRADE_TIMEOUT};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::receipt::Pending;
+use crate::takeover::checkpoint::CheckpointSender;
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
@@ -32,7 +35,7 @@ impl Sessions {
     /// Looks up a resuming client's participant in the replicated state. Returns `None` if it does
     /// not exist or the token does not match.
     pub async fn find_elsewhere(&self, connect: &Connect) -> Option<Arc<Participant>> {
-        let known = self.find_in(&self.group.state(), connect);
+        let known = self.find_here(connect);
         if known.is_some() {
             return known;
         }
@@ -41,7 +44,7 @@ impl Sessions {
         let read = tokio::time::timeout(READ_TIMEOUT, self.group.read());
         let (read, ()) = tokio::join!(read, self.remote.catch_up());
         read.ok()?.ok()?;
-        self.find_in(&self.group.state(), connect)
+        self.find_here(connect)
     }
 
     /// Delays a resume if this region is isolated or was declared lost. The client may have moved
@@ -92,8 +95,10 @@ impl Sessions {
         })
     }
 
-    fn find_in(&self, state: &State, connect: &Connect) -> Option<Arc<Participant>> {
-        let (room, participant) = participant_of(state, connect)?;
+    /// Like [`Self::find_elsewhere`], but reads only this node's copy of the state.
+    pub fn find_here(&self, connect: &Connect) -> Option<Arc<Participant>> {
+        let state = self.group.state();
+        let (room, participant) = participant_of(&state, connect)?;
         let reconnect = connect.parameters.reconnect.as_ref()?;
         may_adopt(&connect.claims, reconnect, room.as_str(), participant)
             .then(|| participant.clone())
@@ -107,22 +112,14 @@ impl Sessions {
         participant: Arc<Participant>,
     ) -> Option<Inbox> {
         let (inbox, receiver) = Inbox::new();
-        let mut seed = [0; 32];
-        rand::rng().fill_bytes(&mut seed);
         let single = participant.client.single_peer_connection;
         let (former, former_epoch) = (participant.home, participant.epoch);
+        let shard = participant
+            .presence
+            .shard
+            .filter(|_| former == self.config.node && !participant.presence.awaits_client);
         let now = Instant::now();
-        let Connect { claims, parameters } = connect;
-        let session = Session::adopt(
-            now,
-            Adopting {
-                config: self.config.clone(),
-                resuming: Resuming { claims, parameters },
-                participant,
-                seed,
-                wall: UnixMillis(wall_clock_ms()),
-            },
-        );
+        let session = Session::adopt(now, self.adopting(connect, participant));
         let (room, sid) = (session.room(), session.sid());
         if !self
             .hub
@@ -133,11 +130,54 @@ impl Sessions {
         info!(%room, participant = %sid, %former, "taking a session over");
         let restored = self.takeover.adopt_restored(sid);
         let mut task = self.task(session, single, inbox.clone());
+        task.shard = self.shards.assign(task.session.room(), shard);
         task.key = restored.unwrap_or(task.key);
         task.former = (former, former_epoch);
         task.upgrade_deadline = Some(now + UPGRADE_TIMEOUT);
         task.spawn(receiver);
         Some(inbox)
+    }
+
+    /// Continues the session of a viewer that has no session on this node. Returns its inbox, or
+    /// `None` if the token is not that of a present viewer.
+    pub async fn resume_viewer(self: &Arc<Self>, connect: &Connect) -> Option<Inbox> {
+        let claim = connect.claims.viewer.as_ref()?;
+        let name = RoomName(connect.claims.video.as_ref()?.room.clone());
+        let age_max = self.config.refresh_interval + RESUME_WINDOW;
+        let mut viewer = self
+            .audience
+            .take_over(&name, connect, claim, age_max)
+            .await?;
+        let shard = self.shards.assign_viewer(&name);
+        viewer.presence.shard = Some(shard.handle.index as u16);
+        viewer.presence.moves = viewer.presence.moves.saturating_add(1);
+        let ((inbox, receiver), participant) = (Inbox::new(), Arc::new(viewer));
+        let (room, viewers) = self.hub.with_rooms(|rooms, now| {
+            let room = rooms
+                .add_viewer(now, &name, &participant, inbox.clone())
+                .ok()?;
+            Some((room, rooms.roster(&name).1))
+        })?;
+        let single = participant.client.single_peer_connection;
+        let (now, departures) = (Instant::now(), self.hub.departures(&name));
+        let adopting = self.adopting(connect.clone(), participant);
+        let session = Session::resume_viewer(now, adopting, room, viewers, departures);
+        let mut task = self.task(session, single, inbox.clone());
+        task.shard = shard;
+        task.upgrade_deadline = Some(now + UPGRADE_TIMEOUT);
+        task.spawn(receiver);
+        Some(inbox)
+    }
+
+    fn adopting(&self, connect: Connect, participant: Arc<Participant>) -> Adopting {
+        let Connect { claims, parameters } = connect;
+        Adopting {
+            config: self.config.clone(),
+            resuming: Resuming { claims, parameters },
+            participant,
+            seed: rand::random(),
+            wall: UnixMillis(wall_clock_ms()),
+        }
     }
 }
 
@@ -161,7 +201,7 @@ impl Task {
             sid: self.session.sid().clone(),
             epoch,
             key: self.key,
-            shard: self.shard.clone(),
+            shard: self.shard.handle.clone(),
         }
     }
 
@@ -196,10 +236,20 @@ impl Task {
         snapshot: ConnectionSnapshot,
         credit: SendCredit,
     ) {
-        if let Some(epoch) = self.session.epoch() {
+        if self.session.is_viewer() {
+            CheckpointSender::grant_to_viewer(&self.shard.handle, self.key.peer(target), credit);
+        } else if let Some(epoch) = self.session.epoch() {
             let session = self.session_ref(epoch);
             self.checkpoints
                 .send_connection(&session, target, snapshot, credit);
+        }
+    }
+
+    /// Sends the first checkpoints of a viewer that has been promoted.
+    pub(super) async fn begin_checkpoints(&mut self) {
+        self.checkpoint_session();
+        for peer in self.key.peers() {
+            self.shard.handle.command(Command::Export { peer }).await;
         }
     }
 
@@ -220,7 +270,12 @@ impl Task {
         if let Some(new_home) = takeover.new_home(&session) {
             let snapshots = proxy::start(&session, new_home).await;
             self.flush_reliable(receiver);
-            takeover.offer_proxy(&session, new_home, &snapshots);
+            // Relay links connect shards of the same index.
+            let state = self.node.group.state();
+            let shards = state.node(new_home).map(|node| node.relay_addresses.len());
+            if shards.is_none_or(|shards| shard_of(&session.room, shards) == session.shard.index) {
+                takeover.offer_proxy(&session, new_home, &snapshots);
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use flotilla_control::takeover::credit::CreditTracker;
-use flotilla_media::command::Command;
+use flotilla_media::command::{Command, PeerId};
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
@@ -24,7 +24,7 @@ use tracing::debug;
 use super::{SessionRef, TARGETS, Takeover};
 use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, proto};
-use crate::shard::ShardCommand;
+use crate::shard::{ShardCommand, ShardHandle};
 
 /// Sends one session's takeover checkpoints to its standbys.
 pub(crate) struct CheckpointSender {
@@ -107,6 +107,14 @@ impl CheckpointSender {
         self.send(&state, session, &checkpoint, &successors);
     }
 
+    /// Lets a viewer's connection use the SRTP indexes in `credit` at once. No other node ever gets
+    /// its keys.
+    pub(crate) fn grant_to_viewer(shard: &ShardHandle, peer: PeerId, credit: SendCredit) {
+        if !credit.is_empty() {
+            shard.offer(ShardCommand::Engine(Command::GrantCredit { peer, credit }));
+        }
+    }
+
     pub(crate) fn send_session(&mut self, session: &SessionRef, snapshot: &SessionSnapshot) {
         let cipher = &self.takeover.cipher;
         let parts = proto::Checkpoint {
@@ -121,6 +129,7 @@ impl CheckpointSender {
     /// node.
     fn store(&self, session: &SessionRef, parts: proto::Checkpoint) -> proto::Checkpoint {
         let checkpoint = proto::Checkpoint {
+            room: session.room.0.clone(),
             sid: session.sid.0.clone(),
             epoch: session.epoch.0,
             ..parts

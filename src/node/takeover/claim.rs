@@ -2,10 +2,9 @@
 //! the other nodes.
 //!
 //! The previous home ends the session and offers to forward the client's packets. Standbys reply
-//! with their checkpoints. Every node reports the last reliable data message that it received from
-//! the client.
+//! with their checkpoints. The room's homes report the last reliable data message that they
+//! received from the client.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -139,13 +138,8 @@ impl Takeover {
     fn recipients(&self, claim: &Claim) -> Vec<(NodeId, Duration)> {
         let (state, mesh) = (self.group.state(), self.hub.mesh());
         let links = mesh.health();
-        let mut nodes: BTreeSet<_> = state
-            .takeover_sources(&claim.session.room, claim.previous_home)
-            .map(|node| node.id)
-            .collect();
-        if !state.nodes.contains_key(&claim.previous_home) {
-            nodes.extend(state.remote_standby(&claim.session.sid, claim.previous_home));
-        }
+        let SessionRef { room, sid, .. } = &claim.session;
+        let nodes = self.hub.takeover_sources(room, sid, claim.previous_home);
         let recipients = nodes.into_iter().filter_map(|node| {
             let link = links.get(&node).filter(|link| link.connected)?;
             if state.nodes.contains_key(&node) {
@@ -168,6 +162,7 @@ impl Takeover {
             sid: session.sid.0.clone(),
             epoch: session.epoch.0,
             new_home: self.node.0,
+            batch: Vec::new(),
         };
         tokio::select! {
             biased;

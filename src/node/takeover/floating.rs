@@ -55,10 +55,8 @@ impl Takeover {
             .values()
             .filter(|room| room.homes.contains_key(&self.node))
         {
-            for participant in room.participants.values() {
-                if participant.home != self.node
-                    || self.hub.has_session(&room.name, &participant.sid)
-                {
+            for participant in room.participants.at(self.node) {
+                if self.hub.has_session(&room.name, &participant.sid) {
                     continue;
                 }
                 let snapshots = self.open_checkpoint(&state, participant, address, local);
@@ -71,7 +69,7 @@ impl Takeover {
                     sid: participant.sid.clone(),
                     epoch: participant.epoch,
                     key: shards.new_session_key(),
-                    shard: shards.of_room(room.name.as_str()).clone(),
+                    shard: shards.of_room(&room.name).clone(),
                 };
                 self.restore_session(session, participant, address, snapshots)
                     .await;

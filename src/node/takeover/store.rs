@@ -3,13 +3,13 @@
 //! Local sessions and other nodes add encrypted checkpoints. Takeover claims and floating IP
 //! failovers read them, and the `Follower` task removes them. Callers pass in the current time.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
-use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
+use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
 use flotilla_signal::media::Target;
 
@@ -39,6 +39,8 @@ pub struct Store {
 
 #[derive(Default)]
 struct Entry {
+    /// The participant's room, if a checkpoint has named it.
+    room: Option<RoomName>,
     checkpoint: Option<StoredCheckpoint>,
     /// The epoch and arrival time of the last takeover claim from another node.
     claim: Option<(Epoch, Instant)>,
@@ -93,7 +95,11 @@ impl Store {
         if entries.len() >= PARTICIPANTS_MAX && !entries.contains_key(&sid) {
             return false;
         }
-        let stored = &mut entries.entry(sid).or_default().checkpoint;
+        let entry = entries.entry(sid).or_default();
+        if entry.room.is_none() && !checkpoint.room.is_empty() {
+            entry.room = Some(checkpoint.room.as_str().into());
+        }
+        let stored = &mut entry.checkpoint;
         stored.get_or_insert_default().merge(now, checkpoint)
     }
 
@@ -201,20 +207,25 @@ impl Store {
     /// Checkpoints expire once this node is no longer a standby, because they get no updates and
     /// become unsafe to restore.
     pub fn expire(&self, now: Instant, state: &State) {
-        let needed: HashSet<_> = participants(state)
-            .filter(|one| one.home == self.node || state.standbys(one).any(|id| id == self.node))
-            .map(|one| &one.sid)
-            .collect();
         self.lock().retain(|sid, entry| {
+            let room = entry.room.as_ref().and_then(|room| state.rooms.get(room));
+            // A node of an older version does not name the room.
+            let is_unnamed = entry.room.is_none() && entry.checkpoint.is_some();
+            let all = state.rooms.values().take_while(|_| is_unnamed);
+            let mut rooms = room.into_iter().chain(all);
+            let participant = rooms.find_map(|room| room.participants.with_sid(sid));
+            let is_needed = participant.is_some_and(|one| {
+                one.home == self.node || state.standbys(one).any(|id| id == self.node)
+            });
             entry.checkpoint.take_if(|stored| {
                 let since = stored.unneeded_since.unwrap_or(now);
-                stored.unneeded_since = (!needed.contains(sid)).then_some(since);
-                stored.unneeded_since.is_some() && since + RETENTION <= now
+                stored.unneeded_since = (!is_needed).then_some(since);
+                !is_needed && since + RETENTION <= now
             });
             entry.claim.take_if(|(_, at)| *at + RETENTION <= now);
             entry.proxy.take_if(|proxy| proxy.expires <= now);
             entry.checkpoint.is_some()
-                || needed.contains(sid)
+                || is_needed
                 || entry.claim.is_some()
                 || entry.proxy.is_some()
                 || entry.awaiting_resume.is_some()
@@ -331,7 +342,7 @@ impl StoredCheckpoint {
             };
             (self.received_at, self.unneeded_since) = ([None; 2], None);
         }
-        (parts.sid, parts.epoch) = (new.sid, new.epoch);
+        (parts.room, parts.sid, parts.epoch) = (new.room, new.sid, new.epoch);
         parts.number = new.number;
         let is_accepted = |part: &[u8]| (1..=PART_BYTES_MAX).contains(&part.len());
         for (at, part) in self

@@ -150,7 +150,9 @@ fn code(rejection: &Rejection) -> Code {
         | Rejection::DispatchNotFound
         | Rejection::NodeNotFound => Code::NotFound,
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
-        Rejection::RoomFull | Rejection::LimitExceeded(_) => Code::ResourceExhausted,
+        Rejection::RoomFull | Rejection::LimitExceeded(_) | Rejection::AudienceOnly => {
+            Code::ResourceExhausted
+        }
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::Unauthenticated,
         _ => Code::Aborted,
     }

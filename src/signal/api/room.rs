@@ -3,6 +3,8 @@
 //! Each handler turns a request into a command, a query or a data message. `flotilla-node` executes
 //! the resulting [`Call`] and then uses the types here to encode the response.
 
+use std::collections::BTreeMap;
+
 use flotilla_model::State;
 use flotilla_model::command::{Command, Outcome, ParticipantUpdate, Rejection, Reply};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
@@ -30,7 +32,7 @@ pub struct Responder {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ResponseKind {
-    Room(Vec<crate::config::EnabledCodec>),
+    Room(RoomWriter),
     DeleteRoom,
     RemoveParticipant,
     Muted,
@@ -39,6 +41,58 @@ enum ResponseKind {
     /// The response to `MoveParticipant` or `ForwardParticipant`. Holds the destination room and
     /// the participant's identity.
     Transfer(RoomName, Identity),
+}
+
+/// Converts rooms to protobuf.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct RoomWriter {
+    codecs: Vec<crate::config::EnabledCodec>,
+    viewers: BTreeMap<RoomName, u32>,
+}
+
+impl RoomWriter {
+    fn room(&self, room: &Room) -> proto::Room {
+        let viewers = self.viewers.get(&room.name).copied().unwrap_or(0);
+        convert::room(room, viewers, &self.codecs)
+    }
+}
+
+/// Encodes a `ListParticipantsResponse` in parts, so that a long list is never in memory at once.
+#[derive(Debug)]
+pub struct ListWriter {
+    format: Format,
+    has_begun: bool,
+}
+
+impl ListWriter {
+    /// Encodes the next participants.
+    pub fn write(&mut self, participants: Vec<proto::ParticipantInfo>) -> Vec<u8> {
+        if self.format == Format::Protobuf {
+            return proto::ListParticipantsResponse { participants }.encode_to_vec();
+        }
+        let mut bytes = Vec::new();
+        for participant in &participants {
+            let is_first = !std::mem::replace(&mut self.has_begun, true);
+            bytes.extend(if is_first {
+                &b"{\"participants\":["[..]
+            } else {
+                b","
+            });
+            bytes.extend(self.format.write(participant));
+        }
+        bytes
+    }
+
+    /// Returns the last bytes of the response.
+    #[must_use]
+    pub fn finish(self) -> Vec<u8> {
+        if self.has_begun {
+            b"]}".to_vec()
+        } else {
+            self.format
+                .write(&proto::ListParticipantsResponse::default())
+        }
+    }
 }
 
 /// A read-only `RoomService` request.
@@ -51,7 +105,7 @@ pub struct Query {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum QueryKind {
-    Rooms(Vec<String>, Vec<crate::config::EnabledCodec>),
+    Rooms(Vec<String>, RoomWriter),
     Participants(RoomName),
     Participant(RoomName, Identity),
 }
@@ -110,7 +164,14 @@ impl ApiRequest<'_> {
     }
 
     fn room_response(&self) -> ResponseKind {
-        ResponseKind::Room(self.config.enabled_codecs.clone())
+        ResponseKind::Room(self.room_writer())
+    }
+
+    fn room_writer(&self) -> RoomWriter {
+        RoomWriter {
+            codecs: self.config.enabled_codecs.clone(),
+            viewers: self.viewers.clone(),
+        }
     }
 }
 
@@ -184,10 +245,7 @@ pub(super) fn move_or_forward(
 pub(super) fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     request.require(|video| video.room_list)?;
     let body: proto::ListRoomsRequest = request.read()?;
-    Ok(request.read_state(QueryKind::Rooms(
-        body.names,
-        request.config.enabled_codecs.clone(),
-    )))
+    Ok(request.read_state(QueryKind::Rooms(body.names, request.room_writer())))
 }
 
 pub(super) fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
@@ -380,9 +438,7 @@ impl Responder {
         })?;
         let format = self.format;
         Ok(match (&self.kind, &reply.outcome) {
-            (ResponseKind::Room(codecs), Outcome::Room(room)) => {
-                format.write(&convert::room(room, codecs))
-            }
+            (ResponseKind::Room(writer), Outcome::Room(room)) => format.write(&writer.room(room)),
             (ResponseKind::Transfer(..), _) => format.write(&proto::MoveParticipantResponse {}),
             (ResponseKind::DeleteRoom, _) => format.write(&proto::DeleteRoomResponse {}),
             (ResponseKind::RemoveParticipant, _) => {
@@ -408,6 +464,32 @@ impl Responder {
 }
 
 impl Query {
+    /// Returns the room whose viewers belong to the response. Also returns the identity, if the
+    /// request asks for only one participant.
+    #[must_use]
+    pub const fn subject(&self) -> Option<(&RoomName, Option<&Identity>)> {
+        match &self.kind {
+            QueryKind::Rooms(..) => None,
+            QueryKind::Participants(room) => Some((room, None)),
+            QueryKind::Participant(room, identity) => Some((room, Some(identity))),
+        }
+    }
+
+    /// Encodes the response to `GetParticipant` for a viewer.
+    #[must_use]
+    pub fn write_viewer(&self, viewer: &proto::ParticipantInfo) -> Vec<u8> {
+        self.format.write(viewer)
+    }
+
+    /// Returns the encoder for the response to `ListParticipants` in a room with viewers.
+    #[must_use]
+    pub const fn list_writer(&self) -> ListWriter {
+        ListWriter {
+            format: self.format,
+            has_begun: false,
+        }
+    }
+
     /// Runs the query against `state` and encodes the response.
     ///
     /// # Errors
@@ -416,13 +498,13 @@ impl Query {
     pub fn run(&self, state: &State) -> Result<Vec<u8>, ApiError> {
         let format = self.format;
         Ok(match &self.kind {
-            QueryKind::Rooms(names, codecs) => {
+            QueryKind::Rooms(names, writer) => {
                 let wanted = |room: &Room| {
                     names.is_empty() || names.iter().any(|name| name == room.name.as_str())
                 };
                 let rooms = state.rooms.values().filter(|room| wanted(room));
                 format.write(&proto::ListRoomsResponse {
-                    rooms: rooms.map(|room| convert::room(room, codecs)).collect(),
+                    rooms: rooms.map(|room| writer.room(room)).collect(),
                 })
             }
             QueryKind::Participants(room) => {
@@ -446,23 +528,33 @@ impl Query {
 }
 
 impl SendData {
-    /// Builds the data message for the room's sessions.
+    /// Returns the destination sids that belong to no logged participant of `room`.
+    #[must_use]
+    #[expect(deprecated, reason = "older server SDKs send it")]
+    pub fn unknown_sids(&self, room: &Room) -> Vec<String> {
+        let sids = self.request.destination_sids.iter();
+        let unknown = sids.filter(|sid| room.participants.with_sid(&sid.as_str().into()).is_none());
+        unknown.cloned().collect()
+    }
+
+    /// Builds the data message for the room's sessions. `viewers` are the identities that belong to
+    /// [`Self::unknown_sids`].
     ///
     /// # Errors
     ///
     /// Returns `invalid_argument` if the encoded packet exceeds the message size limit.
     #[expect(deprecated, reason = "receivers read the deprecated fields")]
-    pub fn message(&self, room: &Room) -> Result<DataOut, ApiError> {
+    pub fn message(&self, room: &Room, viewers: Vec<Identity>) -> Result<DataOut, ApiError> {
         let body = &self.request;
         let mut destinations: Vec<Identity> = body
             .destination_identities
             .iter()
             .map(|identity| Identity(identity.clone()))
             .collect();
-        let named = |sid: &ParticipantSid| body.destination_sids.iter().any(|s| s == sid.as_str());
         if !body.destination_sids.is_empty() {
-            let by_sid = room.participants.values().filter(|p| named(&p.sid));
-            destinations.extend(by_sid.map(|participant| participant.identity.clone()));
+            let sids = body.destination_sids.iter();
+            let logged = sids.filter_map(|sid| room.participants.with_sid(&sid.as_str().into()));
+            destinations.extend(logged.map(|one| one.identity.clone()).chain(viewers));
             if destinations.is_empty() {
                 // All named recipients have left. Add a placeholder, because an empty list means
                 // broadcast.
@@ -496,6 +588,7 @@ impl SendData {
             sequence: 0,
             content: content::USER,
             payload: payload.into(),
+            sender: Default::default(),
         })
     }
 

@@ -88,6 +88,7 @@ pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Ca
         sequence: 0,
         content: content::RPC_REQUEST,
         payload: packet.encode_to_vec().into(),
+        sender: Default::default(),
     };
     let timeout = Duration::from_millis(response_timeout_ms.into());
     Ok(Call::Rpc(Rpc {

@@ -29,6 +29,7 @@ fn call_with(
 ) -> Result<Call, ApiError> {
     let body = body.to_string();
     let request = ApiRequest {
+        viewers: &Default::default(),
         method,
         format: Format::Json,
         body: body.as_bytes(),
@@ -291,6 +292,7 @@ fn content_type_selects_json_or_protobuf() {
         ..proto::CreateRoomRequest::default()
     };
     let request = ApiRequest {
+        viewers: &Default::default(),
         method: "CreateRoom",
         format: Format::Protobuf,
         body: &body.encode_to_vec(),
@@ -332,7 +334,7 @@ fn api_data_message_reaches_only_its_destinations() {
         json!({"room": "room", "data": "aGk=", "kind": "LOSSY", "topic": "t", "nonce": "AAAAAAAAAAAAAAAAAAAAAA=="}),
     );
     assert_eq!(broadcast.nonce, Some([0; 16]));
-    let message = broadcast.message(world.room()).expect("short");
+    let message = broadcast.message(world.room(), Vec::new()).expect("short");
     assert_eq!(
         (message.channel, message.destinations.len()),
         (Channel::Lossy, 0)
@@ -348,14 +350,14 @@ fn api_data_message_reaches_only_its_destinations() {
     );
 
     let by_sid = send(json!({"room": "room", "destinationSids": [bob]}));
-    let by_sid = by_sid.message(world.room()).expect("short");
+    let by_sid = by_sid.message(world.room(), Vec::new()).expect("short");
     assert_eq!(by_sid.destinations, [Identity::from("bob")]);
     assert_eq!(
         inspect(&by_sid.payload).map(|seen| seen.destinations.len()),
         Ok(1)
     );
     let gone = send(json!({"room": "room", "destinationSids": ["PA_gone"]}));
-    let gone = gone.message(world.room()).expect("short");
+    let gone = gone.message(world.room(), Vec::new()).expect("short");
     assert!(!gone.is_for(&"bob".into()));
 }
 
@@ -413,6 +415,7 @@ fn data_message_size_limit_applies_to_the_whole_encoded_packet() {
             ..proto::SendDataRequest::default()
         };
         let request = ApiRequest {
+            viewers: &Default::default(),
             method: "SendData",
             format: Format::Protobuf,
             body: &body.encode_to_vec(),
@@ -424,7 +427,7 @@ fn data_message_size_limit_applies_to_the_whole_encoded_packet() {
         let Ok(Call::Send(send)) = parse(&request, &mut IdSource::new([9; 32])) else {
             panic!("a message");
         };
-        send.message(world.room())
+        send.message(world.room(), Vec::new())
     };
     let envelope = message(limit / 2).expect("short").payload.len() - limit / 2;
     let longest = message(limit - envelope).expect("just short enough");
@@ -468,6 +471,7 @@ proptest! {
             "SendData", "UpdateRoomMetadata",
         ];
         let request = ApiRequest {
+viewers: &Default::default(),
             method: methods[method],
             format: if json { Format::Json } else { Format::Protobuf },
             body: &body,

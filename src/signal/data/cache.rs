@@ -184,6 +184,7 @@ mod tests {
         Arc::new(DataOut {
             from: "PA_a".into(),
             from_identity: "a".into(),
+            sender: Default::default(),
             channel: Channel::Reliable,
             destinations: Vec::new(),
             sequence,

@@ -101,7 +101,7 @@ impl Live {
     ) {
         if let Some((publisher, _)) = self.room.track(track)
             && self.subscribed.contains(track)
-            && self.is_visible(publisher)
+            && self.is_visible(core, publisher)
         {
             self.qualities.update(core, publisher.sid.clone(), quality);
         }

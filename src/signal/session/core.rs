@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use flotilla_model::command::Command;
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Client;
@@ -17,6 +18,7 @@ use crate::config::{EnabledCodec, SessionConfig};
 use crate::id_source::IdSource;
 use crate::media::{self, Quirks};
 use crate::quirks::{has_rust_core, quirks};
+use crate::roster::{Infos, View};
 use crate::token::Claims;
 
 #[derive(Debug)]
@@ -52,6 +54,12 @@ pub(super) struct Core {
     pub(super) replays_pending: bool,
     /// The room's recent departures, for the next full participant list.
     pub(super) departures: Option<Vec<super::Departure>>,
+    /// The room's encoded participants, for the next full participant list.
+    pub(super) infos: Infos,
+    /// Whether the participant is a viewer, and so not in the Raft log.
+    pub(super) is_viewer: bool,
+    /// The room's number of viewers on all nodes.
+    pub(super) viewers: u32,
     pub(super) discards: Discards,
     outputs: VecDeque<Output>,
     /// Time of the input that is being handled.
@@ -100,6 +108,9 @@ impl Core {
             peers_pending: false,
             replays_pending: false,
             departures: None,
+            infos: Infos::default(),
+            is_viewer: false,
+            viewers: 0,
             discards: Discards::default(),
             outputs: VecDeque::new(),
             now: started,
@@ -154,6 +165,20 @@ impl Core {
             self.output(Output::Reply(Box::new(proto::SignalResponse {
                 message: Some(message),
             })));
+        }
+    }
+
+    pub(super) fn reply_encoded(&mut self, response: Bytes) {
+        if self.connected {
+            self.output(Output::Encoded(response));
+        }
+    }
+
+    pub(super) const fn view(&self) -> View {
+        if self.is_viewer {
+            View::Stage
+        } else {
+            View::Room
         }
     }
 

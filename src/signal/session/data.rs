@@ -4,7 +4,7 @@
 //! participants are filtered, deduplicated and passed to the media engine. They are queued until
 //! the client's data channel opens.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,8 +44,8 @@ struct Queue {
 /// Longest wait of a lossy message for its data channel to open.
 const LOSSY_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Size threshold for the map of per-sender sequence numbers. At this size, the session evicts
-/// senders that have left the room.
+/// When the map of per-sender sequence numbers exceeds the room's size by this much, the session
+/// evicts senders that have left the room.
 const SENDERS_MAX: usize = 1024;
 
 impl Channels {
@@ -134,7 +134,7 @@ impl Live {
                     "gap in the client's data sequence numbers");
             }
         }
-        match self.rewrite_for_delivery(channel, payload, routing) {
+        match self.rewrite_for_delivery(core, channel, payload, routing) {
             Some(out) => core.output(Output::Data(Arc::new(out))),
             None => core.discards.malformed_data += 1,
         }
@@ -151,6 +151,7 @@ impl Live {
     /// Rewrites the packet's sender, sequence number and destinations for delivery.
     fn rewrite_for_delivery(
         &self,
+        core: &Core,
         channel: Channel,
         payload: &[u8],
         routing: RoutingFields,
@@ -168,7 +169,9 @@ impl Live {
             (false, true) => &routing.participant_identity,
             (false, false) => self.me.identity.as_str(),
         };
-        let sequence = if hidden || channel != Channel::Reliable || routing.sequence == 0 {
+        // A message without a number is never cached or replayed.
+        let is_unnumbered = hidden || core.is_viewer || channel != Channel::Reliable;
+        let sequence = if is_unnumbered || routing.sequence == 0 {
             0
         } else {
             routing
@@ -191,6 +194,7 @@ impl Live {
             sequence,
             content: routing.content,
             payload,
+            sender: self.introduction(core),
         })
     }
 
@@ -212,16 +216,19 @@ impl Live {
         if !routing.destinations.is_empty() || routing.destination_sids.is_empty() {
             return routing.destinations.clone();
         }
-        self.room
-            .participants
-            .values()
-            .filter(|p| {
-                routing
-                    .destination_sids
-                    .iter()
-                    .any(|sid| sid == p.sid.as_str())
-            })
-            .map(|participant| participant.identity.clone())
+        let sids: BTreeSet<_> = routing
+            .destination_sids
+            .iter()
+            .map(String::as_str)
+            .collect();
+        let present = &self.room.participants;
+        let logged = sids
+            .iter()
+            .filter_map(|sid| present.with_sid(&(*sid).into()));
+        let introduced = self.introduced().filter(|info| sids.contains(&*info.sid));
+        let logged = logged.map(|one| one.identity.clone());
+        logged
+            .chain(introduced.map(|info| Identity(info.identity)))
             .collect()
     }
 
@@ -256,9 +263,10 @@ impl Live {
             .room
             .participants
             .get(&message.from_identity)
-            .filter(|sender| sender.sid == message.from);
-        if let Some(sender) = sender.map(Arc::clone) {
-            self.ensure_announced(core, &sender);
+            .filter(|sender| sender.sid == message.from && self.is_visible(core, sender));
+        match sender.map(Arc::clone) {
+            Some(sender) => self.ensure_announced(core, &sender),
+            None => self.introduce(core, message),
         }
         self.send_data(core, message.channel, message.payload.clone());
     }
@@ -267,10 +275,9 @@ impl Live {
     /// higher number from this sender.
     fn accept(&mut self, message: &DataOut) -> bool {
         let received = &mut self.channels.received;
-        if received.len() >= SENDERS_MAX && !received.contains_key(&message.from) {
-            let present: std::collections::BTreeSet<_> =
-                self.room.participants.values().map(|p| &p.sid).collect();
-            received.retain(|sid, _| present.contains(sid));
+        let present = &self.room.participants;
+        if received.len() >= SENDERS_MAX + present.len() && !received.contains_key(&message.from) {
+            received.retain(|sid, _| present.with_sid(sid).is_some());
         }
         let last = received.entry(message.from.clone()).or_default();
         if message.sequence <= *last {
@@ -337,7 +344,7 @@ impl Live {
     /// includes senders that have left the room, because their messages may still be replayed.
     pub(super) fn note_received(&mut self, sender: ParticipantSid, sequence: u32) {
         let received = &mut self.channels.received;
-        let is_present = || self.room.participants.values().any(|p| p.sid == sender);
+        let is_present = || self.room.participants.with_sid(&sender).is_some();
         if received.len() < SENDERS_MAX || is_present() {
             let last = received.entry(sender).or_default();
             *last = sequence.max(*last);

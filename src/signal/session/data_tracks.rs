@@ -173,7 +173,7 @@ impl Live {
         let others = self
             .room
             .participants
-            .values()
+            .with_tracks()
             .filter(|one| one.sid != self.me.sid);
         others.flat_map(|one| {
             one.data_tracks
@@ -286,6 +286,7 @@ impl Live {
             sequence: 0,
             content: 0,
             payload: packet.to_vec().into(),
+            sender: bytes::Bytes::new(),
         };
         match message.data_track(&self.room) {
             Some(_) => core.output(Output::Data(Arc::new(message))),

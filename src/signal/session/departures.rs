@@ -7,14 +7,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
-use flotilla_model::participant::LeaveReason;
+use flotilla_model::map::changes;
+use flotilla_model::participant::{LeaveReason, Participant};
 use livekit_protocol as proto;
+use prost::Message as _;
 
 use super::core::Core;
 use super::live::Live;
 use super::update::{send_speakers, speaker};
+use crate::roster::List;
 
 /// How long a departure is kept, in milliseconds. It exceeds the ping and resume timeouts together.
 const AGE_MS_MAX: u64 = 120_000;
@@ -31,6 +35,20 @@ pub struct Departure {
     version: u32,
     reason: LeaveReason,
     at: UnixMillis,
+    was_on_stage: bool,
+}
+
+impl Departure {
+    fn of(participant: &Participant, reason: LeaveReason, at: UnixMillis) -> Self {
+        Self {
+            sid: participant.sid.clone(),
+            identity: participant.identity.clone(),
+            version: participant.version,
+            reason,
+            at,
+            was_on_stage: participant.is_on_stage(),
+        }
+    }
 }
 
 /// The recent departures from all rooms, oldest first.
@@ -60,13 +78,7 @@ impl Departures {
         if self.0.len() == KEPT_MAX {
             self.0.pop_front();
         }
-        let departure = Departure {
-            sid: participant.sid.clone(),
-            identity: participant.identity.clone(),
-            version: participant.version,
-            reason,
-            at,
-        };
+        let departure = Departure::of(participant, reason, at);
         self.0.push_back((room.clone(), departure));
     }
 
@@ -83,26 +95,29 @@ impl Departures {
 
 impl Live {
     /// Ends all active speakers, and returns the updates that remove the participants which the
-    /// client may wrongly still list. `listed` holds the participants that this session reported.
-    pub(super) fn missed_departures(
-        &mut self,
-        core: &mut Core,
-        listed: impl Iterator<Item = (ParticipantSid, Identity, u32)>,
-    ) -> Vec<proto::ParticipantInfo> {
-        let listed = listed.map(|(sid, identity, version)| Departure {
-            sid,
-            identity,
-            version: version.saturating_add(1),
-            reason: LeaveReason::Unknown,
-            at: self.me.joined_at,
-        });
+    /// client may wrongly still list. `list` holds the participants that this session reported.
+    pub(super) fn missed_departures(&mut self, core: &mut Core, list: &List) -> Vec<Bytes> {
         let recorded = core.departures.take();
+        let changed = changes(list, &self.room.participants).filter_map(|(_, old, _)| old);
+        let changed = changed.filter(|one| core.view().shows(one));
+        let listed = changed.map(|one| Departure::of(one, LeaveReason::Unknown, self.me.joined_at));
+        let listed = listed.map(|departure| Departure {
+            version: departure.version.saturating_add(1),
+            ..departure
+        });
         let is_resume = recorded.is_some();
         let is_missed =
             |departure: &Departure| match self.room.participants.get(&departure.identity) {
                 _ if departure.at < self.me.joined_at => false,
+                _ if core.is_viewer
+                    && (!departure.was_on_stage || departure.identity == core.identity) =>
+                {
+                    false
+                }
                 // From protocol 12, a client replaces a participant whose identity has returned.
-                Some(one) if self.is_visible(one) => one.sid != departure.sid && core.protocol < 12,
+                Some(one) if self.is_visible(core, one) => {
+                    one.sid != departure.sid && core.protocol < 12
+                }
                 _ => true,
             };
         // A recorded departure replaces a listed one, because it has the reason.
@@ -114,9 +129,9 @@ impl Live {
 
         // A previous home may have reported any publisher as a speaker. The next audio levels
         // restore the participants that still speak.
-        let audible = self.room.participants.values();
-        let audible =
-            audible.filter(|one| is_resume && self.is_visible(one) && one.permission.can_publish);
+        let audible = self.room.participants.stage();
+        let audible = audible
+            .filter(|one| is_resume && self.is_visible(core, one) && one.permission.can_publish);
         let mut silent: BTreeSet<_> = audible.map(|one| one.sid.clone()).collect();
         silent.extend(missed.keys().cloned().chain(self.take_speakers()));
         send_speakers(core, silent.iter().map(|sid| speaker(sid, 0)).collect());
@@ -131,7 +146,7 @@ impl Live {
                 disconnect_reason: departure.reason as i32,
                 ..proto::ParticipantInfo::default()
             });
-        infos.collect()
+        infos.map(|info| info.encode_to_vec().into()).collect()
     }
 }
 

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use flotilla_model::command::{Command, CreateRoom, Join, Outcome, Rejection, Reply};
 use flotilla_model::data_track::DataTrackChange;
 use flotilla_model::event::RoomEvent;
+use flotilla_model::id::{NodeId, ParticipantSid};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
-use proto::signal_response::Message;
 
 use super::core::{Core, Flow};
 use super::live::Live;
@@ -21,10 +21,11 @@ use super::proposals::Purpose;
 use super::{CommitError, Input, Output, data_tracks};
 use crate::config::PROTOCOL;
 use crate::connect::{HttpError, JoinParameters};
-use crate::convert;
 use crate::data::DataOut;
 use crate::media;
 use crate::room_config::RoomTemplate;
+use crate::token::Claims;
+use crate::{convert, wire};
 
 /// A join that has been proposed through Raft but not yet applied.
 #[derive(Debug)]
@@ -60,24 +61,9 @@ impl Pending {
                 .map(|(key, value)| (key.clone(), value.clone())),
         );
         let claims = &core.claims;
-        let join = Join {
-            room: core.room.clone(),
-            create: None,
-            sid: core.sid.clone(),
-            identity: core.identity.clone(),
-            name: claims.name.clone(),
-            metadata: claims.metadata.clone(),
-            attributes: claims.attributes.clone(),
-            kind: claims.kind_number(),
-            kind_details: claims.kind_detail_numbers(),
-            permission: claims.permission(),
-            token_issued_at: claims.issued_at(),
-            auto_subscribe: parameters.auto_subscribe,
-            client,
-            home: core.config.node,
-            setup: None,
-            owner: claims.owner.as_deref().map(Into::into),
-        };
+        let mut join = join_of(claims, &parameters, core.sid.clone(), core.config.node);
+        let audience_after = Some(core.config.audience_after).filter(|after| *after > 0);
+        join.audience_after = audience_after.filter(|_| join.may_be_viewer());
         // `of_token` should not fail here, because the WebSocket upgrade already refused tokens
         // with an unknown room preset.
         let mut template = RoomTemplate::of_token(claims, &core.config).unwrap_or_default();
@@ -123,6 +109,7 @@ impl Pending {
     pub(super) fn handle(&mut self, core: &mut Core, input: Input<'_>) {
         match input {
             Input::Snapshot { room: Some(room) } => self.newest = Some(Arc::clone(room)),
+            Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
             Input::Data(message) if message.channel.is_lossy() => {
                 core.discards.overflowed_data += 1
             }
@@ -163,6 +150,7 @@ impl Pending {
         if !core.connected {
             return Err(Flow::Leave(LeaveReason::SignalClose));
         }
+        core.is_viewer = room.participants.with_sid(&me.sid).is_none();
         let (room, me) = self.newest_of(room, me);
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
@@ -175,7 +163,8 @@ impl Pending {
             // the earlier client's settings on the standby nodes.
             live.subscribed.set_track_settings(BTreeMap::new());
         }
-        core.reply(Message::Join(live.join_response(core)));
+        let others = live.others(core);
+        core.reply_encoded(wire::join_response(&live.join_response(core), &others));
         live.refresh_token(core, now);
         live.start_media(core, parameters);
         for message in std::mem::take(&mut self.data) {
@@ -208,6 +197,35 @@ impl Pending {
             }
             _ => (room, me),
         }
+    }
+}
+
+/// Builds the join of a client from its token and request, without a room to create.
+pub(super) fn join_of(
+    claims: &Claims,
+    parameters: &JoinParameters,
+    sid: ParticipantSid,
+    home: NodeId,
+) -> Join {
+    let video = claims.video.as_ref();
+    Join {
+        room: video.map_or("", |video| &video.room).into(),
+        create: None,
+        sid,
+        identity: claims.identity().into(),
+        name: claims.name.clone(),
+        metadata: claims.metadata.clone(),
+        attributes: claims.attributes.clone(),
+        kind: claims.kind_number(),
+        kind_details: claims.kind_detail_numbers(),
+        permission: claims.permission(),
+        token_issued_at: claims.issued_at(),
+        auto_subscribe: parameters.auto_subscribe,
+        client: convert::client(parameters),
+        home,
+        setup: None,
+        owner: claims.owner.as_deref().map(Into::into),
+        audience_after: None,
     }
 }
 
@@ -247,18 +265,22 @@ fn create_room(core: &mut Core, template: &RoomTemplate) -> Option<CreateRoom> {
 }
 
 impl Live {
-    fn join_response(&mut self, core: &Core) -> proto::JoinResponse {
+    fn join_response(&self, core: &Core) -> proto::JoinResponse {
         let config = &core.config;
         let subscriber_primary = core.primary() == media::Target::Subscriber;
         proto::JoinResponse {
-            room: Some(convert::room(&self.room, &config.enabled_codecs)),
+            room: Some(convert::room(
+                &self.room,
+                core.viewers,
+                &config.enabled_codecs,
+            )),
             participant: Some(proto::ParticipantInfo {
                 // This client has published nothing yet. Any tracks in the record come from an
                 // earlier client with the same sid.
                 tracks: Vec::new(),
                 ..convert::participant_info(&self.me, &core.config.region)
             }),
-            other_participants: self.others(core),
+            other_participants: Vec::new(),
             server_version: config.server_version.clone(),
             ice_servers: self.fallback.ice_servers(core),
             subscriber_primary,

@@ -213,6 +213,7 @@ impl Live {
             room_config: None,
             room_preset: String::new(),
             rejoins: Some(0),
+            viewer: None,
             ..core.claims.clone()
         };
         claims.attributes.remove(JOB_ATTRIBUTE);

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_model::command::Reply;
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{Epoch, Version};
-use flotilla_model::participant::{LeaveReason, Participant};
+use flotilla_model::limit::ACTIVATION_MS;
+use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::room::Room;
 use flotilla_model::track::Track;
 use livekit_protocol::{SubscriptionError, UpdateParticipantMetadata};
@@ -24,6 +25,7 @@ use super::stream_state::StreamStates;
 use super::subscribe::Subscribed;
 use super::takeover::reorder::ReorderBuffer;
 use super::update::LastSent;
+use super::viewer::Introduced;
 use super::{CommitError, Input, blobs, leave, negotiate, publish, subscribe};
 use crate::data::DataOut;
 use crate::media;
@@ -57,6 +59,9 @@ pub(super) struct Live {
     pub(super) blob_reads: blobs::BlobReads,
     /// Whether the Raft proposal that marks the participant as active is pending.
     pub(super) activating: bool,
+    /// Deadline for a viewer to become active. The state machine enforces that of other participants.
+    pub(super) activate_by: Option<Instant>,
+    pub(super) introduced: Introduced,
     /// Time of the next token refresh.
     pub(super) refresh_at: Instant,
     /// Deadline for the client to resume, set while it has no signal connection.
@@ -92,7 +97,7 @@ pub(super) struct Live {
 impl Live {
     pub(super) fn new(core: &Core, now: Instant, room: Arc<Room>, me: Arc<Participant>) -> Self {
         Self {
-            sent: LastSent::new(now),
+            sent: LastSent::new(now, room.participants.counts().seats + core.viewers),
             published: Published::default(),
             subscribed: Subscribed::new(me.client.adaptive_stream),
             stream_states: StreamStates::default(),
@@ -103,6 +108,10 @@ impl Live {
             data_tracks: DataTracks::of(&me),
             blob_reads: blobs::BlobReads::default(),
             activating: false,
+            activate_by: core
+                .is_viewer
+                .then(|| now + Duration::from_millis(ACTIVATION_MS)),
+            introduced: Introduced::default(),
             refresh_at: now + core.config.refresh_interval,
             resume_by: None,
             media_closed: false,
@@ -159,6 +168,15 @@ impl Live {
                 Flow::Stay
             }
             Input::Snapshot { room } => self.handle_snapshot(core, now, room),
+            Input::Batch(batch) => {
+                self.handle_batch(core, batch);
+                Flow::Stay
+            }
+            Input::Refresh { room, .. } => {
+                self.refresh(core, room);
+                Flow::Stay
+            }
+            Input::Viewer(change) => self.handle_viewer_change(core, change),
             // `Session` handles these inputs.
             Input::Event { .. }
             | Input::Committed { .. }
@@ -277,7 +295,7 @@ impl Live {
         if let Some(room) = room {
             // Compare with `seen`, not with the previous event's version, because all events of one
             // log entry have the same room version.
-            if !self.is_own(room) || room.version <= self.seen {
+            if !self.is_own(core, room) || room.version <= self.seen {
                 return Flow::Stay;
             }
             if self.is_replaced_in(room) {
@@ -290,12 +308,13 @@ impl Live {
 
     /// Returns whether `room` is this session's room. Comparing sids is not enough, because a
     /// room's sid changes when rooms of two regions merge.
-    fn is_own(&self, room: &Room) -> bool {
-        room.sid == self.room.sid || self.record_in(room).is_some()
+    /// A viewer's node ends the session when the room closes.
+    fn is_own(&self, core: &Core, room: &Room) -> bool {
+        core.is_viewer || room.sid == self.room.sid || self.record_in(room).is_some()
     }
 
     /// Returns whether a newer client has joined `room` with this session's participant sid.
-    fn is_replaced_in(&self, room: &Room) -> bool {
+    pub(super) fn is_replaced_in(&self, room: &Room) -> bool {
         self.record_in(room)
             .is_some_and(|me| me.presence.rejoins > self.me.presence.rejoins)
     }
@@ -307,7 +326,7 @@ impl Live {
     }
 
     /// Stores a newer room state. Returns whether this participant is still in the room.
-    pub(super) fn adopt(&mut self, core: &Core, room: &Arc<Room>) -> bool {
+    pub(super) fn adopt(&mut self, core: &mut Core, room: &Arc<Room>) -> bool {
         self.room = Arc::clone(room);
         match room.participants.get(&core.identity) {
             Some(me) if me.sid == core.sid => {
@@ -315,9 +334,12 @@ impl Live {
                 if me.home == core.config.node {
                     self.epoch = me.epoch;
                 }
+                if core.is_viewer {
+                    self.handle_promotion(core);
+                }
                 true
             }
-            _ => false,
+            _ => core.is_viewer,
         }
     }
 
@@ -329,7 +351,7 @@ impl Live {
         now: Instant,
         room: Option<&Arc<Room>>,
     ) -> Flow {
-        let Some(room) = room.filter(|room| self.is_own(room)) else {
+        let Some(room) = room.filter(|room| self.is_own(core, room)) else {
             return leave::handle_removed(core, LeaveReason::Unknown);
         };
         if room.version <= self.seen {
@@ -360,6 +382,12 @@ impl Live {
     fn handle_change(&mut self, core: &mut Core, now: Instant, change: &RoomEvent) -> Flow {
         match change {
             RoomEvent::Created(_) | RoomEvent::Closed(_) | RoomEvent::RoutesChanged => {}
+            RoomEvent::AudienceNodesChanged => self.notify_if_subscribed(core),
+            RoomEvent::SubscriptionPermissionSet(publisher) => {
+                if core.is_viewer {
+                    self.handle_permission_set(core, publisher);
+                }
+            }
             RoomEvent::Updated => self.send_room_update(core, now),
             RoomEvent::ParticipantJoined(participant) => {
                 self.notify_joined(core, now, participant);
@@ -524,6 +552,7 @@ impl Live {
         [
             Some(self.refresh_at),
             self.resume_by,
+            self.activate_by,
             self.drain_at,
             self.speech_until,
             self.sent.deadline(),
@@ -544,6 +573,11 @@ impl Live {
     pub(super) fn handle_timeout(&mut self, core: &mut Core, now: Instant) -> Flow {
         if self.resume_by.is_some_and(|by| by <= now) {
             return Flow::Leave(self.leave_reason);
+        }
+        let is_overdue = self.activate_by.take_if(|by| *by <= now).is_some();
+        if is_overdue && self.me.state != ParticipantState::Active {
+            let _ = leave::handle_removed(core, LeaveReason::JoinFailure);
+            return Flow::Leave(LeaveReason::JoinFailure);
         }
         if self.refresh_at <= now {
             self.refresh_token(core, now);

@@ -457,14 +457,23 @@ impl Live {
 
     /// Sends `TrackSubscribed` for each track whose first visible subscriber is `subscriber`.
     pub(super) fn notify_subscribed(&mut self, core: &mut Core, subscriber: &Participant) {
-        if subscriber.permission.hidden {
-            return;
+        if !subscriber.permission.hidden {
+            self.send_subscribed(core, |me, track| {
+                placement::is_subscribed(subscriber, me, track)
+            });
         }
+    }
+
+    fn send_subscribed(
+        &mut self,
+        core: &mut Core,
+        has_subscriber: impl Fn(&Participant, &Track) -> bool,
+    ) {
         for (sid, own) in &mut self.published.tracks {
             let Some(track) = self.me.tracks.get(sid).filter(|_| !own.subscribed_sent) else {
                 continue;
             };
-            if placement::is_subscribed(subscriber, &self.me, track) {
+            if has_subscriber(&self.me, track) {
                 own.subscribed_sent = true;
                 core.reply(Message::TrackSubscribed(proto::TrackSubscribed {
                     track_sid: sid.to_string(),
@@ -473,19 +482,18 @@ impl Live {
         }
     }
 
-    fn notify_if_subscribed(&mut self, core: &mut Core) {
+    /// Sends `TrackSubscribed` for each track that has a visible subscriber. An audience counts as one.
+    pub(super) fn notify_if_subscribed(&mut self, core: &mut Core) {
         let room = Arc::clone(&self.room);
-        for subscriber in room.participants.values() {
-            if self
-                .published
-                .tracks
+        self.send_subscribed(core, |me, track| {
+            let mut visible = room
+                .participants
                 .values()
-                .all(|own| own.subscribed_sent)
-            {
-                break;
-            }
-            self.notify_subscribed(core, subscriber);
-        }
+                .filter(|one| !one.permission.hidden);
+            track.announced
+                && (!room.audience_nodes().is_empty()
+                    || visible.any(|one| placement::is_subscribed(one, me, track)))
+        });
     }
 
     /// Publishes all of the client's tracks to the media engine under the current epoch.

@@ -135,6 +135,11 @@ impl Subscribed {
         self.sent.contains_key(track)
     }
 
+    /// Returns whether the client was last told that it may not subscribe to this track.
+    pub(super) fn is_forbidden(&self, track: &TrackSid) -> bool {
+        self.forbidden.contains(track)
+    }
+
     /// Returns whether the client gets this video track and has yet to say how it shows the track.
     pub(super) fn awaits_settings(&self, track: &TrackSid) -> bool {
         self.adaptive && self.contains(track) && !self.track_settings.contains_key(track)
@@ -240,7 +245,7 @@ impl Live {
         for sid in gone {
             self.unsubscribe(core, &sid);
         }
-        for publisher in room.participants.values() {
+        for publisher in room.participants.with_tracks() {
             self.subscribe_to(core, publisher);
         }
     }

@@ -22,7 +22,9 @@ use crate::config::SessionConfig;
 use crate::connect::{Connect, HttpError, JoinParameters};
 use crate::data::DataOut;
 use crate::media;
+use crate::roster::{Recipients, Roster};
 use crate::token::{Claims, Keys, VideoGrant};
+use crate::wire::decode_response;
 
 /// Returns the start instant of a test. No other test code reads the clock.
 #[expect(
@@ -129,6 +131,8 @@ pub(crate) struct World {
     proposals: VecDeque<(Option<usize>, RequestId, Command)>,
     /// All data messages that the sessions have sent.
     pub(crate) data: Vec<Arc<DataOut>>,
+    /// Decides which sessions get a room event at once, as on a node.
+    pub(crate) roster: Roster,
 }
 
 impl World {
@@ -152,6 +156,7 @@ impl World {
             joined: 0,
             proposals: VecDeque::new(),
             data: Vec::new(),
+            roster: Roster::default(),
         };
         for id in [1, 2] {
             world.command(Command::PutNode(fixture::node(id)));
@@ -314,10 +319,18 @@ impl World {
                 .clients
                 .iter()
                 .filter_map(|client_id| client_id.session.deadline())
+                .chain(self.roster.deadline())
                 .filter(|deadline| *deadline <= end)
                 .min();
             let Some(due) = due else { break };
             self.now = due.max(self.now);
+            if self.roster.deadline().is_some_and(|due| due <= self.now) {
+                let room = Arc::clone(self.room());
+                let batch = self.roster.take_batch(&room, &self.config.region);
+                for client in &mut self.clients {
+                    client.session.handle(self.now, Input::Batch(&batch));
+                }
+            }
             for client_id in 0..self.clients.len() {
                 let deadline = self.clients[client_id].session.deadline();
                 if deadline.is_some_and(|deadline| deadline <= self.now) {
@@ -354,6 +367,7 @@ impl World {
         let client = &mut self.clients[client_id];
         match output {
             Output::Reply(response) => client.replies.extend(response.message),
+            Output::Encoded(response) => client.replies.extend(decode_response(&response).message),
             Output::Propose { request, command } => {
                 self.proposals
                     .push_back((Some(client_id), request, command));
@@ -434,8 +448,12 @@ impl World {
         for event in events {
             if let Event::Room { room, change, .. } = event {
                 let room = self.state.rooms.get(room);
+                let recipients = self.roster.handle_event(now, change, room.map(Arc::as_ref));
                 for client in &mut self.clients {
-                    client.session.handle(now, Input::Event { change, room });
+                    let own = Recipients::Subject(client.session.sid());
+                    if [Recipients::All, own].contains(&recipients) {
+                        client.session.handle(now, Input::Event { change, room });
+                    }
                 }
             }
         }

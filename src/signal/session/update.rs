@@ -1,8 +1,8 @@
 //! Sends updates to the client about participants, the room, speakers, permissions and the client's
 //! token.
 //!
-//! Most updates are sent immediately. Large rooms batch the updates about participants that do not
-//! publish. The client always learns of a publisher before it receives that publisher's media.
+//! Most updates are sent immediately. In large rooms, [`crate::roster`] batches the updates about
+//! participants that do not publish. The client always learns of a publisher before it receives that publisher's media.
 //!
 //! Each update carries the participant's full state, so frequent changes would flood the room.
 //! Updates above a per-participant rate are therefore coalesced and delayed.
@@ -11,9 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_model::id::{Identity, ParticipantSid, TrackSid};
+use bytes::Bytes;
+use flotilla_model::id::{Identity, ParticipantSid, TrackSid, Version};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::rate::{RateLimiter, cost};
+use flotilla_model::room::Room;
 use flotilla_model::track::Source;
 use livekit_protocol as proto;
 use prost::Message as _;
@@ -21,8 +23,8 @@ use proto::signal_response::Message;
 
 use super::core::Core;
 use super::live::Live;
-use crate::convert;
-use crate::token;
+use crate::roster::{Batch, List};
+use crate::{convert, token, wire};
 
 /// Burst size of the rate limiter for updates about one participant. The burst in bytes is this
 /// duration times
@@ -36,18 +38,21 @@ const SPEAKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The state last sent to the client, and the updates queued for it.
 #[derive(Debug)]
 pub(super) struct LastSent {
-    /// The participants that the client knows about, each with the `ParticipantInfo` version last
-    /// sent.
-    known: BTreeMap<ParticipantSid, SentParticipant>,
-    /// The newest queued update of each participant.
-    waiting: BTreeMap<ParticipantSid, QueuedUpdate>,
-    /// Earliest due time of the queued updates.
-    flush_at: Option<Instant>,
-    /// Time at which the current batch of participant updates is sent.
-    batch_at: Option<Instant>,
+    /// Each participant's record as last sent. It also has records that the client may not see.
+    /// Sessions share most of this map.
+    list: List,
+    /// Version of the room from which `list` was last copied as a whole.
+    version: Version,
+    /// The rate limiters of the participants that were recently updated.
+    limiters: BTreeMap<ParticipantSid, RateLimiter>,
+    /// The participants whose update the rate limit delays, each with the time when it is due.
+    /// Subscriptions to their new tracks start only after the update is sent.
+    postponed: BTreeMap<ParticipantSid, Instant>,
     /// Time at which to send a `room_update` with new participant and publisher counts.
     room_at: Option<Instant>,
     room_sent_at: Instant,
+    /// The `num_participants` last sent.
+    count: u32,
     speaking: BTreeMap<ParticipantSid, ActiveSpeaker>,
 }
 
@@ -60,114 +65,111 @@ pub(super) struct ActiveSpeaker {
     expires: Instant,
 }
 
-#[derive(Debug)]
-struct SentParticipant {
-    identity: Identity,
-    /// The `ParticipantInfo` version last sent to the client. 0 while the first update is still
-    /// queued.
-    version: u32,
-    updates: RateLimiter,
-}
-
-impl SentParticipant {
-    fn new(participant: &Participant, version: u32) -> Self {
-        Self {
-            identity: participant.identity.clone(),
-            version,
-            updates: RateLimiter::new(UPDATES_BURST),
-        }
-    }
-}
-
-#[derive(Debug)]
-struct QueuedUpdate {
-    participant: Arc<Participant>,
-    /// The leave reason, if the participant left.
-    left: Option<LeaveReason>,
-    due: Instant,
-    /// Whether rate limiting delayed this update. Subscriptions to the participant's new tracks
-    /// start only after the update is sent.
-    is_postponed: bool,
-}
-
 impl LastSent {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant, count: u32) -> Self {
         Self {
-            known: BTreeMap::new(),
-            waiting: BTreeMap::new(),
-            flush_at: None,
-            batch_at: None,
+            list: List::new(),
+            version: Version(0),
+            limiters: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             room_at: None,
             room_sent_at: now,
+            count,
             speaking: BTreeMap::new(),
         }
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
         let expiries = self.speaking.values().map(|speaker| speaker.expires);
-        expiries.chain(self.flush_at).chain(self.room_at).min()
-    }
-
-    fn mark_sent(&mut self, participant: &Participant) -> &mut SentParticipant {
-        let known = self.known.entry(participant.sid.clone());
-        let known = known.or_insert_with(|| SentParticipant::new(participant, 0));
-        known.version = participant.version;
-        known
-    }
-
-    fn wait(&mut self, waiting: QueuedUpdate) {
-        let due = waiting.due;
-        self.flush_at = Some(self.flush_at.map_or(due, |at| at.min(due)));
-        self.waiting
-            .insert(waiting.participant.sid.clone(), waiting);
-    }
-
-    /// Removes and returns the updates that are due.
-    fn take_due(&mut self, now: Instant) -> Vec<QueuedUpdate> {
-        if self.flush_at.take_if(|at| *at <= now).is_none() {
-            return Vec::new();
-        }
-        self.batch_at.take_if(|at| *at <= now);
-        let (due, waiting) = std::mem::take(&mut self.waiting)
-            .into_iter()
-            .partition::<BTreeMap<_, _>, _>(|(_, waiting)| waiting.due <= now);
-        self.waiting = waiting;
-        self.flush_at = self.waiting.values().map(|waiting| waiting.due).min();
-        due.into_values().collect()
+        let updates = self.postponed.values().copied();
+        expiries.chain(updates).chain(self.room_at).min()
     }
 
     /// Returns whether rate limiting currently delays an update about `participant`.
     pub(super) fn is_postponed(&self, participant: &ParticipantSid) -> bool {
-        let waiting = self.waiting.get(participant);
-        waiting.is_some_and(|waiting| waiting.is_postponed)
-    }
-
-    fn knows(&self, participant: &Participant) -> bool {
-        self.known
-            .get(&participant.sid)
-            .is_some_and(|known| known.version >= participant.version)
+        self.postponed.contains_key(participant)
     }
 }
 
 impl Live {
-    pub(super) fn is_visible(&self, participant: &Participant) -> bool {
-        !participant.permission.hidden || participant.sid == self.me.sid
+    pub(super) fn is_visible(&self, core: &Core, participant: &Participant) -> bool {
+        core.view().shows(participant) || participant.sid == self.me.sid
     }
 
-    /// Returns the `ParticipantInfo` of all other visible participants, and records that the client
-    /// has received them.
-    pub(super) fn others(&mut self, core: &Core) -> Vec<proto::ParticipantInfo> {
-        let room = Arc::clone(&self.room);
-        let mut others = Vec::new();
-        for participant in room.participants.values() {
-            if participant.sid != self.me.sid && self.is_visible(participant) {
-                self.sent.mark_sent(participant);
-                others.push(convert::participant_info(participant, &core.config.region));
-            }
+    /// Returns the record that the client has for an identity.
+    pub(super) fn listed(&self, core: &Core, identity: &Identity) -> Option<&Arc<Participant>> {
+        let listed = self.sent.list.get(identity);
+        listed.filter(|one| self.is_visible(core, one))
+    }
+
+    /// Returns the version of `participant` that the client has.
+    fn sent_version(&self, core: &Core, participant: &Participant) -> Option<u32> {
+        let listed = self.listed(core, &participant.identity)?;
+        (listed.sid == participant.sid).then_some(listed.version)
+    }
+
+    fn knows(&self, core: &Core, participant: &Participant) -> bool {
+        self.sent_version(core, participant) >= Some(participant.version)
+    }
+
+    /// Returns the encoded `ParticipantInfo` of all other visible participants, and records that the
+    /// client has received them.
+    pub(super) fn others(&mut self, core: &mut Core) -> Vec<Bytes> {
+        let (infos, all) = (std::mem::take(&mut core.infos), &self.room.participants);
+        (self.sent.list, self.sent.version) = (List::clone(all), self.room.version);
+        let info = |one: &Arc<Participant>| {
+            let is_other = one.identity != self.me.identity && core.view().shows(one);
+            is_other.then(|| infos.of(one, &core.config.region))
+        };
+        if core.is_viewer {
+            all.stage().filter_map(info).collect()
+        } else {
+            all.values().filter_map(info).collect()
         }
-        let me = Arc::clone(&self.me);
-        self.sent.mark_sent(&me);
-        others
+    }
+
+    /// Sends the changes that the node has batched.
+    pub(super) fn handle_batch(&mut self, core: &mut Core, batch: &Batch) {
+        if batch.room.version <= self.sent.version {
+            return;
+        }
+        self.refresh(core, &batch.room);
+        if !core.connected || batch.room.version <= self.sent.version {
+            return;
+        }
+        let (sent, reports_replaced) = (&mut self.sent, core.protocol < 12);
+        let shared = batch.shared_updates(&sent.list, core.view());
+        if let Some(updates) = shared.filter(|_| sent.postponed.is_empty() && !reports_replaced) {
+            for update in updates {
+                core.reply_encoded(update.clone());
+            }
+        } else {
+            let is_due = |one: &Participant| !sent.is_postponed(&one.sid);
+            let (view, region) = (core.view(), &core.config.region);
+            let infos = batch.changes_since(&sent.list, view, region, is_due, reports_replaced);
+            send_updates(core, &infos);
+        }
+        let before = std::mem::replace(&mut sent.list, List::clone(&batch.room.participants));
+        sent.version = batch.room.version;
+        let present = |sid: &ParticipantSid| batch.room.participants.with_sid(sid);
+        let postponed = sent.postponed.keys().filter_map(present);
+        for old in postponed.filter_map(|one| before.get(&one.identity)) {
+            sent.list.insert(old.identity.clone(), Arc::clone(old));
+        }
+        sent.limiters.retain(|_, one| !one.is_idle(core.now));
+    }
+
+    /// Stores a newer state of the room that came without an event, and schedules a room update if
+    /// the number of participants changed.
+    pub(super) fn refresh(&mut self, core: &mut Core, room: &Arc<Room>) {
+        let is_own = core.is_viewer || room.participants.with_sid(&core.sid).is_some();
+        if is_own && room.version > self.room.version && !self.is_replaced_in(room) {
+            self.adopt(core, room);
+        }
+        let count = self.room.participants.counts().seats + core.viewers;
+        if count != self.sent.count {
+            self.count_changed(core, core.now);
+        }
     }
 
     pub(super) fn notify_joined(
@@ -177,11 +179,7 @@ impl Live {
         participant: &Arc<Participant>,
     ) {
         self.presence_changed(core, now, participant);
-        if self.is_large(core) && participant.tracks.is_empty() {
-            self.collect(core, now, participant, None);
-        } else {
-            self.notify(core, participant);
-        }
+        self.notify(core, participant);
     }
 
     pub(super) fn notify_updated(
@@ -196,14 +194,7 @@ impl Live {
         } else if participant.is_publisher() != before.is_publisher() {
             self.count_changed(core, now);
         }
-        let waits = self.is_large(core)
-            && participant.tracks.is_empty()
-            && has_same_details(before, participant);
-        if waits {
-            self.collect(core, now, participant, None);
-        } else {
-            self.notify(core, participant);
-        }
+        self.notify(core, participant);
     }
 
     pub(super) fn notify_left(
@@ -215,131 +206,88 @@ impl Live {
     ) {
         self.presence_changed(core, now, participant);
         self.end_speakers(core, |sid, _| *sid == participant.sid);
-        if !core.connected {
-            // Skip the update while the client is disconnected. When it resumes, it learns which
-            // participants have left.
+        self.sent.limiters.remove(&participant.sid);
+        self.sent.postponed.remove(&participant.sid);
+        let listed = self.sent.list.get(&participant.identity);
+        // A disconnected client learns of the departure when it resumes.
+        if !core.connected || listed.is_none_or(|listed| listed.sid != participant.sid) {
             return;
         }
+        let is_known = self.sent_version(core, participant).is_some();
+        self.sent.list.remove(&participant.identity);
         // Send no leave update if a new session with the same identity replaced the participant
         // (signal protocol 12 and later). Clients only see that the sid changed.
-        let replaced = reason == LeaveReason::DuplicateIdentity
+        let successor = self.room.participants.get(&participant.identity);
+        let is_replaced = reason == LeaveReason::DuplicateIdentity
             && core.protocol > 11
-            && self.room.participants.contains_key(&participant.identity);
-        // Send no leave update if the client never learned of the participant. Version 0 means that
-        // the join update is still queued.
-        let known = self.sent.known.remove(&participant.sid);
-        if replaced || known.is_none_or(|known| known.version == 0) {
-            self.sent.waiting.remove(&participant.sid);
-            return;
-        }
-        if self.is_large(core) && participant.tracks.is_empty() {
-            self.collect(core, now, participant, Some(reason));
-        } else {
-            self.sent.waiting.remove(&participant.sid);
-            send_updates(
-                core,
-                vec![convert::departed_info(
-                    participant,
-                    reason,
-                    &core.config.region,
-                )],
-            );
+            && successor.is_some_and(|one| self.is_visible(core, one));
+        if is_known && !is_replaced {
+            send_departure(core, participant, reason);
         }
     }
 
     /// Sends a participant update unless the client already has it. Queues it if it is rate
     /// limited.
     pub(super) fn notify(&mut self, core: &mut Core, participant: &Arc<Participant>) {
-        if !core.connected || self.sent.knows(participant) {
+        if !core.connected || self.knows(core, participant) {
             return;
         }
-        let known = self.sent.known.get(&participant.sid);
-        let due = known.and_then(|known| known.updates.blocked_until(core.now));
+        if !self.is_visible(core, participant) {
+            self.sent.postponed.remove(&participant.sid);
+            if self.sent_version(core, participant).is_some() {
+                // The participant became hidden, so report it as disconnected.
+                self.sent.list.remove(&participant.identity);
+                self.end_speakers(core, |sid, _| *sid == participant.sid);
+                send_departure(core, participant, LeaveReason::Unknown);
+            }
+            return;
+        }
+        let limiter = self.sent.limiters.get(&participant.sid);
+        let due = limiter.and_then(|limiter| limiter.blocked_until(core.now));
         // Never delay an update about the client's own participant, because SDKs wait for it after
         // each change.
-        let may_wait = participant.sid != self.me.sid && self.is_visible(participant);
-        if let Some(due) = due.filter(|_| may_wait) {
+        if let Some(due) = due.filter(|_| participant.sid != self.me.sid) {
             core.discards.merged_updates += 1;
-            self.sent.wait(QueuedUpdate {
-                participant: Arc::clone(participant),
-                left: None,
-                due,
-                is_postponed: true,
-            });
-            return;
-        }
-        self.sent.waiting.remove(&participant.sid);
-        if self.is_visible(participant) {
-            let info = self.info(core, participant);
-            send_updates(core, vec![info]);
-        } else if self.sent.known.remove(&participant.sid).is_some() {
-            // The participant became hidden, so report it as disconnected.
-            self.end_speakers(core, |sid, _| *sid == participant.sid);
-            let departed =
-                convert::departed_info(participant, LeaveReason::Unknown, &core.config.region);
-            send_updates(core, vec![departed]);
+            self.sent.postponed.insert(participant.sid.clone(), due);
+        } else {
+            self.ensure_sent(core, participant);
         }
     }
 
     /// Sends a participant's current state, ignoring the rate limit. The client must learn about a
     /// participant before receiving its media.
     pub(super) fn ensure_sent(&mut self, core: &mut Core, participant: &Arc<Participant>) {
-        if core.connected && self.is_visible(participant) && !self.sent.knows(participant) {
-            self.sent.waiting.remove(&participant.sid);
-            let info = self.info(core, participant);
-            send_updates(core, vec![info]);
+        if let Some(info) = self.info(core, participant) {
+            send_updates(core, &[info]);
         }
     }
 
     /// Announces a participant to the client before that participant's data messages arrive. Does
     /// nothing if the client already has any version of the participant.
     pub(super) fn ensure_announced(&mut self, core: &mut Core, participant: &Arc<Participant>) {
-        let known = self.sent.known.get(&participant.sid);
-        if known.is_none_or(|known| known.version == 0) {
+        if self.sent_version(core, participant).is_none() {
             self.ensure_sent(core, participant);
         }
     }
 
-    /// Builds a `ParticipantInfo`, records its version as sent, and deducts its size from the
-    /// update rate limit.
-    fn info(&mut self, core: &Core, participant: &Participant) -> proto::ParticipantInfo {
-        let info = convert::participant_info(participant, &core.config.region);
-        let rate = core.config.limits.update_bytes_per_second;
-        let known = self.sent.mark_sent(participant);
-        known.updates.take(core.now, cost(info.encoded_len(), rate));
-        info
-    }
-
-    fn is_large(&self, core: &Core) -> bool {
-        self.room.participants.len() > core.config.update_batch_above
-    }
-
-    fn collect(
-        &mut self,
-        core: &Core,
-        now: Instant,
-        participant: &Arc<Participant>,
-        left: Option<LeaveReason>,
-    ) {
-        if !core.connected || (left.is_none() && !self.is_visible(participant)) {
-            return;
+    /// Encodes a `ParticipantInfo` that the client lacks, records it as sent, and deducts its size
+    /// from the update rate limit.
+    fn info(&mut self, core: &Core, participant: &Arc<Participant>) -> Option<Bytes> {
+        if !core.connected || !self.is_visible(core, participant) || self.knows(core, participant) {
+            return None;
         }
-        let batch_at = &mut self.sent.batch_at;
-        let due = *batch_at.get_or_insert(now + core.config.update_batch_interval);
-        self.sent.wait(QueuedUpdate {
-            participant: Arc::clone(participant),
-            left,
-            due,
-            is_postponed: false,
-        });
-        if left.is_none() {
-            // Mark the participant as known now, so that the session notices if the participant
-            // leaves. Version 0 means that no update was sent yet.
-            self.sent
-                .known
-                .entry(participant.sid.clone())
-                .or_insert_with(|| SentParticipant::new(participant, 0));
+        let info = convert::participant_info(participant, &core.config.region).encode_to_vec();
+        let (sent, rate) = (&mut self.sent, core.config.limits.update_bytes_per_second);
+        sent.postponed.remove(&participant.sid);
+        // A viewer's own record stays out of the list, which would otherwise need its own copy.
+        if !(core.is_viewer && participant.sid == core.sid) {
+            let identity = participant.identity.clone();
+            sent.list.insert(identity, Arc::clone(participant));
+            let limiter = sent.limiters.entry(participant.sid.clone());
+            let limiter = limiter.or_insert(RateLimiter::new(UPDATES_BURST));
+            limiter.take(core.now, cost(info.len(), rate));
         }
+        Some(info.into())
     }
 
     /// Sends the participant and room updates that are due.
@@ -354,40 +302,12 @@ impl Live {
         {
             speaker.expires = now + SPEAKER_TIMEOUT;
         }
-        let (left, present): (Vec<_>, Vec<_>) = self
-            .sent
-            .take_due(now)
-            .into_iter()
-            .partition(|waiting| waiting.left.is_some());
-        let mut infos = Vec::with_capacity(left.len() + present.len());
-        for QueuedUpdate {
-            participant, left, ..
-        } in left
-        {
-            let reason = left.unwrap_or(LeaveReason::Unknown);
-            infos.push(convert::departed_info(
-                &participant,
-                reason,
-                &core.config.region,
-            ));
-        }
-        let room = Arc::clone(&self.room);
-        let mut subscribe = Vec::new();
-        for waiting in present {
-            // Prefer the participant's latest replicated state to the queued copy, because not
-            // every change queues an update.
-            let newest = room.participants.get(&waiting.participant.identity);
-            let newest = newest.filter(|newest| newest.sid == waiting.participant.sid);
-            let participant = newest.unwrap_or(&waiting.participant);
-            if !self.sent.knows(participant) && self.is_visible(participant) {
-                infos.push(self.info(core, participant));
-            }
-            if waiting.is_postponed {
-                subscribe.push(Arc::clone(participant));
-            }
-        }
-        send_updates(core, infos);
-        for publisher in subscribe {
+        let due = self.sent.postponed.extract_if(.., |_, due| *due <= now);
+        let due = due.filter_map(|(sid, _)| self.room.participants.with_sid(&sid).cloned());
+        let due: Vec<_> = due.collect();
+        let infos: Vec<_> = due.iter().filter_map(|one| self.info(core, one)).collect();
+        send_updates(core, &infos);
+        for publisher in due {
             self.subscribe_to(core, &publisher);
         }
         if self.sent.room_at.is_some_and(|at| at <= now) {
@@ -398,22 +318,22 @@ impl Live {
     /// Sends the full participant list to the client, after a resume or missed room events. The
     /// list includes the client's own participant and any departures that the client has missed.
     pub(super) fn send_all_participants(&mut self, core: &mut Core) {
-        self.sent.waiting.clear();
-        (self.sent.flush_at, self.sent.batch_at) = (None, None);
-        let known = std::mem::take(&mut self.sent.known).into_iter();
-        let listed = known.map(|(sid, known)| (sid, known.identity, known.version));
-        let mut infos = self.missed_departures(core, listed);
+        self.sent.postponed.clear();
+        self.sent.limiters.clear();
+        let list = std::mem::take(&mut self.sent.list);
+        let mut infos = self.missed_departures(core, &list);
         infos.extend(self.others(core));
-        infos.push(convert::participant_info(&self.me, &core.config.region));
-        send_updates(core, infos);
+        let own = convert::participant_info(&self.me, &core.config.region);
+        infos.push(own.encode_to_vec().into());
+        send_updates(core, &infos);
     }
 
     pub(super) fn send_room_update(&mut self, core: &mut Core, now: Instant) {
         self.sent.room_at = None;
         self.sent.room_sent_at = now;
-        core.reply(Message::RoomUpdate(proto::RoomUpdate {
-            room: Some(convert::room(&self.room, &core.config.enabled_codecs)),
-        }));
+        let room = convert::room(&self.room, core.viewers, &core.config.enabled_codecs);
+        self.sent.count = room.num_participants;
+        core.reply(Message::RoomUpdate(proto::RoomUpdate { room: Some(room) }));
     }
 
     /// Updates the room after a join or a departure. Clients learn of a recording immediately.
@@ -463,7 +383,7 @@ impl Live {
                 continue;
             };
             let own = publisher.sid == self.me.sid;
-            if own || (self.subscribed.contains(track) && self.is_visible(publisher)) {
+            if own || (self.subscribed.contains(track) && self.is_visible(core, publisher)) {
                 let candidate = (eighths(*level), track);
                 let loudest = speaker_levels
                     .entry(publisher.sid.clone())
@@ -518,8 +438,17 @@ impl Live {
     }
 
     /// Refreshes the client's token if its claims no longer match the participant's replicated
-    /// state.
-    pub(super) fn handle_own_update(&mut self, core: &mut Core, now: Instant) {
+    /// state. Returns whether it did.
+    pub(super) fn handle_own_update(&mut self, core: &mut Core, now: Instant) -> bool {
+        let is_change = self.update_claims(core);
+        if is_change {
+            self.refresh_token(core, now);
+        }
+        is_change
+    }
+
+    /// Copies the participant's details into the session's claims. Returns whether they differed.
+    pub(super) fn update_claims(&self, core: &mut Core) -> bool {
         let me = &self.me;
         let claims = &mut core.claims;
         let same = claims.name == me.name
@@ -527,13 +456,13 @@ impl Live {
             && claims.attributes == me.attributes
             && claims.permission() == me.permission;
         if same {
-            return;
+            return false;
         }
         claims.name.clone_from(&me.name);
         claims.metadata.clone_from(&me.metadata);
         claims.attributes.clone_from(&me.attributes);
         claims.set_permission(&me.permission);
-        self.refresh_token(core, now);
+        true
     }
 
     /// Sends a new token, so that the client can still reconnect after its original token expires.
@@ -552,6 +481,7 @@ impl Live {
             "standard".clone_into(&mut claims.kind);
         }
         claims.rejoins = Some(self.me.presence.rejoins);
+        claims.viewer = self.viewer_claim(core);
         match token::create(claims, key, secret) {
             Ok(token) => core.reply(Message::RefreshToken(token)),
             Err(error) => tracing::error!(%error, "cannot refresh the client's token"),
@@ -559,35 +489,16 @@ impl Live {
     }
 }
 
-/// Returns whether two versions of a participant have the same name, metadata, attributes,
-/// permission and data tracks.
-fn has_same_details(one: &Participant, other: &Participant) -> bool {
-    one.name == other.name
-        && one.metadata == other.metadata
-        && one.attributes == other.attributes
-        && one.permission == other.permission
-        && one.data_tracks == other.data_tracks
+/// Sends encoded `ParticipantInfo`s, in messages of limited size.
+pub(super) fn send_updates(core: &mut Core, infos: &[Bytes]) {
+    for update in wire::participant_updates(infos) {
+        core.reply_encoded(update);
+    }
 }
 
-/// Sends participant updates in messages of limited size. One `ParticipantInfo` is never split
-/// across messages.
-pub(super) fn send_updates(core: &mut Core, infos: Vec<proto::ParticipantInfo>) {
-    let bytes_max = core.config.limits.update_bytes_max;
-    let mut participants = Vec::new();
-    let mut bytes = 0;
-    for info in infos {
-        let info_bytes = info.encoded_len();
-        if bytes + info_bytes > bytes_max && !participants.is_empty() {
-            let participants = std::mem::take(&mut participants);
-            core.reply(Message::Update(proto::ParticipantUpdate { participants }));
-            bytes = 0;
-        }
-        bytes += info_bytes;
-        participants.push(info);
-    }
-    if !participants.is_empty() {
-        core.reply(Message::Update(proto::ParticipantUpdate { participants }));
-    }
+fn send_departure(core: &mut Core, participant: &Participant, reason: LeaveReason) {
+    let info = convert::departed_info(participant, reason, &core.config.region);
+    send_updates(core, &[info.encode_to_vec().into()]);
 }
 
 /// Quantizes an audio level to eighths. Any positive level gives at least 1.

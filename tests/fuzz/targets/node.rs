@@ -54,10 +54,7 @@ pub(crate) fn configuration(bytes: &[u8]) {
     };
     match load() {
         Ok(config) => {
-            assert_eq!(
-                config.media_bind().len(),
-                usize::from(config.cluster.shards)
-            );
+            assert!(!config.media_bind().is_empty());
             let again = load().expect("it was read a moment ago");
             assert_eq!(again.cluster.hash(), config.cluster.hash());
         }
@@ -237,6 +234,9 @@ impl LocalNode {
                 sid("a").to_string()
             },
             revision: self.revision(draw),
+            is_from_viewer: draw.flag(),
+            reach: i32::from(draw.byte() % 5),
+            sender: draw.bytes().to_vec().into(),
             age_ms: draw.u32(),
             log_time: u64::from(draw.u32()),
         }

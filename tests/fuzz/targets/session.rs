@@ -366,6 +366,7 @@ impl World {
         let data = DataOut {
             from: "PA_other".into(),
             from_identity: Identity::from(*draw.pick(&IDENTITIES)),
+            sender: Default::default(),
             channel: *draw.pick(&[media::Channel::Reliable, media::Channel::Lossy]),
             destinations: Vec::new(),
             sequence: u32::from(draw.byte()),
@@ -480,6 +481,7 @@ impl World {
             Output::Reply(response) => {
                 let _ = self.codec.encode(&response);
             }
+            Output::Encoded(response) => _ = flotilla_signal::wire::decode_response(&response),
             Output::Propose { request, command } => {
                 let before = slot.proposed.replace(request);
                 assert_eq!(before, None, "one proposal at a time");

@@ -312,6 +312,17 @@ impl Client {
         .await
     }
 
+    pub(super) async fn audience(
+        &mut self,
+        room: &str,
+    ) -> anyhow::Result<Vec<proto::AudienceNode>> {
+        let request = self.unary(proto::ListAudienceRequest {
+            room: room.to_owned(),
+        });
+        let response = self.service.list_audience(request).await;
+        Ok(self.unpack(response)?.nodes)
+    }
+
     pub(super) async fn hash(
         &mut self,
         log_index: u64,

@@ -137,8 +137,9 @@ pub(super) fn tracks(list: &List<proto::Track>) -> Value {
     })
 }
 
-pub(super) fn routes(list: &List<proto::Route>) -> Value {
+pub(super) fn routes(list: &List<proto::Route>, audience: &[proto::AudienceNode]) -> Value {
     json!({
+        "audience": render_all("AudienceNode", audience),
         "routes": render_all("Route", &list.entries),
         "room_version": (list.room_version > 0).then_some(list.room_version),
         "position": position(list.position),

@@ -34,7 +34,7 @@ fn print(table: &Table, nothing: &str) -> String {
 
 /// Replaces control characters and truncates long text, because table cells can contain untrusted
 /// client input.
-fn sanitize(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     let printable = |c: char| if c.is_control() { '\u{fffd}' } else { c };
     let mut shown: String = text.chars().take(CELL_MAX + 1).map(printable).collect();
     if shown.chars().count() > CELL_MAX {
@@ -408,7 +408,7 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
 }
 
 /// Formats a node ID, followed by its region if there is one.
-fn node_label(node: u64, region: &str) -> String {
+pub(super) fn node_label(node: u64, region: &str) -> String {
     format!("{node} {region}").trim_end().to_owned()
 }
 

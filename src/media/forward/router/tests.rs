@@ -4,6 +4,7 @@
 mod audio;
 mod bad_input;
 mod bandwidth;
+mod cache;
 mod clients;
 mod detours;
 mod fan_out;

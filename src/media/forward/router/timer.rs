@@ -14,6 +14,7 @@ use crate::event::Event;
 use crate::forward::numbering::Numbering;
 use crate::forward::quality::loss_points;
 use crate::forward::router::Router;
+use crate::forward::track::cache::PACING_INTERVAL;
 use crate::forward::track::{RELAY_TIMEOUT, Track};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
@@ -55,6 +56,8 @@ pub(super) struct Timers {
     last: Instant,
     tick: Instant,
     nack: Option<Instant>,
+    /// When subscribers that start from the key frame cache get their next packets.
+    cache: Option<Instant>,
     level: Instant,
     allocation: Instant,
     quality: Instant,
@@ -67,6 +70,7 @@ impl Timers {
             last: now,
             tick: now,
             nack: None,
+            cache: None,
             level: now,
             allocation: now,
             quality: now,
@@ -88,7 +92,11 @@ impl Timers {
     }
 
     pub(super) fn next(&self) -> Instant {
-        let at = self.nack.map_or(self.tick, |nack| nack.min(self.tick));
+        let at = self
+            .nack
+            .into_iter()
+            .chain(self.cache)
+            .fold(self.tick, Instant::min);
         if self.is_urgent {
             at.min(self.last + RUN_INTERVAL_MIN)
         } else {
@@ -153,6 +161,9 @@ impl Router {
         if is_tick && take_due(&mut self.timers.quality, now, QUALITY_INTERVAL) {
             self.update_quality(now);
         }
+        if self.timers.cache.take_if(|at| *at <= now).is_some() {
+            self.send_cached(now, wire);
+        }
         self.send_probes(now, wire);
         if self.timers.nack.is_some_and(|at| at <= now) {
             self.send_nacks(now, wire);
@@ -173,12 +184,29 @@ impl Router {
                 layer.stream.update_rates(now);
             }
             track.select(now);
+            if track.is_catching_up {
+                self.timers.cache.get_or_insert(now);
+            }
             track.report_desired_quality(now, &mut self.events);
             let status = (track.live_layers(), track.is_muted);
             if std::mem::replace(&mut track.last_status, status) != status {
                 for outbound in &mut track.outbound {
                     outbound.status_at = now;
                 }
+            }
+        }
+    }
+
+    fn send_cached<W: Wire>(&mut self, now: Instant, wire: &mut W) {
+        for (_, track) in self
+            .tracks
+            .iter_mut()
+            .filter(|(_, track)| track.is_catching_up)
+        {
+            let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
+            track.is_catching_up = track.send_cached(now, self.started_at, wire, &mut self.events);
+            if track.is_catching_up {
+                self.timers.cache = Some(now + PACING_INTERVAL);
             }
         }
     }

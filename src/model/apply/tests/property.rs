@@ -246,6 +246,8 @@ fn of_nodes_and_rooms() -> impl Strategy<Value = Command> {
         1 => (rooms(), "[ab]{0,1}")
             .prop_map(|(room, metadata)| Command::SetRoomMetadata { room, metadata }),
         1 => prop::collection::vec(moves, 0..40).prop_map(|moves| Command::Rehome { moves }),
+        3 => (rooms(), homes(), any::<bool>())
+            .prop_map(|(room, node, has_viewers)| Command::SetAudienceNode { room, node, has_viewers }),
         1 => Just(Command::Expire),
         1 => Just(Command::Noop),
     ]
@@ -294,12 +296,20 @@ fn check_invariants(state: &State) {
     let mut deadlines = Vec::new();
     for room in state.rooms.values() {
         let is_occupied = room.participants.values().any(|one| one.needs_seat());
-        assert_eq!(room.close_at.is_none(), is_occupied);
+        let has_audience = !room.audience_nodes().is_empty();
+        assert_eq!(room.close_at.is_none(), is_occupied || has_audience);
+        let is_running = |id| state.node(id).is_some_and(|node| !node.state.is_lost());
+        assert!(room.audience_nodes().iter().copied().all(is_running));
+        let mut rebuilt = crate::participants::Participants::default();
+        for participant in room.participants.values() {
+            rebuilt.insert(participant.clone());
+        }
+        assert_eq!(room.participants, rebuilt, "the indexes match the records");
         assert_eq!(room.routes, placement::routes(room));
         deadlines.extend(room.close_at);
         let mut homes = BTreeMap::new();
         let mut published = 0;
-        for (identity, participant) in &room.participants {
+        for (identity, participant) in room.participants.iter() {
             assert_eq!(*identity, participant.identity);
             assert!(state.nodes.contains_key(&participant.home));
             assert!(participant.epoch <= room.epoch_max);

@@ -96,6 +96,7 @@ pub(super) fn room(room: &Room) -> proto::Room {
         departure_timeout_ms: room.options.departure_timeout_ms,
         max_participants: room.options.max_participants,
         tags: room.options.tags.clone().into_iter().collect(),
+        audience_nodes: room.audience_nodes().iter().map(|node| node.0).collect(),
     }
 }
 
@@ -252,7 +253,8 @@ pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
 fn room_event(state: &State, change: &RoomEvent, after: Option<&Room>) -> Option<What> {
     Some(match change {
         RoomEvent::Created(created) => What::RoomCreated(room(created)),
-        RoomEvent::Updated => What::RoomUpdated(room(after?)),
+        RoomEvent::SubscriptionPermissionSet(_) => return None,
+        RoomEvent::Updated | RoomEvent::AudienceNodesChanged => What::RoomUpdated(room(after?)),
         RoomEvent::Closed(closed) => What::RoomClosed(room(closed)),
         RoomEvent::ParticipantJoined(joined) => What::ParticipantJoined(participant(joined)),
         RoomEvent::ParticipantUpdated {

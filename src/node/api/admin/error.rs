@@ -28,7 +28,9 @@ fn of_rejection(rejection: &Rejection) -> Code {
             Code::FailedPrecondition
         }
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
-        Rejection::RoomFull | Rejection::LimitExceeded(_) => Code::ResourceExhausted,
+        Rejection::RoomFull | Rejection::LimitExceeded(_) | Rejection::AudienceOnly => {
+            Code::ResourceExhausted
+        }
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::PermissionDenied,
     }
 }

@@ -68,8 +68,13 @@ impl Port {
             config_hash: [0; 32],
         };
         let metrics = crate::telemetry::Metrics::new(NodeId(1)).expect("no clash");
-        let mesh = Mesh::new(own, Channels::new(ChannelsConfig::new("secret")), metrics);
+        let mesh = Mesh::new(
+            own,
+            Channels::new(ChannelsConfig::new("secret")),
+            metrics.clone(),
+        );
         let context = AdminContext {
+            hub: crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics),
             paths: PathService::new(NodeId(1), mesh.clone()),
             mesh,
             node: NodeId(1),

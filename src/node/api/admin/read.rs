@@ -148,6 +148,32 @@ impl AdminService {
         })
     }
 
+    pub(super) fn audience(&self, only: &str) -> proto::ListAudienceResponse {
+        let (state, hub) = (self.context.group.state(), &self.context.hub);
+        let names = hub.with_rooms(|rooms, _| rooms.viewer_counts()).into_keys();
+        let names = names.filter(|name| only.is_empty() || name.as_str() == only);
+        let mut nodes = Vec::new();
+        for room in names.filter_map(|name| state.rooms.get(&name)) {
+            let mut counts = hub.with_rooms(|rooms, _| rooms.viewers_by_node(&room.name));
+            for node in room
+                .audience_nodes()
+                .iter()
+                .filter_map(|id| state.node(*id))
+            {
+                let mut viewers = counts.remove(&node.id).unwrap_or_default();
+                viewers.resize(node.relay_addresses.len(), 0);
+                let region = state.regions.own.as_ref().map(|_| node.region.to_string());
+                nodes.push(proto::AudienceNode {
+                    room: room.name.to_string(),
+                    node: node.id.0,
+                    region: region.unwrap_or_default(),
+                    viewers,
+                });
+            }
+        }
+        proto::ListAudienceResponse { nodes }
+    }
+
     pub(super) async fn routes(
         &self,
         request: proto::ListRoutesRequest,

@@ -111,6 +111,13 @@ impl Admin for AdminService {
         self.tracks(request.into_inner()).await.map(Response::new)
     }
 
+    async fn list_audience(
+        &self,
+        request: Request<proto::ListAudienceRequest>,
+    ) -> Result<Response<proto::ListAudienceResponse>, Status> {
+        Ok(Response::new(self.audience(&request.into_inner().room)))
+    }
+
     async fn list_routes(
         &self,
         request: Request<proto::ListRoutesRequest>,

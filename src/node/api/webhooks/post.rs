@@ -122,13 +122,15 @@ impl Poster {
         (outcome, why)
     }
 
-    /// Counts a post, and logs it unless the event was delivered.
+    /// Counts a post, and logs it unless the event was delivered. `after_refusal` says what becomes
+    /// of a refused event.
     pub(super) fn report(
         &self,
         receiver: &Receiver,
         event: &QueuedEvent,
         outcome: Outcome,
         why: &str,
+        after_refusal: &str,
     ) {
         let posts = &self.sessions.metrics.services.webhook_posts;
         if outcome == Outcome::Delivered {
@@ -141,7 +143,7 @@ impl Poster {
         let (event, id) = webhook::name_and_id(event).unwrap_or_default();
         if outcome == Outcome::Refused {
             posts.with_label_values(&["refused"]).inc();
-            warn!(host, %room, event, id, why, "webhook refused; see `flotilla admin webhooks`");
+            warn!(host, %room, event, id, why, "webhook refused; {after_refusal}");
         } else {
             posts.with_label_values(&["failed"]).inc();
             warn!(host, %room, event, id, why, "webhook failed and will be retried");

@@ -38,6 +38,8 @@ pub(in crate::hub) fn to_proto(
         revision: revision.0,
         age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
         log_time: sent.log_time.0,
+        sender: message.sender.clone(),
+        ..proto::Data::default()
     }
 }
 
@@ -55,5 +57,7 @@ pub(super) fn from_proto(data: proto::Data) -> Option<DataOut> {
         sequence: data.sequence,
         content: data.content,
         payload: data.payload,
+        // Sessions keep this for long, so it must not pin the frame's buffer.
+        sender: data.sender.to_vec().into(),
     })
 }

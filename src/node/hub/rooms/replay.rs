@@ -192,7 +192,7 @@ impl Rooms {
                 session.joined = true;
                 session.since = self.revision;
             }
-            self.request_replay(name, moved, ReplayCause::Moved(former));
+            self.request_replay(now, name, moved, ReplayCause::Moved(former));
         }
     }
 
@@ -268,7 +268,17 @@ impl Rooms {
 
     /// Asks other nodes to replay the data messages that a local participant may have missed. The
     /// request lists the sequence ranges that this node already has.
-    fn request_replay(&mut self, name: &RoomName, moved: &Participant, cause: ReplayCause) {
+    fn request_replay(
+        &mut self,
+        now: Instant,
+        name: &RoomName,
+        moved: &Participant,
+        cause: ReplayCause,
+    ) {
+        let (ReplayCause::Moved(former)
+        | ReplayCause::Lost(former)
+        | ReplayCause::Recovered(former)) = cause;
+        let sources = self.takeover_sources(now, name, &moved.sid, former);
         let Some(local) = self.rooms.get_mut(name) else {
             return;
         };
@@ -284,9 +294,6 @@ impl Rooms {
                 first,
                 last,
             });
-        let (ReplayCause::Moved(former)
-        | ReplayCause::Lost(former)
-        | ReplayCause::Recovered(former)) = cause;
         let request = proto::ReplayRequest {
             room: name.0.clone(),
             sid: moved.sid.0.clone(),
@@ -297,11 +304,11 @@ impl Rooms {
             request_id: self.last_request_id,
         };
         let mut session = local.sessions.get_mut(&moved.sid);
-        for record in self.state.takeover_sources(name, former) {
+        for record in sources.iter().filter_map(|node| self.state.node(*node)) {
             let node = &record.id;
             let is_meant = match cause {
                 ReplayCause::Recovered(back) => *node == back,
-                ReplayCause::Moved(_) | ReplayCause::Lost(_) => *node != self.node,
+                ReplayCause::Moved(_) | ReplayCause::Lost(_) => true,
             };
             if is_meant && !record.state.is_lost() {
                 let body = Body::ReplayRequest(request.clone());
@@ -394,7 +401,7 @@ impl Rooms {
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
                 self.replay_of(now, &name, &moved, (node, known.boot));
-                self.request_replay(&name, &moved, ReplayCause::Lost(node));
+                self.request_replay(now, &name, &moved, ReplayCause::Lost(node));
             }
         }
     }
@@ -427,7 +434,7 @@ impl Rooms {
     fn request_from_recovered(&mut self, now: Instant, node: NodeId) {
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
-                self.request_replay(&name, &moved, ReplayCause::Recovered(node));
+                self.request_replay(now, &name, &moved, ReplayCause::Recovered(node));
             }
         }
     }

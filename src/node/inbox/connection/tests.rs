@@ -77,7 +77,7 @@ async fn client_is_disconnected_when_its_send_queue_overflows() {
     let connection = ConnectionIds::default().open(socket, inbox, config(MOST, memory.clone()));
     // Responses queue up only after several megabytes have filled the kernel buffers.
     let mut sent = 0;
-    while connection.send(large(256 * 1024)) {
+    while connection.send(&large(256 * 1024)) {
         assert!(memory.used() <= MOST);
         sent += 1;
         assert!(sent < 1000, "the queue never overflowed");
@@ -100,7 +100,7 @@ async fn signal_response_larger_than_the_send_queue_limit_is_delivered_if_the_qu
     let (inbox, _receiver) = Inbox::new();
     let ids = ConnectionIds::default();
     let connection = ids.open(socket, inbox, config(1000, Budget::new(1000)));
-    assert!(connection.send(large(100_000)));
+    assert!(connection.send(&large(100_000)));
     let frame = tokio::time::timeout(TIMEOUT, client.next()).await;
     let frame = frame.expect("in time").expect("open").expect("a frame");
     assert!(frame.len() > 100_000);
@@ -113,7 +113,7 @@ async fn leave_request_is_received_despite_a_connection_reset() {
     // The failing write races with reading the `Leave`. Repeat to cover both orders.
     for round in 0..24 {
         let (mut client, mut socket) = connect().await;
-        let unread = encode(&Codec::new(1 << 20), &response());
+        let unread = to_frame(Codec::new(1 << 20).encode(&response()));
         socket.send(unread).await.expect("sent");
         let mut byte = [0];
         client
@@ -130,8 +130,8 @@ async fn leave_request_is_received_despite_a_connection_reset() {
 
         let (inbox, mut receiver) = Inbox::new();
         let connection = ids.open(socket, inbox, config.clone());
-        let _ = connection.send(Box::new(response()));
-        let _ = connection.send(Box::new(response()));
+        let _ = connection.send(&response());
+        let _ = connection.send(&response());
         let first = tokio::time::timeout(TIMEOUT, receiver.receive())
             .await
             .expect("the connection ends")
@@ -193,7 +193,7 @@ async fn signaling_ping_is_answered_without_waking_an_idle_session_task() {
     tokio::time::sleep(PING_BYPASS_DELAY).await;
     client.send(ping(1)).await.expect("sent");
     assert!(is_request(next().await));
-    assert!(connection.send(large(1)));
+    assert!(connection.send(&large(1)));
     client.next().await.expect("open").expect("a frame");
 
     tokio::time::sleep(PING_BYPASS_DELAY).await;
@@ -236,7 +236,7 @@ async fn queued_responses_are_written_when_a_request_arrives_after_the_session_e
         let (inbox, receiver) = Inbox::new();
         drop(receiver);
         let connection = ConnectionIds::default().open(socket, inbox, config.clone());
-        assert!(connection.send(Box::new(response())));
+        assert!(connection.send(&response()));
         let frame = tokio::time::timeout(TIMEOUT, client.next()).await;
         let frame = frame.expect("in time").expect("open").expect("a frame");
         assert!(frame.is_binary());

@@ -49,6 +49,25 @@ pub struct Adopting {
     pub wall: UnixMillis,
 }
 
+impl Adopting {
+    /// Returns the shared state of a session whose peer connections do not exist yet.
+    pub(in crate::session) fn core(&self, now: Instant) -> Core {
+        let (participant, claims) = (&self.participant, &self.resuming.claims);
+        let room = claims.video.as_ref().map(|video| video.room.clone());
+        let mut core = Core::new(
+            Arc::clone(&self.config),
+            IdSource::new(self.seed),
+            RoomName(room.unwrap_or_default()),
+            (participant.identity.clone(), participant.sid.clone()),
+            claims.clone(),
+            (now, self.wall),
+        );
+        core.set_client(&participant.client, "");
+        core.peers_pending = true;
+        core
+    }
+}
+
 /// The unreplicated session state that a new home needs after a takeover.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct SessionSnapshot {
@@ -109,26 +128,13 @@ impl Session {
     /// returns the `Rehome` command to propose.
     #[must_use]
     pub fn adopt(now: Instant, adopting: Adopting) -> Self {
+        let mut core = adopting.core(now);
         let Adopting {
-            config,
             resuming,
             participant,
-            seed,
-            wall,
+            ..
         } = adopting;
-        let room = resuming.claims.video.as_ref();
-        let room = room.map(|video| video.room.clone()).unwrap_or_default();
-        let until = now + config.resume_timeout;
-        let mut core = Core::new(
-            config,
-            IdSource::new(seed),
-            RoomName(room),
-            (participant.identity.clone(), participant.sid.clone()),
-            resuming.claims.clone(),
-            (now, wall),
-        );
-        core.set_client(&participant.client, "");
-        core.peers_pending = true;
+        let until = now + core.config.resume_timeout;
         let mut adoption = Adoption {
             resuming,
             proposed_epoch: participant.epoch,
@@ -353,6 +359,7 @@ impl Adoption {
                     core.discards.overflowed_data += 1;
                 }
             }
+            Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
             Input::Claimed(claimed) => return self.go_live(core, now, *claimed),
             _ => {}
         }

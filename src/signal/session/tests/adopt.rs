@@ -233,6 +233,7 @@ fn data_from(from: &ParticipantSid, sequence: u32) -> Input<'static> {
     Input::Data(Arc::new(DataOut {
         from: from.clone(),
         from_identity: "bob".into(),
+        sender: Default::default(),
         channel: Channel::Reliable,
         destinations: Vec::new(),
         sequence,
@@ -424,7 +425,7 @@ fn session_republishes_its_tracks_when_a_room_snapshot_shows_that_its_epoch_incr
     let mut own = (*room.participants[&Identity::from("alice")]).clone();
     own.epoch = Epoch(own.epoch.0 + 1);
     let now = own.epoch;
-    room.participants.insert("alice".into(), own.into());
+    room.participants.insert(own.into());
     let room = std::sync::Arc::new(room);
     world.input(alice, Input::Snapshot { room: Some(&room) });
     let media = world.clients[alice].take_media();

@@ -123,26 +123,24 @@ fn relay_pauses_while_the_downstream_node_is_unreachable() {
 }
 
 #[test]
-fn relayed_video_starts_sooner_after_a_session_resume_than_for_a_new_subscriber() {
-    for has_resumed in [false, true] {
-        let mut world = World::new(2, 36);
-        let publisher = Publisher::single(1, "TR_v");
-        let info = publisher.info.clone();
-        world.publish(0, publisher);
-        world.subscribe(1, Subscriber::new(2, "TR_v", Kind::Video, true));
-        world.route(&info, 0, 1, 1);
-        world.run_ms(400);
-        assert!(world.subscriber(2).packets() > 10);
-        world.subscribe(1, Subscriber::new(3, "TR_v", Kind::Video, true));
-        if has_resumed {
-            let now = world.now;
-            world.nodes[1].router.peer_resumed(now, PeerId(3));
-        }
-        world.run_ms(300);
-        assert_eq!(world.subscriber(3).packets() > 0, has_resumed);
-        world.run_ms(1_000);
-        world.subscriber(3).assert_decodable();
-    }
+fn relayed_video_starts_at_once_with_a_new_key_frame_after_a_session_resume() {
+    let mut world = World::new(2, 36);
+    let publisher = Publisher::single(1, "TR_v");
+    let info = publisher.info.clone();
+    world.publish(0, publisher);
+    world.subscribe(1, Subscriber::new(2, "TR_v", Kind::Video, true));
+    world.route(&info, 0, 1, 1);
+    world.run_ms(400);
+    assert!(world.subscriber(2).packets() > 10);
+    world.subscribe(1, Subscriber::new(3, "TR_v", Kind::Video, true));
+    let now = world.now;
+    world.nodes[1].router.peer_resumed(now, PeerId(3));
+    world.run_ms(300);
+    let frames = world.subscriber(3).assert_decodable();
+    assert!(
+        frames[0].captured_ms >= 400,
+        "the client has shown the cached frames"
+    );
 }
 
 #[test]

@@ -1,0 +1,280 @@
+//! The reports about one room that a node sends and receives. They replace a directory of viewers.
+//!
+//! A node with viewers reports once a second if anything changed, and otherwise every five seconds.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use flotilla_model::State;
+use flotilla_model::id::NodeId;
+use flotilla_model::placement::mix;
+use flotilla_model::room::Room;
+
+use super::Arrival;
+
+/// Interval between two calls of [`Reports::tick`].
+pub const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which an unchanged report is repeated, for nodes that have started since.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// A node's chat rate counts for this long after its report.
+const RATE_LIFETIME: Duration = Duration::from_millis(2500);
+
+/// What one node reports about one room.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Report {
+    /// The node's number of viewers, by shard.
+    pub viewers: Vec<u32>,
+    /// The broadcasts that the node's clients outside the stage sent in the last interval.
+    pub broadcasts: u32,
+    /// The joins and resumes since the last report.
+    pub arrivals: Vec<Arrival>,
+}
+
+/// The counts and chat rates of one room, as one node knows them.
+#[derive(Debug)]
+pub struct Reports {
+    node: NodeId,
+    /// This node's next report. Its `viewers` are always current.
+    own: Report,
+    /// The last report sent, without its arrivals.
+    sent: Report,
+    sent_at: Option<Instant>,
+    /// The last report of each other node, without its arrivals.
+    received: BTreeMap<NodeId, (Instant, Report)>,
+    /// The sums over `received`, as of the last tick or report.
+    others: Totals,
+    /// Broadcasts that reached the audience in this interval.
+    admitted: u32,
+    /// Number of random draws so far.
+    draws: u64,
+}
+
+#[derive(Clone, Copy, Default, Debug)]
+struct Totals {
+    viewers: u32,
+    broadcasts: u32,
+}
+
+impl Report {
+    fn total(&self) -> u32 {
+        self.viewers
+            .iter()
+            .fold(0, |sum, count| sum.saturating_add(*count))
+    }
+}
+
+/// Returns the nodes that get the reports of `node`: all others, unless they are lost.
+pub fn recipients(state: &State, node: NodeId) -> impl Iterator<Item = NodeId> {
+    let others = state.all_nodes();
+    let others = others.filter(move |other| other.id != node && !other.state.is_lost());
+    others.map(|other| other.id)
+}
+
+impl Reports {
+    /// Creates the state of `node`, which has no viewers yet.
+    #[must_use]
+    pub fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            own: Report::default(),
+            sent: Report::default(),
+            sent_at: None,
+            received: BTreeMap::new(),
+            others: Totals::default(),
+            admitted: 0,
+            draws: 0,
+        }
+    }
+
+    /// Counts a viewer that has joined or resumed on `shard`.
+    pub fn add(&mut self, shard: u16, arrival: Arrival) {
+        let (viewers, shard) = (&mut self.own.viewers, usize::from(shard));
+        viewers.resize(viewers.len().max(shard + 1), 0);
+        viewers[shard] += 1;
+        self.repeat(arrival);
+    }
+
+    /// Reports an arrival again, because another node has reported an older one of that identity.
+    pub fn repeat(&mut self, arrival: Arrival) {
+        self.own.arrivals.push(arrival);
+    }
+
+    /// Stops counting a viewer of `shard`.
+    pub fn remove(&mut self, shard: u16) {
+        if let Some(count) = self.own.viewers.get_mut(usize::from(shard)) {
+            *count = count.saturating_sub(1);
+        }
+    }
+
+    /// Returns the number of viewers on all nodes. Those of other nodes are a second old.
+    #[must_use]
+    pub fn viewers(&self) -> u32 {
+        self.others.viewers.saturating_add(self.own.total())
+    }
+
+    /// Returns each node's number of viewers, by shard.
+    pub fn by_node(&self) -> impl Iterator<Item = (NodeId, &[u32])> {
+        let others = self.received.iter();
+        let others = others.map(|(node, (_, report))| (*node, &*report.viewers));
+        others.chain([(self.node, &*self.own.viewers)])
+    }
+
+    /// Stores the count and chat rate in another node's report.
+    pub fn handle_report(&mut self, now: Instant, from: NodeId, viewers: &[u32], broadcasts: u32) {
+        let report = Report {
+            viewers: viewers.to_vec(),
+            broadcasts,
+            arrivals: Vec::new(),
+        };
+        let added = report.total();
+        let replaced = self.received.insert(from, (now, report));
+        let removed = replaced.map_or(0, |(_, report)| report.total());
+        self.others.viewers = (self.others.viewers.saturating_sub(removed)).saturating_add(added);
+    }
+
+    /// Forgets the reports of nodes that have left the room's audience nodes. A recent report stays
+    /// while its node serves, because it may have overtaken the node's entry in the log.
+    pub fn retain(&mut self, now: Instant, state: &State, room: &Room) {
+        self.others = Totals::default();
+        self.received.retain(|node, (at, report)| {
+            let is_recent = now < *at + RATE_LIFETIME;
+            let serves = || state.node(*node).is_some_and(|node| !node.state.is_lost());
+            let stays = room.audience_nodes().contains(node) || is_recent && serves();
+            let Totals {
+                viewers,
+                broadcasts,
+            } = &mut self.others;
+            if stays {
+                *viewers = viewers.saturating_add(report.total());
+                *broadcasts = broadcasts.saturating_add(report.broadcasts * u32::from(is_recent));
+            }
+            stays
+        });
+    }
+
+    /// Ends an interval. Returns the report to send to [`recipients`], if one is due.
+    pub fn tick(&mut self, now: Instant, state: &State, room: &Room) -> Option<Report> {
+        self.retain(now, state, room);
+        self.admitted = 0;
+        let report = Report {
+            viewers: self.own.viewers.clone(),
+            broadcasts: std::mem::take(&mut self.own.broadcasts),
+            arrivals: std::mem::take(&mut self.own.arrivals),
+        };
+        let is_old = self.sent_at.is_none_or(|at| at + REPEAT_INTERVAL <= now);
+        if report == self.sent && report.broadcasts == 0 && !(is_old && report.total() > 0) {
+            return None;
+        }
+        self.sent.viewers.clone_from(&report.viewers);
+        (self.sent.broadcasts, self.sent_at) = (report.broadcasts, Some(now));
+        Some(report)
+    }
+
+    /// Whether there is nothing to report or to count.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.received.is_empty() && self.sent.total() == 0 && self.own.total() == 0
+    }
+
+    /// Counts a broadcast from a client outside the stage, and returns whether it reaches the
+    /// audience. All nodes together admit about `per_second`, in proportion to their rates. 0 admits
+    /// all.
+    pub fn admit_broadcast(&mut self, per_second: u32) -> bool {
+        self.own.broadcasts = self.own.broadcasts.saturating_add(1);
+        self.draws += 1;
+        let own = self.own.broadcasts.max(self.sent.broadcasts);
+        let all = u64::from(own) + u64::from(self.others.broadcasts);
+        // Draw at random, because a node's share can be far below one message per interval.
+        let draw = mix(mix(self.node.0) ^ self.draws) % all;
+        let is_admitted = per_second == 0 || draw < per_second.into() && self.admitted < per_second;
+        self.admitted = self.admitted.saturating_add(is_admitted.into());
+        is_admitted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::command::Command;
+    use flotilla_model::id::UnixMillis;
+
+    use super::*;
+    use crate::audience::IdentityHash;
+    use crate::fixture::World;
+
+    const ARRIVAL: Arrival = Arrival {
+        identity: IdentityHash(1),
+        joined_at: UnixMillis(2),
+        session: 3,
+        arrived_at: UnixMillis(2),
+    };
+
+    fn room(world: &World) -> &Room {
+        world.state.rooms.values().next().expect("one room")
+    }
+
+    fn set_audience_node(world: &mut World, node: u64, has_viewers: bool) {
+        world.apply(Command::SetAudienceNode {
+            room: room(world).name.clone(),
+            node: NodeId(node),
+            has_viewers,
+        });
+    }
+
+    #[test]
+    fn node_reports_changes_each_second_and_an_unchanged_count_every_five() {
+        let (world, start) = (World::new(), Instant::now());
+        let mut reports = Reports::new(NodeId(1));
+        let tick = |reports: &mut Reports, second| {
+            reports.tick(start + INTERVAL * second, &world.state, room(&world))
+        };
+        assert_eq!(tick(&mut reports, 0), None);
+        reports.add(1, ARRIVAL);
+        let first = tick(&mut reports, 1).expect("a viewer has joined");
+        assert_eq!((first.viewers, first.arrivals), (vec![0, 1], vec![ARRIVAL]));
+        let sent: Vec<_> = (2..12)
+            .filter(|at| tick(&mut reports, *at).is_some())
+            .collect();
+        assert_eq!(sent, [6, 11]);
+        reports.remove(1);
+        assert!(!reports.is_empty());
+        assert_eq!(tick(&mut reports, 12).map(|last| last.total()), Some(0));
+        assert!(reports.is_empty() && tick(&mut reports, 30).is_none());
+    }
+
+    #[test]
+    fn count_includes_only_the_audience_nodes() {
+        let (mut world, now) = (World::new(), Instant::now());
+        set_audience_node(&mut world, 2, true);
+        let mut reports = Reports::new(NodeId(1));
+        reports.add(0, ARRIVAL);
+        reports.handle_report(now, NodeId(2), &[10, 20], 0);
+        reports.handle_report(now, NodeId(2), &[10, 30], 0);
+        let later = now + REPEAT_INTERVAL;
+        reports.retain(later, &world.state, room(&world));
+        assert_eq!(reports.viewers(), 41);
+        set_audience_node(&mut world, 2, false);
+        reports.retain(later, &world.state, room(&world));
+        assert_eq!(reports.viewers(), 1);
+    }
+
+    #[test]
+    fn nodes_share_the_chat_rate_in_proportion_to_their_own_rates() {
+        let (world, start) = (World::new(), Instant::now());
+        let mut nodes = [1, 2].map(|id| Reports::new(NodeId(id)));
+        let mut admitted = [0; 2];
+        for second in 0..200 {
+            let now = start + INTERVAL * second;
+            for (at, sent) in [100, 400].into_iter().enumerate() {
+                admitted[at] += (0..sent).filter(|_| nodes[at].admit_broadcast(5)).count();
+                let report = nodes[at].tick(now, &world.state, room(&world));
+                let (from, rate) = (nodes[at].node, report.expect("has a rate").broadcasts);
+                nodes[1 - at].handle_report(now, from, &[], rate);
+            }
+        }
+        assert!((160..250).contains(&admitted[0]), "{admitted:?}");
+        assert!((640..880).contains(&admitted[1]), "{admitted:?}");
+        let mut quiet = Reports::new(NodeId(1));
+        assert!((0..5).all(|_| quiet.admit_broadcast(5)));
+        assert!(!quiet.admit_broadcast(5) && quiet.admit_broadcast(0));
+    }
+}

@@ -1,0 +1,81 @@
+//! Tests of the key frame cache.
+
+use std::time::Duration;
+
+use flotilla_model::track::Kind;
+
+use super::clients::{Publisher, Subscriber};
+use super::world::World;
+
+/// A publisher on node 0 and one subscriber on the last node, `running_ms` after their start.
+fn stream(nodes: usize, running_ms: u64) -> World {
+    let mut world = World::new(nodes, 59);
+    let publisher = Publisher::single(1, "TR_v");
+    let info = publisher.info.clone();
+    world.publish(0, publisher);
+    subscribe(&mut world, 2);
+    (1..nodes).for_each(|node| world.route(&info, 0, node, 1));
+    world.run_ms(running_ms);
+    world
+}
+
+fn subscribe(world: &mut World, peer: u64) {
+    let node = world.nodes.len() - 1;
+    world.subscribe(node, Subscriber::new(peer, "TR_v", Kind::Video, true));
+}
+
+fn plis(world: &mut World) -> usize {
+    world.publisher_mut(1).encodings[0].plis.len()
+}
+
+#[test]
+fn late_subscriber_starts_without_a_pli_and_catches_up() {
+    for nodes in [1, 2] {
+        let mut world = stream(nodes, 900);
+        let (before, subscribed_at) = (plis(&mut world), world.now);
+        subscribe(&mut world, 3);
+        world.run_ms(1_000);
+        assert_eq!(plis(&mut world), before);
+        let late = world.subscriber(3);
+        assert!(late.arrived[0].0 < subscribed_at + Duration::from_millis(20));
+        assert_eq!((late.gaps(), late.repeated), (0, 0));
+        let newest = |peer| {
+            let frames = world.subscriber(peer).assert_decodable();
+            frames.last().map(|frame| frame.number)
+        };
+        assert_eq!(newest(3), newest(2));
+    }
+}
+
+#[test]
+fn cached_packets_are_paced() {
+    let mut world = stream(1, 900);
+    subscribe(&mut world, 3);
+    world.run_ms(100);
+    let frames = world.subscriber(3).assert_decodable().len();
+    assert!((8..16).contains(&frames), "{frames} of 30 frames");
+}
+
+#[test]
+fn subscriber_gets_a_new_key_frame_if_the_cached_one_is_old() {
+    let mut world = stream(1, 5_000);
+    subscribe(&mut world, 3);
+    world.run_ms(500);
+    assert!(world.subscriber(3).assert_decodable()[0].captured_ms >= 5_000);
+}
+
+#[test]
+fn steady_arrivals_cause_few_plis() {
+    let mut world = stream(2, 500);
+    let before = plis(&mut world);
+    for peer in 3..63 {
+        subscribe(&mut world, peer);
+        world.run_ms(100);
+    }
+    world.run_ms(1_000);
+    let plis = plis(&mut world) - before;
+    assert!(plis <= 4, "{plis} PLIs for 60 arrivals in 6 s");
+    for peer in 3..63 {
+        assert!(world.subscriber(peer).assert_decodable().len() > 25);
+    }
+}

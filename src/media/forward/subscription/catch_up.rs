@@ -1,0 +1,88 @@
+//! Sends a new subscriber the cached packets since the last key frame, paced by their arrival times.
+
+use std::time::Instant;
+
+use super::Subscription;
+use crate::forward::rewrite::SharedPacket;
+use crate::receive::stream::Stream;
+use crate::wire::RtpSink;
+
+/// How much faster than real time the cached packets are sent. Chromium then plays live without a
+/// lasting delay. A higher value fills the queue of a slow link.
+const SPEED: u32 = 4;
+
+/// The start of a subscriber's catch-up.
+#[derive(Clone, Copy)]
+pub(super) struct CatchUp {
+    began: Instant,
+    /// When the key frame arrived.
+    first_arrived: Instant,
+}
+
+impl Subscription {
+    /// Whether the subscriber gets cached packets instead of live ones.
+    #[inline]
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        self.is_catching_up
+    }
+
+    /// Whether [`Self::catch_up`] will send the packet with this sequence number.
+    #[inline]
+    #[must_use]
+    pub fn awaits_cached(&self, sequence: u64) -> bool {
+        self.is_catching_up && sequence >= self.next
+    }
+
+    /// Whether the subscription may start with old frames: its client has shown none of the track.
+    #[must_use]
+    pub fn may_use_cache(&self) -> bool {
+        !self.has_begun() && !self.is_catching_up && !self.cold.has_resumed
+    }
+
+    /// Starts the subscription at the cached key frame with sequence number `start`. Returns false
+    /// if the ring lacks that packet.
+    pub fn begin_catch_up(&mut self, now: Instant, layer: u8, stream: &Stream, start: u64) -> bool {
+        let Some(first) = self.begin_segment(layer, stream, None, start) else {
+            return false;
+        };
+        self.is_catching_up = true;
+        self.cold.catch_up = Some(CatchUp {
+            began: now,
+            first_arrived: first.arrived,
+        });
+        true
+    }
+
+    /// Sends the cached packets that are due. Returns whether one was the subscription's first.
+    pub fn catch_up(
+        &mut self,
+        now: Instant,
+        stream: &Stream,
+        started_at: Instant,
+        sink: &mut impl RtpSink,
+    ) -> bool {
+        let behind = stream.highest().filter(|highest| {
+            stream.generation == self.generation()
+                && *highest < self.next + stream.ring.capacity() as u64
+        });
+        let Some((catch_up, highest)) = self.cold.catch_up.zip(behind) else {
+            // The stream has restarted or has overwritten the next packet, so a key frame is needed.
+            self.pause();
+            return false;
+        };
+        let until = catch_up.first_arrived + now.saturating_duration_since(catch_up.began) * SPEED;
+        let mut is_first = false;
+        // A missing packet is skipped here, and forwarded as a late one when it arrives.
+        let cached = (self.next..=highest)
+            .filter_map(|one| SharedPacket::find(&stream.ring, one, started_at));
+        for packet in cached {
+            if packet.stored.arrived > until {
+                return is_first;
+            }
+            is_first |= self.forward(&packet, sink);
+        }
+        self.is_catching_up = false;
+        is_first
+    }
+}

@@ -1,0 +1,210 @@
+//! Applies the commands for a room's audience: the viewers that only their own node knows.
+//!
+//! The log records which nodes serve viewers, and the promotion of a viewer to a logged
+//! participant. A node changes a viewer's record with [`Room::apply_to_viewer`], which runs the
+//! handlers for logged participants. See `docs/audience.md`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::edit::Edit;
+use super::join::{check_limits, participant};
+use super::participant::participant_reply;
+use super::{Context, State, done};
+use crate::command::{Command, Join, Rejection, Reply};
+use crate::data_track::DataTrackChange;
+use crate::event::RoomEvent;
+use crate::id::{Epoch, NodeId, Region, RoomName, UnixMillis};
+use crate::limit;
+use crate::participant::{Participant, ParticipantState};
+use crate::room::Room;
+
+impl State {
+    pub(super) fn set_audience_node(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        node: NodeId,
+        has_viewers: bool,
+    ) -> Result<Reply, Rejection> {
+        let mut nodes = self.room(name)?.audience_nodes().clone();
+        if has_viewers {
+            self.check_home(node)?;
+            nodes.insert(node);
+        } else {
+            nodes.remove(&node);
+        }
+        self.put_audience_nodes(context, name, nodes);
+        Ok(done(self.room(name)?.version))
+    }
+
+    /// Replaces the audience nodes that a room has in `region`. Returns whether they changed.
+    pub(super) fn import_audience_nodes(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        region: &Region,
+        theirs: &BTreeSet<NodeId>,
+    ) -> bool {
+        let Some(room) = self.rooms.get(name) else {
+            return false;
+        };
+        let is_theirs = |id: &&NodeId| self.node(**id).is_some_and(|node| node.region == *region);
+        let others = room.audience_nodes().iter().filter(|id| !is_theirs(id));
+        let nodes = others.chain(theirs.iter().filter(is_theirs));
+        let nodes = nodes.copied().collect();
+        self.put_audience_nodes(context, name, nodes)
+    }
+
+    /// Removes `gone` from the audience nodes of all rooms.
+    pub(super) fn remove_audience_nodes(
+        &mut self,
+        context: &mut Context<'_>,
+        gone: &BTreeSet<NodeId>,
+    ) {
+        for (name, room) in &self.rooms.clone() {
+            if !room.audience_nodes().is_disjoint(gone) {
+                self.put_audience_nodes(context, name, room.audience_nodes() - gone);
+            }
+        }
+    }
+
+    fn put_audience_nodes(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        nodes: BTreeSet<NodeId>,
+    ) -> bool {
+        let room = self.rooms.get(name);
+        let is_change = room.is_some_and(|room| *room.audience_nodes() != nodes);
+        if is_change {
+            let mut edit = self.edit(name, context.at);
+            edit.set_audience_nodes(nodes);
+            edit.finish(context);
+        }
+        is_change
+    }
+
+    /// Checks a join that the node admits outside the log, and returns the viewer's record.
+    ///
+    /// # Errors
+    /// As `Command::Join`, but the room must exist. The caller checks `max_participants`.
+    pub fn admit_viewer(&self, join: &Join, at: UnixMillis) -> Result<Participant, Rejection> {
+        check_limits(join)?;
+        if self.is_revoked(&join.room, join.identities(), join.token_issued_at) {
+            return Err(Rejection::TokenRevoked);
+        }
+        let at = at.max(self.room(&join.room)?.created_at);
+        let mut viewer = participant(join, at, Epoch(0));
+        viewer.client.fallback = self.fallback_for(join, at);
+        Ok(viewer)
+    }
+
+    /// Adds a viewer to the log, with its sid and its state.
+    pub(super) fn promote(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        viewer: &Participant,
+        logged_max: Option<u32>,
+    ) -> Result<Reply, Rejection> {
+        let room = self.room(name)?;
+        match room.participants.get(&viewer.identity) {
+            Some(present) if present.sid == viewer.sid => {
+                return Ok(participant_reply(room.version, present));
+            }
+            Some(_) => return Err(Rejection::StaleSession),
+            None => {}
+        }
+        if viewer.has_tracks() || viewer.is_forwarded() || !viewer.forwards.is_empty() {
+            let text = "a viewer has no tracks and is not forwarded";
+            return Err(Rejection::NotPermitted(text.to_owned()));
+        }
+        if self.is_revoked(name, viewer.identities(), viewer.token_issued_at) {
+            return Err(Rejection::TokenRevoked);
+        }
+        self.check_home(viewer.home)?;
+        let logged_max = limit::configured(logged_max, limit::PARTICIPANTS_MAX);
+        if room.participants.len() >= logged_max {
+            return Err(Rejection::AudienceOnly);
+        }
+        let mut edit = self.edit(name, context.at);
+        let is_active = viewer.state == ParticipantState::Active;
+        let promoted = Participant {
+            epoch: edit.new_epoch(),
+            activate_by: (!is_active).then(|| context.at.after(limit::ACTIVATION_MS)),
+            ..viewer.clone()
+        };
+        let promoted = edit.add(promoted);
+        Ok(participant_reply(edit.finish(context), &promoted))
+    }
+}
+
+impl Edit<'_> {
+    fn set_audience_nodes(&mut self, nodes: BTreeSet<NodeId>) {
+        let was_used = self.room.is_used();
+        self.room.audience = (!nodes.is_empty()).then_some(nodes);
+        if was_used != self.room.is_used() {
+            self.update_close_at();
+        }
+        self.push(RoomEvent::AudienceNodesChanged);
+        self.recompute_routes();
+    }
+}
+
+/// Whether a command for a viewer needs the viewer in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Promotion {
+    /// Only the viewer's own node needs to know the change.
+    None,
+    /// Other participants should see the change, unless the log has too many participants.
+    IfSpace,
+    /// The change has no meaning outside the log.
+    Required,
+}
+
+impl Command {
+    /// Returns whether this command for `viewer` needs the viewer in the log.
+    #[must_use]
+    pub fn promotion(&self, viewer: &Participant) -> Promotion {
+        match self {
+            Self::UpdateParticipant { update, .. } => match &update.permission {
+                Some(permission) if permission.is_for_stage() => Promotion::Required,
+                _ if super::noop::matches_details(viewer, update) => Promotion::None,
+                _ => Promotion::IfSpace,
+            },
+            Self::UpdateDataTracks {
+                change: DataTrackChange::Publish(..),
+                ..
+            }
+            | Self::StoreDataBlob { .. }
+            | Self::MoveParticipant { .. }
+            | Self::ForwardParticipant { .. } => Promotion::Required,
+            _ => Promotion::None,
+        }
+    }
+}
+
+impl Room {
+    /// Applies a command to a viewer of this room as if the viewer were in the log. Returns the
+    /// reply and the viewer's new record. Takes time logarithmic in the room's size.
+    ///
+    /// # Errors
+    /// As [`State::apply`]. A command that removes the viewer fails with `ParticipantNotFound`.
+    pub fn apply_to_viewer(
+        &self,
+        viewer: &Arc<Participant>,
+        at: UnixMillis,
+        command: &Command,
+    ) -> Result<(Reply, Arc<Participant>), Rejection> {
+        let mut room = self.clone();
+        room.participants.insert(Arc::clone(viewer));
+        *room.homes.entry(viewer.home).or_default() += 1;
+        let (mut state, mut events) = (State::default(), Vec::new());
+        state.rooms.insert(self.name.clone(), Arc::new(room));
+        let mut reply = state.run(&mut Context::new(at, &mut events), command)?;
+        reply.version = self.version;
+        let (_, changed) = state.present(&self.name, &viewer.identity)?;
+        Ok((reply, Arc::clone(changed)))
+    }
+}

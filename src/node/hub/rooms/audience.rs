@@ -1,0 +1,695 @@
+//! The viewers of this node: the participants of large rooms that are not in the Raft log.
+//!
+//! [`Rooms`] owns their records, and changes them as the state machine changes those of logged
+//! participants. [`chat`] limits their data messages, and [`exchange`] keeps the other nodes
+//! informed. [`crate::audience`] does the parts that wait for the log or for other nodes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotilla_control::audience::reports::Reports;
+use flotilla_control::audience::webhooks::{RESUME_WINDOW, ViewerWebhooks, departure_of};
+use flotilla_control::audience::{Arrival, IdentityHash};
+use flotilla_model::State;
+use flotilla_model::command::{Command, Join, Outcome, Rejection, Reply};
+use flotilla_model::event::RoomEvent;
+use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::map::changes;
+use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
+use flotilla_model::room::Room;
+use flotilla_model::webhook::Notice;
+use flotilla_signal::session::ViewerChange;
+use tokio::sync::oneshot;
+
+use super::{LocalRoom, Rooms};
+use crate::inbox::{Inbox, Message};
+
+pub(super) mod chat;
+mod exchange;
+
+/// How long a viewer without a session stays, so that its client can resume.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long after a node's loss its viewers may resume with their tokens, in milliseconds. It ends
+/// well before the standby posts their departure.
+const TOKEN_RESUME_MS: u64 = RESUME_WINDOW.as_secs() * 750;
+
+/// The time of a call, on both clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// The monotonic time.
+    pub instant: Instant,
+    /// The wall-clock time.
+    pub wall: UnixMillis,
+}
+
+/// Serializes the changes to one viewer, so that none is lost during its promotion.
+pub type ChangeLock = Arc<tokio::sync::Mutex<()>>;
+
+/// The state that this node keeps for all audiences together.
+pub(super) struct Audiences {
+    pub(super) webhooks: ViewerWebhooks,
+    /// The rooms that have an [`Audience`].
+    rooms: BTreeSet<RoomName>,
+    tick_at: Option<Instant>,
+    /// The wall-clock time of the last tick, for events that a report causes.
+    wall: UnixMillis,
+    /// The viewers without a session, each with the time at which it leaves.
+    detached: VecDeque<(Instant, RoomName, Arrival)>,
+    /// For each node, the last time at which it lost its viewers: it was declared lost or started.
+    reset_at: BTreeMap<NodeId, UnixMillis>,
+    /// Number of broadcasts per second that reach an audience from outside the stage. 0 means all.
+    pub(super) messages_per_second: u32,
+}
+
+impl Audiences {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self {
+            webhooks: ViewerWebhooks::new(node),
+            rooms: Default::default(),
+            tick_at: None,
+            wall: UnixMillis(0),
+            detached: VecDeque::new(),
+            reset_at: BTreeMap::new(),
+            messages_per_second: 0,
+        }
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        self.tick_at
+    }
+}
+
+/// One room's viewers on this node, and what the other nodes report about theirs.
+pub(super) struct Audience {
+    viewers: BTreeMap<ParticipantSid, Viewer>,
+    sids: HashMap<IdentityHash, ParticipantSid>,
+    reports: Reports,
+    chat: chat::Limits,
+    /// When this node last had a viewer of the room, or began to serve it.
+    used_at: Instant,
+    /// Whether this node is removing itself from the room's audience nodes.
+    is_leaving: bool,
+    /// The number of participants that the sessions were last told, and when.
+    announced: (u32, Instant),
+}
+
+struct Viewer {
+    record: Arc<Participant>,
+    arrival: Arrival,
+    /// `None` once the session has ended without a departure.
+    inbox: Option<Inbox>,
+    lock: ChangeLock,
+    chat: chat::Sender,
+    /// When a drain last asked the client to resume elsewhere.
+    drained_at: Option<Instant>,
+}
+
+impl Viewer {
+    fn shard(&self) -> u16 {
+        self.record.presence.shard.unwrap_or(0)
+    }
+
+    fn notify(&self, change: ViewerChange) {
+        if let Some(inbox) = &self.inbox {
+            inbox.deliver(Message::Viewer(change));
+        }
+    }
+
+    /// Ends the session without a message to the client, which has resumed elsewhere.
+    fn release(&self) {
+        if let Some(inbox) = &self.inbox {
+            inbox.deliver(Message::Release(Epoch(u64::MAX), oneshot::channel().0));
+        }
+    }
+}
+
+impl Audience {
+    pub(super) fn inboxes(&self) -> impl Iterator<Item = &Inbox> {
+        self.viewers.values().flat_map(|viewer| &viewer.inbox)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.viewers.len()
+    }
+
+    fn with_hash(&self, identity: IdentityHash) -> Option<&Viewer> {
+        self.viewers.get(self.sids.get(&identity)?)
+    }
+}
+
+impl LocalRoom {
+    /// Returns the room's number of viewers on all nodes.
+    pub(super) fn viewer_count(&self) -> u32 {
+        self.audience
+            .as_ref()
+            .map_or(0, |one| one.reports.viewers())
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        !self.sessions.is_empty() || self.audience.as_ref().is_some_and(|one| one.len() > 0)
+    }
+}
+
+/// Why this node cannot add a viewer.
+#[derive(Debug)]
+pub enum Refusal {
+    /// The node must first enter the room's audience nodes.
+    NotAudienceNode,
+    /// The log has a participant with this identity.
+    Logged,
+    /// The viewer may not enter the room.
+    Rejected(Rejection),
+}
+
+impl From<Rejection> for Refusal {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// What a viewer's previous home knows about it.
+#[derive(Debug)]
+pub enum Released {
+    /// The node has served the viewer until now.
+    Viewer(Arc<Participant>),
+    /// The node has recently lost all its viewers, so the viewer's token must suffice.
+    Forgotten,
+    /// The viewer has left.
+    Left,
+}
+
+impl Rooms {
+    fn audience(&self, name: &RoomName) -> Option<&Audience> {
+        self.rooms.get(name)?.audience.as_deref()
+    }
+
+    fn audience_or_new(&mut self, now: Instant, name: &RoomName) -> &mut Audience {
+        self.audiences.tick_at.get_or_insert(now);
+        let local = self.rooms.entry(name.clone()).or_default();
+        local.audience.get_or_insert_with(|| {
+            self.audiences.rooms.insert(name.clone());
+            Box::new(Audience {
+                viewers: BTreeMap::new(),
+                sids: HashMap::new(),
+                reports: Reports::new(self.node),
+                chat: chat::Limits::default(),
+                used_at: now,
+                is_leaving: false,
+                announced: (0, now),
+            })
+        })
+    }
+
+    fn viewer_of(&self, name: &RoomName, identity: &Identity) -> Option<&Viewer> {
+        self.audience(name)?
+            .with_hash(IdentityHash::of(name, identity))
+    }
+
+    /// Returns the record of a local viewer, and the lock for changing it.
+    #[must_use]
+    pub fn viewer(
+        &self,
+        name: &RoomName,
+        identity: &Identity,
+    ) -> Option<(Arc<Participant>, ChangeLock)> {
+        let viewer = self.viewer_of(name, identity)?;
+        Some((Arc::clone(&viewer.record), Arc::clone(&viewer.lock)))
+    }
+
+    /// Returns the inbox of a local viewer's session.
+    pub(super) fn find_viewer(
+        &self,
+        name: &RoomName,
+        identity: &Identity,
+        sid: Option<&ParticipantSid>,
+    ) -> Option<Inbox> {
+        let viewer = self.viewer_of(name, identity)?;
+        let is_meant = sid.is_none_or(|sid| *sid == viewer.record.sid);
+        viewer.inbox.clone().filter(|_| is_meant)
+    }
+
+    /// Returns up to `count` of a room's local viewers in order of sid, starting behind `after`.
+    #[must_use]
+    pub fn viewers_after(
+        &self,
+        name: &RoomName,
+        after: &ParticipantSid,
+        count: usize,
+    ) -> Vec<Arc<Participant>> {
+        let viewers = self.audience(name).into_iter();
+        let viewers = viewers.flat_map(|audience| audience.viewers.range(after..));
+        let viewers = viewers.filter(|(sid, _)| *sid != after).take(count);
+        viewers.map(|(_, one)| Arc::clone(&one.record)).collect()
+    }
+
+    /// Looks up a local viewer by sid.
+    #[must_use]
+    pub fn viewer_with_sid(
+        &self,
+        name: &RoomName,
+        sid: &ParticipantSid,
+    ) -> Option<Arc<Participant>> {
+        Some(Arc::clone(&self.audience(name)?.viewers.get(sid)?.record))
+    }
+
+    /// Returns the number of viewers on all nodes, for each room that has any.
+    #[must_use]
+    pub fn viewer_counts(&self) -> BTreeMap<RoomName, u32> {
+        let names = self.audiences.rooms.iter();
+        let counts = names.filter_map(|name| Some((name, self.rooms.get(name)?.viewer_count())));
+        counts.map(|(name, count)| (name.clone(), count)).collect()
+    }
+
+    /// Returns a room's number of viewers by node and shard.
+    #[must_use]
+    pub fn viewers_by_node(&self, name: &RoomName) -> BTreeMap<NodeId, Vec<u32>> {
+        let nodes = self
+            .audience(name)
+            .into_iter()
+            .flat_map(|one| one.reports.by_node());
+        nodes
+            .map(|(node, shards)| (node, shards.to_vec()))
+            .collect()
+    }
+
+    /// Returns the number of viewers on this node.
+    #[must_use]
+    pub fn local_viewers(&self) -> usize {
+        let audiences = self
+            .audiences
+            .rooms
+            .iter()
+            .filter_map(|name| self.audience(name));
+        audiences.map(Audience::len).sum()
+    }
+
+    /// Whether `max_participants` has no seat for a join, counting the viewers.
+    #[must_use]
+    pub fn is_full_for(&self, join: &Join) -> bool {
+        let viewers = self
+            .rooms
+            .get(&join.room)
+            .map_or(0, LocalRoom::viewer_count);
+        let room = self.state.rooms.get(&join.room);
+        viewers > 0
+            && join.needs_seat()
+            && room.is_some_and(|room| !room.has_free_seat(&join.identity, viewers))
+            && self.viewer_of(&join.room, &join.identity).is_none()
+    }
+
+    /// Whether this node is among a room's audience nodes.
+    #[must_use]
+    pub fn is_audience_node(&self, name: &RoomName) -> bool {
+        let room = self.state.rooms.get(name);
+        room.is_some_and(|room| room.audience_nodes().contains(&self.node))
+    }
+
+    /// Returns the room if this node may add viewers to it.
+    ///
+    /// # Errors
+    /// The room does not exist, or this node is not among its audience nodes.
+    pub fn served_room(&self, name: &RoomName) -> Result<&Arc<Room>, Refusal> {
+        let room = self.state.rooms.get(name).ok_or(Refusal::NotAudienceNode)?;
+        let is_leaving = self.audience(name).is_some_and(|one| one.is_leaving);
+        let is_served = self.is_audience_node(name) && !is_leaving;
+        is_served.then_some(room).ok_or(Refusal::NotAudienceNode)
+    }
+
+    /// Admits a registered session as a viewer on `shard`. The reply is that of a logged join.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    pub fn admit_viewer(&mut self, now: Now, join: &Join, shard: u16) -> Result<Reply, Refusal> {
+        let room = Arc::clone(self.served_room(&join.room)?);
+        // The new session must rank above the one that it replaces, whatever the clocks say.
+        let replaced = self.viewer_of(&join.room, &join.identity);
+        let at = now.wall.above(replaced.map(|one| one.record.joined_at));
+        let mut viewer = self.state.admit_viewer(join, at)?;
+        if self.is_full_for(join) {
+            return Err(Rejection::RoomFull.into());
+        }
+        viewer.presence.shard = Some(shard);
+        let local = self.rooms.get(&join.room);
+        let session = local.and_then(|local| local.sessions.get(&join.sid));
+        let inbox = session.ok_or(Rejection::StaleSession)?.inbox.clone();
+        let participant = Arc::new(viewer);
+        self.add_viewer(now, &join.room, &participant, inbox)?;
+        if let Some(local) = self.rooms.get_mut(&join.room) {
+            local.sessions.remove(&join.sid);
+        }
+        Ok(Reply {
+            version: room.version,
+            outcome: Outcome::Joined { room, participant },
+        })
+    }
+
+    /// Adds a viewer that has joined, or that resumes from another node. Returns its room.
+    ///
+    /// # Errors
+    /// See [`Refusal`]. A newer session of the identity makes a resume stale.
+    pub fn add_viewer(
+        &mut self,
+        now: Now,
+        name: &RoomName,
+        record: &Arc<Participant>,
+        inbox: Inbox,
+    ) -> Result<Arc<Room>, Refusal> {
+        let room = Arc::clone(self.served_room(name)?);
+        if room.participants.contains_key(&record.identity) {
+            return Err(Refusal::Logged);
+        }
+        if self
+            .state
+            .is_revoked(name, record.identities(), record.token_issued_at)
+        {
+            return Err(Rejection::TokenRevoked.into());
+        }
+        let mut arrival = Arrival::of(name, record, now.wall);
+        if let Some(known) = self
+            .viewer_of(name, &record.identity)
+            .map(|one| one.arrival)
+        {
+            arrival.arrived_at = now.wall.above(Some(known.arrived_at));
+            if known > arrival {
+                return Err(Rejection::StaleSession.into());
+            }
+        }
+        self.handle_arrival(now, name, &arrival);
+        self.audiences
+            .webhooks
+            .put(&self.state, &room, arrival, record);
+        let viewer = Viewer {
+            record: Arc::clone(record),
+            arrival,
+            inbox: Some(inbox),
+            lock: ChangeLock::default(),
+            chat: chat::Sender::default(),
+            drained_at: None,
+        };
+        let audience = self.audience_or_new(now.instant, name);
+        audience.reports.add(viewer.shard(), arrival);
+        audience.sids.insert(arrival.identity, record.sid.clone());
+        audience.viewers.insert(record.sid.clone(), viewer);
+        Ok(room)
+    }
+
+    /// Ends the local viewer with this arrival's identity, unless that viewer arrived later.
+    fn handle_arrival(&mut self, now: Now, name: &RoomName, arrival: &Arrival) {
+        let audience = self
+            .rooms
+            .get_mut(name)
+            .and_then(|local| local.audience.as_mut());
+        if let Some(audience) = audience
+            && let Some(known) = audience.with_hash(arrival.identity)
+        {
+            let (sid, own) = (known.record.sid.clone(), known.arrival);
+            if own > *arrival {
+                audience.reports.repeat(own);
+            } else if own.session == arrival.session {
+                self.take_viewer(now, name, &sid).inspect(Viewer::release);
+            } else {
+                self.remove_viewer(now, name, &sid, LeaveReason::DuplicateIdentity);
+            }
+        }
+        self.audiences.webhooks.handle_arrival(now.wall, arrival);
+    }
+
+    /// Removes a viewer without a departure.
+    fn take_viewer(&mut self, now: Now, name: &RoomName, sid: &ParticipantSid) -> Option<Viewer> {
+        let viewer = self
+            .rooms
+            .get_mut(name)?
+            .audience
+            .as_mut()?
+            .take(now, sid)?;
+        self.audiences.webhooks.remove(&viewer.arrival);
+        Some(viewer)
+    }
+
+    fn remove_viewer(
+        &mut self,
+        now: Now,
+        name: &RoomName,
+        sid: &ParticipantSid,
+        reason: LeaveReason,
+    ) {
+        if let Some(room) = self.state.rooms.get(name).cloned() {
+            self.remove_viewer_of(now, &room, sid, reason);
+        }
+    }
+
+    fn remove_viewer_of(
+        &mut self,
+        now: Now,
+        room: &Room,
+        sid: &ParticipantSid,
+        reason: LeaveReason,
+    ) {
+        if let Some(viewer) = self.take_viewer(now, &room.name, sid) {
+            viewer.notify(ViewerChange::Removed(reason));
+            self.queue_webhook(now, room, &departure_of(&viewer.record, reason));
+        }
+    }
+
+    fn queue_webhook(&mut self, now: Now, room: &Room, notice: &Notice) {
+        let viewers = self
+            .rooms
+            .get(&room.name)
+            .map_or(0, LocalRoom::viewer_count);
+        let webhooks = &mut self.audiences.webhooks;
+        webhooks.queue(now.wall, &self.state, room, viewers, notice);
+    }
+
+    /// Applies a command to the local viewer `sid`, and tells its session. Returns `None` if this
+    /// node has no such viewer.
+    pub fn change_viewer(
+        &mut self,
+        now: Now,
+        name: &RoomName,
+        sid: &ParticipantSid,
+        command: &Command,
+    ) -> Option<Result<Reply, Rejection>> {
+        let room = Arc::clone(self.state.rooms.get(name)?);
+        let viewer = self
+            .rooms
+            .get_mut(name)?
+            .audience
+            .as_mut()?
+            .viewers
+            .get_mut(sid)?;
+        if let Command::Leave { reason, .. } = command {
+            self.remove_viewer_of(now, &room, sid, *reason);
+            let (version, outcome) = (room.version, Outcome::Done);
+            return Some(Ok(Reply { version, outcome }));
+        }
+        let (reply, record) = match room.apply_to_viewer(&viewer.record, now.wall, command) {
+            Ok(applied) => applied,
+            Err(rejection) => return Some(Err(rejection)),
+        };
+        let before = std::mem::replace(&mut viewer.record, Arc::clone(&record));
+        if before != record {
+            viewer.notify(ViewerChange::Updated(Arc::clone(&record)));
+        }
+        if before.version != record.version {
+            let webhooks = &mut self.audiences.webhooks;
+            webhooks.put(&self.state, &room, viewer.arrival, &record);
+        }
+        if before.state != record.state && record.state == ParticipantState::Active {
+            self.queue_webhook(now, &room, &Notice::Joined(record));
+        }
+        Some(Ok(reply))
+    }
+
+    /// Keeps a viewer whose session has ended without a departure, so that its client can resume.
+    pub(super) fn detach_viewer(
+        &mut self,
+        now: Instant,
+        name: &RoomName,
+        sid: &ParticipantSid,
+        ended: &Inbox,
+    ) {
+        let audience = self
+            .rooms
+            .get_mut(name)
+            .and_then(|local| local.audience.as_mut());
+        if let Some(viewer) = audience.and_then(|audience| audience.viewers.get_mut(sid))
+            && viewer.inbox.take_if(|inbox| inbox.is_same(ended)).is_some()
+        {
+            let entry = (now + RESUME_TIMEOUT, name.clone(), viewer.arrival);
+            self.audiences.detached.push_back(entry);
+        }
+    }
+
+    /// Hands a viewer over to the node on which its client resumes. `issued_at` is when this node
+    /// issued the client's token.
+    pub fn release_viewer(
+        &mut self,
+        now: Now,
+        name: &RoomName,
+        sid: &ParticipantSid,
+        issued_at: UnixMillis,
+    ) -> Released {
+        if let Some(viewer) = self.take_viewer(now, name, sid) {
+            viewer.release();
+            return Released::Viewer(viewer.record);
+        }
+        let reset_at = self.audiences.reset_at.get(&self.node);
+        if reset_at.is_some_and(|at| issued_at <= *at)
+            && !self.is_token_stale(now, self.node, issued_at)
+        {
+            Released::Forgotten
+        } else {
+            Released::Left
+        }
+    }
+
+    /// Whether `node` lost its viewers so long ago that they may no longer resume. `issued_at` is
+    /// when that node issued the viewer's token.
+    #[must_use]
+    pub fn is_token_stale(&self, now: Now, node: NodeId, issued_at: UnixMillis) -> bool {
+        let reset_at = self.audiences.reset_at.get(&node);
+        reset_at.is_some_and(|at| issued_at <= *at && at.after(TOKEN_RESUME_MS) < now.wall)
+    }
+
+    /// Records that `node` has lost its viewers, if it was declared lost, removed or restarted since
+    /// the state `before`.
+    pub(super) fn record_reset(&mut self, wall: UnixMillis, node: NodeId, before: &State) {
+        let serving = |state: &State| {
+            let record = state.node(node).filter(|record| !record.state.is_lost());
+            record.map(|record| record.boot)
+        };
+        let was_serving = serving(before).is_some();
+        if was_serving && serving(before) != serving(&self.state) {
+            self.audiences.reset_at.insert(node, wall);
+        } else if node == self.node {
+            self.audiences.reset_at.entry(node).or_insert(wall);
+        }
+    }
+
+    /// Updates the local viewers for a room event, before the sessions receive it.
+    pub(super) fn handle_audience_event(&mut self, now: Now, name: &RoomName, event: &RoomEvent) {
+        match event {
+            RoomEvent::ParticipantJoined(logged) => self.handle_logged(now, name, logged),
+            RoomEvent::AudienceNodesChanged => self.check_audience_nodes(now, name),
+            RoomEvent::Closed(room) => self.close_audience(now, room),
+            _ => {}
+        }
+    }
+
+    /// Updates the local viewers after this node has missed committed changes since `before`.
+    pub(super) fn restart_audiences(&mut self, now: Now, before: &State) {
+        let state = Arc::clone(&self.state);
+        for (name, room) in &before.rooms {
+            if state
+                .rooms
+                .get(name)
+                .is_none_or(|new| new.created_at > room.created_at)
+            {
+                self.close_audience(now, room);
+            }
+        }
+        for (name, room) in &state.rooms {
+            if self.audience(name).is_some() || !room.audience_nodes().is_empty() {
+                for logged in room.participants.values() {
+                    self.handle_logged(now, name, logged);
+                }
+                self.check_audience_nodes(now, name);
+            }
+        }
+        self.remove_revoked(now, before);
+    }
+
+    /// Handles a participant in the log that has the identity of a local viewer. With the same sid,
+    /// it is that viewer after its promotion.
+    fn handle_logged(&mut self, now: Now, name: &RoomName, logged: &Participant) {
+        let Some(viewer) = self.viewer_of(name, &logged.identity) else {
+            return;
+        };
+        let sid = viewer.record.sid.clone();
+        if sid != logged.sid {
+            return self.remove_viewer(now, name, &sid, LeaveReason::DuplicateIdentity);
+        }
+        match self.take_viewer(now, name, &sid) {
+            Some(viewer) if logged.home != self.node => viewer.notify(ViewerChange::Moved),
+            Some(Viewer {
+                inbox: Some(inbox), ..
+            }) => self.register(name, &sid, &logged.identity, &inbox),
+            _ => {}
+        }
+    }
+
+    /// Follows a change of the audience nodes. If the log no longer lists this node, its viewers get
+    /// no media, so they are asked to resume.
+    fn check_audience_nodes(&mut self, now: Now, name: &RoomName) {
+        let state = Arc::clone(&self.state);
+        let Some(room) = state.rooms.get(name) else {
+            return;
+        };
+        let is_listed = room.audience_nodes().contains(&self.node);
+        let is_lost = state.node(self.node).is_none_or(|own| own.state.is_lost());
+        let node = self.node;
+        let audience = self.audience_or_new(now.instant, name);
+        audience.reports.retain(now.instant, &state, room);
+        if is_listed {
+            return;
+        }
+        audience.used_at = now.instant;
+        let sids: Vec<_> = audience.viewers.keys().cloned().collect();
+        let viewers: Vec<_> = sids
+            .iter()
+            .filter_map(|sid| audience.take(now, sid))
+            .collect();
+        for viewer in viewers {
+            viewer.notify(ViewerChange::Moved);
+            self.audiences.reset_at.insert(node, now.wall);
+            if is_lost {
+                // The standby now waits for this viewer.
+                self.audiences.webhooks.remove(&viewer.arrival);
+            } else {
+                self.audiences
+                    .webhooks
+                    .await_resume(now.instant, viewer.arrival);
+            }
+        }
+    }
+
+    fn close_audience(&mut self, now: Now, room: &Room) {
+        let sids = self
+            .audience(&room.name)
+            .map(|one| one.viewers.keys().cloned());
+        for sid in sids.into_iter().flatten().collect::<Vec<_>>() {
+            self.remove_viewer_of(now, room, &sid, LeaveReason::RoomDeleted);
+        }
+        self.audiences.rooms.remove(&room.name);
+        if let Some(local) = self.rooms.get_mut(&room.name) {
+            local.audience = None;
+        }
+    }
+
+    /// Removes the local viewers whose tokens were revoked since the state `before`.
+    pub(super) fn remove_revoked(&mut self, now: Now, before: &State) {
+        if self.audiences.rooms.is_empty() || before.revocations.ptr_eq(&self.state.revocations) {
+            return;
+        }
+        let state = Arc::clone(&self.state);
+        for ((name, identity), _, revocation) in changes(&before.revocations, &state.revocations) {
+            if let Some((viewer, revocation)) = self.viewer_of(name, identity).zip(revocation)
+                && viewer.record.token_issued_at < revocation.before
+            {
+                let sid = viewer.record.sid.clone();
+                self.remove_viewer(now, name, &sid, LeaveReason::ParticipantRemoved);
+            }
+        }
+    }
+}
+
+impl Audience {
+    fn take(&mut self, now: Now, sid: &ParticipantSid) -> Option<Viewer> {
+        let viewer = self.viewers.remove(sid)?;
+        self.sids.remove(&viewer.arrival.identity);
+        self.reports.remove(viewer.shard());
+        self.used_at = now.instant;
+        Some(viewer)
+    }
+}

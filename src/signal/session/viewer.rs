@@ -1,0 +1,210 @@
+//! What differs for a viewer: a client of a large room whose participant is not in the Raft log.
+//!
+//! A viewer's session proposes the same commands as any other. Its node applies them locally and
+//! reports the result as a [`ViewerChange`]. The refreshed token carries a [`ViewerClaim`], with
+//! which any node can continue the session. See `docs/audience.md`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use flotilla_model::State;
+use flotilla_model::command::Rejection;
+use flotilla_model::id::{NodeId, TrackSid, UnixMillis, fnv1a};
+use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
+use flotilla_model::placement;
+use flotilla_model::room::Room;
+use livekit_protocol as proto;
+use prost::Message as _;
+
+use super::core::{Core, Flow};
+use super::live::Live;
+use super::update::send_updates;
+use super::{Adopting, Departure, Phase, Session, join, leave};
+use crate::connect::Connect;
+use crate::convert;
+use crate::data::DataOut;
+use crate::token::ViewerClaim;
+
+/// Number of chat senders that a client lists although it does not otherwise see them.
+const INTRODUCED_MAX: usize = 200;
+/// Size above which an introduction omits the sender's metadata and attributes, in bytes.
+const INTRODUCTION_BYTES_MAX: usize = 4096;
+
+/// A change that a viewer's node has made to the viewer.
+#[derive(Clone, Debug)]
+pub enum ViewerChange {
+    /// The viewer has this new record.
+    Updated(Arc<Participant>),
+    /// The viewer has left the room.
+    Removed(LeaveReason),
+    /// This node no longer serves the viewer. The client should resume.
+    Moved,
+}
+
+/// Rebuilds a viewer's record from the token of its resume request, for the new home `node`.
+///
+/// # Errors
+/// Fails if the token is revoked, or if the room has closed since the viewer joined.
+pub fn viewer_of_token(
+    connect: &Connect,
+    claim: &ViewerClaim,
+    node: NodeId,
+    state: &State,
+) -> Result<Participant, Rejection> {
+    let sid = claim.sid.as_str().into();
+    let join = join::join_of(&connect.claims, &connect.parameters, sid, node);
+    let mut viewer = state.admit_viewer(&join, UnixMillis(claim.joined_at_ms))?;
+    if viewer.joined_at.0 != claim.joined_at_ms || !join.may_be_viewer() {
+        return Err(Rejection::StaleSession);
+    }
+    viewer.version = claim.version.saturating_add(1);
+    if claim.is_active {
+        (viewer.state, viewer.activate_by) = (ParticipantState::Active, None);
+    }
+    Ok(viewer)
+}
+
+impl Session {
+    /// Continues the session of a viewer that another node served. `adopting.participant` is its
+    /// record on this node. The client keeps its peer connections and repeats the DTLS handshake.
+    #[must_use]
+    pub fn resume_viewer(
+        now: Instant,
+        adopting: Adopting,
+        room: Arc<Room>,
+        viewers: u32,
+        departures: Vec<Departure>,
+    ) -> Self {
+        let mut core = adopting.core(now);
+        (core.is_viewer, core.viewers) = (true, viewers);
+        let mut live = Live::new(&core, now, room, adopting.participant);
+        core.departures = Some(departures);
+        live.update_claims(&mut core);
+        let flow = live.resume(&mut core, now, adopting.resuming);
+        let mut session = Self {
+            core,
+            phase: Phase::Live(Box::new(live)),
+        };
+        session.transition(flow);
+        session
+    }
+
+    /// Whether the participant is a viewer, and so not in the Raft log.
+    #[must_use]
+    pub const fn is_viewer(&self) -> bool {
+        self.core.is_viewer
+    }
+}
+
+/// The senders that were announced to the client only because of their data messages.
+#[derive(Debug, Default)]
+pub(super) struct Introduced(VecDeque<(u64, Bytes)>);
+
+impl Live {
+    pub(super) fn handle_viewer_change(&mut self, core: &mut Core, change: ViewerChange) -> Flow {
+        let me = match change {
+            ViewerChange::Updated(me) => me,
+            ViewerChange::Removed(reason) => return leave::handle_removed(core, reason),
+            ViewerChange::Moved => return leave::hand_over(core),
+        };
+        let before = std::mem::replace(&mut self.me, Arc::clone(&me));
+        if before.version != me.version {
+            self.notify(core, &me);
+        }
+        if !self.handle_own_update(core, core.now) && before.state != me.state {
+            // The token tells a new home whether `participant_joined` was posted.
+            self.refresh_token(core, core.now);
+        }
+        self.subscribe_to_all(core);
+        Flow::Stay
+    }
+
+    /// Ends the viewer's special treatment, now that the log has its participant.
+    pub(super) fn handle_promotion(&mut self, core: &mut Core) {
+        (core.is_viewer, self.activate_by) = (false, None);
+        self.refresh_token(core, core.now);
+        self.send_all_participants(core);
+    }
+
+    pub(super) fn viewer_claim(&self, core: &Core) -> Option<ViewerClaim> {
+        core.is_viewer.then(|| ViewerClaim {
+            sid: self.me.sid.to_string(),
+            node: core.config.node.0,
+            joined_at_ms: self.me.joined_at.0,
+            issued_at_ms: core.wall(core.now).0,
+            version: self.me.version,
+            is_active: self.me.state == ParticipantState::Active,
+        })
+    }
+
+    /// Applies a publisher's new subscription permission to a viewer, for which the state machine
+    /// emits no events.
+    pub(super) fn handle_permission_set(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
+        let is_allowed = |sid: &&TrackSid| {
+            self.subscribed.is_forbidden(sid) && placement::may_subscribe(&self.me, publisher, sid)
+        };
+        let allowed: Vec<_> = publisher.tracks.keys().filter(is_allowed).collect();
+        for sid in allowed {
+            self.notify_subscription_permission(core, sid, true);
+        }
+        // The first call ends a subscription, and the second reports it as forbidden.
+        self.subscribe_to(core, publisher);
+        self.subscribe_to(core, publisher);
+    }
+
+    /// Returns the `ParticipantInfo` that accompanies this client's data messages. It is empty if
+    /// all recipients know the sender anyway.
+    pub(super) fn introduction(&self, core: &Core) -> Bytes {
+        let has_audience = core.is_viewer || !self.room.audience_nodes().is_empty();
+        if !has_audience || self.me.is_on_stage() || self.me.permission.hidden {
+            return Bytes::new();
+        }
+        let mut info = convert::participant_info(&self.me, &core.config.region);
+        if info.encoded_len() > INTRODUCTION_BYTES_MAX {
+            info.metadata.clear();
+            info.attributes.clear();
+        }
+        info.encode_to_vec().into()
+    }
+
+    /// Announces the sender of `message`, which the client does not see as a member of the room.
+    /// Reports the sender that has been silent longest as disconnected, if the list is full.
+    pub(super) fn introduce(&mut self, core: &mut Core, message: &DataOut) {
+        if message.sender.is_empty() || !core.connected {
+            return;
+        }
+        let (key, all) = (
+            fnv1a(message.from_identity.as_str().as_bytes()),
+            &mut self.introduced.0,
+        );
+        let known = all.iter().rposition(|(other, _)| *other == key);
+        let known = known.and_then(|at| all.remove(at));
+        all.push_back((key, message.sender.clone()));
+        if known.is_some_and(|(_, info)| info == message.sender) {
+            return;
+        }
+        let oldest = (all.len() > INTRODUCED_MAX).then(|| all.pop_front());
+        let oldest = oldest.flatten().map(|(_, info)| info);
+        let oldest = oldest.and_then(|info| proto::ParticipantInfo::decode(info).ok());
+        let departure = oldest
+            .filter(|info| self.listed(core, &info.identity.as_str().into()).is_none())
+            .map(|mut info| {
+                info.set_state(proto::participant_info::State::Disconnected);
+                info.version = info.version.saturating_add(1);
+                info.encode_to_vec().into()
+            });
+        let infos: Vec<_> = departure
+            .into_iter()
+            .chain([message.sender.clone()])
+            .collect();
+        send_updates(core, &infos);
+    }
+
+    /// Returns the sid and identity of each introduced sender.
+    pub(super) fn introduced(&self) -> impl Iterator<Item = proto::ParticipantInfo> {
+        let infos = self.introduced.0.iter();
+        infos.filter_map(|(_, info)| proto::ParticipantInfo::decode(info.clone()).ok())
+    }
+}
