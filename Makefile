@@ -95,6 +95,10 @@ sim-bugs: ## show which invariant catches each planted bug
 sim-regions: build ## simulate 5 to 10 regions (SEEDS=1000)
 	$(TARGET)/debug/sim --regions --from $(or $(FROM),0) --seeds $(or $(SEEDS),1000)
 
+sim-audience: need-rust page ## simulate two million viewers on 400 nodes in eight regions
+	cargo build $(OPTIMISED) --bin sim
+	$(TARGET)/debug/sim --audience
+
 turmoil: need-rust ## run real Raft and storage on a simulated network (SEEDS=1000..2000)
 	cargo test $(OPTIMISED) --test turmoil -- $(if $(SEEDS),--seeds $(SEEDS)) $(TURMOIL_ARGS)
 
@@ -136,6 +140,11 @@ bench-join: need-root livekit-suite-build setup build ## measure the time to fir
 quality: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure picture and sound on bad links beside LiveKit (ONLY=pattern, SERVERS=flotilla, ROUNDS=1)
 	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
 		tests/quality/run.mjs
+
+bench-scale: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure large audiences (SCENARIO="audience count=10000")
+	tests/setup.sh bench
+	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
+		tests/scale/run.py $(SCENARIO)
 
 compatibility: need-root setup build ## regenerate docs/compatibility.md from test results
 	mkdir -p artifacts

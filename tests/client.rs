@@ -19,7 +19,7 @@ use bytes::Bytes;
 use livekit_protocol as proto;
 use proto::signal_request::Message as Request;
 use proto::signal_response::Message as Response;
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use webrtc::data_channel::DataChannel;
 
@@ -131,6 +131,8 @@ pub struct Client {
     pub packets: mpsc::Receiver<Packet>,
     /// Received data messages. New messages are dropped while 65,536 are queued.
     pub messages: mpsc::Receiver<Message>,
+    /// The newest access token, which a resume uses.
+    pub token: watch::Receiver<String>,
     responses: broadcast::Sender<Arc<Response>>,
     requests: mpsc::Sender<Request>,
     publishes: mpsc::Sender<Publish>,
@@ -173,7 +175,9 @@ impl Client {
             Duration::from_secs(u64::try_from(join.ping_interval.max(1)).unwrap_or(5));
         let ping_every = options.ping_every.unwrap_or(server_interval);
         let sid = join.participant.as_ref().map(|own| own.sid.clone());
+        let (token_in, token) = watch::channel(options.token.clone());
         let driver = tokio::spawn(drive(Driver {
+            token: token_in,
             offers: options.publishes,
             options,
             sid: sid.unwrap_or_default(),
@@ -192,6 +196,7 @@ impl Client {
             join,
             packets,
             messages,
+            token,
             responses,
             requests,
             publishes,
@@ -308,6 +313,15 @@ impl Client {
     }
 }
 
+/// Returns whether the node at `options.url` accepts a resume of session `sid`. Closes the signal
+/// connection afterwards.
+///
+/// # Errors
+/// Fails with the HTTP status and body if the node refuses the token.
+pub async fn accepts_resume(options: &Options, sid: &str) -> Result<bool> {
+    Ok(signal::reopen(options, &options.url, sid).await?.is_some())
+}
+
 struct Driver {
     socket: signal::Socket,
     peers: peer::Peers,
@@ -319,6 +333,7 @@ struct Driver {
     offers: bool,
     options: Options,
     sid: String,
+    token: watch::Sender<String>,
     resumes: Arc<AtomicU32>,
     /// Arrival time of the last signal response.
     last_response_at: Instant,
@@ -437,6 +452,10 @@ impl Driver {
             Response::Offer(offer) => {
                 let answer = self.peers.answer(offer).await?;
                 self.socket.send(Request::Answer(answer)).await?;
+            }
+            Response::RefreshToken(token) => {
+                self.options.token.clone_from(token);
+                self.token.send_replace(token.clone());
             }
             Response::Answer(answer) => self.peers.answered(answer).await?,
             Response::Trickle(trickle) => self.peers.trickled(trickle).await?,

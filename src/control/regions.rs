@@ -90,7 +90,7 @@ impl RegionDetector {
             if silence >= self.detection || last_batch_at.is_none() && regions.is_silent(name) {
                 report.silent.insert(name.clone());
             }
-            if silence >= self.detection + EVICTION_GRACE && state.participants_in(name) > 0 {
+            if silence >= self.detection + EVICTION_GRACE && state.has_clients_in(name) {
                 commands.push(RegionCommand::Evict(name.clone()));
             }
         }

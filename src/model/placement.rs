@@ -257,8 +257,12 @@ impl State {
     pub fn audience_standby(&self, node: NodeId) -> Option<NodeId> {
         let key = ParticipantSid(node.to_string());
         let peers = self.serving_peers(self.nodes.get(&node)?);
-        self.remote_standby(&key, node)
-            .or_else(|| peers.max_by_key(|peer| (weight(key.as_str(), *peer), *peer)))
+        let is_reachable = |id: &NodeId| {
+            let standby = self.node(*id);
+            standby.is_some_and(|one| !self.regions.is_silent(&one.region))
+        };
+        let remote = self.remote_standby(&key, node).filter(is_reachable);
+        remote.or_else(|| peers.max_by_key(|peer| (weight(key.as_str(), *peer), *peer)))
     }
 
     /// Returns a standby in another serving region, chosen by rendezvous hashing.

@@ -291,6 +291,13 @@ impl Regions {
         own.is_some_and(|report| report.silent.contains(region))
     }
 
+    /// Whether this region, or a majority of the regions, cannot reach `region`.
+    #[must_use]
+    pub fn is_unreachable(&self, region: &Region) -> bool {
+        let record = self.records.get(region);
+        self.is_silent(region) || record.is_some_and(|one| one.status == RegionStatus::Lost)
+    }
+
     /// Whether another region is serving and reachable, so that clients can move there.
     #[must_use]
     pub fn has_alternative(&self) -> bool {
@@ -341,6 +348,13 @@ impl State {
         let inside =
             homes.filter(|(home, _)| self.node(**home).is_some_and(|node| node.region == *region));
         inside.map(|(_, count)| count).sum()
+    }
+
+    /// Whether a region serves a participant or a viewer. Scans all rooms.
+    #[must_use]
+    pub fn has_clients_in(&self, region: &Region) -> bool {
+        let mut nodes = self.rooms.values().flat_map(|room| room.nodes());
+        nodes.any(|id| self.node(id).is_some_and(|node| node.region == *region))
     }
 
     /// Builds the command that initializes the new region `own`. The command lists the cluster's

@@ -4,8 +4,8 @@
 //! [`PortQuotas`] therefore gives each port a share of the descriptor limit. Accepted connections
 //! also have inactivity timeouts.
 
-use std::io;
-use std::net::SocketAddr;
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::stream::BoxStream;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -34,7 +33,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between log messages about `accept` errors.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of refused connections kept open to deliver a 503 response. Further refused
-/// connections close immediately.
+/// connections close right after the response.
 const LINGERING_MAX: usize = 64;
 /// Time that a refused client has to read the 503 response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -143,20 +142,14 @@ pub struct PortMetrics {
     pub accept_errors: IntCounter,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Protocol {
-    Http,
-    Grpc,
-}
-
 /// A TCP listener that enforces connection limits and timeouts.
 pub struct Port {
     listener: TcpListener,
-    protocol: Protocol,
     limiter: ConnectionLimiter,
     config: StreamConfig,
     memory: Budget,
-    lingering: Arc<Semaphore>,
+    /// `None` for a gRPC port.
+    refusals: Option<Refusals>,
     /// When an `accept` error was last logged.
     logged: Option<Instant>,
     metrics: Arc<PortMetrics>,
@@ -183,11 +176,12 @@ impl Port {
         };
         Self {
             listener,
-            protocol: Protocol::Http,
             limiter,
             config,
             memory,
-            lingering: Arc::new(Semaphore::new(LINGERING_MAX)),
+            refusals: Some(Refusals {
+                lingering: Arc::new(Semaphore::new(LINGERING_MAX)),
+            }),
             logged: None,
             metrics,
         }
@@ -211,7 +205,6 @@ impl Port {
         };
         Self {
             listener,
-            protocol: Protocol::Grpc,
             limiter: ConnectionLimiter::new(ConnectionLimits {
                 connections,
                 // Limit each host to half the connections, so that one host cannot lock out the
@@ -221,7 +214,7 @@ impl Port {
             }),
             config,
             memory: Budget::new(0),
-            lingering: Arc::new(Semaphore::new(LINGERING_MAX)),
+            refusals: None,
             logged: None,
             metrics,
         }
@@ -269,6 +262,7 @@ impl Port {
                         ),
                         config,
                         memory,
+                        self.refusals.clone(),
                         self.metrics.clone(),
                     );
                 }
@@ -286,41 +280,53 @@ impl Port {
         }))
     }
 
-    fn refuse(&self, mut socket: TcpStream, refusal: Refusal) {
+    fn refuse(&self, socket: TcpStream, refusal: Refusal) {
         let reason = refusal.label();
         debug!(port = self.config.port, reason, "connection refused");
         self.metrics
             .refused
             .with_label_values(&[self.config.port, reason])
             .inc();
-        let linger = self.lingering.clone().try_acquire_owned();
-        let (Protocol::Http, Ok(permit)) = (self.protocol, linger) else {
-            return;
-        };
+        if let Some((refusals, socket)) = self.refusals.as_ref().zip(socket.into_std().ok()) {
+            refusals.send(socket, refusal);
+        }
+    }
+}
+
+/// Answers the connections that an HTTP port refuses with status 503. Cheap to clone.
+#[derive(Clone)]
+struct Refusals {
+    lingering: Arc<Semaphore>,
+}
+
+impl Refusals {
+    /// Writes the response to a non-blocking socket, and closes it.
+    fn send(&self, mut socket: std::net::TcpStream, refusal: Refusal) {
         let text = match refusal {
             Refusal::Full => {
                 "this node has reached its connection limit; retry, or use another node"
             }
             Refusal::Address => "too many connections from this address",
         };
-        tokio::spawn(async move {
-            let response = format!(
-                "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\nretry-after: 1\r\n\
-                 connection: close\r\ncontent-length: {}\r\n\r\n{text}",
-                text.len()
-            );
-            let respond = async {
-                socket.write_all(response.as_bytes()).await?;
-                socket.shutdown().await?;
-                // Drain the request. Closing with unread data sends a reset, which can discard the
-                // response.
-                let mut unread = [0; 1024];
-                while socket.read(&mut unread).await? > 0 {}
-                io::Result::Ok(())
-            };
-            let _ = tokio::time::timeout(LINGER_TIMEOUT, respond).await;
-            drop(permit);
-        });
+        let response = format!(
+            "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\nretry-after: 1\r\n\
+             connection: close\r\ncontent-length: {}\r\n\r\n{text}",
+            text.len()
+        );
+        // The send buffer of a new socket is empty, so this does not block.
+        let _ = socket.write_all(response.as_bytes());
+        let _ = socket.shutdown(Shutdown::Write);
+        // Drain the request. Closing with unread data sends a reset, which can discard the response.
+        let _ = socket.read(&mut [0; 8192]);
+        let permit = self.lingering.clone().try_acquire_owned().ok();
+        if let Some((permit, mut socket)) = permit.zip(TcpStream::from_std(socket).ok()) {
+            tokio::spawn(async move {
+                let mut unread = tokio::io::sink();
+                let drain = tokio::io::copy(&mut socket, &mut unread);
+                let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
+                drop(permit);
+            });
+        }
     }
 }
 

@@ -266,6 +266,9 @@ impl Audience {
         if asked.is_some_and(|asked| *asked != sid) {
             return Err("wrong_sid");
         }
+        if !connect.parameters.can_repeat_handshake() {
+            return Err("needs_rejoin");
+        }
         let of_token = viewer_of_token(connect, claim, self.node, &self.group.state());
         let of_token = of_token.map_err(|_| "stale_token")?;
         self.enter(room).await.map_err(|_| "unavailable")?;

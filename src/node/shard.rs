@@ -296,7 +296,7 @@ impl Shards {
         Assignment { handle, _load }
     }
 
-    /// Assigns a viewer to the shard with the fewest sessions. The room's own shard comes last,
+    /// Assigns a viewer to the shard with the fewest sessions. The room's own shard loses a tie,
     /// because it also feeds the others.
     #[must_use]
     pub fn assign_viewer(&self, room: &RoomName) -> Assignment {

@@ -92,6 +92,15 @@ pub enum Endpoint {
     V1,
 }
 
+impl JoinParameters {
+    /// Whether the client makes a new DTLS handshake when an ICE restart changes the fingerprint.
+    /// Pion, on which the Go SDK is built, does not.
+    #[must_use]
+    pub fn can_repeat_handshake(&self) -> bool {
+        self.client.sdk() != client_info::Sdk::Go
+    }
+}
+
 /// A client's request to resume its session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reconnect {

@@ -51,8 +51,9 @@ pub struct Infos {
 impl Infos {
     fn refresh(&mut self, room: &Room, region: &str) {
         let before = std::mem::replace(&mut self.list, List::clone(&room.participants));
-        for (identity, _, new) in changes(&before, &room.participants) {
+        for (identity, old, new) in changes(&before, &room.participants) {
             match new {
+                Some(new) if old.is_some_and(|old| has_same_info(old, new)) => continue,
                 Some(new) => {
                     let entry = (Arc::clone(new), encode(new, region));
                     self.encoded.insert(identity.clone(), entry)
@@ -65,10 +66,19 @@ impl Infos {
     /// Returns a participant's `ParticipantInfo`. Encodes it only if the stored one is outdated.
     pub(crate) fn of(&self, participant: &Arc<Participant>, region: &str) -> Bytes {
         match self.encoded.get(&participant.identity) {
-            Some((known, info)) if Arc::ptr_eq(known, participant) => info.clone(),
+            Some((known, info)) if has_same_info(known, participant) => info.clone(),
             _ => encode(participant, region),
         }
     }
+}
+
+/// Whether two records have the same `ParticipantInfo`. In a mass takeover they differ in their home.
+fn has_same_info(one: &Arc<Participant>, other: &Arc<Participant>) -> bool {
+    Arc::ptr_eq(one, other)
+        || (one.version, one.joined_at, one.state) == (other.version, other.joined_at, other.state)
+            && one.sid == other.sid
+            && one.presence.imported_from == other.presence.imported_from
+            && !(one.has_tracks() || other.has_tracks())
 }
 
 fn encode(participant: &Participant, region: &str) -> Bytes {

@@ -1,6 +1,7 @@
 //! End-to-end tests with real server processes and the test client, one file per subject.
 
 mod api;
+mod audience;
 mod blobs;
 mod enforcement;
 mod failover;

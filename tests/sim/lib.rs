@@ -5,6 +5,7 @@
 //! inter-node links, the media engine, clients, disks and the network are simplified models.
 //! `docs/adr/2026-11-28-cluster-simulator.md` explains why.
 
+pub mod audience;
 pub mod bug;
 pub mod client;
 pub mod consensus;

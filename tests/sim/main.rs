@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Parser;
+use sim::audience::{self, Phase, Size};
 use sim::bug::Bug;
 use sim::plan::Plan;
 use sim::planted::{catch, hunt, plan_of};
@@ -24,6 +25,9 @@ struct Options {
     /// bug.
     #[arg(long)]
     regions: bool,
+    /// Simulates two million viewers on 400 nodes in eight regions.
+    #[arg(long)]
+    audience: bool,
     /// Number of worker threads.
     #[arg(long, default_value_t = 2)]
     threads: u64,
@@ -58,6 +62,13 @@ fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     if options.regions {
         return run_regions(&options);
+    }
+    if options.audience {
+        println!("{}", Phase::HEAD);
+        for phase in audience::run(Size::FULL)? {
+            println!("{phase}");
+        }
+        return Ok(());
     }
     if let Some(path) = &options.plan {
         let plan: Plan = std::fs::read_to_string(path)?

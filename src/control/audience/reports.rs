@@ -132,14 +132,18 @@ impl Reports {
         self.others.viewers = (self.others.viewers.saturating_sub(removed)).saturating_add(added);
     }
 
-    /// Forgets the reports of nodes that have left the room's audience nodes. A recent report stays
-    /// while its node serves, because it may have overtaken the node's entry in the log.
+    /// Forgets the reports of nodes that have left the room's audience nodes, or whose region is
+    /// unreachable. A recent report stays while its node serves, because it may have overtaken the
+    /// node's entry in the log.
     pub fn retain(&mut self, now: Instant, state: &State, room: &Room) {
         self.others = Totals::default();
         self.received.retain(|node, (at, report)| {
             let is_recent = now < *at + RATE_LIFETIME;
-            let serves = || state.node(*node).is_some_and(|node| !node.state.is_lost());
-            let stays = room.audience_nodes().contains(node) || is_recent && serves();
+            let stays = state.node(*node).is_some_and(|node| {
+                let is_listed = || room.audience_nodes().contains(&node.id);
+                !node.state.is_lost()
+                    && (is_recent || is_listed() && !state.regions.is_unreachable(&node.region))
+            });
             let Totals {
                 viewers,
                 broadcasts,

@@ -13,7 +13,6 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{BootId, NodeId, RoomName, UnixMillis};
 use flotilla_model::map::{Map, changes};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
-use flotilla_model::region::RegionStatus;
 use flotilla_model::room::{Room, RoomSummary};
 use flotilla_model::webhook::{EventQueue, Notice, Outbox, QueuedEvent, Receiver};
 
@@ -58,6 +57,8 @@ pub enum Change {
 struct Backup {
     present: BTreeMap<IdentityHash, Arc<Presence>>,
     events: BTreeMap<u64, (Receiver, Arc<QueuedEvent>)>,
+    /// Since when the node's region has been unreachable.
+    unreachable_since: Option<Instant>,
 }
 
 /// The viewers' webhook state on one node, for all rooms.
@@ -199,6 +200,7 @@ impl ViewerWebhooks {
             // The other nodes have chosen another standby.
             self.backups.clear();
         }
+        self.watch_unreachable(now, at, state);
         let lost = self
             .backups
             .extract_if(.., |process, _| is_gone(state, *process));
@@ -220,6 +222,28 @@ impl ViewerWebhooks {
             if let Some(orphan) = self.take_if(arrival.identity, |known| *known == arrival) {
                 self.post_departure(at, &orphan);
             }
+        }
+    }
+
+    /// Posts the events of the nodes in unreachable regions. Their viewers may still be connected, so
+    /// the copy stays until [`RESUME_WINDOW`] has passed.
+    fn watch_unreachable(&mut self, now: Instant, at: UnixMillis, state: &State) {
+        let mut departed = Vec::new();
+        self.backups.retain(|(node, _), backup| {
+            if !is_unreachable(state, *node) {
+                backup.unreachable_since = None;
+                return true;
+            }
+            for (receiver, event) in std::mem::take(&mut backup.events).into_values() {
+                self.outbox.push(&receiver, event);
+            }
+            if *backup.unreachable_since.get_or_insert(now) + RESUME_WINDOW <= now {
+                departed.extend(std::mem::take(&mut backup.present).into_values());
+            }
+            !backup.present.is_empty()
+        });
+        for presence in departed {
+            self.post_departure(at, &presence);
         }
     }
 
@@ -311,19 +335,22 @@ fn events(
     pairs.map(|to| (to.clone(), Arc::clone(&event))).collect()
 }
 
-/// Whether a process has ended, or its node or region is declared lost.
+/// Whether a process has ended, or its node is declared lost.
 fn is_gone(state: &State, (node, boot): Process) -> bool {
-    state.node(node).is_none_or(|node| {
-        let region = state.regions.records.get(&node.region);
-        node.boot != boot
-            || node.state.is_lost()
-            || region.is_some_and(|region| region.status == RegionStatus::Lost)
-    })
+    let node = state.node(node);
+    node.is_none_or(|node| node.boot != boot || node.state.is_lost())
+}
+
+fn is_unreachable(state: &State, node: NodeId) -> bool {
+    let node = state.node(node);
+    node.is_some_and(|node| state.regions.is_unreachable(&node.region))
 }
 
 fn serves(state: &State, process: Process) -> bool {
     let node = state.node(process.0);
-    !is_gone(state, process) && node.is_some_and(|node| node.state == NodeState::Serving)
+    !is_gone(state, process)
+        && !is_unreachable(state, process.0)
+        && node.is_some_and(|node| node.state == NodeState::Serving)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Tests of the replies, events and state changes of individual commands.
 
+mod audience;
 mod formats;
 mod nodes;
 mod owners;

@@ -19,8 +19,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::codegen::http::Extensions;
 use tonic::transport::server::{Connected, TlsConnectInfo};
 
-use super::PortMetrics;
 use super::limiter::{Permit, Refusal};
+use super::{PortMetrics, Refusals};
 use crate::memory::Share;
 
 /// Header bytes per request that are not charged to the shared memory budget.
@@ -147,6 +147,7 @@ pub struct Stream {
     /// Header bytes received for the current request.
     headers: usize,
     memory: Share,
+    refusals: Option<Refusals>,
 }
 
 impl Stream {
@@ -155,6 +156,7 @@ impl Stream {
         activity: Activity,
         config: StreamConfig,
         memory: Share,
+        refusals: Option<Refusals>,
         metrics: Arc<PortMetrics>,
     ) -> Self {
         let activity = Arc::new(activity);
@@ -172,6 +174,7 @@ impl Stream {
             write_timer: None,
             headers: 0,
             memory,
+            refusals,
         }
     }
 
@@ -267,6 +270,12 @@ impl Stream {
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if self.evicted.as_mut().poll(context).is_ready() {
             self.evicted = Box::pin(std::future::pending());
+            // In a burst, new connections evict each other before their requests are read.
+            if let Some(refusals) = self.refusals.as_ref().filter(|_| self.last_read.is_none())
+                && let Ok(socket) = self.socket.as_fd().try_clone_to_owned()
+            {
+                refusals.send(socket.into(), Refusal::Full);
+            }
             return Poll::Ready(self.close("evicted"));
         }
         let due = match (self.last_read, self.config.idle_timeout) {

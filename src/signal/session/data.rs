@@ -264,10 +264,10 @@ impl Live {
             .participants
             .get(&message.from_identity)
             .filter(|sender| sender.sid == message.from && self.is_visible(core, sender));
-        match sender.map(Arc::clone) {
-            Some(sender) => self.ensure_announced(core, &sender),
-            None => self.introduce(core, message),
-        }
+        let Some(sender) = sender.map(Arc::clone) else {
+            return self.send_with_introduction(core, message);
+        };
+        self.ensure_announced(core, &sender);
         self.send_data(core, message.channel, message.payload.clone());
     }
 
@@ -287,7 +287,7 @@ impl Live {
         true
     }
 
-    fn send_data(&mut self, core: &mut Core, channel: Channel, payload: Bytes) {
+    pub(super) fn send_data(&mut self, core: &mut Core, channel: Channel, payload: Bytes) {
         let bytes_max = self.channels.queue_bytes_max;
         let queue = self.channels.queue(channel);
         if queue.open {

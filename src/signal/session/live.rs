@@ -561,6 +561,7 @@ impl Live {
             self.qualities.deadline(),
             self.offers.deadline(),
             self.fallback.deadline(),
+            self.introduced.deadline(),
             self.reorder_buffer
                 .as_ref()
                 .map(|reorder_buffer| reorder_buffer.deadline(core)),
@@ -595,6 +596,7 @@ impl Live {
         {
             self.flush_reorder_buffer(core);
         }
+        self.send_delayed(core);
         self.send_offer_if_due(core);
         self.flush_updates(core, now);
         self.repeat_stream_states(core);

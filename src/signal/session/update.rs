@@ -167,8 +167,9 @@ impl Live {
             self.adopt(core, room);
         }
         let count = self.room.participants.counts().seats + core.viewers;
+        // The node already limits how often it reports a new count.
         if count != self.sent.count {
-            self.count_changed(core, core.now);
+            self.send_room_update(core, core.now);
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_model::State;
@@ -25,12 +25,19 @@ use super::{Adopting, Departure, Phase, Session, join, leave};
 use crate::connect::Connect;
 use crate::convert;
 use crate::data::DataOut;
+use crate::media::Channel;
 use crate::token::ViewerClaim;
 
 /// Number of chat senders that a client lists although it does not otherwise see them.
 const INTRODUCED_MAX: usize = 200;
 /// Size above which an introduction omits the sender's metadata and attributes, in bytes.
 const INTRODUCTION_BYTES_MAX: usize = 4096;
+
+/// How long a new sender's messages wait behind its introduction. The two take different
+/// connections, and no SDK acknowledges a participant update.
+const INTRODUCTION_DELAY: Duration = Duration::from_millis(200);
+/// Number of waiting messages above which the oldest is sent early.
+const DELAYED_MAX: usize = 256;
 
 /// A change that a viewer's node has made to the viewer.
 #[derive(Clone, Debug)]
@@ -100,7 +107,26 @@ impl Session {
 
 /// The senders that were announced to the client only because of their data messages.
 #[derive(Debug, Default)]
-pub(super) struct Introduced(VecDeque<(u64, Bytes)>);
+pub(super) struct Introduced {
+    /// The hash of each sender's identity and its `ParticipantInfo`, the most recent sender last.
+    senders: VecDeque<(u64, Bytes)>,
+    delayed: VecDeque<Delayed>,
+}
+
+/// A data message that waits behind its sender's introduction.
+#[derive(Debug)]
+struct Delayed {
+    due: Instant,
+    sender: u64,
+    channel: Channel,
+    payload: Bytes,
+}
+
+impl Introduced {
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.delayed.front().map(|message| message.due)
+    }
+}
 
 impl Live {
     pub(super) fn handle_viewer_change(&mut self, core: &mut Core, change: ViewerChange) -> Flow {
@@ -169,21 +195,60 @@ impl Live {
         info.encode_to_vec().into()
     }
 
-    /// Announces the sender of `message`, which the client does not see as a member of the room.
-    /// Reports the sender that has been silent longest as disconnected, if the list is full.
-    pub(super) fn introduce(&mut self, core: &mut Core, message: &DataOut) {
-        if message.sender.is_empty() || !core.connected {
-            return;
+    /// Sends a message whose sender the client does not see as a member of the room, after that
+    /// sender's introduction.
+    pub(super) fn send_with_introduction(&mut self, core: &mut Core, message: &DataOut) {
+        let sender = fnv1a(message.from_identity.as_str().as_bytes());
+        let earlier = self
+            .introduced
+            .delayed
+            .iter()
+            .rfind(|one| one.sender == sender);
+        let earlier = earlier.map(|one| one.due);
+        let is_new = self.introduce(core, sender, message);
+        let (channel, payload) = (message.channel, message.payload.clone());
+        match is_new.then(|| core.now + INTRODUCTION_DELAY).or(earlier) {
+            Some(due) => {
+                let delayed = Delayed {
+                    due,
+                    sender,
+                    channel,
+                    payload,
+                };
+                self.introduced.delayed.push_back(delayed);
+                self.send_delayed(core);
+            }
+            None => self.send_data(core, channel, payload),
         }
-        let (key, all) = (
-            fnv1a(message.from_identity.as_str().as_bytes()),
-            &mut self.introduced.0,
-        );
+    }
+
+    /// Sends the messages that have waited long enough behind an introduction.
+    pub(super) fn send_delayed(&mut self, core: &mut Core) {
+        loop {
+            let delayed = &mut self.introduced.delayed;
+            let is_full = delayed.len() > DELAYED_MAX;
+            let Some(message) = delayed.pop_front_if(|one| is_full || one.due <= core.now) else {
+                return;
+            };
+            self.send_data(core, message.channel, message.payload);
+        }
+    }
+
+    /// Announces the sender of `message`, and returns whether the client did not list it. Reports
+    /// the sender that has been silent longest as disconnected, if the list is full.
+    fn introduce(&mut self, core: &mut Core, key: u64, message: &DataOut) -> bool {
+        if message.sender.is_empty() || !core.connected {
+            return false;
+        }
+        let all = &mut self.introduced.senders;
         let known = all.iter().rposition(|(other, _)| *other == key);
         let known = known.and_then(|at| all.remove(at));
         all.push_back((key, message.sender.clone()));
-        if known.is_some_and(|(_, info)| info == message.sender) {
-            return;
+        if known
+            .as_ref()
+            .is_some_and(|(_, info)| *info == message.sender)
+        {
+            return false;
         }
         let oldest = (all.len() > INTRODUCED_MAX).then(|| all.pop_front());
         let oldest = oldest.flatten().map(|(_, info)| info);
@@ -200,11 +265,12 @@ impl Live {
             .chain([message.sender.clone()])
             .collect();
         send_updates(core, &infos);
+        known.is_none()
     }
 
     /// Returns the sid and identity of each introduced sender.
     pub(super) fn introduced(&self) -> impl Iterator<Item = proto::ParticipantInfo> {
-        let infos = self.introduced.0.iter();
+        let infos = self.introduced.senders.iter();
         infos.filter_map(|(_, info)| proto::ParticipantInfo::decode(info.clone()).ok())
     }
 }

@@ -45,17 +45,26 @@ def free_port(kind=socket.SOCK_STREAM):
             return port
 
 
+def free_udp_ports(count):
+    """Returns the first of `count` consecutive free UDP ports."""
+    while True:
+        ports = [free_port(socket.SOCK_DGRAM) for _ in range(count)]
+        if ports[-1] - ports[0] == count - 1:
+            return ports[0]
+
+
 class Node:
     """A node's process and configuration."""
 
-    def __init__(self, number, folder):
-        self.number = number
+    def __init__(self, number, folder, region="local", shards=1, metrics=False):
+        self.number, self.region, self.shards = number, region, shards
         self.folder = folder / f"n{number}"
         self.folder.mkdir(parents=True)
         self.config = self.folder / "flotilla.yaml"
         self.log = self.folder / "log.txt"
         self.port, self.cluster_port, self.admin_port = free_port(), free_port(), free_port()
-        self.udp_port = free_port(socket.SOCK_DGRAM)
+        self.udp_port = free_udp_ports(shards)
+        self.metrics_port = free_port() if metrics else None
         self.process = None
         self.killed = False
 
@@ -72,7 +81,7 @@ class Node:
             "port": self.port,
             "bind_addresses": ["127.0.0.1"],
             "keys": {KEY: SECRET},
-            "region": "local",
+            "region": self.region,
             "cluster": {
                 # A long timeout prevents false failure detection on a busy machine.
                 "failure_detection": "2s",
@@ -88,6 +97,10 @@ class Node:
             **settings,
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
+        if self.shards > 1:
+            config["rtc"].update(shards=self.shards, udp_port=f"{self.udp_port}-{self.udp_port + self.shards - 1}")
+        if self.metrics_port:
+            config["prometheus"] = {"port": self.metrics_port}
         # Write the YAML configuration as JSON, which is a subset of YAML.
         self.config.write_text(json.dumps(config, indent=1))
 
@@ -138,12 +151,13 @@ class Node:
 
 
 class Cluster:
-    """A single-region cluster. Node numbers start at 1."""
+    """A cluster whose node numbers start at 1. `regions` replaces `nodes`, and names the region of each node."""
 
-    def __init__(self, nodes=3, settings=None):
+    def __init__(self, nodes=3, settings=None, regions=None, **node_options):
         self.settings = settings or {}
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix="flotilla-interop-"))
-        self.nodes = [Node(number + 1, self.folder) for number in range(nodes)]
+        regions = regions or ["local"] * nodes
+        self.nodes = [Node(at + 1, self.folder, region, **node_options) for at, region in enumerate(regions)]
 
     @classmethod
     @contextlib.contextmanager
@@ -185,11 +199,12 @@ class Cluster:
             node.start()
         for node in self.nodes:
             self.wait(node.healthy, 20, f"node {node.number} is healthy")
-        self.wait(
-            lambda: sum(node["role"] == "voter" for node in self.status()["nodes"]) == len(self.nodes),
-            20,
-            "every node is a voter",
-        )
+        self.wait(lambda: self.voters() == len(self.nodes), 20, "every node is a voter")
+
+    def voters(self):
+        """Returns the number of voters in all regions."""
+        one_per_region = {node.region: node.number for node in reversed(self.nodes)}.values()
+        return sum(node["role"] == "voter" for number in one_per_region for node in self.status(number)["nodes"])
 
     def stop(self):
         failures = []

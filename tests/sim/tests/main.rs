@@ -1,6 +1,7 @@
 //! The simulator's test suite: random seeds, determinism, regressions and detection of deliberately
 //! injected bugs.
 
+mod audience;
 mod regions;
 mod regressions;
 mod seeds;

@@ -2,6 +2,7 @@
 
 use flotilla_model::cluster::LossCause;
 use flotilla_model::command::Command;
+use flotilla_model::region::{Bootstrap, Report};
 use flotilla_model::webhook::{Webhook, WebhookCommand};
 
 use super::*;
@@ -139,4 +140,40 @@ fn standby_forgets_a_viewer_that_has_left_its_node() {
     pair.copy();
     pair.lose_home();
     assert!(pair.posted_after(Duration::ZERO).is_empty() && pair.standby.is_idle());
+}
+
+#[test]
+fn standby_posts_departures_only_if_the_region_stays_unreachable() {
+    let mut pair = Pair::new();
+    pair.join("anna");
+    pair.copy();
+    let set_silent = |pair: &mut Pair, is_silent: bool| {
+        let state = &mut pair.world.state;
+        let silent = is_silent.then(|| state.nodes[&NodeId(1)].region.clone());
+        let report = Report {
+            silent: silent.into_iter().collect(),
+            ..Report::default()
+        };
+        let bootstrap = Bootstrap {
+            term: 1,
+            node: NodeId(9),
+            address: String::new(),
+        };
+        state.regions.own = Some(("other".into(), bootstrap));
+        state.regions.reports.insert("other".into(), report.into());
+    };
+    set_silent(&mut pair, true);
+    assert_eq!(
+        pair.posted_after(Duration::ZERO),
+        ["participant_joined anna"]
+    );
+    set_silent(&mut pair, false);
+    assert!(pair.posted_after(RESUME_WINDOW / 2).is_empty());
+    set_silent(&mut pair, true);
+    assert!(pair.posted_after(RESUME_WINDOW).is_empty());
+    assert_eq!(
+        pair.posted_after(RESUME_WINDOW * 2),
+        ["participant_left anna"]
+    );
+    assert!(pair.standby.is_idle());
 }

@@ -141,6 +141,9 @@ async fn idle_http_connections_are_evicted_to_admit_new_clients() {
     // Idle connections were evicted, and the metrics count them with the reason `evicted`.
     server.until(|server| server.limiter.open() <= 10).await;
     assert!(server.closed("evicted") >= 90);
+    let mut answer = String::new();
+    idle[0].read_to_string(&mut answer).await.expect("is read");
+    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use flotilla_control::audience::{Arrival, IdentityHash};
 use flotilla_model::State;
 use flotilla_model::command::{Command, Join, Outcome, Rejection, Reply};
 use flotilla_model::event::RoomEvent;
-use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, Region, RoomName, UnixMillis};
 use flotilla_model::map::changes;
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::room::Room;
@@ -58,6 +58,8 @@ pub(super) struct Audiences {
     detached: VecDeque<(Instant, RoomName, Arrival)>,
     /// For each node, the last time at which it lost its viewers: it was declared lost or started.
     reset_at: BTreeMap<NodeId, UnixMillis>,
+    /// For each unreachable region, the time at which this node first saw it so.
+    unreachable_since: BTreeMap<Region, UnixMillis>,
     /// Number of broadcasts per second that reach an audience from outside the stage. 0 means all.
     pub(super) messages_per_second: u32,
 }
@@ -71,6 +73,7 @@ impl Audiences {
             wall: UnixMillis(0),
             detached: VecDeque::new(),
             reset_at: BTreeMap::new(),
+            unreachable_since: BTreeMap::new(),
             messages_per_second: 0,
         }
     }
@@ -544,12 +547,19 @@ impl Rooms {
         }
     }
 
-    /// Whether `node` lost its viewers so long ago that they may no longer resume. `issued_at` is
-    /// when that node issued the viewer's token.
+    /// Whether `node` lost its viewers, or became unreachable, so long ago that they may no longer
+    /// resume. `issued_at` is when that node issued the viewer's token.
     #[must_use]
     pub fn is_token_stale(&self, now: Now, node: NodeId, issued_at: UnixMillis) -> bool {
+        let region = self.state.node(node).map(|node| &node.region);
+        let region = region.filter(|region| self.state.regions.is_unreachable(region));
+        let unreachable_since = region.and_then(|one| self.audiences.unreachable_since.get(one));
         let reset_at = self.audiences.reset_at.get(&node);
-        reset_at.is_some_and(|at| issued_at <= *at && at.after(TOKEN_RESUME_MS) < now.wall)
+        let mut losses = reset_at
+            .filter(|at| issued_at <= **at)
+            .into_iter()
+            .chain(unreachable_since);
+        losses.any(|at| at.after(TOKEN_RESUME_MS) < now.wall)
     }
 
     /// Records that `node` has lost its viewers, if it was declared lost, removed or restarted since

@@ -53,7 +53,7 @@ impl Limits {
 pub(super) struct Sender {
     messages: RateLimiter,
     broadcasts: RateLimiter,
-    /// Number of packets of its last data stream that may still reach the audience.
+    /// Number of packets of its admitted data streams that may still reach the audience.
     stream_packets: u32,
 }
 
@@ -142,8 +142,9 @@ impl Rooms {
             let own_rate = cost(1, SENDER_BROADCASTS_PER_SECOND.max(per_second / 2));
             let is_admitted = sender.broadcasts.try_take(now, own_rate).is_ok()
                 && audience.reports.admit_broadcast(per_second);
-            if message.content == content::STREAM_HEADER {
-                sender.stream_packets = STREAM_PACKETS_MAX * u32::from(is_admitted);
+            if message.content == content::STREAM_HEADER && is_admitted {
+                let left = sender.stream_packets.min(STREAM_PACKETS_MAX);
+                sender.stream_packets = left + STREAM_PACKETS_MAX;
             }
             is_admitted
         };
@@ -194,7 +195,7 @@ impl Rooms {
         let packets_per_second = self
             .audiences
             .messages_per_second
-            .saturating_mul(STREAM_PACKETS_MAX);
+            .saturating_mul(1 + STREAM_PACKETS_MAX);
         if reach == Reach::Chat
             && audience
                 .chat

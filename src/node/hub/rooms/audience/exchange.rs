@@ -53,9 +53,18 @@ impl Rooms {
         for name in self.audiences.rooms.clone() {
             self.tick_audience(now.instant, &name);
         }
-        let audiences = &mut self.audiences;
+        let (audiences, regions) = (&mut self.audiences, &self.state.regions);
+        let unreachable = &mut audiences.unreachable_since;
+        unreachable.retain(|name, _| regions.is_unreachable(name));
+        for (name, _) in regions
+            .others()
+            .filter(|(name, _)| regions.is_unreachable(name))
+        {
+            unreachable.entry(name.clone()).or_insert(now.wall);
+        }
         audiences.webhooks.tick(now.instant, now.wall, &self.state);
-        if !audiences.rooms.is_empty() || !audiences.webhooks.is_idle() {
+        let is_watching = !audiences.unreachable_since.is_empty();
+        if !audiences.rooms.is_empty() || !audiences.webhooks.is_idle() || is_watching {
             audiences.tick_at = Some(now.instant + INTERVAL);
         }
     }

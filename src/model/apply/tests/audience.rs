@@ -1,0 +1,68 @@
+//! Tests of the threshold, the audience nodes and the nodes that a resume asks.
+
+use super::*;
+use crate::command::Join;
+
+fn listener(identity: &str, home: u64) -> Join {
+    Join {
+        permission: Permission {
+            can_publish: false,
+            ..permission()
+        },
+        audience_after: Some(2),
+        ..join_of("r", identity, home)
+    }
+}
+
+fn set_audience_node(node: u64, has_viewers: bool) -> Command {
+    Command::SetAudienceNode {
+        room: "r".into(),
+        node: NodeId(node),
+        has_viewers,
+    }
+}
+
+fn room(replica: &Replica) -> &Room {
+    &replica.state.rooms[&RoomName::from("r")]
+}
+
+#[test]
+fn log_refuses_only_listeners_beyond_the_threshold() {
+    let mut replica = Replica::new();
+    for identity in ["a", "b"] {
+        replica.done(Command::Join(Box::new(listener(identity, 1))));
+    }
+    let refusal = replica.refused(Command::Join(Box::new(listener("c", 1))));
+    assert_eq!(refusal, Rejection::AudienceOnly);
+    replica.done(join("r", "speaker", 1));
+}
+
+#[test]
+fn audience_node_gets_every_track_and_keeps_the_room_open_until_it_is_lost() {
+    let mut replica = Replica::new();
+    replica.done(join("r", "host", 1));
+    replica.done(fixture::publish("r", "host", fixture::track("TR_a")));
+    replica.done(set_audience_node(2, true));
+    let routes = room(&replica).routes.values().flatten();
+    assert_eq!(routes.map(|route| route.to.0).collect::<Vec<_>>(), [2]);
+    replica.done(leave("r", "host"));
+    assert_eq!(room(&replica).close_at, None);
+    replica.done(Command::node_lost(NodeId(2), BootId(1), LossCause::Crashed));
+    assert!(room(&replica).audience_nodes().is_empty() && room(&replica).close_at.is_some());
+}
+
+#[test]
+fn resume_asks_no_more_nodes_among_thirty_than_among_nine() {
+    let asked = [9, 30].map(|count| {
+        let mut replica = Replica::new();
+        for id in 4..=count {
+            replica.done(Command::PutNode(node(id, 1)));
+        }
+        replica.done(join("r", "a", 1));
+        replica.done(join("r", "b", 2));
+        let sids = (0..200).map(|number| ParticipantSid(format!("PA_{number}")));
+        let sources = sids.map(|sid| replica.state.takeover_sources(&"r".into(), &sid, NodeId(1)));
+        sources.map(|nodes| nodes.len()).max()
+    });
+    assert_eq!(asked, [Some(8); 2]);
+}

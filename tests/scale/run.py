@@ -1,0 +1,361 @@
+#!/usr/bin/env python3
+"""Measures large rooms. Needs root, two idle cores, Go, iproute2 and ethtool.
+
+    run.py [SCENARIO [NAME=VALUE ...]]
+
+The scenarios are the functions in SCENARIOS, and `check` is the default. Values are JSON or text.
+Each measurement is one line of JSON. Distrust its times if `other_cores` is high: other processes used the CPUs.
+FLOTILLA_BIN and LIVEKIT_SERVER name the servers. LOGS names a folder for their logs.
+Nodes run on core 0 and clients on core 1, unless a scenario says otherwise.
+"""
+
+import base64
+import collections
+import json
+import math
+import os
+import signal
+import statistics
+import sys
+import time
+
+from clients import Browser, Clients, build_client
+from network import Network, wait_until
+from servers import Servers, WebhookReceiver
+from usage import Usage, per_second
+
+ROOM = "show"
+# For scenarios whose clients all share one address.
+HIGH_LIMITS = {"limit": {"max_connections_per_address": 0, "max_connections": 15000}}
+# A client has two sockets, so a process needs 6,000 files. On three nodes, it uses half the limit per address.
+CLIENTS_PER_PROCESS = 3000
+# Servers send batched participant updates within this time.
+UPDATE_SECONDS = 3.2
+# A standby reports the viewers of a lost node as left after 60 s, unless they have resumed.
+WEBHOOK_TIMEOUT_SECONDS = 75
+
+
+def report(**row):
+    rounded = {name: float(f"{value:.3g}") if isinstance(value, float) else value for name, value in row.items()}
+    print(json.dumps(rounded), flush=True)
+    return row
+
+
+def median_and_max(values):
+    return {"median": statistics.median(values), "max": max(values)} if values else None
+
+
+def room_config(audience_after):
+    """Returns the configuration for an audience threshold. None keeps the server's default."""
+    return {} if audience_after is None else {"room": {"audience_after": audience_after}}
+
+
+def wait_for_media(clients, count):
+    assert wait_until(lambda: clients.request()["receiving"] == count, 15), clients.request()
+
+
+def viewers(server="flotilla", nodes=1, sizes=(250, 500, 1000, 2000), batch=250, regions=1, hidden=False, cores="0",
+            audience_after=None, api=True):
+    """Grows one room whose track has one packet per second. Measures the last `batch` joins up to each size.
+
+    CPU per join is that of all nodes. It includes batched updates, and excludes what the viewers cost at rest.
+    With `api`, also measures two server API calls in the full room.
+    """
+    rows, present = {}, 0
+    with Network() as network:
+        clients = Clients(network, math.ceil(max(sizes) / CLIENTS_PER_PROCESS))
+        names = [f"region{index % regions}" for index in range(nodes)]
+        servers = Servers(network, names, HIGH_LIMITS | room_config(audience_after), cores, server)
+        clients.join("host", 1, servers.urls, room=ROOM, publish=True)
+        for size in sizes:
+            if size - batch > present:
+                clients.join("viewer", size - batch - present, servers.urls, present, room=ROOM, hidden=hidden)
+                time.sleep(UPDATE_SECONDS)
+            log, usage = servers.log_position(), Usage(network, servers, clients)
+            joins = clients.join("viewer", batch, servers.urls, size - batch, room=ROOM, hidden=hidden)
+            joining, present = usage.totals(), size
+            time.sleep(UPDATE_SECONDS)
+            totals, growth = usage.totals(), servers.log_growth(log)
+            rest, state = rates_at_rest(network, servers, clients), clients.request()
+            rows[size] = report(
+                server=server, nodes=nodes, regions=regions, hidden=hidden, viewers=size, receiving=state["receiving"],
+                joins_per_s=len(joins["join_ms"]) / joining["seconds"], join_ms=median_and_max(joins["join_ms"]),
+                cpu_ms_per_join=(totals["server_cpu"] - rest["server_cpu"] * totals["seconds"]) * 1000 / batch,
+                cores_at_rest=rest["server_cpu"], memory_mb=servers.memory_mb(),
+                signal_kb_per_join=totals["signal_bytes"] / 1000 / batch,
+                join_response_kb=max(joins["join_bytes"], default=0) / 1000,
+                log={name: log[name] + growth[name] for name in log},
+                entries_per_join=growth["entries"] / batch, commands_per_join=growth["commands"] / batch,
+                inter_node_kb_per_s=rest["inter_node_bytes"] / 1000,
+                client_cores=per_second(joining)["client_cpu"], other_cores=per_second(joining)["other_cpu"],
+                events=state["events"],
+            )
+            if state["receiving"] < 0.9 * size:
+                break
+        else:
+            if api:
+                measure_api(network, servers, clients, rest["server_cpu"])
+        report(warnings=servers.warnings())
+    return rows
+
+
+def rates_at_rest(network, servers, clients):
+    """Returns the rates of the quietest of three seconds, because the others may include a late room update."""
+    samples = []
+    for _ in range(3):
+        usage = Usage(network, servers, clients)
+        time.sleep(1)
+        samples.append(per_second(usage.totals()))
+    return min(samples, key=lambda rates: rates["server_cpu"])
+
+
+def measure_api(network, servers, clients, cores_at_rest):
+    """Measures ListParticipants, and five broadcasts of 100 bytes."""
+    start = time.monotonic()
+    listed = len(servers.room_service("ListParticipants", room=ROOM)["participants"])
+    report(listed_participants=listed, seconds=time.monotonic() - start)
+    usage = Usage(network, servers, clients)
+    for _ in range(5):
+        servers.room_service("SendData", room=ROOM, data=base64.b64encode(bytes(100)).decode())
+        time.sleep(0.4)
+    totals = usage.totals()
+    cpu = totals["server_cpu"] - cores_at_rest * totals["seconds"]
+    report(
+        messages_delivered=totals["data_messages"], cpu_us_per_message=cpu * 1e6 / max(1, totals["data_messages"]),
+        inter_node_kb_per_s=per_second(totals)["inter_node_bytes"] / 1000,
+    )
+
+
+def audience(count=10000, audience_after=None, frame_rate=2, processes=None, seconds=600):
+    """Joins `count` light clients and then Chromium to Chromium's video, on three nodes with default limits.
+
+    All processes use both cores. No light client begins its join after `seconds`.
+    """
+    with Network() as network:
+        clients = Clients(network, processes or math.ceil(count / CLIENTS_PER_PROCESS), cores="0,1")
+        servers = Servers(network, ["default"] * 3, room_config(audience_after), cores="0,1")
+        browser = Browser(network)
+        published = browser.publish(servers.urls[0], ROOM, frame_rate)
+        assert "error" not in published, published
+        early = min(count, audience_after or 500)
+        clients.join("viewer", early, servers.urls, room=ROOM)
+        time.sleep(UPDATE_SECONDS)
+        log, usage = servers.log_position(), Usage(network, servers, clients)
+        joins = clients.join("viewer", count - early, servers.urls, early, room=ROOM, seconds=seconds)
+        totals = usage.totals()
+        rates = per_second(totals)
+        wait_until(lambda: clients.request()["receiving"] == count, 15, 0.5)
+        report(
+            early_joins=early, later_joins=len(joins["join_ms"]), joins_per_s=len(joins["join_ms"]) / totals["seconds"],
+            join_ms=median_and_max(joins["join_ms"]), log_after_early_joins=servers.log_growth(log),
+            server_cores=rates["server_cpu"], client_cores=rates["client_cpu"], other_cores=rates["other_cpu"],
+        )
+        clients.request("start_measurement", group="viewer")
+        usage = Usage(network, servers, clients)
+        report(chromium=browser.watch(servers.urls[-1], ROOM, seconds=10), frame_rate=frame_rate)
+        rates, details, state = per_second(usage.totals()), clients.details("viewer"), clients.request()
+        [room] = servers.room_service("ListRooms", names=[ROOM])["rooms"]
+        # `receiving` counts the light clients that received media while Chromium watched.
+        report(
+            count=count, connected=state["connected"], receiving=sum(client["packets"] > 0 for client in details),
+            gap_ms=median_and_max([client["max_gap_ms"] for client in details]),
+            num_participants=room["num_participants"], memory_mb=servers.memory_mb(),
+            log_after_early_joins=servers.log_growth(log), server_cores=rates["server_cpu"],
+            client_cores=rates["client_cpu"], events=state["events"], warnings=servers.warnings(),
+        )
+
+
+def kill(count=500, others=0, room_size=0, nodes=3, victim=2, hidden=False, audience_after=None, webhooks=False,
+         linger=0):
+    """Kills the node with index `victim`, whose `count` viewers resume at once at any other node. Node 0 leads.
+
+    The other nodes have `others` viewers. Unless `room_size` is 0, the viewers are in rooms of that size.
+    Times count from the kill. Each track has five packets per second.
+    With `webhooks`, the viewers leave `linger` seconds after they have recovered, and their events must pair up.
+    """
+    with Network() as network:
+        clients, config = Clients(network), HIGH_LIMITS | room_config(audience_after)
+        if webhooks:
+            receiver = WebhookReceiver()
+            config["webhook"] = receiver.config
+        servers = Servers(network, ["default"] * nodes, config)
+        survivors = [url for index, url in enumerate(servers.urls) if index != victim]
+        survivor = servers.urls.index(survivors[0])
+        rooms = math.ceil(max(count, others) / room_size) if room_size else 1
+        clients.join("host", rooms, survivors, room=ROOM, room_size=min(room_size, 1), publish=True)
+        options = {"room": ROOM, "room_size": room_size, "resume_urls": survivors, "hidden": hidden}
+        clients.join("viewer", count, [servers.urls[victim]], **options)
+        clients.join("other", others, survivors, **options)
+        clients.request("set_packet_rate", packet_rate=5)
+        wait_for_media(clients, count + others)
+        time.sleep(2)
+
+        def recovered():
+            details = clients.details("viewer")
+            return [client for client in details if client["resumed_at"] and client["first_packet_at"]]
+
+        log, usage = servers.log_position(survivor), Usage(network, servers, clients)
+        killed_at = round(time.time() * 1000)
+        servers.nodes[victim].kill()
+        wait_until(lambda: len(recovered()) == count, 25, 0.2)
+        totals = usage.totals()
+        signal_ms = [client["resumed_at"] - killed_at for client in clients.details("viewer") if client["resumed_at"]]
+        media_ms = [client["first_packet_at"] - killed_at for client in recovered()]
+        report(
+            nodes=nodes, victim=victim, count=count, others=others, room_size=room_size, hidden=hidden,
+            resumed=len(signal_ms), receiving=len(media_ms), media_within_5_s=sum(ms <= 5000 for ms in media_ms),
+            signal_ms=median_and_max(signal_ms), media_ms=median_and_max(media_ms),
+            cpu_ms_per_resume=totals["server_cpu"] * 1000 / count, signal_mb=totals["signal_bytes"] / 1e6,
+            log=servers.log_growth(log, survivor), other_cores=per_second(totals)["other_cpu"],
+            events=clients.request()["events"], warnings=servers.warnings(),
+        )
+        if webhooks:
+            check_webhooks(receiver, clients, count + others, linger)
+
+
+def check_webhooks(receiver, clients, count, linger):
+    """Lets all viewers leave after `linger` seconds. Each of `count` sids must have one join and then one leave."""
+    pair = ["participant_joined", "participant_left"]
+
+    def count_left():
+        return sum(pair[1] in names for names in receiver.viewer_events().values())
+
+    time.sleep(linger)
+    left_early = count_left()
+    for group in ["viewer", "other"]:
+        clients.request("leave", group=group)
+    wait_until(lambda: count_left() >= count, WEBHOOK_TIMEOUT_SECONDS, 0.5)
+    # Late events and repeated deliveries arrive in this time.
+    time.sleep(5)
+    sequences = collections.Counter(" ".join(names) for names in receiver.viewer_events().values())
+    report(
+        webhooks_pair_up=sequences == {" ".join(pair): count} and not left_early, viewers=count,
+        sids_by_sequence=sequences, left_early=left_early,
+        repeated_deliveries=len(receiver.deliveries) - len(receiver.events()),
+    )
+
+
+def gateway(count=300, audience_after=1, seconds=15):
+    """Kills the gateway of a region with three nodes, and measures the viewers' longest media gaps for `seconds`.
+
+    The viewers are on the region's other two nodes. The publisher sends 50 packets per second in another region.
+    """
+    with Network() as network:
+        clients = Clients(network)
+        servers = Servers(network, ["origin", "edge", "edge", "edge"], HIGH_LIMITS | room_config(audience_after))
+        clients.join("host", 1, servers.urls[:1], room=ROOM, publish=True)
+        clients.request("set_packet_rate", packet_rate=50)
+        # A region has a gateway only while it has a subscriber.
+        clients.join("probe", 3, servers.urls[1:], room=ROOM)
+        wait_for_media(clients, 3)
+        victim = servers.gateway(ROOM)
+        assert victim, "no route crosses the regions"
+        clients.join("viewer", count, [url for url in servers.urls[1:] if url != servers.urls[victim]], room=ROOM)
+        wait_for_media(clients, count + 3)
+
+        def gaps():
+            return median_and_max([client["max_gap_ms"] for client in clients.details("viewer")])
+
+        clients.request("start_measurement", group="viewer")
+        time.sleep(3)
+        gaps_before = gaps()
+        assert servers.gateway(ROOM) == victim, "the gateway moved before the kill"
+        usage = Usage(network, servers, clients)
+        clients.request("start_measurement", group="viewer")
+        servers.nodes[victim].kill()
+        time.sleep(seconds)
+        gaps_after, rates = gaps(), per_second(usage.totals())
+        clients.request("start_measurement", group="viewer")
+        time.sleep(1)
+        receiving = sum(client["packets"] > 0 for client in clients.details("viewer"))
+        report(
+            count=count, victim=victim, new_gateway=servers.gateway(ROOM), gap_ms=gaps_after,
+            gap_before_kill_ms=gaps_before, receiving=receiving,
+            other_cores=rates["other_cpu"], events=clients.request()["events"], warnings=servers.warnings(),
+        )
+
+
+def flash(limit=300, count=100, factor=5, audience_after=50):
+    """Starts `factor` times `limit` joins at once, on one node whose `limit.max_connections` is `limit`.
+
+    Meanwhile, `count` earlier viewers receive 50 packets per second.
+    """
+    with Network() as network:
+        # The flood has its own process and a low priority, so that it does not delay the viewers' reads.
+        flood = Clients(network, math.ceil(limit * factor / CLIENTS_PER_PROCESS), niceness=10)
+        clients = Clients(network)
+        config = {"limit": {"max_connections": limit, "max_connections_per_address": 0}}
+        servers = Servers(network, ["default"], config | room_config(audience_after))
+        clients.join("host", 1, servers.urls, room=ROOM, publish=True)
+        clients.request("set_packet_rate", packet_rate=50)
+        clients.join("viewer", count, servers.urls, room=ROOM)
+        wait_for_media(clients, count)
+        time.sleep(2)
+        for phase, joins in [("before", 0), ("flood", limit * factor)]:
+            sent_before = clients.request("start_measurement", group="viewer")["packets_sent"]
+            usage = Usage(network, servers, clients)
+            result = flood.join("flood", joins, servers.urls, concurrency=joins, room=ROOM)
+            join_seconds = usage.totals()["seconds"]
+            time.sleep(2)
+            state, rates = clients.request("details", group="viewer"), per_second(usage.totals())
+            received = sum(client["packets"] for client in state["details"])
+            report(
+                phase=phase, limit=limit, joins=joins, admitted=len(result["join_ms"]), refusals=result["events"],
+                join_seconds=join_seconds, viewers=count, viewers_receiving=state["receiving"],
+                gap_ms=median_and_max([client["max_gap_ms"] for client in state["details"]]),
+                delivered_share=received / count / (state["packets_sent"] - sent_before), viewer_events=state["events"],
+                server_cores=rates["server_cpu"], other_cores=rates["other_cpu"], memory_mb=servers.memory_mb(),
+            )
+        report(metrics=servers.metrics("flotilla_connections_(refused|closed)"), warnings=servers.warnings())
+
+
+def check():
+    """Fails if viewers beyond 500 write to the log, or a join at 2,000 takes over 1.5 times the CPU of one at 250.
+
+    Each of the three nodes may write two commands, to record that it serves an audience.
+    LiveKit is measured too if LIVEKIT_SERVER is set, but does not affect the result. Takes about three minutes.
+    """
+    rows = viewers(nodes=3)
+    if 2000 not in rows or any(row["receiving"] < size for size, row in rows.items()):
+        sys.exit("FAIL scale: not every viewer received media")
+    entries, commands = (rows[2000]["log"][name] - rows[500]["log"][name] for name in ["entries", "commands"])
+    small, large = (rows[size]["cpu_ms_per_join"] for size in (250, 2000))
+    has_passed = max(entries, commands) <= 6 and large <= 1.5 * small
+    summary = (
+        f"{'PASS' if has_passed else 'FAIL'} scale: viewers 501 to 2000 wrote {entries} log entries "
+        f"({commands} commands); CPU per join {small:.1f} ms at 250, {large:.1f} ms at 2000: "
+        f"{large / small:.1f}x, at most 1.5x"
+    )
+    if os.environ.get("LIVEKIT_SERVER"):
+        try:
+            rows = viewers("livekit", sizes=(250, 1000), api=False)
+            figures = (f"{row['cpu_ms_per_join']:.1f} ms at {size}" for size, row in rows.items())
+            summary += f"; LiveKit {', '.join(figures)}"
+        except (AssertionError, OSError):
+            summary += "; LiveKit did not run"
+    print(summary)
+    sys.exit(not has_passed)
+
+
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash]}
+
+
+def parse_value(text):
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
+
+
+def main():
+    name, *arguments = sys.argv[1:] or ["check"]
+    if name not in SCENARIOS or not all("=" in argument for argument in arguments):
+        sys.exit(f"{__doc__}\nScenarios: {', '.join(SCENARIOS)}")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    build_client()
+    pairs = (argument.split("=", 1) for argument in arguments)
+    SCENARIOS[name](**{key: parse_value(text) for key, text in pairs})
+
+
+if __name__ == "__main__":
+    main()
