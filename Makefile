@@ -71,7 +71,7 @@ bench: need-root+rust+go setup page ## benchmark against etcd and LiveKit (QUICK
 	$(if $(QUICK),,tests/bench/builds.sh)
 	$(if $(OLD),tests/bench/builds.sh $(OLD))
 
-package: need-rust page ## build a release archive
+package: need-rust page ## build a release archive and a Debian package
 	cargo build --release --package flotilla-cli --bin flotilla
 	tests/package.sh $(TARGET)
 
@@ -122,6 +122,7 @@ interop: need-root+go setup build ## test LiveKit's SDKs and browsers against re
 	$(PYTEST) -v --durations=10 -m 'not long' tests/interop/python
 
 interop-long: need-root setup build ## run the slow SDK tests
+	tests/setup.sh long
 	mkdir -p artifacts
 	$(PYTEST) -v -m long tests/interop/python
 

@@ -111,13 +111,12 @@ impl Local {
             WARNED.call_once(|| {
                 warn!(
                     from,
-                    "the cluster expects another data directory for this node: if it cannot join, \
-                     remove it from the cluster and rejoin under a new id"
+                    "the cluster knows this node id with another data directory; \
+                     this node replaces that member when it joins"
                 );
             });
             return Err(Status::failed_precondition(format!(
-                "node {to} has lost its data: remove it from the cluster and rejoin under a new \
-                 id"
+                "node {to} has lost its data, and must join again through cluster.seeds"
             )));
         }
         let cluster = text(metadata, CLUSTER)?;

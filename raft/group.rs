@@ -513,17 +513,17 @@ impl Group {
             && let Some(successor) = core.successor()
             && let Err(error) = timeout(TRANSFER_TIMEOUT, self.transfer_leader(successor)).await
         {
-            tracing::warn!(%successor, %error, "leadership transfer timed out during shutdown");
+            tracing::warn!(%successor, %error, "leadership transfer timed out during shutdown; the other voters will elect a leader");
         }
         core.stop.send_replace(true);
         if let Err(error) = core.raft.shutdown().await {
-            tracing::warn!(%error, "openraft did not stop cleanly");
+            tracing::warn!(%error, "the Raft group did not stop cleanly; the next start recovers from the log");
         }
         if core.owns_storage {
             let storage = core.storage.clone();
             let closed = blocking(&core.storage, move || storage.close()).await;
             if let Err(error) = closed {
-                tracing::warn!(%error, "storage did not close cleanly");
+                tracing::warn!(%error, "the storage did not close cleanly; check the disk of cluster.data_dir");
             }
         }
     }

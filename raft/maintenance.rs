@@ -73,7 +73,9 @@ impl Maintenance {
             match self.group.propose(request, Command::Expire).await {
                 Ok(_) => {}
                 Err(ProposeError::Stopped) => return,
-                Err(error) => tracing::warn!(%error, "cannot commit expiry, will retry"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot commit the expiry of rooms and participants; retrying")
+                }
             }
         }
     }
@@ -228,7 +230,11 @@ impl VoterManager {
         match core.commit(change, true).await {
             ChangeOutcome::Done => tracing::info!(?step, "voters changed"),
             ChangeOutcome::NotLeader => {}
-            ChangeOutcome::Refused(reason) => tracing::warn!(?step, reason, "voter change refused"),
+            ChangeOutcome::Refused(reason) => tracing::warn!(
+                ?step,
+                reason,
+                "Raft refused a change of the voters; see `flotilla cluster status`"
+            ),
             ChangeOutcome::Busy(reason) => tracing::debug!(?step, reason, "voter change deferred"),
         }
     }

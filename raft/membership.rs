@@ -96,7 +96,7 @@ impl Group {
             let others = metrics.membership_config.nodes();
             let others: Vec<String> = others
                 .filter(|(id, _)| **id != core.config.node)
-                .map(|(_, member)| member.address.clone())
+                .map(|(id, member)| core.network.addresses.of(*id, member))
                 .collect();
             if core.leader() == Leader::This {
                 let member = proto::Member::new(core.config.node, &core.member());
@@ -106,11 +106,50 @@ impl Group {
                 match core.join_via(&member).await {
                     Ok(ChangeOutcome::Done) => break,
                     Ok(_) => {}
-                    Err(error) => tracing::warn!(member, %error, "cannot announce new address"),
+                    Err(error) => {
+                        tracing::warn!(member, %error, "a member refused this node's new cluster address; retrying")
+                    }
                 }
             }
             sleep(ANNOUNCE_INTERVAL).await;
         }
+    }
+
+    /// Whether members may have moved: this node knows no leader, or the membership has an outdated
+    /// address for it.
+    #[must_use]
+    pub fn needs_addresses(&self) -> bool {
+        let core = &self.core;
+        let own = core.known(core.config.node);
+        own.is_some_and(|own| {
+            own.address != core.config.address || core.leader() == Leader::Unknown
+        })
+    }
+
+    /// Asks each of `addresses` which node it is. Raft then reaches the members among them there,
+    /// until the membership has their new addresses.
+    pub async fn find_members(&self, addresses: &[String]) {
+        let core = &self.core;
+        let find = async |address: &String| {
+            let hello = core.hello(address).await.ok()?;
+            let node = NodeId(hello.node);
+            let recorded = core
+                .known(node)
+                .filter(|one| one.incarnation == hello.incarnation)?;
+            // A recorded name may outlive the address that it resolves to now.
+            let is_ip = recorded.address.parse::<std::net::SocketAddr>().is_ok();
+            let answers = async || {
+                core.hello(&recorded.address)
+                    .await
+                    .is_ok_and(|one| one.node == node.0)
+            };
+            (is_ip || !answers().await).then(|| {
+                core.network
+                    .addresses
+                    .correct(node, recorded, address.clone())
+            })
+        };
+        futures_util::future::join_all(addresses.iter().take(SEEDS_MAX).map(find)).await;
     }
 
     async fn await_membership(&self, deadline: Instant) -> Result<(), JoinError> {
@@ -382,11 +421,26 @@ impl Core {
         if let Some(known) = self.known(node)
             && known.incarnation != member.incarnation
         {
-            let mut response = self.respond(ChangeOutcome::Refused(
-                self.duplicate_reason(node, &known, &member).await,
-            ));
-            response.set_outcome(Outcome::Duplicate);
-            return response;
+            let hello = self.hello(&known.address).await;
+            if hello.is_ok_and(|hello| hello.incarnation == known.incarnation) {
+                let mut response = self.respond(ChangeOutcome::Refused(format!(
+                    "node id {node} is in use by the node at {}, which is alive: give this node another id",
+                    known.address
+                )));
+                response.set_outcome(Outcome::Duplicate);
+                return response;
+            }
+            if self.is_alive(&self.metrics(), node) {
+                return self.respond(ChangeOutcome::Busy(format!(
+                    "node {node} has only just stopped"
+                )));
+            }
+            // The member has lost its data, and with it its votes. It returns as a new learner.
+            tracing::warn!(%node, "a node with an empty data directory replaces the member with its id");
+            match self.change(Change::RemoveNode(node.0)).await {
+                ChangeOutcome::Done => {}
+                other => return self.respond(other),
+            }
         }
         let added = self.change(Change::AddLearner(proto::Member::new(node, &member)));
         self.respond(added.await)
@@ -399,30 +453,6 @@ impl Core {
     fn known(&self, node: NodeId) -> Option<Member> {
         let metrics = self.metrics();
         metrics.membership_config.get_node(&node).cloned()
-    }
-
-    async fn duplicate_reason(&self, node: NodeId, known: &Member, joining: &Member) -> String {
-        if known.address == joining.address {
-            return format!(
-                "node {node} at {} is a member already, but with other data: its data directory was \
-                 lost or replaced. Remove node {node} from the cluster, then let this node join \
-                 under a new id",
-                known.address
-            );
-        }
-        let alive = matches!(self.hello(&known.address).await, Ok(hello) if hello.node == node.0);
-        if alive {
-            format!(
-                "node id {node} is in use by the node at {}, which is alive: give this node another id",
-                known.address
-            )
-        } else {
-            format!(
-                "node id {node} belongs to the node at {}, which does not answer now: give this node \
-                 another id, and remove node {node} if it is gone",
-                known.address
-            )
-        }
     }
 
     /// Executes a membership change or leadership transfer, if this node is leader.

@@ -76,6 +76,8 @@ pub(crate) struct Network {
 #[derive(Clone, Default)]
 pub(crate) struct Addresses {
     members: Arc<RwLock<BTreeMap<NodeId, Member>>>,
+    /// Addresses at which members have answered, each with the outdated record that it corrects.
+    corrections: Arc<RwLock<BTreeMap<NodeId, (Member, String)>>>,
 }
 
 impl Addresses {
@@ -85,14 +87,33 @@ impl Addresses {
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = fresh;
     }
 
+    /// Uses `address` for a member until its record differs from `recorded`.
+    pub(crate) fn correct(&self, member: NodeId, recorded: Member, address: String) {
+        let mut corrections = self
+            .corrections
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        corrections.insert(member, (recorded, address));
+    }
+
     /// Returns the current address of `member`, falling back to the address in `known`.
-    fn of(&self, member: NodeId, known: &Member) -> String {
+    pub(crate) fn of(&self, member: NodeId, known: &Member) -> String {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         let current = members.get(&member);
         // Ignore the new address if the node id now belongs to a node with a different data
         // directory.
         let current = current.filter(|current| current.incarnation == known.incarnation);
-        current.unwrap_or(known).address.clone()
+        let current = current.unwrap_or(known);
+        let corrections = self
+            .corrections
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        let correction = corrections
+            .get(&member)
+            .filter(|(recorded, _)| recorded == current);
+        correction
+            .map_or(&current.address, |(_, address)| address)
+            .clone()
     }
 }
 
@@ -509,7 +530,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
                 tracing::warn!(
                     peer = %self.target,
                     reason = response.refused,
-                    "leadership transfer refused"
+                    "the chosen voter refused the leadership; this node stays leader"
                 );
                 // Any error variant will do: openraft only distinguishes success from failure.
                 Ok(Err(TransferLeaderError::LogNotFlushed {

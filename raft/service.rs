@@ -80,7 +80,7 @@ impl Consensus for Service {
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |request| {
             let request = request.ok()?;
             AppendEntriesRequest::<TypeConfig>::try_from(request)
-                .inspect_err(|error| tracing::warn!(peer = %from, %error, "append refused"))
+                .inspect_err(|error| tracing::warn!(peer = %from, %error, "this node refused log entries from another node; check that both are of one cluster and version"))
                 .ok()
         });
         let results = core.raft.stream_append(requests);

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Archives the release build of `flotilla` from the given target folder, and checks that the binary starts.
+# Also builds the Debian package, if `dpkg-deb` is installed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target=$(realpath "$1")
@@ -15,3 +16,4 @@ tar --create --xz --owner=0 --group=0 --file "$target/package/$name.tar.xz" --di
 
 "$folder/flotilla" --version >/dev/null
 du --apparent-size --human-readable "$target/package/$name.tar.xz" "$folder/flotilla"
+if command -v dpkg-deb >/dev/null; then deploy/debian/build.sh "$folder/flotilla" "$target/package"; fi

@@ -4,6 +4,7 @@
 #   setup.sh python   the Python SDK and pytest, inside the repository
 #   setup.sh sdks     all Python and JavaScript SDKs, inside the repository
 #   setup.sh system   Debian packages for `make test-system`; needs root if one is missing
+#   setup.sh long     additional Debian packages for `make test-long`; needs root if one is missing
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -75,7 +76,7 @@ install_other_sdks() {
   done
 }
 
-for part in "${@:?name python, sdks, system or bench}"; do
+for part in "${@:?name python, sdks, system, long or bench}"; do
   case $part in
   python) install_python_sdk ;;
   sdks)
@@ -86,6 +87,7 @@ for part in "${@:?name python, sdks, system or bench}"; do
     install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps
     ;;
+  long) install_packages nginx:nginx haproxy:haproxy caddy:caddy ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool ;;
   *) echo "error: unknown part: $part" >&2 && exit 2 ;;
   esac

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use flotilla_config::{Config, reference, strict};
 use flotilla_node::run::BootstrapMode;
 use flotilla_node::telemetry;
@@ -39,8 +39,8 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Run a node of a cluster.
     Start(ConfigArgs),
-    /// Run a single-node cluster. This is the default when the arguments are those of
-    /// `livekit-server`.
+    /// Run a single-node cluster, unless `cluster.seeds` is set. This is the default when the
+    /// arguments are those of `livekit-server`.
     Single(ConfigArgs),
     /// Check configuration files.
     #[command(subcommand)]
@@ -56,6 +56,15 @@ enum Command {
     Region(region::RegionCommand),
     /// Inspect or change a running cluster through a node's admin port.
     Admin(admin::AdminArgs),
+    /// List the nodes of the cluster.
+    ListNodes(ConfigArgs),
+    /// List the ports that the configured node listens on.
+    Ports(ConfigArgs),
+    /// Print the completion script for a shell.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
     /// Generate an API key, its secret, and a cluster secret.
     GenerateKeys,
     /// Create access tokens.
@@ -72,10 +81,13 @@ enum Command {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Validate a configuration file and list the keys that have no effect.
+    /// Check a configuration as a start does, without opening its ports, and list the keys that have no effect.
     Check {
         /// A Flotilla or LiveKit configuration file.
-        file: PathBuf,
+        #[arg(conflicts_with = "config")]
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        config: Box<ConfigArgs>,
     },
 }
 
@@ -201,6 +213,7 @@ impl ConfigArgs {
                 config.ignored.push(key);
             }
         }
+        flotilla_node::run::assign_node_id(&mut config);
         Ok(config)
     }
 }
@@ -226,12 +239,20 @@ pub(crate) fn run() -> anyhow::Result<()> {
     {
         Command::Dev(args) => dev::run(args),
         Command::Demo(args) => demo::run(args),
-        Command::Start(args) => start(args.load(&[])?, BootstrapMode::Never),
+        Command::Start(args) => start(args.load(&[])?, BootstrapMode::Never, &args),
         Command::Single(args) => livekit::single(&args),
-        Command::Config(ConfigCommand::Check { file }) => livekit::check(&ConfigArgs {
-            config: Some(file),
-            ..ConfigArgs::default()
-        }),
+        Command::Config(ConfigCommand::Check { file, mut config }) => {
+            config.config = file.or(config.config);
+            livekit::check(&config)
+        }
+        Command::ListNodes(args) => cluster::administer(&args.load(&[])?, &["nodes"]),
+        Command::Ports(args) => args.load(&[]).map(|config| livekit::ports(&config)),
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "flotilla", &mut script);
+            print(&String::from_utf8_lossy(&script));
+            Ok(())
+        }
         Command::Cluster(command) => cluster::run(command),
         Command::Node(command) => node::run(command),
         Command::Region(command) => region::run(command),
@@ -249,11 +270,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
 }
 
-fn start(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
+fn start(config: Config, bootstrap: BootstrapMode, args: &ConfigArgs) -> anyhow::Result<()> {
     telemetry::start_logging(&config.log_level, config.log_json)?;
     telemetry::warn_of_ignored_keys(&config);
     require_keys(&config)?;
-    serve(config, bootstrap)
+    serve(config, bootstrap, || args.load(&[]))
 }
 
 fn require_keys(config: &Config) -> anyhow::Result<()> {
@@ -267,9 +288,13 @@ fn require_keys(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Runs a node until it stops.
-fn serve(config: flotilla_config::Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
+fn serve(
+    config: Config,
+    bootstrap: BootstrapMode,
+    reload: impl Fn() -> anyhow::Result<Config>,
+) -> anyhow::Result<()> {
     let runtime = runtime()?;
-    let ended = runtime.block_on(flotilla_node::run::run(config, bootstrap));
+    let ended = runtime.block_on(flotilla_node::run::run(config, bootstrap, reload));
     // Leak the runtime, so that blocked disk I/O cannot delay the exit. Dropping the runtime would
     // also drop the session tasks, which marks their pending data messages as delivered. Clients
     // would then get acknowledgements for undelivered messages.

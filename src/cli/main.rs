@@ -18,6 +18,9 @@ fn main() -> ExitCode {
     match commands::run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
+            if let Some(commands::admin::ExitStatus(status)) = error.downcast_ref() {
+                return ExitCode::from(*status);
+            }
             report(&error);
             ExitCode::FAILURE
         }

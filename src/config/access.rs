@@ -69,7 +69,23 @@ pub(crate) fn check_api_keys(keys: &[ApiKey], development: bool) -> Result<(), C
     if development {
         return Ok(());
     }
+    keys.iter()
+        .try_for_each(|key| check_not_example("keys", &key.secret))?;
     check_length(keys, API_SECRET_MIN)
+}
+
+/// Refuses the secrets that documentation shows, because everyone knows them.
+fn check_not_example(path: &str, secret: &str) -> Result<(), ConfigError> {
+    let secret = secret.to_lowercase().replace('_', "-");
+    let is_placeholder = ["replace-me", "change-me", "changeme"]
+        .iter()
+        .any(|one| secret.contains(one));
+    if is_placeholder || ["your-long-api-secret", "the-cluster-secret"].contains(&&*secret) {
+        let reason =
+            "has an example secret, which is public: use one that `flotilla generate-keys` prints";
+        return Err(ConfigError::value(path, reason));
+    }
+    Ok(())
 }
 
 impl Config {
@@ -111,7 +127,8 @@ fn is_private(address: &IpAddr) -> bool {
 }
 
 /// Whether an address is loopback, link-local or private (RFC 1918, RFC 4193).
-pub(crate) fn is_local(address: IpAddr) -> bool {
+#[must_use]
+pub fn is_local(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
@@ -181,6 +198,7 @@ pub(crate) fn secret(
         );
         return Err(ConfigError::value(path, reason));
     }
+    check_not_example(path, &text)?;
     Ok(Some(Secret(text)))
 }
 

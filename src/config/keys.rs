@@ -127,7 +127,7 @@ const KEYS: &[Key] = &[
         "keys",
         "map: API key → secret",
         "{}",
-        "API keys. Secrets have 6 characters or more, and 16 or more on a node with a public address; `development` accepts any. The first key signs refreshed tokens. Give the same keys to all nodes; to rotate, add the new key everywhere before using it.",
+        "API keys. Secrets have 6 characters or more, and 16 or more on a node with a public address; `development` accepts any. The first key signs refreshed tokens. Give the same keys to all nodes; SIGHUP reloads them; operations.md explains how to rotate a key.",
     )),
     node(
         "key_file",
@@ -332,7 +332,7 @@ const KEYS: &[Key] = &[
         "room.audience_after",
         "number",
         "500",
-        "Once a room has this many participants, further clients that may not publish join as viewers, outside the log. See audience.md. 0: never.",
+        "Once the log has this many participants of a room, further clients that may not publish join as viewers, outside the log. See audience.md. 0: never.",
     ),
     node(
         "room.audience_messages_per_second",
@@ -631,8 +631,8 @@ const KEYS: &[Key] = &[
     node(
         "cluster.node_id",
         "number, 1 and up",
-        "1",
-        "ID of this node, unique in the cluster. Do not reuse it for another machine until the old node is removed.",
+        "the stored id; for a new node 1, or automatic with `cluster.seeds`",
+        "ID of this node, unique in the cluster. The automatic id follows from `cluster.advertise`, or else the host name and cluster port. A node with an empty data directory replaces a stopped member with its id.",
     ),
     node(
         "cluster.region",
@@ -673,13 +673,13 @@ const KEYS: &[Key] = &[
     node(
         "cluster.advertise",
         "host:port",
-        "`rtc.node_ip` or the host's address, with the port of `cluster.bind`",
+        "the host's address, or `rtc.node_ip` unless the seeds are private; with the port of `cluster.bind`",
         "Cluster address advertised to the other nodes.",
     ),
     node(
         "cluster.relay_ip",
         "IP address",
-        "`rtc.node_ip` or the host's address",
+        "the address of `cluster.advertise`",
         "Where the other nodes send media for this node.",
     ),
     node(
@@ -710,8 +710,14 @@ const KEYS: &[Key] = &[
         "cluster.seeds",
         "list of host:port",
         "[]",
-        "Cluster addresses of the nodes to contact when joining. Needed only for the first start.",
+        "Cluster addresses of the nodes. A name may resolve to many. A node joins through them, and members find each other through them after their addresses change.",
     )),
+    node(
+        "cluster.bootstrap_expect",
+        "number",
+        "none",
+        "Form a new cluster once every seed answers, none has a cluster, and they are at least this many. Use the same value on all nodes. See deployment.md.",
+    ),
     cluster(
         "cluster.voters",
         "1, 3, 5 or 7",

@@ -14,8 +14,10 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 pub mod access;
+mod addresses;
 mod codecs;
 mod connectivity;
+mod discovery;
 pub mod keys;
 mod limit;
 pub mod reference;
@@ -25,6 +27,7 @@ mod shards;
 pub mod strict;
 mod value;
 
+pub use addresses::{AddressConfig, ExternalIp};
 pub use connectivity::{Connectivity, TurnConfig};
 use limit::NodeFile;
 pub use limit::{LimitConfig, NodeLimits};
@@ -189,6 +192,8 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// This node's ID.
     pub node_id: u64,
+    /// Whether `cluster.node_id` is set.
+    pub has_node_id: bool,
     /// Name of this node's region.
     pub region: String,
     /// Multi-region settings.
@@ -226,6 +231,8 @@ pub struct Config {
     pub floating: Option<Floating>,
     /// Addresses advertised as ICE candidates. If empty, the host's addresses are used.
     pub node_ips: Vec<IpAddr>,
+    /// How the node finds its addresses if `node_ips` is empty.
+    pub addresses: AddressConfig,
     /// Whether to advertise a loopback ICE candidate.
     pub loopback_candidate: bool,
     /// Seconds between clients' pings.
@@ -244,8 +251,12 @@ pub struct Config {
     pub client_url: Option<String>,
     /// The cluster secret, shared by all nodes.
     pub secret: Option<Secret>,
-    /// Cluster addresses of the nodes to contact when joining.
+    /// Cluster addresses of other nodes. A name may resolve to several.
     pub seeds: Vec<String>,
+    /// Number of seeds with empty data directories that form a new cluster.
+    pub bootstrap_expect: Option<u32>,
+    /// A Redis server on another host, through which LiveKit's nodes would find each other.
+    pub remote_redis: Option<String>,
     /// TLS between nodes.
     pub cluster_tls: Option<TlsFiles>,
     /// Listen address of the admin service.
@@ -333,7 +344,6 @@ struct Prometheus {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct Rtc {
-    udp_port: Option<PortRange>,
     bind_address: Option<IpAddr>,
     node_ip: IpList,
     floating_ip: Option<IpAddr>,
@@ -372,6 +382,7 @@ struct Cluster {
     secret: Option<String>,
     secret_file: Option<PathBuf>,
     seeds: Vec<String>,
+    bootstrap_expect: Option<u32>,
     voters: Option<u16>,
     heartbeat: Option<Period>,
     election_timeout_min: Option<Period>,
@@ -483,6 +494,8 @@ impl Config {
         limit.check()?;
         let connectivity = Connectivity::new(deserialize_tree(root.clone())?)?;
         let enabled_codecs = codecs::enabled(deserialize_tree(root.clone())?, &mut ignored);
+        let (addresses, udp) = AddressConfig::new(deserialize_tree(root.clone())?)?;
+        let remote_redis = discovery::remote_redis(&root);
         let (file, services): (File, _) =
             (deserialize_tree(root.clone())?, deserialize_tree(root)?);
         let mut keys = parse_keys(&file.keys)?;
@@ -496,10 +509,7 @@ impl Config {
             };
             keys.extend(parse_keys(&map)?);
         }
-        let udp = file.rtc.udp_port.unwrap_or(PortRange {
-            first: 7882,
-            last: None,
-        });
+        discovery::check_seeds(&file.cluster.seeds, file.cluster.bootstrap_expect)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let shards = Shards::choose(file.rtc.shards, udp, file.rtc.floating_ip.is_some(), cores)?;
         let mut cluster = parse_cluster(&file)?;
@@ -537,6 +547,7 @@ impl Config {
                 1,
                 flotilla_media::relay::link::NODE_ID_MAX,
             )?,
+            has_node_id: file.cluster.node_id.is_some(),
             regions: RegionConfig::new(
                 file.cluster.region_url,
                 file.cluster.region_networks,
@@ -575,6 +586,7 @@ impl Config {
             shards,
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
+            addresses,
             floating,
             loopback_candidate: file
                 .rtc
@@ -589,6 +601,8 @@ impl Config {
             client_url: file.cluster.client_url,
             secret,
             seeds: file.cluster.seeds,
+            bootstrap_expect: file.cluster.bootstrap_expect,
+            remote_redis,
             cluster_tls: access::tls_files("cluster.tls", file.cluster.tls, true)?,
             admin_bind: address("admin.bind", file.admin.bind.as_deref(), 7891, true)?,
             admin_advertise: file.admin.advertise,
@@ -653,12 +667,17 @@ impl Config {
     }
 
     /// The secret of one API key.
+    #[cfg(test)]
+    fn secret_of(&self, key: &str) -> Option<&str> {
+        let known = self.keys.iter().find(|known| known.key == key)?;
+        Some(&known.secret)
+    }
+
+    /// Returns each API key with its secret.
     #[must_use]
-    pub fn secret_of(&self, key: &str) -> Option<&str> {
-        self.keys
-            .iter()
-            .find(|known| known.key == key)
-            .map(|known| known.secret.as_str())
+    pub fn key_pairs(&self) -> Vec<(String, String)> {
+        let pair = |one: &ApiKey| (one.key.clone(), one.secret.clone());
+        self.keys.iter().map(pair).collect()
     }
 }
 

@@ -123,7 +123,10 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
     for prefix in ["LIVEKIT_", "FLOTILLA_"] {
         for key in keys::all().filter(|key| key.shape != Shape::Map) {
             let name = variable(prefix, key.path);
-            if let Some(text) = lookup(&name) {
+            // Kubernetes sets `FLOTILLA_PORT=tcp://…` beside a Service named `flotilla`.
+            let is_link =
+                |text: &String| ["tcp://", "udp://"].iter().any(|one| text.starts_with(one));
+            if let Some(text) = lookup(&name).filter(|text| !is_link(text)) {
                 set(root, key.path, value_of(key.shape, &text));
             }
         }

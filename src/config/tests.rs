@@ -24,10 +24,7 @@ fn livekit_config_loads_and_reports_ignored_keys() {
     assert_eq!(config.keys[0].key, "key1");
     assert_eq!(config.secret_of("key2"), Some("424242"));
     let ignored: Vec<_> = config.ignored.iter().map(|i| i.path.as_str()).collect();
-    assert_eq!(
-        ignored,
-        ["rtc.use_external_ip", "redis", "logging.pion_level"]
-    );
+    assert_eq!(ignored, ["redis", "logging.pion_level"]);
 }
 
 #[test]
@@ -390,6 +387,7 @@ fn documented_limits_match_the_config_keys_and_metric_names() {
     }
     let metrics = concat!(
         include_str!("../node/telemetry.rs"),
+        include_str!("../node/telemetry/audience.rs"),
         include_str!("../node/telemetry/media.rs")
     );
     let folder = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);

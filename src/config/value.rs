@@ -12,10 +12,11 @@ pub(crate) struct Period(pub(crate) Duration);
 
 impl<'de> Deserialize<'de> for Period {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
+        let value = serde_norway::Value::deserialize(deserializer)?;
+        let text = crate::text(&value).unwrap_or_default();
         parse_duration(&text).map(Self).ok_or_else(|| {
             de::Error::custom(format!(
-                "`{text}` is not a duration; write for example 50ms, 5s or 2m"
+                "`{text}` is not a duration; write a number with a unit, such as 50ms, 5s or 2m"
             ))
         })
     }

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two batches of participant moves during a drain.
 const STEP: Duration = Duration::from_millis(50);
 /// Time after which a participant that has not left this node is asked to move again.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of participant moves in one `Rehome` command.
 const MOVES_MAX: usize = 256;
 

@@ -182,7 +182,7 @@ pub struct LinkStats {
     pub node: NodeId,
     /// The remote node's relay address.
     pub address: SocketAddr,
-    /// Whether an authenticated packet arrived on the link within the last few seconds.
+    /// Whether a ping on the link was answered within the last few seconds.
     pub is_up: bool,
     /// The smoothed RTT, measured by pings on the link.
     pub rtt: Option<Duration>,

@@ -10,7 +10,14 @@ use if_addrs::Interface;
 /// Interfaces whose link is down are included only if all links are down, as during boot.
 #[must_use]
 pub fn addresses() -> Vec<IpAddr> {
+    addresses_where(|_, _| true)
+}
+
+/// Like [`addresses`], but only those that `permits` accepts by interface name and address.
+#[must_use]
+pub fn addresses_where(permits: impl Fn(&str, IpAddr) -> bool) -> Vec<IpAddr> {
     let mut usable = all();
+    usable.retain(|one| permits(&one.name, one.ip()));
     usable.retain(|one| !one.is_loopback() && !one.is_link_local() && !one.ip().is_unspecified());
     if usable.iter().any(Interface::is_oper_up) {
         usable.retain(Interface::is_oper_up);

@@ -106,7 +106,7 @@ pub fn raise_fd_limit() -> usize {
     let (before, after) = unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) != 0 {
             let error = io::Error::last_os_error();
-            warn!(%error, "the limit of open files is unknown");
+            warn!(%error, "cannot read the limit of open files; assuming 1024");
             return 1024;
         }
         let before = limit.rlim_cur;
@@ -242,7 +242,7 @@ impl Port {
                         .is_none_or(|logged| logged.elapsed() > LOG_INTERVAL)
                     {
                         self.logged = Some(Instant::now());
-                        warn!(port = self.config.port, %error, "cannot accept connections");
+                        warn!(port = self.config.port, %error, "cannot accept connections; check the limit of open files (`ulimit -Hn`) and free memory");
                     }
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;

@@ -522,6 +522,18 @@ fn wait_writable(socket: &UdpSocket) {
     let _ = wait_for(&mut fds, Some(WRITABLE_TIMEOUT));
 }
 
+/// Without `ppoll`, the timeout is rounded up to milliseconds.
+#[cfg(not(target_os = "linux"))]
+#[expect(unsafe_code, reason = "the standard library has no call for it")]
+fn wait_for(poll_fds: &mut [libc::pollfd], timeout: Option<Duration>) -> io::Result<()> {
+    let in_ms = |timeout: Duration| i32::try_from(timeout.as_micros().div_ceil(1000));
+    let timeout_ms = timeout.map_or(-1, |timeout| in_ms(timeout).unwrap_or(i32::MAX));
+    let count = poll_fds.len() as libc::nfds_t;
+    // SAFETY: `poll_fds` outlives the call, and `count` is its length.
+    poll_result(unsafe { libc::poll(poll_fds.as_mut_ptr(), count, timeout_ms) })
+}
+
+#[cfg(target_os = "linux")]
 #[expect(
     unsafe_code,
     reason = "ppoll waits with the resolution that pacing needs"
@@ -543,6 +555,11 @@ fn wait_for(poll_fds: &mut [libc::pollfd], timeout: Option<Duration>) -> io::Res
             std::ptr::null(),
         )
     };
+    poll_result(result)
+}
+
+/// Converts the return value of `poll` or `ppoll`. A signal counts as a wakeup.
+fn poll_result(result: libc::c_int) -> io::Result<()> {
     if result < 0 {
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {

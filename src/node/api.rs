@@ -11,10 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get};
+use axum::routing::get;
 use flotilla_config::Config;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{NodeId, UnixMillis};
@@ -25,10 +24,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
-use crate::clock::{wait_until, wall_clock_ms};
+use crate::clock::wall_clock_ms;
 use crate::inbox::connection::ConnectionIds;
 use crate::mesh::Mesh;
-use crate::proposal::can_change;
 use crate::session::Sessions;
 use crate::takeover::history::History;
 use crate::telemetry::Metrics;
@@ -37,6 +35,7 @@ pub mod admin;
 mod agent;
 mod body;
 mod demo;
+pub mod health;
 mod inflate;
 pub mod listeners;
 mod metrics;
@@ -90,6 +89,8 @@ pub struct Shared {
     pub open: Arc<AtomicBool>,
     /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
     pub overloaded: Arc<AtomicBool>,
+    /// When a health check last found that this node replicates the log.
+    pub confirmation: health::Confirmation,
 }
 
 impl Shared {
@@ -133,7 +134,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .allow_headers(AllowHeaders::mirror_request())
         .max_age(PREFLIGHT_MAX_AGE);
     Router::new()
-        .route("/", any(health))
+        .merge(health::routes())
         .route("/agent", get(agent::open))
         .merge(rtc::routes())
         .merge(regions::routes())
@@ -142,27 +143,6 @@ pub fn router(shared: Arc<Shared>) -> Router {
         // The demo API needs no token, so it stays outside the permissive CORS layer.
         .merge(demo::routes(&shared))
         .with_state(shared)
-}
-
-/// Health check for load balancers: 200 while this node accepts participants, otherwise 406.
-async fn health(State(shared): State<Arc<Shared>>) -> Response {
-    if !shared.is_open() {
-        (StatusCode::NOT_ACCEPTABLE, "Not Ready").into_response()
-    } else if wait_for_leader(&shared.group).await {
-        (StatusCode::OK, "OK").into_response()
-    } else {
-        (
-            StatusCode::NOT_ACCEPTABLE,
-            "Not Ready: the region's group has no leader with a majority",
-        )
-            .into_response()
-    }
-}
-
-/// Waits for a running Raft election to finish, then returns whether proposals can commit. Without
-/// the wait, a load balancer would find no ready node during an election.
-async fn wait_for_leader(group: &Group) -> bool {
-    wait_until(ELECTION_WAIT_MAX, || can_change(&group.status())).await
 }
 
 /// Opens a TCP listener. `shared` sets `SO_REUSEPORT`, so that several processes can share the

@@ -155,6 +155,13 @@ impl DataDir {
         Ok(folder)
     }
 
+    /// Returns the id of the node that the directory at `path` belongs to, if any.
+    #[must_use]
+    pub fn stored_node(path: &Path) -> Option<u64> {
+        let owner: Owner = serde_json::from_slice(&fs::read(path.join(OWNER)).ok()?).ok()?;
+        Some(owner.node)
+    }
+
     fn write_owner(&self) -> Result<(), DataDirError> {
         let text = serde_json::to_string_pretty(&self.owner).unwrap_or_default();
         self.write(OWNER, text.as_bytes())

@@ -47,6 +47,7 @@ struct Shared {
     /// lock.
     rooms: Mutex<Rooms>,
     sessions_ended: AtomicU64,
+    sessions_resumed: AtomicU64,
     /// Wakes the backpressure task when a sender is paused.
     paused: Notify,
     /// Wakes the timer task when [`Rooms::deadline`] moves forward.
@@ -66,6 +67,7 @@ impl Hub {
                 rooms: Mutex::new(Rooms::new(node)),
                 calls: Default::default(),
                 sessions_ended: AtomicU64::new(0),
+                sessions_resumed: AtomicU64::new(0),
                 paused: Notify::new(),
                 rescheduled: Notify::new(),
                 webhooks_changed: Notify::new(),
@@ -209,6 +211,17 @@ impl Hub {
     pub fn unregister(&self, room: &RoomName, sid: &ParticipantSid, inbox: &Inbox) {
         self.lock().end_session(Instant::now(), room, sid, inbox);
         self.shared.sessions_ended.fetch_add(1, Ordering::Release);
+    }
+
+    /// Counts a client that has resumed its session on this node.
+    pub fn count_resume(&self) {
+        self.shared.sessions_resumed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of calls of [`Self::count_resume`].
+    #[must_use]
+    pub fn sessions_resumed(&self) -> u64 {
+        self.shared.sessions_resumed.load(Ordering::Relaxed)
     }
 
     /// Returns the number of sessions that have ended on this node.

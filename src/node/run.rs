@@ -5,20 +5,25 @@
 //! and serves HTTP.
 
 use std::mem::ManuallyDrop;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use flotilla_config::Config;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Channels, ChannelsConfig, Group, GroupConfig, GroupId, Lane, Tls};
-use tokio::sync::{mpsc, oneshot};
+use flotilla_signal::token::Keys;
+use futures_util::FutureExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
+use crate::api::admin;
+use crate::api::listeners::tls::Certificates;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::Body;
@@ -27,38 +32,45 @@ use crate::mesh::{Mesh, enroll};
 use crate::regions;
 use crate::shard::Shards;
 use crate::takeover::Takeover;
-use crate::telemetry::Metrics;
+use crate::telemetry::{self, Metrics};
 
 mod addresses;
 mod api;
 mod client_ports;
 mod client_runtime;
+mod discovery;
+mod external_ip;
 mod media;
 mod member;
 mod membership;
 mod ports;
 mod region;
+mod starting;
 mod stop;
 
 use addresses::Addresses;
 use api::Api;
 use client_runtime::ClientRuntime;
+pub use discovery::assign_node_id;
 use media::Media;
 use member::Member;
-use membership::{enroll_request, pem, seeds_in_region};
+use membership::{enroll_request, enroll_with_retry, pem, seeds_in_region};
 use ports::{Admission, Ports};
 use region::Region;
+use starting::LateRoutes;
 
 /// How long a new node waits for a seed to answer.
 const SEED_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long `cluster join` waits for a seed to answer.
+const JOIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 const SEED_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Whether the node may bootstrap a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BootstrapMode {
     /// Bootstrap if the data directory is new (`dev`, `cluster init`).
     IfNew,
-    /// Never bootstrap (`flotilla start`). The node is already a member, or joins through the seed
-    /// nodes.
+    /// Bootstrap only by `cluster.bootstrap_expect` (`flotilla start`). Otherwise the node is
+    /// already a member, or joins through the seed nodes.
     Never,
 }
 
@@ -69,6 +81,15 @@ struct Start {
     boot: BootId,
     addresses: Addresses,
     metrics: Arc<Metrics>,
+    keys: Keys,
+    /// What the node is doing, for the ports that answer before the start has finished.
+    activity: watch::Sender<String>,
+}
+
+impl Start {
+    fn set_activity(&self, activity: &str) {
+        self.activity.send_replace(activity.to_owned());
+    }
 }
 
 /// The node's long-running tasks. The node stops when one ends.
@@ -87,6 +108,10 @@ pub struct Node {
     tasks: JoinSet<anyhow::Result<()>>,
     /// The runtime of the sessions. It is dropped after the other components.
     _clients: ClientRuntime,
+    keys: Keys,
+    /// The addresses that clients get for media.
+    candidates: Vec<IpAddr>,
+    stop_client_ports: watch::Sender<()>,
     stop_cluster_port: Option<oneshot::Sender<()>>,
     stop_admin_port: Option<oneshot::Sender<()>>,
     /// The HTTP listen addresses. The first is this node's own port, which no other node shares.
@@ -105,25 +130,53 @@ impl Node {
         let metrics = Metrics::new(id)?;
         let ports = Ports::open(&config)?;
         let admission = Admission::new(&config, &metrics);
-        let addresses = Addresses::of(&config, &ports)?;
+        admin::check(ports.admin.local_addr()?, api::admin_access(&config)?)?;
+        let external = external_ip::discover(&config).await?;
+        let addresses = Addresses::of(&config, &ports, external).await?;
         config.check_public(&addresses.candidates)?;
         let mut tasks = JoinSet::new();
         let clients = ClientRuntime::start()?;
         let cluster_port = admission.grpc("cluster", ports.cluster);
         let start = Start {
+            keys: Keys::new(config.key_pairs()),
+            activity: watch::Sender::new("it opens its data directory".to_owned()),
             config,
             id,
             boot,
             addresses,
             metrics,
         };
+        let routes = LateRoutes::new();
+        let mut early_http = starting::serve_http(
+            &start,
+            (&ports.clients, &admission),
+            routes.clone(),
+            &clients,
+        )?;
+        if let Some(listener) = ports.metrics {
+            let credentials = start.config.prometheus_auth.as_ref();
+            let router = crate::api::metrics_router(start.metrics.clone(), credentials);
+            clients.spawn(&mut tasks, admission.serve_metrics(listener, router));
+        }
+        let (stop_early_admin, stopped) = oneshot::channel::<()>();
+        tokio::spawn(admin::serve_while_starting(
+            admission.grpc("admin", starting::duplicate(&ports.admin)?),
+            api::admin_access(&start.config)?,
+            start.activity.subscribe(),
+            stopped.map(drop),
+        ));
         let (member, arriving) = Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
         clients.spawn(
             &mut tasks,
             receive(member.hub.clone(), member.takeover.clone(), arriving),
         );
         let media = Media::start(&start, &member, ports.media, ports.secondary)?;
+        drop(stop_early_admin);
+        let admin_port = admission.grpc("admin", ports.admin);
+        let stop_admin_port =
+            api::serve_admin((&start, &member, &media.shards), admin_port, &mut tasks)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
+        start.set_activity("it catches up with the other regions");
         region
             .follow_other_regions(&start, &clients, &mut tasks)
             .await;
@@ -134,14 +187,30 @@ impl Node {
             admission: &admission,
             paths: &member.paths,
         };
+        let (stop_client_ports, stop) = watch::channel(());
+        early_http.abort_all();
         let http_addresses =
-            api.serve_clients((ports.clients, ports.metrics), &clients, &mut tasks);
-        let stop_admin_port = api.serve_admin(ports.admin, &mut tasks)?;
+            api.serve_clients(ports.clients, (&routes, &stop), &clients, &mut tasks);
 
         let Start {
-            config, addresses, ..
+            config,
+            addresses,
+            keys,
+            ..
         } = start;
-        info!(node = %id, url = addresses.client_url, cluster = addresses.cluster, "node is up");
+        let shards = region.sessions.shards.handles().iter();
+        let udp_ports: Vec<_> = shards.map(|shard| shard.address.port()).collect();
+        info!(
+            node = %id,
+            version = env!("CARGO_PKG_VERSION"),
+            url = addresses.client_url,
+            cluster = addresses.cluster,
+            media_addresses = ?addresses.candidates,
+            ?udp_ports,
+            tcp_port = addresses.ice_tcp_port,
+            relay_ip = %addresses.relay_ip,
+            "node is up"
+        );
         Ok(Self {
             config,
             id,
@@ -153,10 +222,23 @@ impl Node {
             shards: region.sessions.shards.clone(),
             tasks,
             _clients: clients,
+            keys,
+            candidates: addresses.candidates,
+            stop_client_ports,
             stop_cluster_port: Some(member.stop_cluster_port),
             stop_admin_port: Some(stop_admin_port),
             http_addresses,
         })
+    }
+
+    /// Applies the API keys and the log level of a configuration that was read again.
+    fn reload(&self, config: &Config) -> anyhow::Result<()> {
+        ensure!(!config.keys.is_empty(), "it has no API key");
+        config.check_public(&self.candidates)?;
+        telemetry::set_log_level(&config.log_level)?;
+        self.keys.replace(config.key_pairs());
+        info!(keys = ?self.keys, level = config.log_level, "reloaded the API keys and the log level; other settings need a restart");
+        Ok(())
     }
 
     /// The region's Raft group.
@@ -276,7 +358,13 @@ async fn receive(
 pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
-    let address = offline_address(config)?;
+    let address = offline_address(config).await?;
+    for (seed, reply) in discovery::ask_seeds(config, &channels).await? {
+        ensure!(
+            !reply.is_some_and(|one| one.has_cluster),
+            "seed {seed} is in a cluster already: run `flotilla start`, and this node joins it"
+        );
+    }
     let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
     let group = start_group(config, &address, &data, &channels).await?;
     let bootstrapped = group.bootstrap().await;
@@ -298,10 +386,12 @@ pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
 pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result<(String, bool)> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
-    let address = offline_address(config)?;
+    let address = offline_address(config).await?;
     let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
     let request = enroll_request(config, &address);
-    let enrolled = enroll::enroll(&channels, &secret, &seeds, &request).await?;
+    let enroll =
+        async |seeds: &[String]| Ok(enroll::enroll(&channels, &secret, seeds, &request).await?);
+    let (enrolled, _) = enroll_with_retry(&seeds, JOIN_COMMAND_TIMEOUT, enroll).await?;
     let group = start_group(config, &address, &data, &channels).await?;
     let bootstrapped = async {
         let own = group.cluster_id().filter(|own| *own != enrolled.cluster_id);
@@ -332,43 +422,84 @@ pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result
 }
 
 /// Derives the node's inter-node address from the configuration, without starting the node.
-fn offline_address(config: &Config) -> anyhow::Result<String> {
+async fn offline_address(config: &Config) -> anyhow::Result<String> {
     if let Some(address) = &config.cluster_advertise {
         return Ok(address.clone());
     }
     let bind = config.cluster_bind;
     let ip = if bind.ip().is_unspecified() {
-        config
+        let given = config
             .node_ips
-            .first()
-            .copied()
-            .or_else(|| flotilla_net::interfaces::addresses().first().copied())
-            .context("this host has no usable address: set cluster.advertise")?
+            .iter()
+            .filter(|_| config.addresses.external_ip.is_none());
+        let own = addresses::host_addresses(config)?;
+        let offered = given.chain(&own).next();
+        let offered = offered.context("this host has no usable address: set cluster.advertise")?;
+        addresses::cluster_ip(config, *offered).await
     } else {
         bind.ip()
     };
     Ok(SocketAddr::new(ip, bind.port()).to_string())
 }
 
-/// Runs a node until SIGTERM, SIGINT or a failure.
+/// Makes the checks of a start that need neither the node's ports nor its data directory.
+///
+/// # Errors
+/// Returns the error with which the node would refuse to start.
+pub async fn check(config: &Config) -> anyhow::Result<()> {
+    telemetry::env_filter(&config.log_level)?;
+    let certificates = Certificates::read(&config.connectivity.certificates)?;
+    client_ports::check_turn_domain(config, &certificates)?;
+    admin::check(config.admin_bind, api::admin_access(config)?)?;
+    channels(config, &secret(config)?)?.server()?;
+    let mut public = Vec::from_iter(external_ip::discover(config).await?);
+    public.extend(&config.node_ips);
+    if public.is_empty() || config.addresses.external_ip.is_some() {
+        let own = addresses::host_addresses(config)?.into_iter();
+        let is_bound = |ip: &IpAddr| {
+            config
+                .media_ips
+                .iter()
+                .any(|one| one.is_unspecified() || one == ip)
+        };
+        public.extend(own.filter(is_bound));
+    }
+    Ok(config.check_public(&public)?)
+}
+
+/// Runs a node until SIGTERM, SIGINT or a failure. On SIGHUP, `reload` reads the configuration again.
 ///
 /// # Errors
 /// Returns the startup error, or the error of the failed task.
-pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
+pub async fn run(
+    config: Config,
+    bootstrap: BootstrapMode,
+    reload: impl Fn() -> anyhow::Result<Config>,
+) -> anyhow::Result<()> {
     let config = Arc::new(config);
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let mut node = tokio::select! {
         node = Node::start(config, bootstrap) => node?,
         _ = terminate.recv() => return Ok(()),
         _ = tokio::signal::ctrl_c() => return Ok(()),
     };
-    let failure = tokio::select! {
-        _ = terminate.recv() => None,
-        _ = tokio::signal::ctrl_c() => None,
-        failure = node.failed() => Some(failure),
+    let failure = loop {
+        tokio::select! {
+            _ = terminate.recv() => break None,
+            _ = tokio::signal::ctrl_c() => break None,
+            failure = node.failed() => break Some(failure),
+            _ = hangup.recv() => {}
+        }
+        if let Err(error) = reload().and_then(|config| node.reload(&config)) {
+            warn!(
+                error = format!("{error:#}"),
+                "the configuration was not reloaded; correct it and send SIGHUP again"
+            );
+        }
     };
     if let Some(failure) = &failure {
-        error!(%failure, "node failed");
+        error!(%failure, "this node has failed and exits; start it again");
     }
     // If Raft has failed, the node cannot drain or learn of takeovers, so exit at once. Other nodes
     // detect the exit within milliseconds and take its clients over.
@@ -382,8 +513,8 @@ pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()>
     let mut stop = ManuallyDrop::new(Box::pin(node.stop()));
     tokio::select! {
         () = stop.as_mut() => {}
-        _ = terminate.recv() => warn!("stopping at once"),
-        _ = tokio::signal::ctrl_c() => warn!("stopping at once"),
+        _ = terminate.recv() => warn!("a second signal stops this node without a drain"),
+        _ = tokio::signal::ctrl_c() => warn!("a second signal stops this node without a drain"),
     }
     failure.map_or(Ok(()), Err)
 }

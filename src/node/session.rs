@@ -19,7 +19,7 @@ use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
 use flotilla_model::State;
 use flotilla_model::command::{Command, Reply};
-use flotilla_model::event::Event;
+use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::{Change, Group, ReadError};
@@ -281,7 +281,8 @@ struct Task {
 impl Task {
     fn spawn(mut self, receiver: InboxReceiver) {
         let (sid, room) = (self.session.sid(), self.session.room());
-        let span = tracing::info_span!("session", participant = %sid, room = %room);
+        let identity = self.session.identity().as_str();
+        let span = tracing::info_span!("session", room = %room, identity, participant = %sid);
         // `run` borrows `self`, because taking it by value would store two copies in the future.
         tokio::spawn(async move { self.run(receiver).await }.instrument(span));
     }
@@ -309,16 +310,25 @@ impl Task {
         }
         let left_in_log = match outcome {
             Ok(Some(reason)) => {
-                info!(?reason, "session ended");
+                // A session that moves to another node ends without a reason.
+                if reason == LeaveReason::Unknown {
+                    info!("session ended on this node");
+                } else {
+                    info!(?reason, "participant left");
+                }
                 false
             }
             Ok(None) => {
-                warn!("the session could not keep up and ended");
+                warn!(
+                    "a session fell too far behind its room, so its client must rejoin; check the CPU load of this node"
+                );
                 node.metrics.session_overruns.inc();
                 true
             }
             Err(_) => {
-                error!("the session panicked");
+                error!(
+                    "a session panicked, and its participant leaves; this is a bug in Flotilla, please report it"
+                );
                 node.metrics.session_panics.inc();
                 true
             }
@@ -540,6 +550,11 @@ impl Task {
         else {
             return;
         };
+        if let RoomEvent::TrackPublished { publisher, track } = event
+            && publisher.sid == *self.session.sid()
+        {
+            info!(track = %track.sid, kind = ?track.kind, source = ?track.source, "track published");
+        }
         let input = Input::Event {
             change: event,
             room: change.state.rooms.get(name),
@@ -564,6 +579,8 @@ impl Task {
         if let Some(old) = self.connection.replace(connection) {
             old.close();
         }
+        self.node.hub.count_resume();
+        info!("participant resumed");
         self.pass_departures(now);
         self.session.handle(now, Input::Resume(resuming));
     }
@@ -648,6 +665,7 @@ impl Task {
             if admission.send(Ok(())).is_err() {
                 self.inbox.deliver(Message::SignalClosed { connection: 0 });
             } else {
+                info!(is_viewer = self.session.is_viewer(), "participant joined");
                 self.upgrade_deadline = Some(Instant::now() + UPGRADE_TIMEOUT);
             }
         }
@@ -703,6 +721,7 @@ impl Task {
     fn commit(&mut self, request: RequestId, command: &Command) -> Commit {
         let role = match command {
             Command::Join(join) if join.audience_after.is_some() => {
+                self.shard.release();
                 let shard = self.node.shards.assign_viewer(&join.room);
                 Role::MayBeViewer(self.viewer_shard.insert(shard).handle.index as u16)
             }
@@ -725,12 +744,10 @@ impl Task {
         }
         self.session
             .handle(Instant::now(), Input::Committed { request, result });
-        if let Some(shard) = self
-            .viewer_shard
-            .take()
-            .filter(|_| self.session.is_viewer())
-        {
-            self.shard = shard;
+        match self.viewer_shard.take() {
+            Some(shard) if self.session.is_viewer() => self.shard = shard,
+            Some(_) => self.shard = self.node.shards.assign(self.session.room(), None),
+            None => {}
         }
     }
 

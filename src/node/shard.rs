@@ -44,8 +44,11 @@ pub mod connection;
 mod connections;
 mod fenced;
 pub mod paths;
+mod relay_health;
 mod reports;
 pub mod turn;
+
+pub use relay_health::RelayHealth;
 
 use connection::Connection;
 use connections::Connections;
@@ -198,6 +201,13 @@ pub struct Assignment {
     _load: Arc<()>,
 }
 
+impl Assignment {
+    /// Stops counting the session as load of its shard.
+    pub fn release(&mut self) {
+        self._load = Arc::default();
+    }
+}
+
 /// All shards of a node.
 pub struct Shards {
     lease: Lease,
@@ -206,6 +216,7 @@ pub struct Shards {
     loads: Vec<Arc<()>>,
     threads: Vec<JoinHandle<()>>,
     next_key: AtomicU64,
+    relay_health: RelayHealth,
 }
 
 impl Shards {
@@ -231,6 +242,7 @@ impl Shards {
             loads: sockets.iter().map(|_| Arc::new(())).collect(),
             threads: Vec::new(),
             next_key: AtomicU64::new(1),
+            relay_health: RelayHealth::default(),
         };
         for (index, (socket, waker)) in sockets.into_iter().enumerate() {
             let (commands, commands_out) = mpsc::channel(COMMANDS_MAX);
@@ -304,6 +316,12 @@ impl Shards {
         let load = |index: &usize| (Arc::strong_count(&self.loads[*index]), *index == own);
         let least = (0..self.handles.len()).min_by_key(load);
         self.assign(room, least.map(|index| index as u16))
+    }
+
+    /// Returns the state of the relay links to the region's other nodes.
+    #[must_use]
+    pub const fn relay_health(&self) -> &RelayHealth {
+        &self.relay_health
     }
 
     /// Returns the lease that shards check before sending.

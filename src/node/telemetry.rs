@@ -28,13 +28,15 @@ use escape::EscapingWriter;
 use rate_limit::LogLimiter;
 
 /// Default log levels for libraries that log per message or per client.
-const NOISY_LIBRARIES: [(&str, &str); 3] = [
+const NOISY_LIBRARIES: [(&str, &str); 4] = [
     // Silence openraft, because it logs every failed RPC to an unreachable node. `flotilla_raft`
     // logs the relevant events.
     ("openraft", "off"),
     // Silence these two crates, because they log invalid client input as warnings or errors.
     ("rtc_dtls", "off"),
     ("rtc_sctp", "off"),
+    // Silence the estimator, because it warns about a client's feedback without naming the client.
+    ("goog_cc", "off"),
 ];
 
 /// The crates to which a configured `debug` or `trace` level applies.
@@ -47,26 +49,56 @@ const OWN_CRATES: [&str; 6] = [
     "flotilla_storage",
 ];
 
+type SetFilter = dyn Fn(EnvFilter) -> Result<(), tracing_subscriber::reload::Error> + Send + Sync;
+
+/// Replaces the filter of the process's logger.
+static SET_FILTER: std::sync::OnceLock<Box<SetFilter>> = std::sync::OnceLock::new();
+
+/// Builds the filter for `level`, unless `RUST_LOG` overrides it.
+///
+/// # Errors
+/// The filter is invalid.
+pub fn env_filter(level: &str) -> anyhow::Result<EnvFilter> {
+    let given = std::env::var("RUST_LOG")
+        .ok()
+        .filter(|text| !text.is_empty());
+    let level = given.as_deref().unwrap_or(level);
+    EnvFilter::try_new(log_filter(level)).map_err(|error| {
+        anyhow::anyhow!(
+            "logging.level `{level}` is no level or filter ({error}): use `info`, for example"
+        )
+    })
+}
+
+/// Changes the level after [`start_logging`].
+///
+/// # Errors
+/// The filter is invalid.
+pub fn set_log_level(level: &str) -> anyhow::Result<()> {
+    let filter = env_filter(level)?;
+    Ok(SET_FILTER.get().map_or(Ok(()), |set| set(filter))?)
+}
+
 /// Starts rate-limited logging to standard error. `RUST_LOG` overrides `level`.
 ///
 /// # Errors
 /// Fails if the filter is invalid or logging is already initialized.
 pub fn start_logging(level: &str, json: bool) -> anyhow::Result<()> {
-    let filter = match std::env::var("RUST_LOG") {
-        Ok(filter) if !filter.is_empty() => log_filter(&filter),
-        _ => log_filter(level),
-    };
     let coloured = !json && std::io::IsTerminal::is_terminal(&std::io::stderr());
     let logs = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_new(filter)?)
+        .with_env_filter(env_filter(level)?)
         .with_writer(move || EscapingWriter::new(std::io::stderr(), coloured));
     let limiter = LogLimiter::default();
     let started = if json {
-        let logs = logs.json().flatten_event(true).finish();
-        logs.with(limiter.clone()).try_init()
+        let logs = logs.json().flatten_event(true).with_filter_reloading();
+        let handle = logs.reload_handle();
+        SET_FILTER.get_or_init(|| Box::new(move |filter| handle.reload(filter)));
+        logs.finish().with(limiter.clone()).try_init()
     } else {
-        let logs = logs.with_ansi(coloured).finish();
-        logs.with(limiter.clone()).try_init()
+        let logs = logs.with_ansi(coloured).with_filter_reloading();
+        let handle = logs.reload_handle();
+        SET_FILTER.get_or_init(|| Box::new(move |filter| handle.reload(filter)));
+        logs.finish().with(limiter.clone()).try_init()
     };
     started.map_err(|error| anyhow::anyhow!("logging cannot start: {error}"))?;
     // Use a thread, because logging starts before the async runtime and outlives it.
@@ -286,6 +318,10 @@ impl Metrics {
             ("node_type".to_owned(), "SERVER".to_owned()),
         ];
         let registry = Registry::new_custom(None, Some(labels.into()))?;
+        #[cfg(target_os = "linux")]
+        registry.register(Box::new(
+            prometheus::process_collector::ProcessCollector::for_self(),
+        ))?;
         let make = Registrar(&registry);
         let metrics = Self {
             rooms: make.gauge("livekit_room_total", "Rooms with participants on this node")?,
@@ -625,7 +661,7 @@ mod tests {
         assert!(log_filter("debug").contains("flotilla_media=debug"));
         assert_eq!(
             log_filter("warn,openraft=trace"),
-            "warn,openraft=trace,rtc_dtls=off,rtc_sctp=off"
+            "warn,openraft=trace,rtc_dtls=off,rtc_sctp=off,goog_cc=off"
         );
         for level in ["error", "warn", "info", "debug", "trace", "warning"] {
             EnvFilter::try_new(log_filter(level)).expect("parses");

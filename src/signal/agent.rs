@@ -468,7 +468,7 @@ impl WorkerSession {
             token: token::create(
                 claims,
                 &self.api_key,
-                self.config.keys.secret(&self.api_key)?,
+                &self.config.keys.secret(&self.api_key)?,
             )
             .ok()?,
         })))

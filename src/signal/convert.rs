@@ -178,12 +178,13 @@ pub fn permission(info: &proto::ParticipantPermission) -> Permission {
 /// The limit fits a few thousand subscribers.
 pub const SUBSCRIPTION_PERMISSION_BYTES_MAX: usize = 256 << 10;
 
-/// Converts a subscription permission from protobuf. Resolves sids in `room` and ignores unknown
-/// ones.
+/// Converts a subscription permission from protobuf. Resolves sids in `room`, or else with
+/// `identity_of`, and ignores unknown ones.
 #[must_use]
 pub fn subscription_permission(
     info: &proto::SubscriptionPermission,
     room: &Room,
+    identity_of: impl Fn(&str) -> Option<Identity>,
 ) -> SubscriptionPermission {
     if info.all_participants {
         // All participants may subscribe, so per-participant entries are redundant.
@@ -195,7 +196,8 @@ pub fn subscription_permission(
             let named = room
                 .participants
                 .with_sid(&entry.participant_sid.as_str().into());
-            named.map(|one| one.identity.clone())
+            let logged = named.map(|one| one.identity.clone());
+            logged.or_else(|| identity_of(&entry.participant_sid))
         } else {
             Some(Identity(entry.participant_identity.clone()))
         };

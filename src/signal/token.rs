@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotilla_model::State;
@@ -29,43 +31,50 @@ pub const LEEWAY_SECS: u64 = 60;
 /// Maximum token length, in bytes.
 const TOKEN_BYTES_MAX: usize = 1 << 20;
 
-/// API keys with their secrets. `Debug` shows the keys only.
-#[derive(Clone, PartialEq, Eq, Default)]
-pub struct Keys(Vec<(String, String)>);
+/// API keys with their secrets. Clones share one set, which can be replaced. `Debug` shows the keys
+/// only.
+#[derive(Clone, Default)]
+pub struct Keys(Arc<ArcSwap<Vec<(String, String)>>>);
 
 impl Keys {
     /// Creates the set from key and secret pairs. The first pair signs tokens that the server
     /// issues.
     #[must_use]
     pub fn new(pairs: Vec<(String, String)>) -> Self {
-        Self(pairs)
+        Self(Arc::new(ArcSwap::from_pointee(pairs)))
+    }
+
+    /// Replaces the pairs, in all clones.
+    pub fn replace(&self, pairs: Vec<(String, String)>) {
+        self.0.store(Arc::new(pairs));
     }
 
     /// Returns the secret of an API key.
     #[must_use]
-    pub fn secret(&self, key: &str) -> Option<&str> {
-        let (_, secret) = self.0.iter().find(|(known, _)| known == key)?;
-        Some(secret)
+    pub fn secret(&self, key: &str) -> Option<String> {
+        let pairs = self.0.load();
+        let (_, secret) = pairs.iter().find(|(known, _)| known == key)?;
+        Some(secret.clone())
     }
 
     /// Returns the key and secret that sign tokens issued by the server.
     #[must_use]
-    pub fn first(&self) -> Option<(&str, &str)> {
-        let (key, secret) = self.0.first()?;
-        Some((key, secret))
+    pub fn first(&self) -> Option<(String, String)> {
+        self.0.load().first().cloned()
     }
 
     /// Returns whether no API key is configured.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.load().is_empty()
     }
 }
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs = self.0.load();
         f.debug_list()
-            .entries(self.0.iter().map(|(key, _)| key))
+            .entries(pairs.iter().map(|(key, _)| key))
             .finish()
     }
 }
@@ -417,6 +426,20 @@ pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, Token
     }
     check_times(&claims, now)?;
     Ok(claims)
+}
+
+/// Returns the room and identity that a token names, for logs. Does not verify the token. Each name
+/// is empty if the token is malformed, and is cut after 256 characters.
+#[must_use]
+pub fn claimed_names(token: &str) -> (String, String) {
+    let claims = token
+        .split('.')
+        .nth(1)
+        .and_then(|part| parse_part::<Claims>(part).ok());
+    let claims = claims.unwrap_or_default();
+    let room = claims.video.as_ref().map_or("", |video| &video.room);
+    let cut = |name: &str| name.chars().take(256).collect();
+    (cut(room), cut(claims.identity()))
 }
 
 fn parse_part<T: for<'de> Deserialize<'de>>(part: &str) -> Result<T, TokenError> {

@@ -40,38 +40,26 @@ async fn join_with_a_node_id_in_use_is_refused() {
     // With one of two voters down, the join must still fail with a clear error.
     let error = refused(other.nodes[&2].join(&seeds).await);
     assert!(
-        matches!(
-            error,
-            JoinError::DuplicateNode(_) | JoinError::Timeout { .. }
-        ),
+        matches!(error, JoinError::Refused(_) | JoinError::Timeout { .. }),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn wiped_node_cannot_rejoin_while_its_id_is_still_a_member() {
+async fn wiped_node_replaces_its_former_member_and_becomes_a_voter_again() {
     let mut cluster = Cluster::of(3, |_| {}).await;
-    cluster
-        .any()
-        .propose(create("kept"))
-        .await
-        .expect("applied");
+    let created = cluster.any().propose(create("kept")).await;
+    created.expect("applied");
     let wiped = cluster.follower().await;
     cluster.wipe(wiped).await;
     let seeds = [cluster.any().address.clone()];
     cluster.start(wiped).await;
-    let error = refused(cluster.nodes[&wiped].join(&seeds).await);
-    assert!(matches!(error, JoinError::DuplicateNode(_)), "{error}");
-    assert_contains(&error, &["other data", "new id"]);
-    assert!(!cluster.nodes[&wiped].group.is_initialized());
-    assert!(!has_room(&cluster.nodes[&wiped].group.state(), "kept"));
-    // Check that the other members still commit writes without the wiped node.
-    cluster.kill(wiped);
-    cluster
-        .any()
-        .propose(create("more"))
-        .await
-        .expect("applied");
+    cluster.nodes[&wiped].join(&seeds).await.expect("joins");
+    let group = &cluster.nodes[&wiped].group;
+    eventually("the node has the log and a vote", || {
+        has_room(&group.state(), "kept") && group.is_member() && group.voters().1.len() == 3
+    })
+    .await;
 }
 
 /// The first leader appends the new member but dies before committing. The joining node must retry

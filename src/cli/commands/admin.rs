@@ -6,7 +6,9 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
+use flotilla_config::Config;
 use flotilla_node::api::admin::proto::{self, LogId, RegionStatus};
+use flotilla_node::api::health::STARTING;
 
 use self::client::{Client, TlsFiles};
 
@@ -38,6 +40,9 @@ pub(crate) struct AdminArgs {
         hide_env_values = true
     )]
     token: Option<String>,
+    /// A node's configuration file, from which the address and the token are taken.
+    #[arg(long, global = true, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -60,6 +65,40 @@ pub(crate) struct AdminArgs {
     command: AdminCommand,
 }
 
+impl AdminArgs {
+    /// Takes the address and the token from a node's configuration.
+    pub(super) fn direct_to(&mut self, config: &Config) {
+        let scheme = if config.admin_tls.is_some() {
+            "https://"
+        } else {
+            ""
+        };
+        let address = config.admin_bind;
+        self.address = match &config.admin_advertise {
+            Some(address) => format!("{scheme}{address}"),
+            None if address.ip().is_unspecified() => {
+                format!("{scheme}127.0.0.1:{}", address.port())
+            }
+            None => format!("{scheme}{address}"),
+        };
+        if let Some(token) = &config.admin_token {
+            self.token = Some(token.0.clone());
+        }
+    }
+}
+
+/// The error of a command that has printed its result, but must exit with this status.
+#[derive(Debug)]
+pub(crate) struct ExitStatus(pub(crate) u8);
+
+impl std::fmt::Display for ExitStatus {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "exit status {}", self.0)
+    }
+}
+
+impl std::error::Error for ExitStatus {}
+
 /// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Consistency {
@@ -71,7 +110,8 @@ pub(crate) enum Consistency {
 
 #[derive(Subcommand, Clone)]
 enum AdminCommand {
-    /// Show the leader, voters, term, log positions and replication lag.
+    /// Show the region's health, leader, voters, log positions and replication lag. Without --json,
+    /// exit with 2 if it is degraded, and with 3 if it is unavailable.
     Status,
     /// List nodes with their state and load.
     Nodes,
@@ -209,16 +249,34 @@ enum AdminCommand {
 ///
 /// # Errors
 /// Fails if the node is unreachable or returns an error.
-pub(crate) async fn run(args: AdminArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(mut args: AdminArgs) -> anyhow::Result<()> {
+    if let Some(file) = args.config.take() {
+        let source = super::ConfigArgs {
+            config: Some(file),
+            ..Default::default()
+        };
+        args.direct_to(&source.load(&[])?);
+    }
     let mut client = client(&args)?;
     if let AdminCommand::Watch { room, after } = args.command {
         return watch::run(&mut client, room.unwrap_or_default(), after, args.json).await;
     }
-    let (json, table) = execute(&mut client, args.command).await?;
+    let is_summary = matches!(args.command, AdminCommand::Status) && !args.json;
+    let (json, table) = match execute(&mut client, args.command).await {
+        Err(error) if is_summary && error.to_string().starts_with(STARTING) => {
+            emit(&format!("unavailable: {error}\n"))?;
+            return Err(ExitStatus(3).into());
+        }
+        executed => executed?,
+    };
     if args.json {
-        emit(&format!("{json:#}\n"))
-    } else {
-        emit(&table)
+        return emit(&format!("{json:#}\n"));
+    }
+    emit(&table)?;
+    match json["health"].as_str() {
+        Some("degraded") => Err(ExitStatus(2).into()),
+        Some("unavailable") => Err(ExitStatus(3).into()),
+        _ => Ok(()),
     }
 }
 

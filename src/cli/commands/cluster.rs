@@ -56,27 +56,9 @@ struct Admin {
 
 /// Runs `flotilla admin` with the arguments `words` against the configured node.
 pub(super) fn administer(config: &Config, words: &[&str]) -> anyhow::Result<()> {
-    let scheme = if config.admin_tls.is_some() {
-        "https://"
-    } else {
-        ""
-    };
-    let address = config.admin_bind;
-    let reachable = match &config.admin_advertise {
-        Some(address) => address.clone(),
-        None if address.ip().is_unspecified() => format!("127.0.0.1:{}", address.port()),
-        None => address.to_string(),
-    };
-    let mut line = vec![
-        "flotilla".to_owned(),
-        "--address".to_owned(),
-        format!("{scheme}{reachable}"),
-    ];
-    if let Some(token) = &config.admin_token {
-        line.extend(["--token".to_owned(), token.0.clone()]);
-    }
-    line.extend(words.iter().map(|word| (*word).to_owned()));
-    let admin = Admin::try_parse_from(line)?;
+    let line = ["flotilla"].iter().chain(words);
+    let mut admin = Admin::try_parse_from(line)?;
+    admin.args.direct_to(config);
     runtime()?.block_on(super::admin::run(admin.args))
 }
 

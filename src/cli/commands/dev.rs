@@ -55,7 +55,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         config.admin_bind,
         port = config.port,
     ));
-    let ended = super::serve(config, BootstrapMode::IfNew);
+    let ended = super::serve(config, BootstrapMode::IfNew, || args.config.load(&defaults));
     drop(temporary);
     ended
 }

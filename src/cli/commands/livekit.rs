@@ -5,9 +5,8 @@
 
 use std::ffi::OsString;
 
-use anyhow::ensure;
-use flotilla_config::{Config, Secret, keys};
-use flotilla_node::api::listeners::tls::Certificates;
+use anyhow::bail;
+use flotilla_config::{Config, ICE_TCP_PORT, Secret, keys};
 use flotilla_node::run::BootstrapMode;
 
 use super::{ConfigArgs, print, setting};
@@ -76,45 +75,85 @@ pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> 
     translated
 }
 
-/// Runs a single-node cluster, like `livekit-server` without Redis.
+/// Runs a node as `livekit-server` does: alone, unless its configuration names other nodes.
 pub(super) fn single(args: &ConfigArgs) -> anyhow::Result<()> {
+    let (config, bootstrap) = load(args)?;
+    super::start(config, bootstrap, args)
+}
+
+fn load(args: &ConfigArgs) -> anyhow::Result<(Config, BootstrapMode)> {
     let mut config = args.load(&[])?;
-    ensure!(
-        config.seeds.is_empty(),
-        "cluster.seeds is set: a node of a cluster is started with `flotilla start`"
-    );
-    // Refuse a LiveKit configuration with Redis, because it implies several nodes. Each node would
-    // form its own cluster, which would split rooms.
-    ensure!(
-        !names_redis(&config),
-        "Redis is configured, so there may be several nodes. Form a cluster with `flotilla cluster init` and `join`, \
-         or remove `redis` for a single node; see docs/migrating-from-livekit.md"
-    );
+    if !config.seeds.is_empty() {
+        return Ok((config, BootstrapMode::Never));
+    }
+    // Each node would form its own cluster, which would split rooms.
+    if let Some(server) = &config.remote_redis {
+        bail!(
+            "`redis` names {server}, so several nodes may expect to meet there, but Flotilla uses no Redis. \
+             Set cluster.secret, cluster.seeds and cluster.bootstrap_expect instead, or remove `redis` \
+             for a single node; see docs/migrating-from-livekit.md"
+        );
+    }
     if config.secret.is_none() {
         config = args.load(&[setting("cluster.bind", "127.0.0.1:7890")])?;
         config.secret = Some(Secret(format!("{:032x}", rand::random::<u128>())));
     }
-    super::start(config, BootstrapMode::IfNew)
+    Ok((config, BootstrapMode::IfNew))
 }
 
-fn names_redis(config: &Config) -> bool {
-    config.ignored.iter().any(|key| key.path == "redis")
-}
-
-/// Validates the configuration and the client-facing certificates without opening a port.
+/// Checks a configuration as a start does, without opening its ports.
 pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
-    let config = args.load(&[])?;
+    let (config, bootstrap) = load(args)?;
     super::require_keys(&config)?;
-    config.check_public(&config.node_ips)?;
-    Certificates::read(&config.connectivity.certificates)?;
+    super::runtime()?.block_on(flotilla_node::run::check(&config))?;
     for key in &config.ignored {
         print(&format!("no effect: {}: {}\n", key.path, key.because));
     }
-    if config.secret.is_none() {
-        print("note: a cluster needs cluster.secret; without it, this is a single node\n");
+    if bootstrap == BootstrapMode::IfNew {
+        print(
+            "note: without cluster.seeds, this is a single node, unless `cluster join` has enrolled it\n",
+        );
     }
     print("The configuration is valid.\n");
     Ok(())
+}
+
+/// Prints the ports that the configured node listens on.
+pub(super) fn ports(config: &Config) {
+    let settings = &config.connectivity;
+    let turn = settings.turn.clone().unwrap_or_default();
+    let others = [
+        ("TCP", config.port, "HTTP and WebSocket"),
+        ("TCP", settings.tls_port, "HTTPS"),
+        (
+            "TCP",
+            settings.tcp_port.unwrap_or(ICE_TCP_PORT),
+            "media over TCP",
+        ),
+        ("UDP", turn.udp_port, "TURN"),
+        ("TCP", turn.tcp_port, "TURN"),
+        ("TCP", turn.tls_port, "TURN over TLS"),
+        ("TCP", config.cluster_bind.port(), "other nodes only"),
+        ("TCP", config.admin_bind.port(), "admin; keep it private"),
+        (
+            "TCP",
+            config.prometheus_port.unwrap_or(0),
+            "metrics; keep it private",
+        ),
+    ];
+    let own = (config.udp_port, config.udp_port + (config.shards.count - 1));
+    let (first, last) = config.addresses.udp_range.unwrap_or(own);
+    let udp = if first == last {
+        first.to_string()
+    } else {
+        format!("{first}-{last}")
+    };
+    print(&format!(
+        "UDP {udp:<12}media, for clients and other nodes\n"
+    ));
+    for (protocol, port, purpose) in others.into_iter().filter(|(_, port, _)| *port != 0) {
+        print(&format!("{protocol} {port:<12}{purpose}\n"));
+    }
 }
 
 /// Parses the `KEY=VALUE` argument of `--set`. Commas separate list items.

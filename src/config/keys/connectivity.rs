@@ -1,8 +1,80 @@
-//! Descriptions of the configuration keys for congestion control, STUN, DTLS, TLS and TURN.
+//! Descriptions of the configuration keys for addresses, congestion control, STUN, DTLS, TLS and TURN.
 
 use super::{Key, list, node};
 
 pub(super) const KEYS: &[Key] = &[
+    node(
+        "rtc.port_range_start",
+        "port",
+        "none",
+        "First port of the UDP range that the firewall has open. Each shard takes the next free port of the range. It overrides an `rtc.udp_port` outside the range.",
+    ),
+    node(
+        "rtc.port_range_end",
+        "port",
+        "none",
+        "Last port of that range.",
+    ),
+    node(
+        "rtc.use_external_ip",
+        "true or false",
+        "false",
+        "Ask `rtc.stun_servers` for the public address at the start, or else LiveKit's default servers. Clients get it instead of `rtc.node_ip` and the private addresses. Without an answer, the node does not start.",
+    ),
+    node(
+        "rtc.advertise_internal_ip",
+        "true or false",
+        "false",
+        "With `use_external_ip`, offer the private addresses too.",
+    ),
+    node(
+        "rtc.require_ipv4",
+        "true or false",
+        "false",
+        "With `use_external_ip`, ask only over IPv4.",
+    ),
+    node(
+        "rtc.external_ip_stun_timeout",
+        "duration",
+        "5s",
+        "How long one attempt waits for a STUN server.",
+    ),
+    node(
+        "rtc.external_ip_retries",
+        "number",
+        "3",
+        "Number of attempts to reach a STUN server.",
+    ),
+    node(
+        "rtc.external_ip_retry_interval",
+        "duration",
+        "500ms",
+        "Pause between those attempts.",
+    ),
+    list(node(
+        "rtc.interfaces.includes",
+        "list of names",
+        "[] (all)",
+        "Offer only the addresses of these interfaces.",
+    )),
+    list(node(
+        "rtc.interfaces.excludes",
+        "list of names",
+        "[]",
+        "Offer no address of these interfaces.",
+    )),
+    list(node(
+        "rtc.ips.includes",
+        "list of networks",
+        "[] (all)",
+        "Offer only the host's addresses in these networks.",
+    )),
+    list(node(
+        "rtc.ips.excludes",
+        "list of networks",
+        "[]",
+        "Offer none of the host's addresses in these networks.",
+    )),
     list(node(
         "rtc.stun_servers",
         "list of host or host:port",

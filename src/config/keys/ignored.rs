@@ -3,9 +3,12 @@
 
 const GROUPS: &[(&str, &[&str])] = &[
     (
+        "Flotilla uses no Redis; several nodes need cluster.secret, cluster.seeds and cluster.bootstrap_expect",
+        &["redis"],
+    ),
+    (
         "nodes coordinate through Raft and need no external service",
         &[
-            "redis",
             "room.create_room_enabled",
             "room.create_room_timeout",
             "room.create_room_attempts",
@@ -17,23 +20,13 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "media needs only rtc.udp_port, and one port for each further shard; open those in the firewall",
-        &["rtc.port_range_start", "rtc.port_range_end"],
-    ),
-    (
-        "a node does not discover its public address; behind NAT, set rtc.node_ip",
+        "the public address needs no validation, replaces the private ones, and keeps the configured ports",
         &[
-            "rtc.use_external_ip",
-            "rtc.advertise_internal_ip",
             "rtc.external_ip_only",
             "rtc.skip_external_ip_validation",
+            "rtc.external_ip_validation_timeout",
             "rtc.use_stun_port_as_ice",
-            "rtc.require_ipv4",
         ],
-    ),
-    (
-        "choose addresses with bind_addresses and rtc.node_ip",
-        &["rtc.interfaces", "rtc.ips"],
     ),
     (
         "a node is always an ICE-lite agent, and the client chooses the path",

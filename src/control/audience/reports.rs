@@ -45,6 +45,8 @@ pub struct Reports {
     others: Totals,
     /// Broadcasts that reached the audience in this interval.
     admitted: u32,
+    /// Whether the count has changed since [`Self::take_changed`], even if it has changed back.
+    has_changed: bool,
     /// Number of random draws so far.
     draws: u64,
 }
@@ -82,6 +84,7 @@ impl Reports {
             received: BTreeMap::new(),
             others: Totals::default(),
             admitted: 0,
+            has_changed: false,
             draws: 0,
         }
     }
@@ -91,6 +94,7 @@ impl Reports {
         let (viewers, shard) = (&mut self.own.viewers, usize::from(shard));
         viewers.resize(viewers.len().max(shard + 1), 0);
         viewers[shard] += 1;
+        self.has_changed = true;
         self.repeat(arrival);
     }
 
@@ -103,7 +107,14 @@ impl Reports {
     pub fn remove(&mut self, shard: u16) {
         if let Some(count) = self.own.viewers.get_mut(usize::from(shard)) {
             *count = count.saturating_sub(1);
+            self.has_changed = true;
         }
+    }
+
+    /// Returns whether a viewer has joined or left any node since the last call. A client may then
+    /// have an intermediate count, even if the total is the same as before.
+    pub fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
     /// Returns the number of viewers on all nodes. Those of other nodes are a second old.
@@ -129,6 +140,7 @@ impl Reports {
         let added = report.total();
         let replaced = self.received.insert(from, (now, report));
         let removed = replaced.map_or(0, |(_, report)| report.total());
+        self.has_changed |= added != removed;
         self.others.viewers = (self.others.viewers.saturating_sub(removed)).saturating_add(added);
     }
 
@@ -243,6 +255,18 @@ mod tests {
         assert!(!reports.is_empty());
         assert_eq!(tick(&mut reports, 12).map(|last| last.total()), Some(0));
         assert!(reports.is_empty() && tick(&mut reports, 30).is_none());
+    }
+
+    #[test]
+    fn viewer_that_moves_between_nodes_counts_as_a_change() {
+        let (mut reports, now) = (Reports::new(NodeId(1)), Instant::now());
+        reports.handle_report(now, NodeId(2), &[1], 0);
+        assert!(reports.take_changed());
+        reports.handle_report(now, NodeId(2), &[1], 0);
+        assert!(!reports.take_changed());
+        reports.add(0, ARRIVAL);
+        reports.handle_report(now, NodeId(2), &[0], 0);
+        assert_eq!((reports.viewers(), reports.take_changed()), (1, true));
     }
 
     #[test]

@@ -133,7 +133,10 @@ impl Engine {
             return;
         };
         if self.peers.contains_key(&id) {
-            tracing::warn!(peer = id.0, "cannot create peer: duplicate id");
+            tracing::warn!(
+                peer = id.0,
+                "cannot create a peer connection, because its id is in use; this is a bug in Flotilla, please report it"
+            );
             return;
         }
         if self.peers.len() >= self.config.peers_max {
@@ -268,7 +271,7 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Subscriber || !peer.negotiation.publish(now, track.clone()) {
-            tracing::warn!(peer = id.0, track = %track.sid, "cannot publish track");
+            tracing::warn!(peer = id.0, track = %track.sid, "the media engine refused a client's track, so its subscribers get no media");
             return;
         }
         self.router.publish(now, id, &track, epoch);
@@ -336,7 +339,7 @@ impl Engine {
             return;
         };
         if peer.role == PeerRole::Publisher {
-            tracing::warn!(peer = id.0, %track, "cannot subscribe on a v0 publisher connection");
+            tracing::warn!(peer = id.0, %track, "cannot subscribe on a connection that only publishes; this is a bug in Flotilla, please report it");
             return;
         }
         let known = self.tracks.get(&track);

@@ -393,7 +393,7 @@ fn restore_negotiation(
         Negotiation::restore(now, role, config.limits, descriptions, used, &mut *rng)
     };
     continued(restore.descriptions).or_else(|refusal| {
-        tracing::warn!(%refusal, "cannot use the client's previous SDP");
+        tracing::warn!(%refusal, "a resuming client sent an unusable previous SDP; its tracks are negotiated anew");
         match role {
             // Continue without the previous SDP, because the client's next offer lists all media
             // sections. Only their mapping to tracks is lost.
@@ -417,7 +417,7 @@ fn restore_transport(
 ) -> Transport {
     let imported = restore.transport.as_ref().and_then(|snapshot| {
         Transport::import(now, &transport, snapshot, SKIP, rng)
-            .inspect_err(|reason| tracing::warn!(?reason, "cannot import session keys"))
+            .inspect_err(|reason| tracing::warn!(?reason, "cannot use the DTLS keys from a client's previous node; the client needs a new handshake"))
             .ok()
     });
     let mut continued = imported.unwrap_or_else(|| {

@@ -509,14 +509,13 @@ impl Sctp {
         let (kept, others): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.pending)
             .into_iter()
             .partition(|other| is_ours(other.handle));
-        let restarted_channels = if is_ours(session.handle) {
-            let restart = self.restart.take();
-            restart
-                .map(|restart| restart.channels())
-                .unwrap_or_default()
-        } else {
-            Vec::new()
-        };
+        // After a new DTLS handshake, Chromium starts an association itself and keeps its channels.
+        let restart = self.restart.as_ref();
+        let restarted_channels = restart
+            .map(AssociationRestart::channels)
+            .unwrap_or_default();
+        self.restart
+            .take_if(|restart| restart.initiated(session.handle));
         self.pending = kept;
         for other in others.into_iter().chain(self.current.take()) {
             self.forget(&other);

@@ -74,7 +74,8 @@ pub struct Link {
     counter: u64,
     replay: ReplayWindow,
     first_received: Option<u64>,
-    last_received: Option<Instant>,
+    /// When a ping was last answered.
+    last_pong: Option<Instant>,
     rtt: Option<Duration>,
     ping: Option<(u64, Instant)>,
     next_ping: Instant,
@@ -105,7 +106,7 @@ impl Link {
             counter,
             replay: ReplayWindow::default(),
             first_received: None,
-            last_received: None,
+            last_pong: None,
             rtt: None,
             ping: None,
             next_ping: now,
@@ -130,12 +131,11 @@ impl Link {
         self.rtt
     }
 
-    /// Returns whether an authenticated packet arrived recently.
+    /// Returns whether a ping was answered recently, so that both directions work.
     #[must_use]
     pub fn is_up(&self, now: Instant) -> bool {
-        self.last_received.is_some_and(|last_received| {
-            now.saturating_duration_since(last_received) < LINK_TIMEOUT
-        })
+        self.last_pong
+            .is_some_and(|last_pong| now.saturating_duration_since(last_pong) < LINK_TIMEOUT)
     }
 
     /// Returns the number of lost incoming packets, from gaps in the counter.
@@ -183,14 +183,13 @@ impl Link {
     ///
     /// # Errors
     /// `Unauthenticated` or `Replayed`.
-    pub fn open<'a>(&mut self, now: Instant, packet: &'a mut [u8]) -> Result<&'a [u8], Discard> {
+    pub fn open<'a>(&mut self, packet: &'a mut [u8]) -> Result<&'a [u8], Discard> {
         let (counter, plain) = self.opening.open(packet)?;
         self.replay.accept(counter)?;
         self.first_received = Some(
             self.first_received
                 .map_or(counter, |first| first.min(counter)),
         );
-        self.last_received = Some(now);
         self.packets_received += 1;
         Ok(plain)
     }
@@ -215,6 +214,7 @@ impl Link {
     /// Updates the RTT if the pong matches the outstanding ping.
     pub fn pong(&mut self, now: Instant, number: u64) {
         if let Some((_, sent)) = self.ping.take_if(|(expected, _)| *expected == number) {
+            self.last_pong = Some(now);
             let sample = now.saturating_duration_since(sent);
             self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         }

@@ -26,6 +26,7 @@ use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
+use crate::shard::RelayHealth;
 use crate::shard::paths::PathService;
 use crate::takeover::history::History;
 
@@ -93,6 +94,8 @@ pub struct AdminContext {
     pub paths: PathService,
     /// History of recent takeovers.
     pub takeovers: History,
+    /// The state of this node's relay links.
+    pub relay_health: RelayHealth,
 }
 
 /// Authentication settings of the admin port.
@@ -136,6 +139,36 @@ pub enum AdminError {
     /// The reflection descriptors are invalid.
     #[error("the admin service's description: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
+}
+
+/// Checks the access settings and certificates of an admin port at `address`.
+///
+/// # Errors
+/// As [`serve`].
+pub fn check(address: std::net::SocketAddr, access: AdminAccess) -> Result<(), AdminError> {
+    check_access(address, &access)?;
+    server(access.tls).map(drop)
+}
+
+/// Answers every call with `UNAVAILABLE` and the node's `activity`, until `stopped` resolves.
+///
+/// # Errors
+/// As [`serve`].
+pub async fn serve_while_starting(
+    port: Port,
+    access: AdminAccess,
+    activity: watch::Receiver<String>,
+    stopped: impl Future<Output = ()> + Send,
+) -> Result<(), AdminError> {
+    let respond = async move || {
+        let reason = format!("{}: {}", super::health::STARTING, *activity.borrow());
+        tonic::Status::unavailable(reason).into_http::<axum::body::Body>()
+    };
+    let routes = axum::Router::new().fallback(respond);
+    let serving = server(access.tls)?.add_routes(routes.into());
+    Ok(serving
+        .serve_with_incoming_shutdown(port.into_incoming(), stopped)
+        .await?)
 }
 
 /// Serves the admin port until `stopped` resolves. Watch streams then end, and in-flight calls get

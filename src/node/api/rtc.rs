@@ -94,13 +94,26 @@ async fn validate(
     headers: &HeaderMap,
 ) -> Response {
     let checked = async {
-        let connect = check(shared, endpoint, query, headers)?;
+        let connect = check(shared, endpoint, query.clone(), headers)?;
         Ok::<_, HttpError>(shared.check_revocation(&connect.claims).await?)
     };
     match checked.await {
         Ok(()) => text(200, "success"),
-        Err(refusal) => text(refusal.status, refusal.text),
+        Err(refusal) => refuse(refusal, query.as_deref(), headers),
     }
+}
+
+/// Logs a refusal with the room and identity that the token claims, and builds its response.
+fn refuse(refusal: HttpError, query: Option<&str>, headers: &HeaderMap) -> Response {
+    let query = target::query(query, headers);
+    let in_query = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix("access_token="));
+    let (room, identity) =
+        flotilla_signal::token::claimed_names(in_query.unwrap_or(super::bearer(headers)));
+    let (status, reason) = (refusal.status, &refusal.text);
+    tracing::info!(room, identity, status, reason, "participant refused");
+    text(refusal.status, refusal.text)
 }
 
 fn check(
@@ -174,7 +187,7 @@ async fn open(
         .write_buffer_size(BUFFER_LEN)
         .max_message_size(limit.saturating_mul(MESSAGE_SLACK))
         .max_frame_size(limit.saturating_mul(MESSAGE_SLACK));
-    match admit(&shared, endpoint, query, headers).await {
+    match admit(&shared, endpoint, query.clone(), headers).await {
         Ok(Admission::Joined(inbox)) => {
             let (lost, sockets) = (inbox.clone(), shared.clone());
             upgrade
@@ -202,7 +215,7 @@ async fn open(
                 .upgrades_refused
                 .with_label_values(&[status_label(refusal.status)])
                 .inc();
-            text(refusal.status, refusal.text)
+            refuse(refusal, query.as_deref(), headers)
         }
     }
 }

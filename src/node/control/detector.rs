@@ -102,7 +102,7 @@ impl DetectorTask {
                 Step::Campaign(leader) => {
                     info!(peer = %leader, "the leader's process is gone; starting an election");
                     if let Err(error) = self.group.campaign(leader).await {
-                        warn!(%error, "cannot start an election");
+                        warn!(%error, "cannot start an election after the leader failed; Raft starts one after its timeout");
                     }
                 }
             }
@@ -171,7 +171,7 @@ impl DetectorTask {
                 ),
                 // Ignore this rejection, because it means that the suspected node has recovered.
                 Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
-                Err(error) => warn!(peer = %suspect, %error, "cannot declare the node lost"),
+                Err(error) => warn!(peer = %suspect, %error, "cannot commit the loss of a node; retrying while a majority of the voters is reachable"),
             }
             suspect
         });

@@ -53,7 +53,9 @@ pub async fn execute(node: NodeId, group: Group, hub: Hub, mut moves: mpsc::Rece
         let command = Command::Rehome { moves };
         match group.propose(new_request(), command).await {
             Ok(_) => info!(count, "participants moved off this node"),
-            Err(error) => warn!(count, %error, "cannot move participants"),
+            Err(error) => {
+                warn!(count, %error, "cannot commit the move of participants off this node; retrying")
+            }
         }
     }
 }

@@ -234,7 +234,9 @@ impl Recovery {
         let begun = Instant::now();
         while self.hub.has_stale_sessions(&self.group.state()) {
             if begun.elapsed() > STALE_SESSIONS_TIMEOUT {
-                error!("sessions whose participants have another home do not end");
+                error!(
+                    "sessions still run here although other nodes have taken their participants over; restart this node if this repeats"
+                );
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -103,7 +103,11 @@ pub async fn watch(group: Group, outcomes: JoinOutcomes, local_health: LocalHeal
         if health_fault != local_health.get() {
             match health_fault {
                 HealthFault::None => info!("this node is healthy again"),
-                health_fault => warn!(?health_fault, ?sample, "this node is unhealthy"),
+                health_fault => warn!(
+                    ?health_fault,
+                    ?sample,
+                    "this node is unhealthy, and the others take its participants over if that lasts cluster.node_lost_after"
+                ),
             }
             local_health.set(health_fault);
         }

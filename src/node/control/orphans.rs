@@ -81,7 +81,7 @@ async fn leave(group: &Group, orphan: Orphan) {
             "session was not resumed; the participant left"
         ),
         Err(error) => {
-            warn!(participant = %orphan.sid, %error, "cannot remove orphaned participant")
+            warn!(participant = %orphan.sid, %error, "cannot remove a participant whose client did not resume; retrying")
         }
     }
 }

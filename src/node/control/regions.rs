@@ -179,7 +179,7 @@ fn log(command: &RegionCommand) {
         }
         RegionCommand::SetStatus { region, .. } => info!(%region, "the region serves again"),
         RegionCommand::Evict(region) => {
-            warn!(%region, "the remaining participants of a silent region leave")
+            warn!(%region, "a region has been unreachable for a minute, so its participants that did not resume leave their rooms")
         }
         RegionCommand::Report(report) => {
             info!(silent = ?report.silent, "reported on the other regions")
@@ -219,7 +219,7 @@ impl Feed {
             let Err(error) = self.follow(&address).await;
             let region = &self.region;
             if error.is::<BatchError>() {
-                error!(%region, address, %error, "a region's feed is refused");
+                error!(%region, address, %error, "this region refuses the state of another region; compare their versions and `flotilla admin regions`");
                 self.leader.metrics.region_feeds_refused.inc();
                 sleep(REOPEN_DELAY_AFTER_REFUSAL).await;
             } else {

@@ -29,7 +29,7 @@ pub async fn register(group: &Group, record: Node) -> anyhow::Result<()> {
                 bail!("the cluster does not take this node: {reason}");
             }
             Err(reason) => {
-                warn!(%reason, "registering will be tried again");
+                warn!(%reason, "this node cannot register in the log yet; it waits for a majority of the voters");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

@@ -103,9 +103,9 @@ pub enum Refusal {
     },
     /// The cluster-wide settings differ.
     #[error(
-        "settings that must be equal on all nodes differ from this cluster's: compare the keys marked `cluster` in docs/config.md with the other nodes' files"
+        "settings that must be equal on all nodes differ from this cluster's: set {0}, as on the other nodes"
     )]
-    Settings,
+    Settings(String),
 }
 
 /// Validates enrollment requests from other nodes.
@@ -124,6 +124,8 @@ pub struct Enrollment {
     pub cluster_id: String,
     /// Hash of the settings that must be equal on all nodes.
     pub config_hash: [u8; 32],
+    /// Those settings, each as `key: value`.
+    pub settings: Vec<String>,
     /// Maximum accepted clock skew.
     pub clock_skew_max: Duration,
     /// The cluster's DTLS certificate, encrypted for enrolling nodes.
@@ -158,7 +160,12 @@ impl Enrollment {
         // Only new nodes must match the configuration hash, so that a rolling restart can change
         // the settings.
         if request.cluster_id.is_empty() && request.config_hash[..] != self.config_hash {
-            return Err(Refusal::Settings);
+            let differing = self
+                .settings
+                .iter()
+                .filter(|one| !request.settings.contains(one));
+            let differing: Vec<_> = differing.map(|one| format!("`{one}`")).collect();
+            return Err(Refusal::Settings(differing.join(", ")));
         }
         let state = (self.state)();
         check_formats(&request.version, &state)?;

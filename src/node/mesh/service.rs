@@ -122,7 +122,7 @@ impl Shared {
     fn check(&self, hello: &Hello) -> Result<(), Status> {
         let own = &self.config.own;
         if let Err(refusal) = check_mesh_version(hello.mesh_version, super::VERSION.into()) {
-            warn!(peer = hello.node, %refusal, "mesh link rejected");
+            warn!(peer = hello.node, %refusal, "refused a connection from another node; check its version and cluster");
             return Err(Status::failed_precondition(refusal.to_string()));
         }
         if hello.cluster_id != own.cluster_id {
@@ -287,7 +287,7 @@ impl Mesh for MeshService {
         match self.shared.config.enrollment.enroll(request) {
             Ok(reply) => Ok(Response::new(reply)),
             Err(refusal) => {
-                warn!(peer = node, %refusal, "enrollment rejected");
+                warn!(peer = node, %refusal, "refused a node that asked to join; its own log has the remedy");
                 Err(Status::failed_precondition(refusal.to_string()))
             }
         }

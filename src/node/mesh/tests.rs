@@ -74,6 +74,7 @@ impl TestNode {
                 own: own(node),
                 inbound: inbound_in,
                 enrollment: Enrollment {
+                    settings: vec!["cluster.voters: 3".into()],
                     node: NodeId(node),
                     boot: BootId(node * 100),
                     address: "here:1".into(),
@@ -457,6 +458,7 @@ async fn frozen_process_is_reported_as_unresponsive_not_exited() {
 
 fn request() -> EnrollRequest {
     EnrollRequest {
+        settings: Vec::new(),
         mesh_version: VERSION.into(),
         region: "here".into(),
         cluster: "test".into(),
@@ -503,7 +505,7 @@ async fn cluster_join_error_reports_a_wrong_secret_cluster_or_config_or_a_duplic
     let text = refused(with(|r| r.node = 2), SECRET).await;
     assert!(text.contains("node id 2 is in use"), "{text}");
     let text = refused(with(|r| r.config_hash = vec![8; 32].into()), SECRET).await;
-    assert!(text.contains("docs/config.md"), "{text}");
+    assert!(text.contains("set `cluster.voters: 3`"), "{text}");
     let text = refused(with(|r| r.cluster_id = "C_2".into()), SECRET).await;
     assert!(text.contains("another cluster"), "{text}");
 }

@@ -3,10 +3,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use flotilla_config::Config;
+use flotilla_config::access::is_local;
+use flotilla_net::interfaces::{addresses, addresses_where, is_assigned};
 
 use super::Ports;
+use super::discovery::{resolve, resolve_seeds};
 use super::ports::covers;
 
 /// The addresses that a node advertises to clients, other nodes and operators.
@@ -26,11 +29,20 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    pub(super) fn of(config: &Config, ports: &Ports) -> anyhow::Result<Self> {
-        let own = flotilla_net::interfaces::addresses();
+    /// `external` is the public address that a STUN server has reported.
+    pub(super) async fn of(
+        config: &Config,
+        ports: &Ports,
+        external: Option<IpAddr>,
+    ) -> anyhow::Result<Self> {
         let bound = &config.media_ips;
-        let mut candidates = config.node_ips.clone();
+        let mut candidates = if external.is_some() {
+            Vec::new()
+        } else {
+            config.node_ips.clone()
+        };
         if candidates.is_empty() {
+            let own = host_addresses(config)?;
             candidates.extend(bound.iter().filter(|ip| !ip.is_unspecified()));
             candidates.extend(
                 own.iter()
@@ -51,13 +63,22 @@ impl Addresses {
             let floating = config.floating.as_ref();
             floating.is_none_or(|floating| floating.address != **address)
         };
-        let fixed: Vec<_> = candidates.iter().filter(is_own).copied().collect();
-        let best = *fixed
-            .first()
+        // Other nodes use this address by default, because they may not reach a discovered one.
+        let internal = *candidates
+            .iter()
+            .find(is_own)
             .context("this host has no usable address: set rtc.node_ip")?;
+        if let Some((external, settings)) = external.zip(config.addresses.external_ip.as_ref()) {
+            let is_replaced =
+                |ip: &IpAddr| is_local(*ip) && !ip.is_loopback() && !settings.advertises_internal;
+            candidates.retain(|ip| *ip != external && !is_replaced(ip));
+            candidates.insert(0, external);
+        }
+        let fixed: Vec<_> = candidates.iter().filter(is_own).copied().collect();
+        let best = external.unwrap_or(internal);
         let cluster_bind = ports.cluster.local_addr()?;
         let cluster_ip = if cluster_bind.ip().is_unspecified() {
-            best
+            cluster_ip(config, internal).await
         } else {
             cluster_bind.ip()
         };
@@ -78,18 +99,22 @@ impl Addresses {
             .clone()
             .unwrap_or_else(|| format!("http://{}", SocketAddr::new(http_ip, http_bind.port())));
         let region_url = config.regions.url.clone();
+        let cluster = config.cluster_advertise.clone();
+        let cluster =
+            cluster.unwrap_or_else(|| SocketAddr::new(cluster_ip, cluster_bind.port()).to_string());
+        let relay_ip = match config.relay_ip {
+            Some(given) => given,
+            None => relay_ip(config, &cluster, &fixed).await.unwrap_or(internal),
+        };
         Ok(Self {
-            cluster: config
-                .cluster_advertise
-                .clone()
-                .unwrap_or_else(|| SocketAddr::new(cluster_ip, cluster_bind.port()).to_string()),
+            cluster,
             admin: match &config.admin_advertise {
                 Some(address) => address.clone(),
                 None => ports.admin.local_addr()?.to_string(),
             },
             region_url: region_url.unwrap_or_else(|| client_url.replacen("http", "ws", 1)),
             client_url,
-            relay_ip: config.relay_ip.unwrap_or(best),
+            relay_ip,
             candidates,
             fixed,
             ice_tcp_port: ports.clients.ice,
@@ -101,4 +126,58 @@ impl Addresses {
                 .map(|bound| SocketAddr::new(best, bound.port())),
         })
     }
+}
+
+/// Returns the address of `advertised`, the node's cluster address, if media arrives there too.
+/// `public` holds the addresses that clients get.
+async fn relay_ip(config: &Config, advertised: &str, public: &[IpAddr]) -> Option<IpAddr> {
+    let receives = |ip: &IpAddr| {
+        config
+            .media_ips
+            .iter()
+            .any(|bound| bound == ip || covers(*bound, *ip))
+    };
+    if let Ok(address) = advertised.parse::<SocketAddr>() {
+        return Some(address.ip()).filter(receives);
+    }
+    // A name may still resolve to an earlier address of this node, and locally to loopback.
+    let is_current = |ip: &IpAddr| !ip.is_loopback() && (is_assigned(*ip) || public.contains(ip));
+    let named = resolve(advertised)
+        .await
+        .into_iter()
+        .map(|address| address.ip());
+    let own = host_addresses(config).unwrap_or_default();
+    named.filter(is_current).chain(own).find(receives)
+}
+
+/// Returns the host's addresses that `rtc.interfaces` and `rtc.ips` permit.
+///
+/// # Errors
+/// The filters exclude every address.
+pub(super) fn host_addresses(config: &Config) -> anyhow::Result<Vec<IpAddr>> {
+    let permitted = addresses_where(|interface, ip| config.addresses.permits(interface, ip));
+    let all = addresses();
+    ensure!(
+        !permitted.is_empty() || all.is_empty(),
+        "rtc.interfaces and rtc.ips exclude all addresses of this host ({all:?}): correct them"
+    );
+    Ok(permitted)
+}
+
+/// Returns the default address for other nodes. That is `offered`, which clients get, unless it is
+/// on a NAT and the seeds have no public address.
+pub(super) async fn cluster_ip(config: &Config, offered: IpAddr) -> IpAddr {
+    if config.seeds.is_empty() || is_assigned(offered) {
+        return offered;
+    }
+    let seeds = resolve_seeds(&config.seeds).await;
+    let mut seeds = seeds
+        .iter()
+        .filter_map(|seed| seed.parse::<SocketAddr>().ok());
+    let are_private = seeds.all(|seed| is_local(seed.ip()));
+    let own = host_addresses(config)
+        .unwrap_or_default()
+        .into_iter()
+        .next();
+    own.filter(|_| are_private).unwrap_or(offered)
 }

@@ -1,4 +1,4 @@
-//! Last startup step: serves the client, metrics and admin ports.
+//! Serves the admin port, and as the last startup step the client ports.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,12 +6,13 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use flotilla_config::{Config, TurnConfig};
 use flotilla_net::memory::Budget;
-use tokio::net::TcpListener;
+use flotilla_net::tcp::Port;
 use tokio::sync::{oneshot, watch};
 use tracing::warn;
 
 use super::client_ports::ClientPorts;
-use super::{Admission, ClientRuntime, Region, Start, Tasks};
+use super::starting::LateRoutes;
+use super::{Admission, ClientRuntime, Member, Region, Start, Tasks};
 use crate::api;
 use crate::api::admin::{self, AdminAccess, AdminContext, AdminTls};
 use crate::api::listeners::{Acceptor, turn_udp};
@@ -20,7 +21,7 @@ use crate::shard::Shards;
 use crate::shard::paths::PathService;
 use crate::shard::turn::{TurnServer, TurnSettings};
 
-/// The components behind the client, metrics and admin ports.
+/// The components behind the client ports.
 pub(super) struct Api<'a> {
     pub(super) start: &'a Start,
     pub(super) region: &'a Region,
@@ -29,10 +30,11 @@ pub(super) struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// Serves the client and metrics ports. Returns the listen addresses for plaintext HTTP.
+    /// Serves the client ports until `stop` changes. Returns the listen addresses for plaintext HTTP.
     pub(super) fn serve_clients(
         &self,
-        (ports, for_metrics): (ClientPorts, Option<TcpListener>),
+        ports: ClientPorts,
+        (early, stop): (&LateRoutes, &watch::Receiver<()>),
         clients: &ClientRuntime,
         tasks: &mut Tasks,
     ) -> Vec<SocketAddr> {
@@ -55,9 +57,12 @@ impl Api<'_> {
             metrics: metrics.clone(),
             open: self.region.open.clone(),
             overloaded: self.region.overloaded.clone(),
+            confirmation: Default::default(),
         });
+        let router = api::router(shared);
+        early.set(router.clone());
         let acceptor = Arc::new(Acceptor {
-            router: api::router(shared),
+            router,
             shards: sessions.shards.handles().to_vec(),
             turn: config
                 .connectivity
@@ -86,11 +91,14 @@ impl Api<'_> {
             let serving = acceptor
                 .clone()
                 .serve(admission.for_clients(listener), services);
-            clients.spawn(tasks, async move { match serving.await {} });
-        }
-        if let Some(listener) = for_metrics {
-            let router = api::metrics_router(metrics.clone(), config.prometheus_auth.as_ref());
-            clients.spawn(tasks, admission.serve_metrics(listener, router));
+            let mut stop = stop.clone();
+            clients.spawn(tasks, async move {
+                tokio::select! {
+                    never = serving => match never {},
+                    _ = stop.changed() => {}
+                }
+                std::future::pending().await
+            });
         }
         addresses
     }
@@ -117,35 +125,34 @@ impl Api<'_> {
             metrics: self.start.metrics.clone(),
         })
     }
+}
 
-    /// Starts serving the admin port. To stop it, send on the returned channel or drop the channel.
-    pub(super) fn serve_admin(
-        &self,
-        listener: TcpListener,
-        tasks: &mut Tasks,
-    ) -> anyhow::Result<oneshot::Sender<()>> {
-        let sessions = &self.region.sessions;
-        let context = AdminContext {
-            node: self.start.id,
-            group: sessions.group.clone(),
-            mesh: sessions.hub.mesh().clone(),
-            hub: sessions.hub.clone(),
-            paths: self.paths.clone(),
-            media: media_stats(&sessions.shards),
-            takeovers: sessions.takeover.history.clone(),
+/// Starts serving the admin port. To stop it, send on the returned channel or drop the channel.
+pub(super) fn serve_admin(
+    (start, member, shards): (&Start, &Member, &Arc<Shards>),
+    port: Port,
+    tasks: &mut Tasks,
+) -> anyhow::Result<oneshot::Sender<()>> {
+    let context = AdminContext {
+        node: start.id,
+        group: member.group.clone(),
+        mesh: member.mesh.clone(),
+        hub: member.hub.clone(),
+        paths: member.paths.clone(),
+        media: media_stats(shards),
+        takeovers: member.takeover.history.clone(),
+        relay_health: shards.relay_health().clone(),
+    };
+    let access = admin_access(&start.config)?;
+    let (stop, stopped) = oneshot::channel::<()>();
+    tasks.spawn(async move {
+        let stopped = async {
+            let _ = stopped.await;
         };
-        let access = admin_access(&self.start.config)?;
-        let port = self.admission.grpc("admin", listener);
-        let (stop, stopped) = oneshot::channel::<()>();
-        tasks.spawn(async move {
-            let stopped = async {
-                let _ = stopped.await;
-            };
-            admin::serve(port, context, access, stopped).await?;
-            std::future::pending().await
-        });
-        Ok(stop)
-    }
+        admin::serve(port, context, access, stopped).await?;
+        std::future::pending().await
+    });
+    Ok(stop)
 }
 
 /// Returns the callback through which the admin service collects media engine statistics.
@@ -163,7 +170,7 @@ fn media_stats(shards: &Arc<Shards>) -> admin::MediaStats {
     })
 }
 
-fn admin_access(config: &Config) -> anyhow::Result<AdminAccess> {
+pub(super) fn admin_access(config: &Config) -> anyhow::Result<AdminAccess> {
     let tls = match &config.admin_tls {
         None => None,
         Some(files) => {

@@ -4,14 +4,14 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{anyhow, ensure};
 use flotilla_config::{Config, ICE_TCP_PORT, TurnConfig};
 use flotilla_media::path::Carrier;
 use flotilla_net::udp;
 use tokio::net::TcpListener;
 use tracing::warn;
 
-use super::ports::{covers, secondary_addresses, taken};
+use super::ports::{cannot_open, covers, secondary_addresses};
 use crate::api;
 use crate::api::listeners::Services;
 use crate::api::listeners::tls::Certificates;
@@ -30,6 +30,7 @@ impl ClientPorts {
     pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
         let settings = &config.connectivity;
         let certificates = Certificates::read(&settings.certificates)?;
+        check_turn_domain(config, &certificates)?;
         let mut ports = Self {
             tcp: Vec::new(),
             turn_udp: Vec::new(),
@@ -86,7 +87,7 @@ impl ClientPorts {
                 continue;
             }
             let listener = api::listen(address, key == "shared_port")
-                .with_context(|| self.why_taken(key, address))?;
+                .map_err(|error| self.explain(key, address, &error))?;
             let (bound, mut services) = (listener.local_addr()?, Services::default());
             add(&mut services);
             port = bound.port();
@@ -95,25 +96,20 @@ impl ClientPorts {
         Ok(port)
     }
 
-    fn why_taken(&self, key: &str, address: SocketAddr) -> String {
+    fn explain(&self, key: &str, address: SocketAddr, error: &std::io::Error) -> anyhow::Error {
         let overlaps = |own: &SocketAddr| {
             own.port() == address.port()
                 && (covers(own.ip(), address.ip()) || covers(address.ip(), own.ip()))
         };
         match self.tcp.iter().find(|(own, ..)| overlaps(own)) {
-            Some((own, ..)) => format!(
+            Some((own, ..)) => anyhow!(
                 "`{key}` needs {address}, but another key has {own}. Keys that share a port must bind the same addresses"
             ),
-            None => taken("TCP", key, address),
+            None => cannot_open("TCP", key, address, error),
         }
     }
 
     fn open_turn(&mut self, turn: &TurnConfig, media: &[IpAddr]) -> anyhow::Result<()> {
-        ensure!(
-            !turn.terminates_tls() || self.certificates.config_for(Some(&turn.domain)).is_some(),
-            "turn.domain is `{}`, but neither turn.cert_file nor tls.cert_file has that name",
-            turn.domain
-        );
         let ips = if turn.bind_addresses.is_empty() {
             media
         } else {
@@ -146,10 +142,25 @@ impl ClientPorts {
             socket.set_reuse_address(!self.turn_udp.is_empty())?;
             socket
                 .bind(&address.into())
-                .with_context(|| taken("UDP", "turn.udp_port", address))?;
+                .map_err(|error| cannot_open("UDP", "turn.udp_port", address, &error))?;
             socket.set_reuse_address(!further.is_empty())?;
             self.turn_udp.push(socket.into());
         }
         Ok(())
     }
+}
+
+/// Checks that a certificate has the name that clients get for TURN over TLS.
+pub(super) fn check_turn_domain(
+    config: &Config,
+    certificates: &Certificates,
+) -> anyhow::Result<()> {
+    let turn = config.connectivity.turn.as_ref();
+    if let Some(TurnConfig { domain, .. }) = turn.filter(|turn| turn.terminates_tls()) {
+        ensure!(
+            certificates.config_for(Some(domain)).is_some(),
+            "turn.domain is `{domain}`, but neither turn.cert_file nor tls.cert_file has that name"
+        );
+    }
+    Ok(())
 }

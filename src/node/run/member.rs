@@ -2,22 +2,30 @@
 //! and cluster port.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
+use axum::Router;
+use axum::extract::Request;
 use axum::middleware::from_fn;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::command::Command;
 use flotilla_net::tcp::{Port, admit_callers};
 use flotilla_raft::{Channels, Group, Groups};
 use tokio::sync::{mpsc, oneshot};
+use tonic::Status;
+use tonic::service::Routes;
 
+use super::discovery::{Discovery, follow_seeds};
 use super::membership::Membership;
+use super::starting::LateRoutes;
 use super::{BootstrapMode, Start, Tasks, channels, halted, start_group};
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::enroll::Enrollment;
+use crate::mesh::proto::discovery_server::DiscoveryServer;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
@@ -71,9 +79,19 @@ impl Member {
         let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
+        let (discovery, routes) = (
+            Discovery::new(config, boot, group.clone()),
+            LateRoutes::new(),
+        );
+        let stop_cluster_port =
+            serve_cluster_port(tasks, port, &channels, discovery.clone(), routes.clone());
+        tasks.spawn(follow_seeds(group.clone(), config.seeds.clone()));
+
         let member = Membership {
             config,
             boot,
+            discovery: &discovery,
+            activity: &start.activity,
             address: &addresses.cluster,
             secret: &secret,
             channels: &channels,
@@ -109,6 +127,7 @@ impl Member {
             cluster: config.cluster.name.clone(),
             cluster_id: joined.cluster_id.clone(),
             config_hash: own.config_hash,
+            settings: config.cluster.describe(),
             clock_skew_max: config.cluster.clock_skew_max,
             sealed_certificate: secret::seal(&secret, joined.certificate.as_bytes()),
             state: Box::new({
@@ -134,7 +153,8 @@ impl Member {
         let paths = PathService::new(id, mesh.clone());
         let audience = Audience::new(id, group.clone(), hub.clone(), metrics.clone());
         let services = (service, paths.clone(), ViewerService(audience.clone()));
-        let stop_cluster_port = serve_cluster_port(tasks, port, &channels, remote, services);
+        routes.set(cluster_routes(&channels, remote, services));
+        start.set_activity("it joins the Raft group");
         tokio::select! {
             joined = member.join(&joined) => joined?,
             reason = group.stopped() => return Err(halted(&reason)),
@@ -158,14 +178,11 @@ impl Member {
     }
 }
 
-fn serve_cluster_port(
-    tasks: &mut Tasks,
-    port: Port,
+fn cluster_routes(
     channels: &Channels,
     remote: Remote,
     (service, paths, viewers): (MeshService, PathService, ViewerService),
-) -> oneshot::Sender<()> {
-    let (stop, stopped) = oneshot::channel::<()>();
+) -> Router {
     let groups = Groups::from(remote.group.clone());
     let regions = RegionsServer::new(RegionService::new(remote));
     let mesh = MeshServer::new(service).max_decoding_message_size(MESH_MESSAGE_MAX);
@@ -173,7 +190,27 @@ fn serve_cluster_port(
     let routes = routes.add_service(channels.guard(regions));
     let routes = routes.add_service(channels.guard(PathsServer::new(paths)));
     let routes = routes.add_service(channels.guard(ViewersServer::new(viewers)));
-    let routes = routes.into_axum_router().layer(from_fn(admit_callers));
+    routes.into_axum_router()
+}
+
+/// Serves `discovery` at once, and the other services once `late` has them.
+fn serve_cluster_port(
+    tasks: &mut Tasks,
+    port: Port,
+    channels: &Channels,
+    discovery: Discovery,
+    late: LateRoutes,
+) -> oneshot::Sender<()> {
+    let (stop, stopped) = oneshot::channel::<()>();
+    let others = async move |request: Request| {
+        let response = late.call(request, Duration::ZERO).await;
+        response.unwrap_or_else(|| Status::unavailable("the node is in no cluster yet").into_http())
+    };
+    let routes = Routes::new(channels.guard(DiscoveryServer::new(discovery)));
+    let routes = routes
+        .into_axum_router()
+        .fallback(others)
+        .layer(from_fn(admit_callers));
     let channels = channels.clone();
     tasks.spawn(async move {
         let stopped = async {

@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use flotilla_config::Config;
+use flotilla_control::bootstrap::{Obstacle, Step};
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::BootId;
 use flotilla_raft::{Channels, Group};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
 use tracing::{debug, info};
 
+use super::discovery::{Discovery, ask_seeds, resolve_seeds};
 use super::{BootstrapMode, SEED_RETRY_DELAY, SEED_TIMEOUT};
 use crate::data_dir::DataDir;
 use crate::mesh::enroll::{self, EnrollError, Enrolled};
@@ -23,10 +26,18 @@ use crate::mesh::software_version;
 /// longer timeout catches more mismatches, but slows a full cluster restart.
 const REENROLL_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Interval at which a node without a cluster asks its seeds.
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which such a node logs what it waits for.
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The inputs that this node needs to bootstrap, join or rejoin a cluster.
 pub(super) struct Membership<'a> {
     pub(super) config: &'a Config,
     pub(super) boot: BootId,
+    pub(super) discovery: &'a Discovery,
+    /// What the node is doing, for the health checks.
+    pub(super) activity: &'a watch::Sender<String>,
     pub(super) address: &'a str,
     pub(super) secret: &'a str,
     pub(super) channels: &'a Channels,
@@ -46,7 +57,12 @@ impl Membership<'_> {
     /// Bootstraps a cluster, enrolls at a seed, or restarts as a member.
     pub(super) async fn prepare(&self, bootstrap: BootstrapMode) -> anyhow::Result<Joined> {
         let certificate = self.data.certificate()?;
-        if !self.group.is_initialized() && bootstrap == BootstrapMode::IfNew {
+        let is_new = !self.group.is_initialized();
+        let discovers = is_new && self.config.bootstrap_expect.is_some();
+        if discovers && let Some((enrolled, seeds)) = self.discover().await? {
+            return self.accept(enrolled, seeds);
+        }
+        if discovers || is_new && bootstrap == BootstrapMode::IfNew {
             self.group.bootstrap().await?;
             info!("bootstrapped a cluster");
         }
@@ -66,11 +82,79 @@ impl Membership<'_> {
                 return self.restart_as_member(certificate).await;
             }
             bail!(
-                "this node is in no cluster. Create one with `flotilla cluster init`, or join one with \
-                 `flotilla cluster join --peer HOST:PORT` (or set cluster.seeds)"
+                "this node is in no cluster. Set cluster.seeds and cluster.bootstrap_expect on all nodes, \
+                 or run `flotilla cluster init` or `flotilla cluster join --peer HOST:PORT` first"
             );
         }
-        let enrolled = self.enroll_with_retry(&seeds).await?;
+        self.activity.send_replace(format!(
+            "it waits for a seed with a cluster: {}",
+            seeds.join(", ")
+        ));
+        let (enrolled, seeds) = enroll_with_retry(&seeds, SEED_TIMEOUT, async |seeds| {
+            enroll_at(self, seeds, String::new()).await
+        })
+        .await?;
+        self.accept(enrolled, seeds)
+    }
+
+    /// Asks the seeds until one enrolls this node. Returns `None` if this node must bootstrap.
+    async fn discover(&self) -> anyhow::Result<Option<(Enrolled, Vec<String>)>> {
+        let (mut logged_at, mut obstacle_since) = (Instant::now(), None);
+        loop {
+            let (seeds, replies): (Vec<_>, Vec<_>) = ask_seeds(self.config, self.channels)
+                .await?
+                .into_iter()
+                .unzip();
+            let seeds_where = |is_meant: fn(Option<bool>) -> bool| -> Vec<String> {
+                let all = seeds.iter().zip(&replies);
+                let meant =
+                    all.filter(|(_, reply)| is_meant(reply.as_ref().map(|one| one.has_cluster)));
+                meant.map(|(seed, _)| seed.clone()).collect()
+            };
+            let step = self.discovery.own().decide(&replies)?;
+            let reason = match step {
+                Step::Bootstrap => return Ok(None),
+                Step::Join => {
+                    let members = seeds_where(|has_cluster| has_cluster == Some(true));
+                    match enroll_at(self, &members, String::new()).await {
+                        Err(error) if !is_refusal(&error) => {
+                            self.discovery.own().has_cluster = false;
+                            error.to_string()
+                        }
+                        enrolled => return Ok(Some((enrolled?, members))),
+                    }
+                }
+                Step::Wait(obstacle @ Obstacle::Silent) => {
+                    obstacle_since = None;
+                    let silent = seeds_where(|reply| reply.is_none()).join(", ");
+                    format!(
+                        "{obstacle}; no answer from {}",
+                        if silent.is_empty() {
+                            "a node found earlier"
+                        } else {
+                            &silent
+                        }
+                    )
+                }
+                // All seeds run, so only a slow start or a wrong configuration explains this.
+                Step::Wait(obstacle)
+                    if obstacle_since.get_or_insert_with(Instant::now).elapsed() > SEED_TIMEOUT =>
+                {
+                    bail!("no cluster has formed within {SEED_TIMEOUT:?}: {obstacle}")
+                }
+                Step::Wait(obstacle) => obstacle.to_string(),
+            };
+            if logged_at.elapsed() > WAITING_LOG_INTERVAL {
+                logged_at = Instant::now();
+                info!(reason, "waiting for a cluster");
+            }
+            self.activity.send_replace(reason);
+            tokio::time::sleep(DISCOVERY_INTERVAL).await;
+        }
+    }
+
+    /// Stores the certificate of the cluster that has enrolled this node.
+    fn accept(&self, enrolled: Enrolled, seeds: Vec<String>) -> anyhow::Result<Joined> {
         let Some(seeds) = seeds_in_region(self.config, &enrolled, seeds) else {
             bail!(
                 "the cluster has no region `{}`: correct cluster.region, or create the region with \
@@ -85,20 +169,6 @@ impl Membership<'_> {
             certificate,
             seeds,
         })
-    }
-
-    /// Enrolls, retrying while the seeds are unreachable, because nodes often start together.
-    async fn enroll_with_retry(&self, seeds: &[String]) -> anyhow::Result<Enrolled> {
-        let begun = Instant::now();
-        loop {
-            match enroll_at(self, seeds, String::new()).await {
-                Err(error) if !is_refusal(&error) && begun.elapsed() < SEED_TIMEOUT => {
-                    info!(%error, "waiting for a seed");
-                    tokio::time::sleep(SEED_RETRY_DELAY).await;
-                }
-                result => return result,
-            }
-        }
     }
 
     /// Checks compatibility with the other members, and restores a missing certificate.
@@ -191,6 +261,26 @@ impl Membership<'_> {
     }
 }
 
+/// Enrolls, retrying for `timeout` while the seeds are unreachable, because nodes often start
+/// together. Also returns the addresses of the seeds.
+pub(super) async fn enroll_with_retry(
+    seeds: &[String],
+    timeout: Duration,
+    enroll: impl AsyncFn(&[String]) -> anyhow::Result<Enrolled>,
+) -> anyhow::Result<(Enrolled, Vec<String>)> {
+    let begun = Instant::now();
+    loop {
+        let addresses = resolve_seeds(seeds).await;
+        match enroll(&addresses).await {
+            Err(error) if !is_refusal(&error) && begun.elapsed() < timeout => {
+                info!(%error, "waiting for a seed");
+                tokio::time::sleep(SEED_RETRY_DELAY).await;
+            }
+            result => return Ok((result?, addresses)),
+        }
+    }
+}
+
 /// Waits until one node accepts or refuses the enrollment, and returns that response. Returns a
 /// connection error only if no node is reachable.
 async fn first_response<T>(
@@ -250,6 +340,7 @@ pub(super) fn enroll_request(config: &Config, address: &str) -> EnrollRequest {
         node: config.node_id,
         region: config.region.clone(),
         config_hash: config.cluster.hash().to_vec().into(),
+        settings: config.cluster.describe(),
         version: software_version(),
         address: address.to_owned(),
         ..EnrollRequest::default()

@@ -1,9 +1,9 @@
 //! Binds the node's ports, and applies the connection limits of [`flotilla_net::tcp`].
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use axum::Router;
 use flotilla_config::{Config, Connectivity, NodeLimits, TurnConfig};
 use flotilla_media::path::FIXED;
@@ -32,7 +32,7 @@ pub(super) struct Ports {
 impl Ports {
     pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
         let tcp = |key: &str, address: SocketAddr| {
-            api::listen(address, false).with_context(|| taken("TCP", key, address))
+            api::listen(address, false).map_err(|error| cannot_open("TCP", key, address, &error))
         };
         let clients = ClientPorts::open(config)?;
         if let Some(warning) = config.shards_warning() {
@@ -40,9 +40,27 @@ impl Ports {
         }
         let further = secondary_addresses(&config.media_ips);
         let (mut media, mut secondary) = (Vec::new(), Vec::new());
-        for (shard, address) in config.media_bind().into_iter().enumerate() {
-            let (socket, waker) =
-                Socket::bind(address).with_context(|| taken("UDP", "rtc.udp_port", address))?;
+        let mut skipped = 0;
+        for (shard, mut address) in config.media_bind().into_iter().enumerate() {
+            let port = address.port();
+            let (socket, waker) = loop {
+                address.set_port(port.saturating_add(skipped));
+                let has_next = config
+                    .addresses
+                    .udp_range
+                    .is_some_and(|(_, last)| address.port() < last);
+                match Socket::bind(address) {
+                    // The OS also takes ports for outgoing sockets from LiveKit's usual range.
+                    Err(error) if has_next && error.kind() == io::ErrorKind::AddrInUse => {
+                        skipped += 1
+                    }
+                    bound => {
+                        break bound.map_err(|error| {
+                            cannot_open("UDP", "rtc.udp_port", address, &error)
+                        })?;
+                    }
+                }
+            };
             if config.floating.is_some() || !further.is_empty() {
                 socket.allow_secondary()?;
             }
@@ -51,7 +69,7 @@ impl Ports {
                 let further = Socket::bind_secondary(address, local);
                 secondary.push((
                     shard,
-                    further.with_context(|| taken("UDP", "rtc.udp_port", address))?,
+                    further.map_err(|error| cannot_open("UDP", "rtc.udp_port", address, &error))?,
                 ));
             }
             media.push((socket, waker));
@@ -101,11 +119,20 @@ pub(super) const fn covers(bound: IpAddr, ip: IpAddr) -> bool {
     bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
 }
 
-pub(super) fn taken(kind: &str, key: &str, address: SocketAddr) -> String {
-    format!(
-        "{kind} port {address} cannot be opened: is another process using it? \
-         Stop that one, or set `{key}` to a free port"
-    )
+/// Explains why the port of configuration key `key` cannot be opened.
+pub(super) fn cannot_open(
+    kind: &str,
+    key: &str,
+    address: SocketAddr,
+    error: &io::Error,
+) -> anyhow::Error {
+    let remedy = match error.kind() {
+        io::ErrorKind::AddrInUse => format!("is another process using it? Stop that one, or set `{key}` to a free port"),
+        io::ErrorKind::PermissionDenied => format!("ports below 1024 need CAP_NET_BIND_SERVICE. Grant it, or set `{key}` to a higher port"),
+        io::ErrorKind::AddrNotAvailable => "this host does not have that address. Correct the bind address; behind NAT, set rtc.node_ip instead".to_owned(),
+        _ => format!("check `{key}`"),
+    };
+    anyhow::anyhow!("{kind} port {address} cannot be opened ({error}): {remedy}")
 }
 
 /// Connection and memory limits of the TCP ports.

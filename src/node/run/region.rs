@@ -19,7 +19,6 @@ use flotilla_model::room::RoomOptions;
 use flotilla_raft::Group;
 use flotilla_raft::interval::aligned_interval;
 use flotilla_signal::config::{SessionConfig, SessionLimits};
-use flotilla_signal::token::Keys;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{ClientRuntime, Media, Member, Start, Tasks, halted};
@@ -31,7 +30,7 @@ use crate::control::regions::RegionLeader;
 use crate::control::{
     Follower, detector, detours, drain, floating_ip, orphans, rebalance, register,
 };
-use crate::mesh::{FORMATS, REMOTE_FAILURE_TIMEOUT};
+use crate::mesh::{FORMATS, Mesh, REMOTE_FAILURE_TIMEOUT};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 use crate::session::Sessions;
@@ -89,7 +88,12 @@ impl Region {
             metrics: metrics.clone(),
         };
         tasks.spawn(follower.run());
-        tasks.spawn(observe(group.clone(), shards.clone(), metrics.clone()));
+        tasks.spawn(observe(
+            group.clone(),
+            member.mesh.clone(),
+            shards.clone(),
+            metrics.clone(),
+        ));
         let overloaded = Arc::new(AtomicBool::new(false));
         let (tracks_max, rate_max) = (config.limit.num_tracks, config.limit.bytes_per_sec);
         if tracks_max > 0 || rate_max > 0 {
@@ -98,6 +102,7 @@ impl Region {
         }
 
         let record = record(start, &shards);
+        start.set_activity("it waits for a majority of the voters");
         tokio::select! {
             registered = register::register(group, record.clone()) => registered?,
             reason = group.stopped() => return Err(halted(&reason)),
@@ -328,7 +333,12 @@ async fn infallible(part: impl Future<Output = ()>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> anyhow::Result<()> {
+async fn observe(
+    group: Group,
+    mesh: Mesh,
+    shards: Arc<Shards>,
+    metrics: Arc<Metrics>,
+) -> anyhow::Result<()> {
     let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
     loop {
         interval.tick().await;
@@ -349,13 +359,19 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
         metrics.observe_regions(&group.state());
         metrics.services.observe(group.time(), &group.state());
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
+        let mut links = Vec::new();
         for shard in shards.handles() {
             if let Some(view) = shard.inspect().await {
                 for (_, path) in &view.paths {
                     *paths.entry(path.kind.name()).or_insert(0) += 1;
                 }
+                links.extend(view.stats.router.links);
             }
         }
+        let is_running = |node| mesh.is_alive(node, OBSERVE_INTERVAL);
+        shards
+            .relay_health()
+            .sample(Instant::now(), &group.state(), &links, is_running);
         for (kind, count) in paths {
             metrics.paths.with_label_values(&[kind]).set(count);
         }
@@ -405,15 +421,10 @@ fn write_rates(config: &Config) -> WriteRates {
 
 fn session_config(start: &Start) -> SessionConfig {
     let config = &start.config;
-    let keys = config
-        .keys
-        .iter()
-        .map(|key| (key.key.clone(), key.secret.clone()))
-        .collect();
     let (room, limit) = (&config.cluster.room, &config.cluster.limit);
     let unlimited = |bytes: usize| if bytes == 0 { usize::MAX } else { bytes };
     let optional = |count: usize| u32::try_from(count).ok().filter(|count| *count > 0);
-    let defaults = SessionConfig::new(NodeId(config.node_id), Keys::new(keys));
+    let defaults = SessionConfig::new(NodeId(config.node_id), start.keys.clone());
     SessionConfig {
         region: config.region.clone(),
         ice_servers: config.connectivity.ice_servers(&start.addresses.fixed),

@@ -26,8 +26,6 @@ const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for sessions to end at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long clients get to reconnect elsewhere before this node declares itself lost.
-const REJOIN_GRACE: Duration = Duration::from_millis(1500);
 
 impl Node {
     /// Stops gracefully: moves clients to other nodes and transfers Raft leadership.
@@ -35,6 +33,7 @@ impl Node {
         info!(node = %self.id, "stopping");
         self.open.store(false, Ordering::Relaxed);
         self.drain().await;
+        self.hand_over_remaining().await;
         let begun = Instant::now();
         // Wait for the sessions of moved participants, which end when they receive the move event.
         while self.hub.session_count() > 0
@@ -49,7 +48,7 @@ impl Node {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.wait_for_proxied_paths().await;
-        self.hand_over_remaining().await;
+        self.declare_stopped().await;
         // Clients of other nodes may still use this node's TURN server. Keep forwarding their
         // packets while their homes ask them to resume.
         self.wait_for_proxied_paths().await;
@@ -83,7 +82,7 @@ impl Node {
             .group
             .propose_within(new_request(), draining, Duration::from_secs(2));
         if let Err(error) = proposal.await {
-            warn!(%error, "this node stops without moving its participants");
+            warn!(%error, "cannot commit the drain, so this node stops without moving its participants");
             return;
         }
         // The drain moves sessions at a fixed rate, so the timeout grows with their number.
@@ -92,7 +91,11 @@ impl Node {
         if self.hub.has_recent_takeovers(RESUME_SETTLE) {
             timeout += RESUME_SETTLE;
         }
-        let timeout = timeout.min(self.config.drain_timeout);
+        // A client needs this long after a resume here, before it is asked again and has moved.
+        let move_time = RESUME_SETTLE + drain::RETRY_INTERVAL + DRAIN_GRACE;
+        let refuse_after = self.config.drain_timeout.saturating_sub(move_time);
+        let refuse_after = refuse_after.max(self.config.drain_notice / 2);
+        let mut resumed = self.hub.sessions_resumed();
         // Moving participants needs a Raft leader with a quorum, so track when one was last seen.
         let mut leader_seen_at = Instant::now();
         while !is_empty() {
@@ -100,11 +103,25 @@ impl Node {
                 leader_seen_at = Instant::now();
             }
             if self.is_alone() || leader_seen_at.elapsed() > LEADERLESS_TIMEOUT {
-                warn!("no other node can take participants any more");
+                warn!(
+                    "the drain ends early, because no other node with a quorum can take participants"
+                );
                 return;
             }
-            if begun.elapsed() > timeout {
-                warn!("drain timed out");
+            // A load balancer that has not noticed the drain leads clients back here. Ask them again.
+            if std::mem::replace(&mut resumed, self.hub.sessions_resumed()) != resumed {
+                timeout = timeout.max(begun.elapsed() + move_time);
+            }
+            // An SDK that loses its node right after a resume rejoins, so accept no resume that late.
+            if begun.elapsed() > refuse_after {
+                self.stop_client_ports.send_replace(());
+            }
+            if begun.elapsed() > timeout.min(self.config.drain_timeout) {
+                let sessions = self.hub.session_count();
+                warn!(
+                    sessions,
+                    "clients did not move in time, and resume as after a crash; check that load balancers use /readyz"
+                );
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -141,22 +158,32 @@ impl Node {
         info!("stopping while paths are still proxied");
     }
 
-    /// Waits briefly for the remaining participants to move, then declares this node lost so that
-    /// other nodes take them over. Does nothing if no other node can serve them.
+    /// Lets the clients that the drain has not moved resume as after a crash: this node refuses
+    /// connections, and their participants get new homes.
     async fn hand_over_remaining(&self) {
-        if !drain::has_successor(&self.group.state(), self.id) {
-            return;
+        let state = self.group.state();
+        if !drain::is_empty(&state, self.id) && drain::has_successor(&state, self.id) {
+            self.stop_client_ports.send_replace(());
+            self.declare_stopped().await;
         }
-        let begun = Instant::now();
-        while !drain::is_empty(&self.group.state(), self.id) && begun.elapsed() < REJOIN_GRACE {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+
+    /// Declares this node lost, unless it is already, or no other node can serve its participants.
+    async fn declare_stopped(&self) {
+        let state = self.group.state();
+        let is_lost = state
+            .nodes
+            .get(&self.id)
+            .is_some_and(|own| own.state.is_lost());
+        if is_lost || !drain::has_successor(&state, self.id) {
+            return;
         }
         let lost = Command::node_lost(self.id, self.boot, LossCause::Stopped);
         let proposal = self
             .group
             .propose_within(new_request(), lost, Duration::from_secs(2));
         if let Err(error) = proposal.await {
-            warn!(%error, "participants of this node remain in the log for a while");
+            warn!(%error, "cannot commit that this node has stopped; the others detect its exit themselves");
         }
     }
 }

@@ -127,7 +127,7 @@ impl Sessions {
         {
             return None;
         }
-        info!(%room, participant = %sid, %former, "taking a session over");
+        info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
         let restored = self.takeover.adopt_restored(sid);
         let mut task = self.task(session, single, inbox.clone());
         task.shard = self.shards.assign(task.session.room(), shard);

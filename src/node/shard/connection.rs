@@ -28,9 +28,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// outlasts the packet forwarding by a previous home after a takeover.
 const UNOWNED_TIMEOUT: Duration = Duration::from_secs(20);
 /// `TCP_USER_TIMEOUT`: how long the kernel waits for a client to acknowledge or read data.
+#[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(15);
 /// `TCP_NOTSENT_LOWAT`: the maximum unsent bytes in the kernel. The limit is small, because the
 /// shard can drop stale packets only from its own queue.
+#[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 8 * 1024;
 
 /// Callback for a client's datagram. The arguments are the network path, the destination node if
@@ -109,6 +111,7 @@ impl Connection {
         protocol: Protocol,
         unread: Vec<u8>,
     ) -> Box<Self> {
+        #[cfg(target_os = "linux")]
         if let Transport::Tcp { socket, .. } = &transport {
             // Ignore errors: without these socket options, stale video only queues longer and a
             // dead client is detected later.

@@ -149,6 +149,6 @@ pub fn authorization(
     token::create(
         claims,
         key,
-        config.keys.secret(key).ok_or(TokenError::UnknownKey)?,
+        &config.keys.secret(key).ok_or(TokenError::UnknownKey)?,
     )
 }

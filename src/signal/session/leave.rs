@@ -219,7 +219,7 @@ impl Live {
         claims.attributes.remove(JOB_ATTRIBUTE);
         let video = claims.video.get_or_insert_default();
         (video.room, video.room_admin) = (name.to_string(), false);
-        let token = token::create(claims, key, secret).unwrap_or_default();
+        let token = token::create(claims, &key, &secret).unwrap_or_default();
         // Also send `RefreshToken`, because SDKs built on LiveKit's Rust SDK ignore the token in
         // `RoomMoved` when they reconnect.
         core.reply(Message::RefreshToken(token.clone()));

@@ -174,7 +174,7 @@ impl Live {
     /// Forces a full reconnect after SDP negotiation failed.
     pub(super) fn handle_description_refused(&mut self, core: &mut Core, reason: &str) -> Flow {
         core.discards.malformed_descriptions += 1;
-        tracing::warn!(room = %core.room, participant = %core.sid, reason, "description refused");
+        tracing::warn!(room = %core.room, participant = %core.sid, reason, "refused the client's SDP");
         leave::force_reconnect(core, LeaveReason::StateMismatch)
     }
 }

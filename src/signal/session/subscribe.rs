@@ -531,7 +531,10 @@ impl Live {
         let command = Command::SetSubscriptionPermission {
             room: core.room.clone(),
             identity: core.identity.clone(),
-            permission: convert::subscription_permission(request, &self.room),
+            permission: convert::subscription_permission(request, &self.room, |sid| {
+                let sender = self.introduced().find(|info| info.sid == sid)?;
+                Some(sender.identity.into())
+            }),
         };
         core.propose(command, Purpose::SubscriptionPermission);
     }

@@ -483,7 +483,7 @@ impl Live {
         }
         claims.rejoins = Some(self.me.presence.rejoins);
         claims.viewer = self.viewer_claim(core);
-        match token::create(claims, key, secret) {
+        match token::create(claims, &key, &secret) {
             Ok(token) => core.reply(Message::RefreshToken(token)),
             Err(error) => tracing::error!(%error, "cannot refresh the client's token"),
         }

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 from backend import restart, server_api, signed
 from balancer import Balancer
-from cluster import ROOT, Cluster, binary, free_port
+from cluster import ROOT, Cluster, binary, free_port, free_udp_ports
 from livekit import api, rtc
 from media import Client, draw_counter, together, token, until
 
@@ -195,16 +195,20 @@ def started_like_livekit(cluster, flags):
 def test_livekit_config_file_and_flags_start_a_node():
     cluster = Cluster(nodes=1)
     node = cluster.node(1)
-    node.config.write_text("keys: {devkey: secret}\nrtc: {use_external_ip: true, port_range_start: 50000}\n")
-    assert "rtc.use_external_ip: a node does not discover" in cluster.cli("config", "check", str(node.config)).stdout
+    first = free_udp_ports(2)
+    media = f"port_range_start: {first}, port_range_end: {first + 1}"
+    node.config.write_text(f"keys: {{devkey: secret}}\nredis: {{address: 'localhost:6379'}}\nrtc: {{{media}}}\n")
+    checked = cluster.cli("config", "check", str(node.config)).stdout
+    assert "redis" in checked and "port_range" not in checked
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
-    assert "cluster init" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
+    assert "cluster.bootstrap_expect" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
     # Start twice, to check that the node also starts from an existing data directory.
     for _ in range(2):
         with started_like_livekit(cluster, flags):
             (warning,) = [text for text in node.log.read_text().splitlines() if "no effect" in text]
-            assert all(key in warning for key in ("rtc.use_external_ip", "rtc.port_range_start", "audio"))
+            assert "redis" in warning and "audio" in warning and "port_range" not in warning
+            assert f"udp_ports=[{first}" in node.log.read_text()
     cluster.check_logs()
 
 
@@ -220,5 +224,5 @@ def test_livekit_command_line_flags_for_api_keys_region_and_turn_are_accepted(tm
             rooms = cluster.post(1, "/twirp/livekit.RoomService/ListRooms", {}, signed(video={"roomList": True}))
             assert asyncio.run(rooms)[0] == 200
             nodes = cluster.cli("admin", "--address", cluster.node(1).admin_address, "--json", "nodes").stdout
-            assert '"fra"' in nodes and "127.0.0.9" in nodes
+            assert '"fra"' in nodes and "media_addresses=[127.0.0.9" in cluster.node(1).log.read_text()
     cluster.check_logs()

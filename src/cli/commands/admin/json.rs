@@ -42,6 +42,8 @@ pub(super) fn status(view: &StatusView) -> Value {
         .collect();
     let asked = view.status.position.map(|position| position.node);
     json!({
+        "health": name(view.status.health().as_str_name(), "HEALTH_"),
+        "problems": view.status.problems,
         "cluster": group.cluster,
         "group": group.group,
         "node": asked,

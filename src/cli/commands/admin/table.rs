@@ -70,7 +70,13 @@ pub(super) fn status(view: &StatusView) -> String {
     let group = view.group();
     let index = |id: Option<proto::LogId>| or_unknown(id.map(|id| id.index));
     let position = view.status.position.unwrap_or_default();
-    let mut text = String::new();
+    let voters = group.members.iter().filter(|member| member.voter).count();
+    let summary = match view.status.problems.join("; ") {
+        none if none.is_empty() => format!("{} nodes, of which {voters} vote", group.members.len()),
+        problems => problems.replace(char::is_control, " "),
+    };
+    let health = name(view.status.health().as_str_name(), "HEALTH_");
+    let mut text = format!("{health}: {summary}\n\n");
     let mut line = |what: &str, value: &str| {
         let _ = writeln!(text, "{what:<10}{value}");
     };

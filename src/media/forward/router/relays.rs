@@ -44,7 +44,7 @@ impl Router {
         if link.is_removed {
             return Err(Discard::UnknownLink);
         }
-        let plain = link.open(now, bytes)?;
+        let plain = link.open(bytes)?;
         match message::parse(plain)? {
             Message::Media(media, payload) => {
                 self.receive_relayed(now, node, &media, payload, wire)

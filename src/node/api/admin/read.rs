@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_model::cluster::NodeState;
 use flotilla_model::encoding::state_hash;
 use flotilla_model::id::{NodeId, RoomName};
 use flotilla_model::room::Room;
@@ -15,13 +16,47 @@ use super::relay_stats::LiveRelayStats;
 use super::service::{AdminService, required};
 use super::{convert, proto};
 use crate::mesh::proto::PathInUse;
+use crate::proposal::can_change;
 use crate::takeover::history::TakeoverRecord;
 
+/// How long `GetStatus` waits for a quorum to confirm the leader.
+const QUORUM_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
+const NO_QUORUM: &str = "this node reaches no leader with a majority of the voters, so the data below \
+    may be old: start the missing voters, and check their cluster ports";
+
 impl AdminService {
-    pub(super) fn status(&self) -> proto::GetStatusResponse {
+    pub(super) async fn status(&self) -> proto::GetStatusResponse {
+        let group = &self.context.group;
+        let has_quorum = can_change(&group.status())
+            && matches!(
+                tokio::time::timeout(QUORUM_WAIT, group.read()).await,
+                Ok(Ok(_))
+            );
+        let (status, state) = (group.status(), group.state());
+        let absent = status.members.iter().filter_map(|member| {
+            let id = member.node;
+            match state.nodes.get(&id).map(|node| node.state) {
+                None => Some(format!("node {id} has not finished its start")),
+                Some(NodeState::Lost { .. }) => Some(format!(
+                    "node {id} is lost: start it again, or run `flotilla cluster remove {id}`"
+                )),
+                Some(_) => None,
+            }
+        });
+        let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
+        let health = if !has_quorum {
+            problems = vec![NO_QUORUM.to_owned()];
+            proto::Health::Unavailable
+        } else if problems.is_empty() {
+            proto::Health::Healthy
+        } else {
+            proto::Health::Degraded
+        };
         proto::GetStatusResponse {
             position: self.position_now(),
-            groups: vec![group_status(&self.context.group.status())],
+            groups: vec![group_status(&status)],
+            health: health.into(),
+            problems,
         }
     }
 

@@ -168,9 +168,10 @@ impl Poster {
         body: Vec<u8>,
     ) -> Result<response::Parts, PostError> {
         let config = &self.sessions.config;
+        let first = config.keys.first();
         let key = [&*receiver.api_key, &self.config.api_key]
             .into_iter()
-            .chain(config.keys.first().map(|(key, _)| key))
+            .chain(first.as_ref().map(|(key, _)| key.as_str()))
             .find(|key| !key.is_empty())
             .unwrap_or_default();
         let token = webhook::authorization(&body, key, config, UnixMillis(wall_clock_ms()))

@@ -313,9 +313,21 @@ fn init_collision_establishes_the_association() {
     link.server
         .restore_channels(&[(Channel::Reliable, 2)], None);
     link.server.begin(link.now);
+    // Both handshakes complete, and the second association replaces the first.
+    link.run(Duration::from_secs(2), |link| {
+        link.opened == [Channel::Reliable; 2]
+    });
+    link.exchange_messages();
+}
+
+#[test]
+fn channels_stay_open_if_the_client_starts_the_new_association_itself() {
+    let mut link = Link::new();
+    link.replace_server();
     link.run(Duration::from_secs(2), |link| {
         link.opened == [Channel::Reliable]
     });
+    link.server.begin(link.now);
     link.exchange_messages();
 }
 

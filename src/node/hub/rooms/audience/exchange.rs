@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use flotilla_control::audience::reports::{INTERVAL, recipients};
 use flotilla_control::audience::webhooks::{Change, Presence, Process};
 use flotilla_control::audience::{Arrival, IdentityHash};
+use flotilla_control::drain;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
@@ -23,8 +24,6 @@ use crate::receipt::Receipt;
 const LINGER: Duration = Duration::from_secs(20);
 /// Minimum interval between two counts that the sessions are told.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after which a drain asks a viewer again to resume elsewhere.
-const DRAIN_RETRY: Duration = Duration::from_secs(10);
 /// Size above which the changes for a standby are split into several frames, in bytes.
 const BACKUP_BYTES_MAX: usize = 256 << 10;
 
@@ -97,7 +96,8 @@ impl Rooms {
         let count = viewers.saturating_add(room.participants.counts().seats);
         let (announced, at) = audience.announced;
         let is_over = room.audience_nodes().is_empty() && audience.reports.is_empty();
-        if count != announced && (at + COUNT_INTERVAL <= now || announced == 0 || is_over) {
+        let is_due = at + COUNT_INTERVAL <= now || announced == 0 || is_over;
+        if is_due && (audience.reports.take_changed() || count != announced) {
             audience.announced = (count, now);
             for inbox in local.inboxes() {
                 inbox.deliver(Message::Refresh(Arc::clone(room), viewers));
@@ -177,7 +177,10 @@ impl Rooms {
             let viewers = audience
                 .into_iter()
                 .flat_map(|one| one.viewers.values_mut());
-            let due = viewers.filter(|one| one.drained_at.is_none_or(|at| at + DRAIN_RETRY <= now));
+            let due = viewers.filter(|one| {
+                one.drained_at
+                    .is_none_or(|at| at + drain::RETRY_INTERVAL <= now)
+            });
             for viewer in due.take(count - asked) {
                 viewer.drained_at = Some(now);
                 viewer

@@ -1,0 +1,77 @@
+# Three nodes and a load balancer on one host. docs/deployment.md shows how to write the `.env` file.
+name: flotilla
+
+x-environment: &environment
+  LIVEKIT_KEYS: "${API_KEY:?set it in .env}: ${API_SECRET:?set it in .env}"
+  FLOTILLA_CLUSTER_SECRET: ${CLUSTER_SECRET:?set it in .env}
+  FLOTILLA_CLUSTER_SEEDS: n1:7890,n2:7890,n3:7890
+  FLOTILLA_CLUSTER_BOOTSTRAP_EXPECT: 3
+  FLOTILLA_RTC_SHARDS: 1
+  FLOTILLA_RTC_NODE_IP: ${HOST_IP:?set it in .env to the address at which clients reach this host}
+
+x-node: &node
+  image: flotilla:0.1.0
+  pull_policy: never
+  command: [start]
+  restart: unless-stopped
+  # A stop takes up to `drain.timeout` (30 s) and ten more seconds.
+  stop_grace_period: 45s
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  ulimits: { nofile: 65536 }
+  healthcheck:
+    # Status 2 is a degraded cluster, which still serves calls.
+    test: flotilla cluster status || test $$? = 2
+    interval: 10s
+
+# The nodes share the host's address, so each has its own media port.
+services:
+  n1:
+    <<: *node
+    build: { context: .., dockerfile: deploy/Dockerfile }
+    environment:
+      <<: *environment
+      FLOTILLA_CLUSTER_ADVERTISE: n1:7890
+      FLOTILLA_RTC_UDP_PORT: 7882
+      FLOTILLA_RTC_TCP_PORT: 7882
+    ports: ["7882:7882/udp", "7882:7882/tcp"]
+    volumes: ["n1:/var/lib/flotilla"]
+  n2:
+    <<: *node
+    environment:
+      <<: *environment
+      FLOTILLA_CLUSTER_ADVERTISE: n2:7890
+      FLOTILLA_RTC_UDP_PORT: 7883
+      FLOTILLA_RTC_TCP_PORT: 7883
+    ports: ["7883:7883/udp", "7883:7883/tcp"]
+    volumes: ["n2:/var/lib/flotilla"]
+  n3:
+    <<: *node
+    environment:
+      <<: *environment
+      FLOTILLA_CLUSTER_ADVERTISE: n3:7890
+      FLOTILLA_RTC_UDP_PORT: 7884
+      FLOTILLA_RTC_TCP_PORT: 7884
+    ports: ["7884:7884/udp", "7884:7884/tcp"]
+    volumes: ["n3:/var/lib/flotilla"]
+  balancer:
+    image: caddy:2
+    restart: unless-stopped
+    ports: ["7880:7880"]
+    configs: [{ source: balancer, target: /etc/caddy/Caddyfile }]
+
+configs:
+  balancer:
+    content: |
+      :7880 {
+        reverse_proxy n1:7880 n2:7880 n3:7880 {
+          lb_policy least_conn
+          lb_try_duration 3s
+          fail_duration 2s
+          health_uri /readyz
+          health_interval 500ms
+        }
+      }
+
+volumes: { n1: {}, n2: {}, n3: {} }

@@ -1,0 +1,47 @@
+#!/usr/bin/env bash
+# Builds a Debian package from a `flotilla` binary for this machine, and prints the package's path.
+#
+#   deploy/debian/build.sh BINARY FOLDER
+set -euo pipefail
+umask 022
+binary=$(realpath "${1:?name the binary}")
+folder=$(realpath "${2:?name the output folder}")
+cd "$(dirname "$0")"
+root=$(mktemp -d)
+trap 'rm -rf "$root"' EXIT
+chmod 755 "$root"
+
+install -D "$binary" "$root/usr/bin/flotilla"
+install -D -m 644 -t "$root/etc/flotilla" flotilla.yaml
+install -D -m 644 -t "$root/lib/systemd/system" flotilla.service
+install -D -m 644 ../../LICENSE "$root/usr/share/doc/flotilla/copyright"
+install -D -m 644 -t "$root/usr/share/doc/flotilla/examples" ../balancers/*
+install -D -t "$root/DEBIAN" postinst prerm postrm
+for pair in bash:bash-completion/completions/flotilla zsh:zsh/vendor-completions/_flotilla \
+  fish:fish/vendor_completions.d/flotilla.fish; do
+  file=$root/usr/share/${pair#*:}
+  mkdir -p "$(dirname "$file")"
+  "$binary" completion "${pair%:*}" >"$file"
+done
+
+version=$("$binary" --version | awk '{ print $2 }')
+architecture=$(dpkg --print-architecture)
+glibc=$(objdump --private-headers "$binary" | sed -n 's/.*GLIBC_\([0-9.]*\)$/\1/p' | sort --version-sort | tail -1)
+echo /etc/flotilla/flotilla.yaml >"$root/DEBIAN/conffiles"
+cat >"$root/DEBIAN/control" <<CONTROL
+Package: flotilla
+Version: $version
+Architecture: $architecture
+Maintainer: ${MAINTAINER:-Flotilla maintainers <flotilla@example.org>}
+Installed-Size: $(du --summarize --apparent-size -k "$root" | cut -f1)
+Depends: libc6${glibc:+ (>= $glibc)}, libgcc-s1, passwd
+Recommends: ca-certificates
+Section: net
+Priority: optional
+Description: WebRTC media server cluster for LiveKit's SDKs
+ Flotilla is an SFU that runs as a cluster. A call continues when a node dies.
+CONTROL
+
+package=$folder/flotilla_${version}_$architecture.deb
+dpkg-deb --root-owner-group --build "$root" "$package" >/dev/null
+echo "$package"

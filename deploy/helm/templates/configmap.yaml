@@ -1,0 +1,16 @@
+{{- $cluster := dict
+  "seeds" (list (printf "%s:7890" (include "flotilla.peers" .)))
+  "bootstrap_expect" (int .Values.replicaCount)
+  "secret_file" "/etc/flotilla/secrets/cluster.secret"
+  "data_dir" "/var/lib/flotilla/data"
+}}
+{{- $admin := dict "token_file" "/etc/flotilla/secrets/admin.token" }}
+{{- $fixed := dict "key_file" "/etc/flotilla/secrets/keys.yaml" "cluster" $cluster "admin" $admin -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "flotilla.name" . }}
+  labels: {{- include "flotilla.labels" . | nindent 4 }}
+data:
+  flotilla.yaml: |
+    {{- mergeOverwrite (deepCopy .Values.config) $fixed | toYaml | nindent 4 }}

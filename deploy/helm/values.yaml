@@ -1,0 +1,56 @@
+# Three nodes vote, and further ones are learners. Remove a node from the cluster before you scale down.
+replicaCount: 3
+
+image:
+  # No image is published. Build deploy/Dockerfile, and push it to your registry.
+  repository: flotilla
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# A Secret with the entries `keys.yaml`, `cluster.secret` and `admin.token`. Without it, the chart generates one.
+# Set it for `helm template` and Argo CD. They cannot read the generated Secret, and would replace its values.
+existingSecret: ""
+
+# Clients send media directly to a pod. Turn this off only if they can reach pod addresses.
+hostNetwork: true
+clusterDomain: cluster.local
+
+# Any keys of docs/config.md. The chart sets the seeds, addresses, data directory and secret files.
+config:
+  port: 7880
+  rtc:
+    tcp_port: 7881
+    # A node uses one port per core.
+    udp_port: 7882-7897
+    use_external_ip: true
+
+# The Service for signalling and the server API. Point your Ingress or Gateway at it.
+service:
+  type: ClusterIP
+  port: 80
+  annotations: {}
+
+storage:
+  size: 10Gi
+  # The default is the cluster's default class. Each commit waits for this disk.
+  className: ""
+
+# `required` keeps pods on separate machines. `preferred` permits sharing one, without `hostNetwork`.
+antiAffinity: required
+
+# A stop takes up to `drain.timeout` (30 s) and ten more seconds.
+terminationGracePeriodSeconds: 45
+
+# A CPU limit would throttle the media threads.
+resources:
+  requests: { cpu: 500m, memory: 512Mi }
+
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+# For example, certificates for `tls` or `cluster.tls`.
+extraVolumes: []
+extraVolumeMounts: []
+extraEnv: []

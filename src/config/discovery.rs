@@ -1,0 +1,141 @@
+//! The keys with which the nodes of a cluster find each other, and LiveKit's `redis` section.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde_norway::Value;
+
+use super::{ClusterConfig, ConfigError};
+
+/// Checks the seeds, and that they can amount to `cluster.bootstrap_expect` nodes.
+pub(crate) fn check_seeds(seeds: &[String], expect: Option<u32>) -> Result<(), ConfigError> {
+    for seed in seeds {
+        let authority = seed.parse::<http::uri::Authority>().ok();
+        if authority.is_none_or(|one| one.port_u16().is_none() || one.host().is_empty()) {
+            let reason = format!("`{seed}` is not host:port; the default cluster port is 7890");
+            return Err(ConfigError::value("cluster.seeds", reason));
+        }
+    }
+    let is_address = |seed: &String| seed.parse::<SocketAddr>().is_ok();
+    let reason = match expect {
+        Some(0) => "must be at least 1; remove the key if this node only joins".to_owned(),
+        Some(expect) if seeds.iter().all(is_address) && seeds.len() < expect as usize => format!(
+            "is {expect}, but cluster.seeds names {} nodes: list the cluster address of every node",
+            seeds.len()
+        ),
+        _ => return Ok(()),
+    };
+    Err(ConfigError::value("cluster.bootstrap_expect", reason))
+}
+
+/// Returns a Redis server on another host that the configuration names.
+pub(crate) fn remote_redis(root: &Value) -> Option<String> {
+    let redis = root.get("redis")?;
+    let lists = ["sentinel_addresses", "cluster_addresses"].map(|key| redis.get(key));
+    let listed = lists.into_iter().flatten().flat_map(|value| match value {
+        Value::Sequence(list) => list.as_slice(),
+        one => std::slice::from_ref(one),
+    });
+    let mut servers = redis
+        .get("address")
+        .into_iter()
+        .chain(listed)
+        .filter_map(Value::as_str);
+    let is_local = |server: &str| {
+        let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        matches!(host, "" | "localhost") || ip.is_ok_and(|ip| ip.is_loopback())
+    };
+    servers.find(|server| !is_local(server)).map(str::to_owned)
+}
+
+impl ClusterConfig {
+    /// Returns one line per setting, such as `room.empty_timeout: 300`, for naming a mismatch.
+    #[must_use]
+    pub fn describe(&self) -> Vec<String> {
+        let (text, mut section) = (format!("{self:#?}"), "cluster");
+        let mut lines = Vec::new();
+        for line in text
+            .lines()
+            .skip(1)
+            .map(|line| line.trim().trim_end_matches(','))
+        {
+            match line.split_once(": ") {
+                Some((name, value)) if value.ends_with('{') => section = name,
+                Some(_) => lines.push(format!("{section}.{line}")),
+                None => section = "cluster",
+            }
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Config;
+
+    fn load(text: &str) -> Result<Config, String> {
+        Config::load(None, Some(text), &[], |_| None).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn only_a_redis_server_on_another_host_implies_several_nodes() {
+        for (redis, remote) in [
+            ("{}", None),
+            ("{ address: 'localhost:6379' }", None),
+            ("{ address: '[::1]:6379' }", None),
+            ("{ address: 'redis:6379' }", Some("redis:6379")),
+            (
+                "{ sentinel_addresses: ['10.0.0.1:26379'] }",
+                Some("10.0.0.1:26379"),
+            ),
+        ] {
+            let config = load(&format!("redis: {redis}")).expect("is valid");
+            assert_eq!(config.remote_redis.as_deref(), remote);
+        }
+    }
+
+    #[test]
+    fn bootstrap_expect_needs_enough_seeds() {
+        let cluster = |text| load(&format!("cluster: {{ bootstrap_expect: 3, {text} }}"));
+        assert!(cluster("seeds: ['all:7890']").is_ok());
+        for seeds in ["", "seeds: ['10.0.0.1:7890', '10.0.0.2:7890']"] {
+            assert!(cluster(seeds).is_err_and(|text| text.contains("list the cluster address")));
+        }
+        assert!(cluster("seeds: [all]").is_err_and(|text| text.contains("not host:port")));
+    }
+
+    #[test]
+    fn settings_are_described_by_their_keys() {
+        let lines = load("room: { empty_timeout: 7 }")
+            .expect("is valid")
+            .cluster
+            .describe();
+        for line in ["cluster.voters: 3", "room.empty_timeout: 7"] {
+            assert!(lines.iter().any(|one| one == line), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn variables_of_a_kubernetes_service_set_no_key() {
+        let variable = |name: &str| (name == "FLOTILLA_PORT").then(|| "tcp://10.0.0.1:80".into());
+        assert_eq!(
+            Config::load(None, None, &[], variable)
+                .expect("is valid")
+                .port,
+            7880
+        );
+    }
+
+    #[test]
+    fn example_secrets_are_refused() {
+        for text in [
+            "keys: { key: your-long-api-secret }",
+            "cluster: { secret: REPLACE-ME-with-a-secret }",
+        ] {
+            assert!(
+                load(text).is_err_and(|text| text.contains("example")),
+                "{text}"
+            );
+        }
+    }
+}

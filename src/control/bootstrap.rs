@@ -1,0 +1,131 @@
+//! Decides whether a node with an empty data directory joins a cluster, bootstraps one, or waits.
+//!
+//! The node asks every address of its seeds for an [`Announcement`]. It bootstraps only if all of
+//! them answer, none has a cluster, all have found the same nodes, and its own id is the lowest.
+//! A node's set of found nodes only grows, so two nodes never pass this test for different sets.
+//! `node/run/discovery.rs` performs the I/O. See `docs/adr/2026-12-30-bootstrap.md`.
+
+use std::collections::BTreeSet;
+
+use flotilla_model::id::{BootId, NodeId};
+use thiserror::Error;
+
+/// What a node tells the nodes that have it as a seed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Announcement {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's process.
+    pub boot: BootId,
+    /// The node's `cluster.bootstrap_expect`, or 0 if it has none.
+    pub expect: u32,
+    /// Whether the node is in a cluster, or is about to enter one.
+    pub has_cluster: bool,
+    /// The nodes that it has found through its seeds.
+    pub found: BTreeSet<NodeId>,
+}
+
+/// The next step of a node without a cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Join the cluster of the seeds that have one.
+    Join,
+    /// Create a cluster.
+    Bootstrap,
+    /// Ask the seeds again.
+    Wait(Obstacle),
+}
+
+/// Why a node neither joins nor bootstraps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum Obstacle {
+    /// A seed may have a cluster, or be about to bootstrap one.
+    #[error("every seed must answer before a cluster is bootstrapped")]
+    Silent,
+    /// The seeds are fewer than `cluster.bootstrap_expect`.
+    #[error(
+        "cluster.bootstrap_expect is {expect}, but cluster.seeds leads to {found} nodes: \
+         start the others, or correct one of these keys"
+    )]
+    TooFew {
+        /// The value of `cluster.bootstrap_expect`.
+        expect: u32,
+        /// The number of nodes found.
+        found: usize,
+    },
+    /// The nodes resolve the seeds differently.
+    #[error("node {0} has found other seeds than this node: give all nodes the same cluster.seeds")]
+    OtherSeeds(NodeId),
+    /// Another node has the lowest id.
+    #[error("node {0} bootstraps the cluster")]
+    OtherBootstraps(NodeId),
+}
+
+/// A configuration with which no cluster can form.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum Conflict {
+    /// Two nodes expect different numbers of nodes.
+    #[error(
+        "cluster.bootstrap_expect is {own} here, but {theirs} on node {node}: use the same value on all nodes"
+    )]
+    Expect {
+        /// This node's value.
+        own: u32,
+        /// The other node.
+        node: NodeId,
+        /// The other node's value.
+        theirs: u32,
+    },
+    /// Two processes have one id.
+    #[error(
+        "two nodes have the id {0}: give them different host names, or set cluster.advertise or cluster.node_id"
+    )]
+    Duplicate(NodeId),
+}
+
+impl Announcement {
+    /// Takes one reply per seed address, `None` for a seed that did not answer.
+    ///
+    /// After [`Step::Join`] and [`Step::Bootstrap`] the node announces a cluster. If it fails to
+    /// enter one, the caller clears `has_cluster`.
+    ///
+    /// # Errors
+    /// The configurations of two nodes contradict each other.
+    pub fn decide(&mut self, replies: &[Option<Self>]) -> Result<Step, Conflict> {
+        let step = self.next_step(replies)?;
+        self.has_cluster = !matches!(step, Step::Wait(_));
+        Ok(step)
+    }
+
+    fn next_step(&mut self, replies: &[Option<Self>]) -> Result<Step, Conflict> {
+        let answers = || replies.iter().flatten();
+        if answers().any(|one| one.has_cluster) {
+            return Ok(Step::Join);
+        }
+        for one in answers() {
+            if one.node == self.node && one.boot != self.boot {
+                return Err(Conflict::Duplicate(one.node));
+            }
+            if one.expect != self.expect {
+                let (own, node, theirs) = (self.expect, one.node, one.expect);
+                return Err(Conflict::Expect { own, node, theirs });
+            }
+        }
+        let answered: BTreeSet<_> = answers().map(|one| one.node).collect();
+        self.found.extend(&answered);
+        let (expect, found) = (self.expect, self.found.len());
+        let mut others = answers().filter(|one| one.node != self.node);
+        let obstacle = if replies.contains(&None) || answered != self.found {
+            Obstacle::Silent
+        } else if found < expect as usize {
+            Obstacle::TooFew { expect, found }
+        } else if let Some(other) = others.find(|one| one.found != self.found) {
+            Obstacle::OtherSeeds(other.node)
+        } else if let Some(lowest) = self.found.first().filter(|id| **id != self.node) {
+            Obstacle::OtherBootstraps(*lowest)
+        } else {
+            return Ok(Step::Bootstrap);
+        };
+        Ok(Step::Wait(obstacle))
+    }
+}

@@ -1,0 +1,168 @@
+//! Finds the other nodes through `cluster.seeds`: to form a cluster, and after addresses change.
+//!
+//! The decision logic is in [`flotilla_control::bootstrap`].
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::bail;
+use flotilla_config::Config;
+use flotilla_control::bootstrap::Announcement;
+use flotilla_model::encoding::digest;
+use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::{Channels, Group, Lane};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Request, Response, Status};
+
+use crate::data_dir::DataDir;
+use crate::mesh::enroll::Refusal;
+use crate::mesh::proto::discovery_client::DiscoveryClient;
+use crate::mesh::proto::{AnnounceReply, AnnounceRequest, discovery_server};
+
+/// Timeout for resolving a seed's name, and for a seed's reply.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a member without a leader searches the seeds for members with new addresses.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The highest automatic node id. Among 400 nodes, two get the same id in one cluster of 12,000.
+const AUTOMATIC_ID_MAX: u64 = 999_999_999;
+
+/// Gives a node without `cluster.node_id` the id in its data directory. A new node with seeds gets
+/// an id that follows from its name, so that it has the same id after it loses its data.
+pub fn assign_node_id(config: &mut Config) {
+    let derived = || {
+        let host = gethostname::gethostname();
+        let own = format!("{}:{}", host.to_string_lossy(), config.cluster_bind.port());
+        let name = config.cluster_advertise.clone().unwrap_or(own);
+        1 + digest(&(&config.region, name)) % AUTOMATIC_ID_MAX
+    };
+    let stored = || DataDir::stored_node(&config.data_dir);
+    let automatic = || stored().or_else(|| (!config.seeds.is_empty()).then(derived));
+    if let Some(id) = (!config.has_node_id).then(automatic).flatten() {
+        config.node_id = id;
+    }
+}
+
+/// Returns the addresses of `host:port`, or none if the name is unknown. A name with IPv4 addresses
+/// yields only those, so that a node on both families is asked once.
+pub(super) async fn resolve(name: &str) -> Vec<SocketAddr> {
+    let found = timeout(TIMEOUT, tokio::net::lookup_host(name)).await;
+    let mut addresses: Vec<_> = found.into_iter().flatten().flatten().collect();
+    if addresses.iter().any(SocketAddr::is_ipv4) {
+        addresses.retain(SocketAddr::is_ipv4);
+    }
+    addresses.sort();
+    addresses.dedup();
+    addresses
+}
+
+/// Replaces each seed by its addresses. A name that does not resolve stays.
+pub(super) async fn resolve_seeds(seeds: &[String]) -> Vec<String> {
+    let resolved = join_all(seeds.iter().map(|seed| resolve(seed))).await;
+    let mut all = Vec::new();
+    for (seed, addresses) in seeds.iter().zip(resolved) {
+        all.extend(addresses.is_empty().then(|| seed.clone()));
+        all.extend(addresses.iter().map(ToString::to_string));
+    }
+    all
+}
+
+/// Asks each address of the seeds for its announcement, which is `None` if it does not answer.
+///
+/// # Errors
+/// A seed has another cluster name or secret.
+pub(super) async fn ask_seeds(
+    config: &Config,
+    channels: &Channels,
+) -> anyhow::Result<Vec<(String, Option<Announcement>)>> {
+    let ask = async |seed: String| {
+        let cluster = config.cluster.name.clone();
+        let Ok(mut client) = channels.get(&seed, Lane::Mesh).map(DiscoveryClient::new) else {
+            return Ok((seed, None));
+        };
+        let reply = match timeout(TIMEOUT, client.announce(AnnounceRequest { cluster })).await {
+            Ok(Ok(reply)) => reply.into_inner(),
+            Ok(Err(status))
+                if [Code::Unauthenticated, Code::FailedPrecondition].contains(&status.code()) =>
+            {
+                bail!("seed {seed} refuses this node: {}", status.message())
+            }
+            _ => return Ok((seed, None)),
+        };
+        let announcement = Announcement {
+            node: NodeId(reply.node),
+            boot: BootId(reply.boot),
+            expect: reply.bootstrap_expect,
+            has_cluster: reply.has_cluster,
+            found: reply.found.into_iter().map(NodeId).collect(),
+        };
+        Ok((seed, Some(announcement)))
+    };
+    let seeds = resolve_seeds(&config.seeds).await;
+    join_all(seeds.into_iter().map(ask))
+        .await
+        .into_iter()
+        .collect()
+}
+
+/// Tells the Raft group where the seeds are, while this node has no leader or a new address.
+pub(super) async fn follow_seeds(group: Group, seeds: Vec<String>) -> anyhow::Result<()> {
+    loop {
+        sleep(SEARCH_INTERVAL).await;
+        if group.needs_addresses() {
+            group.find_members(&resolve_seeds(&seeds).await).await;
+        }
+    }
+}
+
+/// This node's announcement, and the gRPC service that returns it. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Discovery {
+    cluster: String,
+    group: Group,
+    own: Arc<Mutex<Announcement>>,
+}
+
+impl Discovery {
+    pub(super) fn new(config: &Config, boot: BootId, group: Group) -> Self {
+        let own = Announcement {
+            node: NodeId(config.node_id),
+            boot,
+            expect: config.bootstrap_expect.unwrap_or(0),
+            has_cluster: false,
+            found: Default::default(),
+        };
+        Self {
+            cluster: config.cluster.name.clone(),
+            group,
+            own: Arc::new(Mutex::new(own)),
+        }
+    }
+
+    pub(super) fn own(&self) -> MutexGuard<'_, Announcement> {
+        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[tonic::async_trait]
+impl discovery_server::Discovery for Discovery {
+    async fn announce(
+        &self,
+        request: Request<AnnounceRequest>,
+    ) -> Result<Response<AnnounceReply>, Status> {
+        let (here, requested) = (self.cluster.clone(), request.into_inner().cluster);
+        if here != requested {
+            let refusal = Refusal::OtherName { here, requested };
+            return Err(Status::failed_precondition(refusal.to_string()));
+        }
+        let own = self.own().clone();
+        Ok(Response::new(AnnounceReply {
+            node: own.node.0,
+            boot: own.boot.0,
+            bootstrap_expect: own.expect,
+            has_cluster: own.has_cluster || self.group.is_initialized(),
+            found: own.found.iter().map(|node| node.0).collect(),
+        }))
+    }
+}
