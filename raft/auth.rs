@@ -286,9 +286,7 @@ impl Guard {
     /// Verifies the HMAC of a request's headers. Returns the key that authenticates its body.
     fn admit(&self, path: &str, headers: &http::HeaderMap) -> Result<hmac::Key, Status> {
         let wrong = || {
-            Status::unauthenticated(
-                "wrong cluster secret: both nodes need the same one in their configuration",
-            )
+            Status::unauthenticated("wrong cluster secret: both nodes need the same cluster.secret")
         };
         let proof = headers.get(PROOF).map(http::HeaderValue::as_bytes);
         let (Some(proof), Some(call)) = (proof, headers.get(CALL)) else {

@@ -36,7 +36,7 @@ pub use service::{Claims, MeshService, ServiceConfig, crash};
 pub use ticker::Ticker;
 
 /// Generated from `proto/mesh.proto`.
-#[expect(missing_docs, reason = "generated code")]
+#[expect(missing_docs, clippy::use_self, reason = "generated code")]
 #[expect(
     clippy::large_enum_variant,
     reason = "generated code; frames are what a link mostly carries"

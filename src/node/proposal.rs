@@ -31,6 +31,15 @@ fn has_lost_quorum(voters: usize, quorum_silent: Option<Duration>) -> bool {
     voters > 1 && quorum_silent.is_some_and(|silent| silent > QUORUM_TIMEOUT)
 }
 
+/// Converts a proposal's failure to the error that sessions and the server API handle.
+#[must_use]
+pub fn commit_error(error: ProposeError) -> CommitError {
+    match error {
+        ProposeError::Rejected(rejection) => CommitError::Rejected(rejection),
+        other => CommitError::Unavailable(other.to_string()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -42,14 +51,5 @@ mod tests {
         assert!(has_lost_quorum(3, Some(long)));
         assert!(!has_lost_quorum(1, Some(long)), "its own majority");
         assert!(!has_lost_quorum(3, None), "has just begun");
-    }
-}
-
-/// Converts a proposal's failure to the error that sessions and the server API handle.
-#[must_use]
-pub fn commit_error(error: ProposeError) -> CommitError {
-    match error {
-        ProposeError::Rejected(rejection) => CommitError::Rejected(rejection),
-        other => CommitError::Unavailable(other.to_string()),
     }
 }

@@ -501,7 +501,11 @@ impl Shard {
                     let proxied = peers.filter_map(|peer| {
                         let proxied = engine.start_proxy(now, peer, to, was_cut_off);
                         let proxied = proxied.inspect_err(|reason| {
-                            info!(peer = peer.0, reason, "cannot proxy a path");
+                            tracing::debug!(
+                                peer = peer.0,
+                                reason,
+                                "cannot proxy a path; its media waits for the ICE restart"
+                            );
                         });
                         Some((peers::target(peer), proxied.ok()?))
                     });

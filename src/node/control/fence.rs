@@ -139,7 +139,13 @@ impl Fence {
     }
 
     fn handle_expiry(&mut self, reason: &str) {
-        warn!(reason, "the lease has expired; this node sends no media");
+        // A stopping node declares itself lost.
+        if self.config.open.load(std::sync::atomic::Ordering::Relaxed) {
+            warn!(
+                reason,
+                "the lease has expired; this node sends no media until it reaches a majority again"
+            );
+        }
         self.config.metrics.lease_expirations.inc();
         self.config.metrics.lease_held.set(0);
         self.lease_held = false;

@@ -90,7 +90,7 @@ impl Sessions {
                 .hub
                 .register_adopting(room, &former.sid, &former.identity, inbox);
         is_taken.then(|| {
-            info!(%room, participant = %former.sid, "a new join takes over a session's sid");
+            info!(%room, identity = former.identity.as_str(), participant = %former.sid, "a client that joins again keeps its sid");
             former.sid.clone()
         })
     }

@@ -242,6 +242,7 @@ impl History {
                 cause = cause.name(),
                 from = from.0,
                 to = moved.home.0,
+                identity = moved.identity.as_str(),
                 "participant has a new home");
         }
         let has_rejoined =

@@ -272,7 +272,7 @@ def logged(node, *parts):
     [
         pytest.param("60s", True, True, id="balancer_notices_late"),
         pytest.param("20s", True, False, id="balancer_never_notices", marks=pytest.mark.long),
-        # The timeout is shorter than `drain.notice`, so nobody is asked to move.
+        # The timeout is shorter than `drain.notice`, so no client is asked to move.
         pytest.param("1s", False, False, id="drain_timeout_ends_first", marks=pytest.mark.long),
     ],
 )
