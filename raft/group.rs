@@ -51,6 +51,7 @@ pub struct Group {
 pub(crate) struct Core {
     pub(crate) config: GroupConfig,
     pub(crate) local: Local,
+    pub(crate) started_at: UnixMillis,
     pub(crate) network: Network,
     pub(crate) raft: Raft,
     storage: Storage,
@@ -171,6 +172,7 @@ impl Group {
         let (reads, waiting) = mpsc::channel(READS_MAX);
         let core = Arc::new(Core {
             stamp: Arc::new(Timestamper::new(config.clock.clone())),
+            started_at: config.clock.now(),
             config,
             local,
             network,

@@ -127,7 +127,7 @@ impl Group {
     }
 
     /// Asks each of `addresses` which node it is. Raft then reaches the members among them there,
-    /// until the membership has their new addresses.
+    /// for some seconds or until the membership has their new addresses.
     pub async fn find_members(&self, addresses: &[String]) {
         let core = &self.core;
         let find = async |address: &String| {
@@ -418,18 +418,18 @@ impl Core {
                  clocks (NTP) and retry"
             )));
         }
-        if let Some(known) = self.known(node)
-            && known.incarnation != member.incarnation
+        let known = self.known(node).filter(|known| *known != member);
+        if let Some(known) = &known
+            && self.runs_beside(known, &member).await
         {
-            let hello = self.hello(&known.address).await;
-            if hello.is_ok_and(|hello| hello.incarnation == known.incarnation) {
-                let mut response = self.respond(ChangeOutcome::Refused(format!(
-                    "node id {node} is in use by the node at {}, which is alive: give this node another id",
-                    known.address
-                )));
-                response.set_outcome(Outcome::Duplicate);
-                return response;
-            }
+            let mut response = self.respond(ChangeOutcome::Refused(format!(
+                "node id {node} is in use by the node at {}, which is alive: give this node another id",
+                known.address
+            )));
+            response.set_outcome(Outcome::Duplicate);
+            return response;
+        }
+        if known.is_some_and(|known| known.incarnation != member.incarnation) {
             if self.is_alive(&self.metrics(), node) {
                 return self.respond(ChangeOutcome::Busy(format!(
                     "node {node} has only just stopped"
@@ -444,6 +444,19 @@ impl Core {
         }
         let added = self.change(Change::AddLearner(proto::Member::new(node, &member)));
         self.respond(added.await)
+    }
+
+    /// Whether the member `known` still runs, as another process than `joining`.
+    async fn runs_beside(&self, known: &Member, joining: &Member) -> bool {
+        let hello = self.hello(&known.address).await.ok();
+        let Some(running) = hello.filter(|one| one.incarnation == known.incarnation) else {
+            return false;
+        };
+        // Two addresses may lead to one process, for example an IP address and a name.
+        let other = self.hello(&joining.address).await;
+        !other.is_ok_and(|other| {
+            (other.incarnation, other.started_at_ms) == (running.incarnation, running.started_at_ms)
+        })
     }
 
     fn call_timeout_ms(&self) -> u64 {

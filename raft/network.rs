@@ -48,6 +48,9 @@ pub(crate) const MESSAGE_MAX: usize = 32 << 20;
 /// Initial and maximum retry delay for an unreachable peer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
+/// How long a member's answer at another address overrides its record. The member may move again.
+const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
+
 /// Timeouts for RPCs between members.
 #[derive(Clone, Debug)]
 pub(crate) struct Timeouts {
@@ -76,8 +79,9 @@ pub(crate) struct Network {
 #[derive(Clone, Default)]
 pub(crate) struct Addresses {
     members: Arc<RwLock<BTreeMap<NodeId, Member>>>,
-    /// Addresses at which members have answered, each with the outdated record that it corrects.
-    corrections: Arc<RwLock<BTreeMap<NodeId, (Member, String)>>>,
+    /// Addresses at which members have answered, each with the outdated record that it corrects and
+    /// its expiry time.
+    corrections: Arc<RwLock<BTreeMap<NodeId, (Member, String, Instant)>>>,
 }
 
 impl Addresses {
@@ -93,7 +97,10 @@ impl Addresses {
             .corrections
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        corrections.insert(member, (recorded, address));
+        corrections.insert(
+            member,
+            (recorded, address, Instant::now() + CORRECTION_LIFETIME),
+        );
     }
 
     /// Returns the current address of `member`, falling back to the address in `known`.
@@ -110,9 +117,9 @@ impl Addresses {
             .unwrap_or_else(PoisonError::into_inner);
         let correction = corrections
             .get(&member)
-            .filter(|(recorded, _)| recorded == current);
+            .filter(|(recorded, _, until)| recorded == current && Instant::now() < *until);
         correction
-            .map_or(&current.address, |(_, address)| address)
+            .map_or(&current.address, |(_, address, _)| address)
             .clone()
     }
 }

@@ -309,6 +309,7 @@ impl Membership for Service {
             clock_ms: core.config.clock.now().0,
             leader_address: core.leader_address(),
             incarnation: core.local.incarnation,
+            started_at_ms: core.started_at.0,
         }))
     }
 

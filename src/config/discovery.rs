@@ -11,7 +11,9 @@ pub(crate) fn check_seeds(seeds: &[String], expect: Option<u32>) -> Result<(), C
     for seed in seeds {
         let authority = seed.parse::<http::uri::Authority>().ok();
         if authority.is_none_or(|one| one.port_u16().is_none() || one.host().is_empty()) {
-            let reason = format!("`{seed}` is not host:port; the default cluster port is 7890");
+            let reason = format!(
+                "`{seed}` is not host:port; the default cluster port is 7890, and IPv6 addresses need brackets"
+            );
             return Err(ConfigError::value("cluster.seeds", reason));
         }
     }

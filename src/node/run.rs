@@ -300,10 +300,13 @@ pub fn channels(config: &Config, secret: &str) -> anyhow::Result<Channels> {
             })
         }
     };
-    Ok(Channels::new(ChannelsConfig {
+    let channels = Channels::new(ChannelsConfig {
         tls,
         ..ChannelsConfig::new(secret)
-    }))
+    });
+    let remedy = "cluster.tls: cert_file, key_file and ca_file must be PEM files, and the key that of the certificate";
+    channels.server().context(remedy)?;
+    Ok(channels)
 }
 
 async fn start_group(
@@ -451,7 +454,8 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     let certificates = Certificates::read(&config.connectivity.certificates)?;
     client_ports::check_turn_domain(config, &certificates)?;
     admin::check(config.admin_bind, api::admin_access(config)?)?;
-    channels(config, &secret(config)?)?.server()?;
+    channels(config, &secret(config)?)?;
+    ports::check_distinct(config)?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {

@@ -59,6 +59,17 @@ static SET_FILTER: std::sync::OnceLock<Box<SetFilter>> = std::sync::OnceLock::ne
 /// # Errors
 /// The filter is invalid.
 pub fn env_filter(level: &str) -> anyhow::Result<EnvFilter> {
+    // A filter would take a misspelt level for a module's name, and log nothing.
+    let mut bare = level
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.contains('='));
+    let is_level = |part: &str| {
+        part == "warning" || part.parse::<tracing::level_filters::LevelFilter>().is_ok()
+    };
+    if let Some(word) = bare.find(|part| !is_level(part)) {
+        anyhow::bail!("logging.level `{word}` is no level: use error, warn, info, debug or trace");
+    }
     let given = std::env::var("RUST_LOG")
         .ok()
         .filter(|text| !text.is_empty());

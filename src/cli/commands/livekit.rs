@@ -111,7 +111,7 @@ pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     }
     if bootstrap == BootstrapMode::IfNew {
         print(
-            "note: without cluster.seeds, this is a single node, unless `cluster join` has enrolled it\n",
+            "note: without cluster.seeds, `flotilla --config` runs a single node; `flotilla start` first needs `cluster init` or `cluster join`\n",
         );
     }
     print("The configuration is valid.\n");

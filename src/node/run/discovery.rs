@@ -156,12 +156,16 @@ impl discovery_server::Discovery for Discovery {
             let refusal = Refusal::OtherName { here, requested };
             return Err(Status::failed_precondition(refusal.to_string()));
         }
-        let own = self.own().clone();
+        let (own, has_cluster) = (self.own().clone(), self.group.is_initialized());
+        if own.has_cluster && !has_cluster {
+            // Other nodes must neither bootstrap now, nor join through this node.
+            return Err(Status::unavailable("the node is entering a cluster"));
+        }
         Ok(Response::new(AnnounceReply {
             node: own.node.0,
             boot: own.boot.0,
             bootstrap_expect: own.expect,
-            has_cluster: own.has_cluster || self.group.is_initialized(),
+            has_cluster,
             found: own.found.iter().map(|node| node.0).collect(),
         }))
     }

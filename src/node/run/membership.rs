@@ -273,7 +273,7 @@ pub(super) async fn enroll_with_retry(
         let addresses = resolve_seeds(seeds).await;
         match enroll(&addresses).await {
             Err(error) if !is_refusal(&error) && begun.elapsed() < timeout => {
-                info!(%error, "waiting for a seed");
+                info!(%error, "waiting for a seed with a cluster; cluster.bootstrap_expect would form a new one");
                 tokio::time::sleep(SEED_RETRY_DELAY).await;
             }
             result => return Ok((result?, addresses)),

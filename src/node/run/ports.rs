@@ -34,6 +34,7 @@ impl Ports {
         let tcp = |key: &str, address: SocketAddr| {
             api::listen(address, false).map_err(|error| cannot_open("TCP", key, address, &error))
         };
+        check_distinct(config)?;
         let clients = ClientPorts::open(config)?;
         if let Some(warning) = config.shards_warning() {
             warn!("{warning}");
@@ -90,6 +91,33 @@ impl Ports {
             media,
         })
     }
+}
+
+/// Checks that the HTTP, metrics, cluster and admin ports differ.
+pub(super) fn check_distinct(config: &Config) -> anyhow::Result<()> {
+    let web = |port| api::addresses(&config.bind_addresses, port)[0];
+    let all = [
+        ("port", web(config.port)),
+        ("prometheus.port", web(config.prometheus_port.unwrap_or(0))),
+        ("cluster.bind", config.cluster_bind),
+        ("admin.bind", config.admin_bind),
+    ];
+    for (at, (key, one)) in all
+        .iter()
+        .enumerate()
+        .filter(|(_, (_, one))| one.port() != 0)
+    {
+        for (other_key, other) in &all[..at] {
+            let (ip, other_ip) = (one.ip(), other.ip());
+            let overlaps = ip == other_ip || covers(ip, other_ip) || covers(other_ip, ip);
+            anyhow::ensure!(
+                one.port() != other.port() || !overlaps,
+                "`{other_key}` and `{key}` both use TCP port {}: change one of them",
+                one.port()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns the addresses that need an additional UDP socket.

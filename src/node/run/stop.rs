@@ -47,8 +47,10 @@ impl Node {
         while self.hub.session_count() > 0 && begun.elapsed() < LEAVE_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.wait_for_proxied_paths().await;
-        self.declare_stopped().await;
+        if !self.is_lost() {
+            self.wait_for_proxied_paths().await;
+            self.declare_stopped().await;
+        }
         // Clients of other nodes may still use this node's TURN server. Keep forwarding their
         // packets while their homes ask them to resume.
         self.wait_for_proxied_paths().await;
@@ -168,14 +170,17 @@ impl Node {
         }
     }
 
-    /// Declares this node lost, unless it is already, or no other node can serve its participants.
-    async fn declare_stopped(&self) {
+    fn is_lost(&self) -> bool {
         let state = self.group.state();
-        let is_lost = state
+        state
             .nodes
             .get(&self.id)
-            .is_some_and(|own| own.state.is_lost());
-        if is_lost || !drain::has_successor(&state, self.id) {
+            .is_some_and(|own| own.state.is_lost())
+    }
+
+    /// Declares this node lost, unless no other node can serve its participants.
+    async fn declare_stopped(&self) {
+        if !drain::has_successor(&self.group.state(), self.id) {
             return;
         }
         let lost = Command::node_lost(self.id, self.boot, LossCause::Stopped);

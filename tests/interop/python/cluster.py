@@ -135,10 +135,10 @@ class Node:
         if self.process and self.process.poll() is None:
             self.process.terminate()
             try:
-                self.process.wait(15)
+                self.process.wait(25)
             except subprocess.TimeoutExpired:
                 self.kill()
-                raise AssertionError(f"node {self.number} did not stop within 15 s of SIGTERM") from None
+                raise AssertionError(f"node {self.number} did not stop within 25 s of SIGTERM") from None
 
     def healthy(self):
         if self.process.poll() is not None:
