@@ -7,7 +7,7 @@
 use std::mem::ManuallyDrop;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -84,6 +84,7 @@ struct Start {
     keys: Keys,
     /// What the node is doing, for the ports that answer before the start has finished.
     activity: watch::Sender<String>,
+    is_starting: Arc<AtomicBool>,
 }
 
 impl Start {
@@ -139,6 +140,7 @@ impl Node {
         let cluster_port = admission.grpc("cluster", ports.cluster);
         let start = Start {
             keys: Keys::new(config.key_pairs()),
+            is_starting: Arc::new(AtomicBool::new(true)),
             activity: watch::Sender::new("it opens its data directory".to_owned()),
             config,
             id,
@@ -188,6 +190,7 @@ impl Node {
             paths: &member.paths,
         };
         let (stop_client_ports, stop) = watch::channel(());
+        start.is_starting.store(false, Ordering::Relaxed);
         early_http.abort_all();
         let http_addresses =
             api.serve_clients(ports.clients, (&routes, &stop), &clients, &mut tasks);

@@ -7,6 +7,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use flotilla_media::stats::Stats;
@@ -94,6 +95,8 @@ pub struct AdminContext {
     pub paths: PathService,
     /// History of recent takeovers.
     pub takeovers: History,
+    /// Whether the node's start is unfinished. Its state may then be older than before its restart.
+    pub is_starting: Arc<AtomicBool>,
     /// The state of this node's relay links.
     pub relay_health: RelayHealth,
 }

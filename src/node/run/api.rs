@@ -141,6 +141,7 @@ pub(super) fn serve_admin(
         paths: member.paths.clone(),
         media: media_stats(shards),
         takeovers: member.takeover.history.clone(),
+        is_starting: start.is_starting.clone(),
         relay_health: shards.relay_health().clone(),
     };
     let access = admin_access(&start.config)?;

@@ -75,6 +75,7 @@ impl Port {
         );
         let context = AdminContext {
             hub: crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics),
+            is_starting: Default::default(),
             relay_health: Default::default(),
             paths: PathService::new(NodeId(1), mesh.clone()),
             mesh,

@@ -159,6 +159,14 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::WatchRequest>,
     ) -> Result<Response<Changes>, Status> {
+        // A watcher that reconnects must not get an older state than it has.
+        if self
+            .context
+            .is_starting
+            .load(std::sync::atomic::Ordering::Relaxed)
+        {
+            return Err(Status::unavailable(crate::api::health::STARTING));
+        }
         self.changes(request.into_inner()).map(Response::new)
     }
 
