@@ -79,10 +79,11 @@ pub(crate) struct Network {
 #[derive(Clone, Default)]
 pub(crate) struct Addresses {
     members: Arc<RwLock<BTreeMap<NodeId, Member>>>,
-    /// Addresses at which members have answered, each with the outdated record that it corrects and
-    /// its expiry time.
-    corrections: Arc<RwLock<BTreeMap<NodeId, (Member, String, Instant)>>>,
+    corrections: Arc<RwLock<BTreeMap<NodeId, Correction>>>,
 }
+
+/// A member's outdated record, the address at which it has answered, and when that expires.
+type Correction = (Member, String, Instant);
 
 impl Addresses {
     /// Replaces the table with `members`.
