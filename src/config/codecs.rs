@@ -38,7 +38,7 @@ pub(crate) fn enabled(file: CodecsFile, ignored: &mut Vec<Ignored>) -> Option<Ve
             fmtp: spec.fmtp_line.unwrap_or_default(),
         })
         .partition(|codec| FormatSet::EMPTY.with(&codec.mime, &codec.fmtp) != FormatSet::EMPTY);
-    // A list such as VP9 and Opus is meant to permit video, so it gets a codec that all clients have.
+    // A list such as Theora and Opus is meant to permit video, so it gets a codec that all clients have.
     for (kind, fallback) in [("video/", "video/VP8"), ("audio/", "audio/opus")] {
         let has_kind = |codec: &EnabledCodec| codec.mime.to_ascii_lowercase().starts_with(kind);
         if skipped.iter().any(has_kind) && !enabled.iter().any(has_kind) {

@@ -22,6 +22,7 @@ pub mod keys;
 mod limit;
 pub mod reference;
 mod region;
+mod room;
 mod services;
 mod shards;
 pub mod strict;
@@ -32,6 +33,7 @@ pub use connectivity::{Connectivity, TurnConfig};
 use limit::NodeFile;
 pub use limit::{LimitConfig, NodeLimits};
 pub use region::RegionConfig;
+pub use room::{PlayoutDelayConfig, RoomConfig};
 pub use services::{Services, Webhooks};
 pub use shards::Shards;
 pub use value::parse_duration;
@@ -117,34 +119,6 @@ pub struct ClusterConfig {
     pub room: RoomConfig,
     /// Size limits for client input.
     pub limit: LimitConfig,
-}
-
-/// Default room settings.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
-#[serde(default)]
-pub struct RoomConfig {
-    /// Whether the first join creates the room.
-    pub auto_create: bool,
-    /// Maximum participants per room. 0 means no limit.
-    pub max_participants: u32,
-    /// Seconds until a room closes if no participant ever joins.
-    pub empty_timeout: u32,
-    /// Seconds until a room closes after its last participant leaves.
-    pub departure_timeout: u32,
-    /// Whether the server API may unmute tracks.
-    pub enable_remote_unmute: bool,
-}
-
-impl Default for RoomConfig {
-    fn default() -> Self {
-        Self {
-            auto_create: true,
-            max_participants: 0,
-            empty_timeout: 300,
-            departure_timeout: 20,
-            enable_remote_unmute: false,
-        }
-    }
 }
 
 /// An API key and its secret.

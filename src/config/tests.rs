@@ -478,9 +478,9 @@ fn deprecated_room_limits_override_the_limit_section_unless_zero() {
 #[test]
 fn unsupported_codecs_are_skipped_without_disabling_their_media_kind() {
     for (listed, expected, warnings) in [
-        ("{mime: video/av1}, {mime: video/h264}", "video/h264", 1),
+        ("{mime: video/theora}, {mime: video/av1}", "video/av1", 1),
         (
-            "{mime: video/VP9}, {mime: audio/PCMU}",
+            "{mime: video/H263}, {mime: audio/G722}",
             "video/VP8 audio/opus",
             2,
         ),

@@ -424,6 +424,12 @@ impl Engine {
                         self.report_tracks(peer);
                     }
                 }
+                Event::CodecReceived { peer, mid, codec } => {
+                    if let Some(known) = self.peers.get_mut(&peer) {
+                        known.negotiation.learn_codec(&mid, codec);
+                        self.sync(self.router.last_run(), peer);
+                    }
+                }
                 event => return Some(event),
             }
         }

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_model::id::{NodeId, TrackSid};
 use flotilla_model::media::{ConnectionQuality, PathEvent};
-use flotilla_model::track::{Quality, TrackCodec};
+use flotilla_model::track::{CodecRole, Quality, TrackCodec};
 
 use crate::backlog::Share;
+use crate::codec::Codec;
 use crate::command::{Channel, PeerId};
 use crate::peer::credit::SendCredit;
 use crate::peer::snapshot::ConnectionSnapshot;
@@ -90,6 +91,16 @@ pub enum Event {
         track: TrackSid,
         /// The track's current encodings.
         codecs: Vec<TrackCodec>,
+    },
+    /// A publisher sends another codec than its track's description has. The engine handles this
+    /// event itself, and emits [`Event::TrackDescribed`].
+    CodecReceived {
+        /// The publisher's peer connection.
+        peer: PeerId,
+        /// The media section on which the packet arrived.
+        mid: String,
+        /// The packet's codec.
+        codec: Codec,
     },
     /// First media packet of a track arrived.
     TrackStarted {
@@ -181,6 +192,8 @@ pub enum Event {
         peer: PeerId,
         /// The published video track.
         track: TrackSid,
+        /// Which of the track's codecs the quality applies to.
+        role: CodecRole,
         /// The highest requested quality, or `Off` if no subscriber needs the video.
         quality: Quality,
     },

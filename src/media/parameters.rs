@@ -21,8 +21,12 @@ pub struct ExtensionIds {
     pub twcc: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/abs-send-time`.
     pub abs_send_time: Option<u8>,
-    /// `http://www.webrtc.org/experiments/rtp-hdrext/playout-delay`: passed through.
+    /// `http://www.webrtc.org/experiments/rtp-hdrext/playout-delay`: sent only.
     pub playout_delay: Option<u8>,
+    /// `http://www.webrtc.org/experiments/rtp-hdrext/abs-capture-time`. The id may exceed 14.
+    pub capture_time: Option<u8>,
+    /// The dependency descriptor ([`crate::codec::dependencies::URI`]). The id may exceed 14.
+    pub dependencies: Option<u8>,
 }
 
 impl ExtensionIds {
@@ -37,6 +41,8 @@ impl ExtensionIds {
             twcc: self.twcc.or(other.twcc),
             abs_send_time: self.abs_send_time.or(other.abs_send_time),
             playout_delay: self.playout_delay.or(other.playout_delay),
+            capture_time: self.capture_time.or(other.capture_time),
+            dependencies: self.dependencies.or(other.dependencies),
         }
     }
 }
@@ -80,6 +86,8 @@ pub struct ReceiveSection {
     pub track: TrackSid,
     /// Audio or video.
     pub kind: Kind,
+    /// Whether the section carries the track's backup codec.
+    pub is_backup: bool,
     /// Codecs in order of preference.
     pub codecs: Vec<ReceiveCodec>,
     /// The negotiated RTP header extension ids.

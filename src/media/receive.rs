@@ -12,3 +12,4 @@ pub mod rates;
 pub mod report;
 pub mod ring;
 pub mod stream;
+pub mod svc;

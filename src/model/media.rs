@@ -121,6 +121,10 @@ pub struct Quirks {
     pub no_red: bool,
     /// Do not negotiate H.264 for publishing, although the client offers it.
     pub no_h264: bool,
+    /// Do not negotiate VP9 for publishing, although the client offers it.
+    pub no_vp9: bool,
+    /// Do not negotiate AV1 in either direction, although the client offers it.
+    pub no_av1: bool,
     /// Once an SDP answer omits a codec, the client omits it from all later offers, even for other
     /// tracks.
     pub forgets_codecs: bool,
@@ -131,6 +135,51 @@ pub struct Quirks {
     /// The client receives data on its publisher connection. Its subscriber connection has only
     /// media sections, and gets no offer before the first subscription.
     pub publisher_is_primary: bool,
+}
+
+impl Quirks {
+    /// Returns whether the client may publish a codec, by its MIME type in any case.
+    #[must_use]
+    pub fn may_publish(&self, mime: &str) -> bool {
+        let refused = [
+            (self.no_h264, "video/h264"),
+            (self.no_vp9, "video/vp9"),
+            (self.no_av1, "video/av1"),
+        ];
+        !refused
+            .iter()
+            .any(|(is_refused, name)| *is_refused && mime.eq_ignore_ascii_case(name))
+    }
+}
+
+/// The time that a subscriber lets pass between the capture and the display of video.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Debug)]
+pub struct PlayoutDelay {
+    /// The minimum in milliseconds.
+    #[n(0)]
+    pub min_ms: u16,
+    /// The maximum in milliseconds.
+    #[n(1)]
+    pub max_ms: u16,
+}
+
+impl PlayoutDelay {
+    /// The highest delay that libwebrtc accepts.
+    const LIMIT_MS: u32 = 10_000;
+
+    /// Returns the delay for a room's options, or `None` if both are 0. A maximum of 0 is unset.
+    #[must_use]
+    pub fn new(min_ms: u32, max_ms: u32) -> Option<Self> {
+        let max = if max_ms == 0 {
+            Self::LIMIT_MS
+        } else {
+            max_ms.max(min_ms)
+        };
+        (min_ms > 0 || max_ms > 0).then(|| Self {
+            min_ms: min_ms.min(Self::LIMIT_MS) as u16,
+            max_ms: max.min(Self::LIMIT_MS) as u16,
+        })
+    }
 }
 
 /// A subscriber's settings for one track.
@@ -157,6 +206,12 @@ pub struct Settings {
     /// Whether the lowest layer is sent even if it does not fit the subscriber's bandwidth.
     #[cbor(n(6), default)]
     pub never_pauses: bool,
+    /// Maximum quality of the backup codec, whose layers have other sizes. `None` means `quality`.
+    #[n(7)]
+    pub backup_quality: Option<Quality>,
+    /// The room's playout delay. A change applies from the next SDP change of the track on.
+    #[n(8)]
+    pub playout_delay: Option<PlayoutDelay>,
 }
 
 impl Default for Settings {
@@ -169,6 +224,8 @@ impl Default for Settings {
             priority: 0,
             pixels: 0,
             never_pauses: false,
+            backup_quality: None,
+            playout_delay: None,
         }
     }
 }

@@ -68,7 +68,7 @@ pub enum Encryption {
     Custom = 2,
 }
 
-/// One layer of a codec: a simulcast stream.
+/// One layer of a codec: a simulcast stream, or a spatial layer of an SVC stream.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Layer {
     /// Quality level of the layer.
@@ -89,6 +89,26 @@ pub struct Layer {
     /// SSRC of the RTX stream; 0 if absent or unknown.
     #[n(5)]
     pub repair_ssrc: u32,
+}
+
+/// The place of a codec in [`Track::codecs`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CodecRole {
+    /// The codec that every subscriber gets if it can.
+    Primary = 0,
+    /// The video codec for subscribers that lack the primary one. It is sent only while they need it.
+    Backup = 1,
+}
+
+impl CodecRole {
+    /// Both roles, in the order of [`Track::codecs`].
+    pub const ALL: [Self; 2] = [Self::Primary, Self::Backup];
+}
+
+/// Returns whether a lower-case MIME type can carry several spatial layers in one stream (SVC).
+#[must_use]
+pub fn is_scalable(mime: &str) -> bool {
+    matches!(mime, "video/vp9" | "video/av1")
 }
 
 /// One encoding of a track.
@@ -195,8 +215,8 @@ pub struct Track {
     /// `livekit.BackupCodecPolicy` number.
     #[n(13)]
     pub backup_codec_policy: i32,
-    /// The codecs in which the track is published. The primary codec comes first, followed by
-    /// backup codecs.
+    /// The codecs in which the track is published. The primary codec comes first. A backup codec
+    /// follows it, and has no `cid` until the client publishes it.
     #[n(14)]
     pub codecs: Vec<TrackCodec>,
     /// Whether other participants see the track. Set once media has arrived or the SDP is

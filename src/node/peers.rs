@@ -307,9 +307,18 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
         From::QualityWanted {
             peer,
             track,
+            role,
             quality,
-        } => (peer, Event::QualityWanted { track, quality }),
+        } => (
+            peer,
+            Event::QualityWanted {
+                track,
+                role,
+                quality,
+            },
+        ),
         From::AudioLevels { .. }
+        | From::CodecReceived { .. }
         | From::RelayStarted { .. }
         | From::Checkpoint { .. }
         | From::Data { .. } => return None,

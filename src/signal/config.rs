@@ -248,8 +248,13 @@ impl SessionConfig {
             enabled_codecs: vec![
                 codec("video/VP8"),
                 codec("video/H264"),
+                codec("video/VP9"),
+                codec("video/AV1"),
+                codec("video/H265"),
                 codec("audio/opus"),
                 codec("audio/red"),
+                codec("audio/PCMU"),
+                codec("audio/PCMA"),
             ],
             refresh_interval: Duration::from_secs(300),
             refresh_lifetime: Duration::from_secs(600),

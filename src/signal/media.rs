@@ -274,6 +274,8 @@ pub enum Event {
     QualityWanted {
         /// The video track whose requested quality changed.
         track: TrackSid,
+        /// Which of the track's codecs the quality applies to.
+        role: flotilla_model::track::CodecRole,
         /// The highest requested quality.
         quality: Quality,
     },

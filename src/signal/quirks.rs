@@ -17,6 +17,11 @@ pub(crate) fn has_rust_core(client: &Client) -> bool {
     sdks.iter().any(|sdk| client.sdk == *sdk as i32)
 }
 
+/// Whether a client synchronises the tracks that share a stream id. Firefox does not.
+pub(crate) fn can_sync_streams(client: &Client) -> bool {
+    !client.browser.to_ascii_lowercase().contains("firefox")
+}
+
 /// Fills in a missing browser and operating system from the `User-Agent` header, because
 /// livekit-client reports neither. Recognises only the names that [`quirks`] must tell apart.
 pub fn apply_user_agent(client: &mut ClientInfo, user_agent: &str) {
@@ -40,11 +45,15 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
     let browser = client.browser.to_ascii_lowercase();
     let os = client.os.to_ascii_lowercase();
     let is_firefox = browser.contains("firefox");
+    let is_safari = browser.contains("safari");
     let is_android = os == "android";
     let has_weak_h264 = NO_H264.contains(&device.to_ascii_lowercase().as_str());
     Quirks {
-        no_red: is_firefox || browser.contains("safari"),
+        no_red: is_firefox || is_safari,
         no_h264: is_android && has_weak_h264 || is_firefox && (is_android || os == "linux"),
+        // LiveKit disables VP9 from Safari 18.3 on.
+        no_vp9: is_safari,
+        no_av1: is_safari,
         // Enable this workaround for the Go SDK, whose WebRTC library keeps one codec list per peer
         // connection instead of per m-line.
         forgets_codecs: client.sdk == Sdk::Go as i32,

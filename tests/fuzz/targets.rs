@@ -8,8 +8,12 @@ use std::time::{Duration, Instant};
 
 use flotilla_media::command::{Channel, Command, PeerId, PeerRole, Quirks, Restore, Settings};
 use flotilla_media::engine::{Engine, EngineConfig, Output};
+use flotilla_media::forward::track::REORDER_CLIENT;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, TransportSnapshot, decode, encode};
+use flotilla_media::receive::nack::Origin;
+use flotilla_media::receive::stream::{Arrival, SequenceNumber, Stream};
+use flotilla_media::receive::svc::Splitter;
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
@@ -62,6 +66,7 @@ pub(crate) const TARGETS: &[Target] = &[
     ("rtp", rtp_packet),
     ("rtcp", rtcp_compound),
     ("payload", payload),
+    ("svc", svc_stream),
     ("session", session::run),
     ("engine", engine_play::run),
     ("relay_message", relay::plain),
@@ -342,13 +347,46 @@ fn rtcp_compound(bytes: &[u8]) {
     let _ = rtp::twcc::read(bytes, |_, _| {});
 }
 
+/// Receives and splits a VP9 or AV1 stream. After the codec, the input repeats a packet: the distance
+/// of its sequence number, the lengths of its dependency descriptor and its payload, and those two.
+fn svc_stream(bytes: &[u8]) {
+    let Some((first, mut rest)) = bytes.split_first() else {
+        return;
+    };
+    let now = Instant::now();
+    let source = Stream::new(flotilla_model::track::Quality::High, REORDER_CLIENT);
+    let mut splitter = Splitter::new(source, 2);
+    let mut sequence = 0_u16;
+    while let [distance, descriptor_len, payload_len, tail @ ..] = rest {
+        let (dependencies, tail) = tail.split_at(usize::from(*descriptor_len).min(tail.len()));
+        let (payload, tail) = tail.split_at(usize::from(*payload_len).min(tail.len()));
+        rest = tail;
+        sequence = sequence.wrapping_add_signed(distance.cast_signed().into());
+        let arrival = Arrival {
+            numbering: SequenceNumber::Wire(sequence),
+            timestamp: u32::from(sequence / 4),
+            marker: sequence % 4 == 3,
+            codec: [codec::Codec::Vp9, codec::Codec::Av1][usize::from(first & 1)],
+            clock_rate: 90_000,
+            extensions: Default::default(),
+            dependencies,
+            origin: Origin::Original,
+            arrived: now,
+        };
+        if let Ok(accepted) = splitter.source.receive(now, &arrival, payload, true) {
+            let parts = splitter.split(accepted.sequence, &[]);
+            assert!(parts.iter().all(|part| part.layer < 3));
+        }
+    }
+}
+
 fn payload(bytes: &[u8]) {
     let Some((first, rest)) = bytes.split_first() else {
         return;
     };
-    if let Some(codec) = codec::Codec::from_number(first % 6) {
-        let _ = codec::inspect(codec, rest);
-    }
+    let codec = codec::Codec::from_number(first % 10);
+    let _ = codec::inspect(codec, rest);
+    let _ = codec::trailer::Trailer::find(codec, rest);
     let _ = codec::opus::duration(rest);
     let _ = codec::red::parse(rest);
 }

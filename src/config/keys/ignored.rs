@@ -108,8 +108,6 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.enable_warp",
             "audio",
             "video",
-            "room.playout_delay",
-            "room.sync_streams",
             "ingress",
             "sip",
             "metric",

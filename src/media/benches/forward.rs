@@ -4,6 +4,9 @@
 //! the engine, each copy is protected with its subscriber's key in the transmit queue. Prints
 //! nanoseconds per forwarded packet, using the best of several runs to reduce noise.
 //!
+//! Each packet has a dependency descriptor, as Chromium's do. The VP9 publisher sends two lower
+//! spatial layers as well, which no subscriber gets.
+//!
 //! `cargo bench -p flotilla-media --bench forward`
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its table")]
@@ -12,6 +15,7 @@ use std::hint::black_box;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use flotilla_media::codec::Codec;
 use flotilla_media::command::{PeerId, Settings};
 use flotilla_media::forward::subscription::HOT_LEN;
 use flotilla_media::forward::{Router, RouterConfig};
@@ -30,6 +34,10 @@ use flotilla_model::track::Kind;
 const PUBLISHER: PeerId = PeerId(1);
 const PAYLOAD_LEN: usize = 1_180;
 const PACKETS_PER_FRAME: usize = 8;
+/// Packets per frame of each spatial layer of VP9.
+const SPATIAL_PACKETS: [usize; 3] = [1, 3, PACKETS_PER_FRAME];
+/// Offset of the payload in the publisher's packets.
+const PAYLOAD_AT: usize = HEADER_LEN + 12;
 const RUNS: usize = 9;
 /// Forwarded packets per run. A run takes a few milliseconds, so it is rarely preempted.
 const FORWARDED_PER_RUN: usize = 24_000;
@@ -73,6 +81,7 @@ impl Wire for SrtpWire {
 }
 
 struct Bench {
+    codec: Codec,
     now: Instant,
     router: Router,
     wire: SrtpWire,
@@ -82,7 +91,12 @@ struct Bench {
 }
 
 impl Bench {
-    fn new(start: Instant, subscribers: u64, profile: Option<Profile>) -> Self {
+    fn new(start: Instant, subscribers: u64, codec: Codec, profile: Option<Profile>) -> Self {
+        let mime = if codec == Codec::Vp9 {
+            "video/vp9"
+        } else {
+            "video/vp8"
+        };
         let config = RouterConfig {
             has_congestion_control: true,
             node: NodeId(1),
@@ -94,20 +108,21 @@ impl Bench {
         };
         let mut router = Router::new(start, config);
         router.publish(start, PUBLISHER, &fixture::track("TR_v"), Epoch(1));
-        router.set_receive(start, PUBLISHER, vec![receive_section()]);
+        router.set_receive(start, PUBLISHER, vec![receive_section(mime)]);
         let mut senders = IdMap::default();
         for index in 0..subscribers {
             let peer = PeerId(2 + index);
             router.subscribe(start, peer, &"TR_v".into(), Settings::default());
-            router.set_send(start, peer, vec![send_section(index as u32)]);
+            router.set_send(start, peer, vec![send_section(index as u32, mime)]);
             router.peer_connected(start, peer);
             let to = SocketAddr::from(([10, 0, (index >> 8) as u8, index as u8], 5_000));
             senders.insert(peer, (to, profile.map(|profile| sender(profile, index))));
         }
         let mut packet = vec![0; HEADER_LEN];
-        packet.extend_from_slice(&[0xbe, 0xde, 0, 1, 0x31, 0, 0, 0]);
+        packet.extend_from_slice(&[0xbe, 0xde, 0, 2, 0x31, 0, 0, 0x72, 0, 0, 0, 0]);
         packet.extend_from_slice(&[0x5a; PAYLOAD_LEN]);
         Self {
+            codec,
             now: start,
             router,
             wire: SrtpWire {
@@ -124,27 +139,11 @@ impl Bench {
     fn frame(&mut self, is_key: bool) {
         self.now += Duration::from_millis(33);
         self.timestamp = self.timestamp.wrapping_add(2_970);
-        for part in 0..PACKETS_PER_FRAME {
-            self.sequence = self.sequence.wrapping_add(1);
-            let fields = Fields {
-                marker: part + 1 == PACKETS_PER_FRAME,
-                payload_type: 96,
-                sequence: self.sequence,
-                timestamp: self.timestamp,
-                ssrc: 1_000,
-            };
-            if let Some(header) = self.packet.first_chunk_mut() {
-                fields.write(header, true);
+        let lowest = if self.codec == Codec::Vp9 { 0 } else { 2 };
+        for (layer, count) in SPATIAL_PACKETS.into_iter().enumerate().skip(lowest) {
+            for part in 0..count {
+                self.receive(is_key, layer as u8, [part == 0, part + 1 == count]);
             }
-            self.packet[17..19].copy_from_slice(&self.sequence.to_be_bytes());
-            let first = if part == 0 { 0x90 } else { 0x80 };
-            let [high, low] = (self.timestamp as u16 | 0x8000).to_be_bytes();
-            let descriptor = [first, 0x80, high, low, u8::from(!is_key)];
-            self.packet[20..25].copy_from_slice(&descriptor);
-            let result =
-                self.router
-                    .handle_rtp(self.now, PUBLISHER, &mut self.packet, &mut self.wire);
-            assert_eq!(result, Ok(()));
         }
         while !self.router.forward(self.now, &mut self.wire) {
             black_box(self.wire.queue.arena());
@@ -154,6 +153,38 @@ impl Bench {
             self.router.handle_timeout(self.now, &mut self.wire);
         }
         while self.router.poll_event().is_some() {}
+    }
+
+    /// Passes the router one packet of a frame of the spatial `layer`.
+    fn receive(&mut self, is_key: bool, layer: u8, [is_start, is_end]: [bool; 2]) {
+        self.sequence = self.sequence.wrapping_add(1);
+        let fields = Fields {
+            marker: is_end && layer == 2,
+            payload_type: 96,
+            sequence: self.sequence,
+            timestamp: self.timestamp,
+            ssrc: 1_000,
+        };
+        if let Some(header) = self.packet.first_chunk_mut() {
+            fields.write(header, true);
+        }
+        self.packet[17..19].copy_from_slice(&self.sequence.to_be_bytes());
+        let [high, low] = (self.timestamp as u16 | 0x8000).to_be_bytes();
+        let (start, end) = (u8::from(is_start), u8::from(is_end));
+        let descriptor = if self.codec == Codec::Vp9 {
+            let has_structure = is_key && is_start && layer == 0;
+            let flags = if is_key { 0xb0 } else { 0xf1 } | u8::from(has_structure) << 1;
+            // The last byte is a reference, or declares three layers.
+            [flags | start << 3 | end << 2, high, low, layer << 1, 0x40]
+        } else {
+            [0x80 | start << 4, 0x80, high, low, u8::from(!is_key)]
+        };
+        self.packet[PAYLOAD_AT..][..5].copy_from_slice(&descriptor);
+        let Self { router, wire, .. } = self;
+        assert_eq!(
+            router.handle_rtp(self.now, PUBLISHER, &mut self.packet, wire),
+            Ok(())
+        );
     }
 
     /// Runs the benchmark once. Returns the time per forwarded packet, in nanoseconds.
@@ -173,20 +204,22 @@ impl Bench {
     }
 }
 
-fn receive_section() -> ReceiveSection {
+fn receive_section(mime: &str) -> ReceiveSection {
     ReceiveSection {
+        is_backup: false,
         mid: "0".to_owned(),
         track: "TR_v".into(),
         kind: Kind::Video,
         codecs: vec![ReceiveCodec {
             pt: 96,
             rtx_pt: Some(97),
-            mime: "video/vp8".to_owned(),
+            mime: mime.to_owned(),
             clock_rate: 90_000,
             ..ReceiveCodec::default()
         }],
         extensions: ExtensionIds {
             twcc: Some(3),
+            dependencies: Some(7),
             ..ExtensionIds::default()
         },
         rids: vec![],
@@ -201,7 +234,7 @@ fn receive_section() -> ReceiveSection {
     }
 }
 
-fn send_section(index: u32) -> SendSection {
+fn send_section(index: u32, mime: &str) -> SendSection {
     SendSection {
         strips_trailer: false,
         mid: "1".to_owned(),
@@ -214,9 +247,10 @@ fn send_section(index: u32) -> SendSection {
         extensions: ExtensionIds {
             mid: Some(4),
             abs_send_time: Some(2),
+            dependencies: Some(7),
             ..ExtensionIds::default()
         },
-        mime: "video/vp8".to_owned(),
+        mime: mime.to_owned(),
         clock_rate: 90_000,
         fmtp: String::new(),
     }
@@ -234,24 +268,25 @@ fn sender(profile: Profile, index: u64) -> SrtpSender {
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
 fn main() {
     let profiles = [
-        ("no SRTP", None),
-        ("AES-128-GCM", Some(Profile::Aes128Gcm)),
-        ("AES-CM, SHA1", Some(Profile::Aes128CmSha1_80)),
+        ("no SRTP", Codec::Vp8, None),
+        ("AES-CM, SHA1", Codec::Vp8, Some(Profile::Aes128CmSha1_80)),
+        ("AES-128-GCM", Codec::Vp8, Some(Profile::Aes128Gcm)),
+        ("VP9 SVC, GCM", Codec::Vp9, Some(Profile::Aes128Gcm)),
     ];
     println!("ns per forwarded packet (1,200 bytes; hot record {HOT_LEN} bytes), best of {RUNS}");
     print!("{:>12}", "subscribers");
-    for (name, _) in profiles {
+    for (name, ..) in profiles {
         print!("{name:>15}");
     }
     println!();
-    for subscribers in [1, 50, 250, 800] {
+    for subscribers in [1, 5, 50, 250, 800] {
         print!("{subscribers:>12}");
-        for (_, profile) in profiles {
-            let mut bench = Bench::new(Instant::now(), subscribers, profile);
-            // Warm up with two key frames: the first marks the video layer as active, and the
-            // second starts all subscriptions.
-            bench.frame(true);
-            bench.frame(true);
+        for (_, codec, profile) in profiles {
+            let mut bench = Bench::new(Instant::now(), subscribers, codec, profile);
+            // Warm up with key frames, until all subscriptions have the top layer.
+            for _ in 0..60 {
+                bench.frame(true);
+            }
             let best = (0..RUNS)
                 .map(|_| bench.run(Instant::now))
                 .fold(f64::INFINITY, f64::min);

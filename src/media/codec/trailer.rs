@@ -6,7 +6,7 @@
 //! SDKs that support the trailer strip it. The node strips it for other subscribers, if it lies
 //! entirely in the frame's last packet.
 
-use super::Codec;
+use super::{Codec, h265};
 
 const MAGIC: &[u8] = b"LKTS";
 /// NAL unit type of an H.264 aggregation packet (RFC 6184 §5.7.1).
@@ -17,7 +17,7 @@ const STAP_A: u8 = 24;
 pub struct Trailer {
     /// Length in bytes, counted from the end of the payload.
     pub len: usize,
-    /// For STAP-A: the offset of the last NAL unit's size field, and its value without the trailer.
+    /// For an aggregation packet: the offset of the last NAL unit's size field, and its value without the trailer.
     unit_size: Option<(usize, u16)>,
 }
 
@@ -31,8 +31,12 @@ impl Trailer {
             return None;
         }
         let mut unit_size = None;
-        let mut at = 1;
-        while codec == Codec::H264 && payload[0] & 0x1f == STAP_A && unit_size.is_none() {
+        let (is_aggregation, mut at) = match codec {
+            Codec::H264 => (payload[0] & 0x1f == STAP_A, 1),
+            Codec::H265 => (h265::unit_type(payload[0]) == h265::AGGREGATION, 2),
+            _ => (false, 0),
+        };
+        while is_aggregation && unit_size.is_none() {
             let size = u16::from_be_bytes(*payload.get(at..)?.first_chunk()?);
             let end = at + 2 + usize::from(size);
             if end == payload.len() {
@@ -43,7 +47,7 @@ impl Trailer {
         Some(Self { len, unit_size })
     }
 
-    /// Corrects the NAL unit size in an H.264 STAP-A packet after the trailer is removed. `copy` is
+    /// Corrects the NAL unit size in an aggregation packet after the trailer is removed. `copy` is
     /// the payload without the trailer.
     pub fn fix_unit_size(self, copy: &mut [u8]) {
         if let Some((at, size)) = self.unit_size {

@@ -12,6 +12,7 @@ use crate::backlog::Share;
 use crate::command::{Channel, Command, PeerId, PeerRole, Settings};
 use crate::discard::Discard;
 use crate::event::Event;
+use crate::peer::negotiation::Formats;
 use crate::peer::sctp::SendError;
 use crate::peer::sdp::Parsed;
 
@@ -296,12 +297,12 @@ impl Engine {
         let Some(entry) = self.tracks.get(&track.sid) else {
             return;
         };
-        let (format, is_stereo) = (entry.format, entry.is_stereo);
+        let (formats, is_stereo) = (entry.formats, entry.is_stereo);
         let subscribers = entry.subscribers.clone();
         for (id, stream) in subscribers {
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.negotiation
-                    .subscribe(now, &track.sid, &stream, track.kind, format);
+                    .subscribe(now, &track.sid, &stream, track.kind, formats);
                 peer.negotiation.set_stereo(&track.sid, is_stereo);
                 self.router
                     .set_send(now, id, peer.negotiation.send_sections());
@@ -344,12 +345,12 @@ impl Engine {
         }
         let known = self.tracks.get(&track);
         let is_stereo = known.is_some_and(|entry| entry.is_stereo);
-        let known = known.and_then(|entry| Some((entry.kind?, entry.format)));
-        let assumed = || Some((peer.negotiation.restored_kind(&track)?, None));
-        if let Some((kind, format)) = known.or_else(assumed)
+        let known = known.and_then(|entry| Some((entry.kind?, entry.formats)));
+        let assumed = || Some((peer.negotiation.restored_kind(&track)?, Formats::default()));
+        if let Some((kind, formats)) = known.or_else(assumed)
             && !peer
                 .negotiation
-                .subscribe(now, &track, &stream, kind, format)
+                .subscribe(now, &track, &stream, kind, formats)
         {
             tracing::warn!(peer = id.0, %track, "cannot subscribe: track limit reached");
             return;
@@ -419,13 +420,11 @@ impl Engine {
         let Some(entry) = self.tracks.get(track) else {
             return;
         };
-        let Some(format) = entry.format else {
-            return;
-        };
+        let formats = entry.formats;
         let subscribers: Vec<PeerId> = entry.subscribers.iter().map(|(peer, _)| *peer).collect();
         for id in subscribers {
             if let Some(peer) = self.peers.get_mut(&id)
-                && peer.negotiation.set_format(now, track, format)
+                && peer.negotiation.set_formats(now, track, formats)
             {
                 self.router
                     .set_send(now, id, peer.negotiation.send_sections());

@@ -8,6 +8,7 @@ use flotilla_model::id::TrackSid;
 use flotilla_model::track::{Kind, Track, TrackCodec};
 
 use crate::command::PeerId;
+use crate::peer::negotiation::Formats;
 use crate::peer::sdp::codec::Format;
 
 /// The negotiation state of one track.
@@ -15,8 +16,8 @@ use crate::peer::sdp::codec::Format;
 pub(super) struct Entry {
     /// Audio or video. `None` until the track is published or relayed here.
     pub(super) kind: Option<Kind>,
-    /// The track's codec. `None` until the publisher's SDP media section is negotiated.
-    pub(super) format: Option<Format>,
+    /// The track's codecs.
+    pub(super) formats: Formats,
     /// Whether the track is stereo audio.
     pub(super) is_stereo: bool,
     /// The publisher's peer connection, if it is on this shard.
@@ -41,13 +42,15 @@ impl Tracks {
         entry.kind = Some(track.kind);
         entry.publisher = publisher;
         entry.is_stereo = track.stereo;
-        entry.format = format(&track.codecs).or(entry.format);
+        entry.formats = formats(&track.codecs).unwrap_or(entry.formats);
     }
 
-    /// Updates a track's codec. Returns true if it changed.
+    /// Updates a track's codecs. Returns true if they changed.
     pub(super) fn describe(&mut self, track: &TrackSid, codecs: &[TrackCodec]) -> bool {
-        match (self.map.get_mut(track), format(codecs)) {
-            (Some(entry), Some(format)) => entry.format.replace(format) != Some(format),
+        match (self.map.get_mut(track), formats(codecs)) {
+            (Some(entry), Some(formats)) => {
+                std::mem::replace(&mut entry.formats, formats) != formats
+            }
             _ => false,
         }
     }
@@ -107,8 +110,14 @@ impl Entry {
     }
 }
 
-fn format(codecs: &[TrackCodec]) -> Option<Format> {
-    codecs
-        .first()
-        .and_then(|codec| Format::from_mime(&codec.mime, &codec.fmtp))
+/// Returns `None` while the primary codec is unknown.
+fn formats(codecs: &[TrackCodec]) -> Option<Formats> {
+    let format = |codec: &TrackCodec| Format::from_mime(&codec.mime, &codec.fmtp);
+    let backup = codecs
+        .get(1)
+        .filter(|codec| codec.mime.starts_with("video/"));
+    Some(Formats {
+        primary: Some(format(codecs.first()?)?),
+        backup: backup.and_then(format),
+    })
 }

@@ -7,20 +7,23 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_model::media::PlayoutDelay;
+
 use crate::codec::trailer::Trailer;
-use crate::codec::{Codec, red};
+use crate::codec::{Codec, dependencies, red};
 use crate::parameters::{ExtensionIds, SendSection};
 use crate::receive::ring::{Ring, StoredPacket};
-use crate::rtp::extension::{ForwardedExtensions, PROFILE_ONE_BYTE};
+use crate::rtp::extension::{
+    ELEMENTS_AT, ELEMENTS_LEN_MAX, PROFILE_ONE_BYTE, append, fits_one_byte,
+};
 use crate::rtp::packet::{Fields, HEADER_LEN};
 use crate::send::segment::Segment;
 
-/// Maximum RTP header length in bytes, with all extensions and the longest mid.
-const TEMPLATE_LEN: usize = 64;
-/// Maximum length of a VP8 payload descriptor (RFC 7741 §4.2).
-const VP8_DESCRIPTOR_MAX: usize = 6;
-/// Maximum value length of a one-byte header extension element.
-const ELEMENT_LEN_MAX: usize = 16;
+/// Maximum RTP header length in bytes, with the extensions of every packet and the longest mid.
+const TEMPLATE_LEN: usize = ELEMENTS_AT + ELEMENTS_LEN_MAX;
+/// Bytes that a header may need beyond its template and its dependency descriptor: the capture time,
+/// the two-byte form and padding.
+const APPENDED_LEN_MAX: usize = 32;
 
 /// A subscription's prebuilt RTP header, with the offsets of per-packet extensions. Offset 0 means
 /// absent.
@@ -30,7 +33,11 @@ pub struct Template {
     len: u8,
     abs_send_time_at: u8,
     audio_level_at: u8,
-    playout_delay_at: u8,
+    /// Where the elements end, before the padding.
+    elements_end: u8,
+    /// The ids of the extensions that only some packets have.
+    capture_time_id: Option<u8>,
+    dependencies_id: Option<u8>,
     payload_type: u8,
     /// Payload type of the Opus blocks, if the subscriber negotiated RED.
     red: Option<u8>,
@@ -46,9 +53,10 @@ const PADDING_LEN: u8 = 8;
 impl Template {
     /// Builds the RTP header template for an SDP media section, with or without the MID extension.
     #[must_use]
-    pub fn new(section: &SendSection, has_mid: bool) -> Self {
+    pub fn new(section: &SendSection, delay: Option<PlayoutDelay>, has_mid: bool) -> Self {
         let template = Self::build(
             &section.extensions,
+            delay,
             section.pt,
             section.ssrc,
             if has_mid { &section.mid } else { "" },
@@ -63,11 +71,16 @@ impl Template {
 
     /// Builds the RTP header template for the RTX stream of an SDP media section.
     #[must_use]
-    pub fn for_repair(section: &SendSection, payload_type: u8) -> Self {
+    pub fn for_repair(
+        section: &SendSection,
+        delay: Option<PlayoutDelay>,
+        payload_type: u8,
+    ) -> Self {
         Self {
             strips_trailer: section.strips_trailer,
             ..Self::build(
                 &section.extensions,
+                delay,
                 payload_type,
                 section.rtx_ssrc,
                 &section.mid,
@@ -79,26 +92,33 @@ impl Template {
     /// yet.
     #[must_use]
     pub fn placeholder() -> Self {
-        Self::build(&ExtensionIds::default(), 0, 0, "")
+        Self::build(&ExtensionIds::default(), None, 0, 0, "")
     }
 
-    fn build(ids: &ExtensionIds, payload_type: u8, ssrc: u32, mid: &str) -> Self {
+    fn build(
+        ids: &ExtensionIds,
+        delay: Option<PlayoutDelay>,
+        payload_type: u8,
+        ssrc: u32,
+        mid: &str,
+    ) -> Self {
         let mut template = Self {
             bytes: [0; TEMPLATE_LEN],
             len: HEADER_LEN as u8,
             abs_send_time_at: 0,
             audio_level_at: 0,
-            playout_delay_at: 0,
+            elements_end: 0,
+            capture_time_id: ids.capture_time,
+            dependencies_id: ids.dependencies,
             payload_type,
             red: None,
             strips_trailer: false,
             ssrc,
         };
-        let start = HEADER_LEN + 4;
+        let start = ELEMENTS_AT;
         let mut at = start;
         let mut element = |id: Option<u8>, value: &[u8]| -> u8 {
-            let fits = !value.is_empty() && value.len() <= ELEMENT_LEN_MAX;
-            let Some(id) = id.filter(|id| (1..=14).contains(id) && fits) else {
+            let Some(id) = id.filter(|id| fits_one_byte(*id, value)) else {
                 return 0;
             };
             let offset = at as u8;
@@ -111,8 +131,11 @@ impl Template {
         element(ids.twcc, &[0; 2]);
         template.abs_send_time_at = element(ids.abs_send_time, &[0; 3]);
         template.audio_level_at = element(ids.audio_level, &[0]);
-        template.playout_delay_at = element(ids.playout_delay, &[0; 3]);
+        if let Some(delay) = delay {
+            element(ids.playout_delay, &playout_delay(delay));
+        }
         element(ids.mid, mid.as_bytes());
+        template.elements_end = at as u8;
         if at > start {
             let end = at.next_multiple_of(4);
             template.bytes[HEADER_LEN..HEADER_LEN + 2]
@@ -129,13 +152,46 @@ impl Template {
         usize::from(self.len)
     }
 
-    /// Writes the header, which must fit into `buffer`. Extensions without a value become padding,
-    /// so the header length stays constant.
+    /// Writes the header of a stored packet. Returns its length, or `None` unless `rest` more bytes fit.
+    #[inline]
+    fn write_for(
+        &self,
+        buffer: &mut [u8],
+        fields: Fields,
+        segment: &Segment,
+        packet: &SharedPacket<'_>,
+        rest: usize,
+    ) -> Option<usize> {
+        let extensions = &packet.stored.extensions;
+        let capture_time = extensions.capture_time.as_ref().map(|time| &time[..]);
+        let capture_time = self.capture_time_id.zip(capture_time);
+        let frame = self
+            .dependencies_id
+            .zip(segment.frame_number(packet.stored));
+        let appended = (capture_time.is_some() || frame.is_some())
+            .then(|| APPENDED_LEN_MAX + packet.dependencies.len());
+        if self.header_len() + appended.unwrap_or(0) + rest > buffer.len() {
+            return None;
+        }
+        self.write(buffer, fields, extensions.audio_level, packet.abs_send_time);
+        if appended.is_none() {
+            return Some(self.header_len());
+        }
+        let described = frame.map(|(id, _)| (id, packet.dependencies));
+        let end = append(buffer, self.elements_end.into(), &[capture_time, described]);
+        if let Some((_, number)) = frame {
+            dependencies::set_frame_number(&mut buffer[end - packet.dependencies.len()..], number);
+        }
+        Some(end.next_multiple_of(4))
+    }
+
+    /// Writes the template, which must fit into `buffer`. Extensions without a value become padding,
+    /// so its length stays constant.
     fn write(
         &self,
         buffer: &mut [u8],
         fields: Fields,
-        extensions: &ForwardedExtensions,
+        audio_level: Option<u8>,
         abs_send_time: [u8; 3],
     ) {
         let len = self.header_len();
@@ -149,12 +205,7 @@ impl Template {
             fields.write(header, len > HEADER_LEN);
         }
         fill(buffer, self.abs_send_time_at, Some(abs_send_time));
-        fill(
-            buffer,
-            self.audio_level_at,
-            extensions.audio_level.map(|v| [v]),
-        );
-        fill(buffer, self.playout_delay_at, extensions.playout_delay);
+        fill(buffer, self.audio_level_at, audio_level.map(|v| [v]));
     }
 
     /// Returns the outbound payload length, or `None` if the packet's redundant RED block is no
@@ -170,15 +221,14 @@ impl Template {
     }
 
     /// Returns the LiveKit frame metadata trailer to strip from a packet, if any. The trailer never
-    /// overlaps the VP8 descriptor.
+    /// overlaps the payload descriptor.
     fn trailer(&self, packet: &SharedPacket<'_>) -> Option<Trailer> {
         let SharedPacket {
             stored, payload, ..
         } = packet;
         let trailer = (self.strips_trailer && stored.marker)
             .then(|| Trailer::find(stored.codec, payload))??;
-        (stored.codec != Codec::Vp8 || payload.len() - trailer.len > VP8_DESCRIPTOR_MAX)
-            .then_some(trailer)
+        (payload.len() - trailer.len > usize::from(stored.descriptor.len)).then_some(trailer)
     }
 
     fn write_payload(&self, buffer: &mut [u8], segment: &Segment, packet: &SharedPacket<'_>) {
@@ -190,15 +240,22 @@ impl Template {
         if let Some(trailer) = self.trailer(packet) {
             trailer.fix_unit_size(buffer);
         }
-        let vp8 = &packet.stored.vp8;
-        if vp8.picture_id_at != 0 || vp8.tl0_at != 0 {
-            vp8.rewrite(
+        let descriptor = &packet.stored.descriptor;
+        if descriptor.picture_id_at != 0 || descriptor.tl0_at != 0 {
+            descriptor.rewrite(
                 buffer,
                 segment.picture(packet.stored),
                 segment.tl0(packet.stored),
             );
         }
     }
+}
+
+/// Encodes a playout delay: a minimum and a maximum of 12 bits each, in units of 10 ms.
+fn playout_delay(delay: PlayoutDelay) -> [u8; 3] {
+    let units = |ms: u16| u32::from(ms / 10).min(0xfff);
+    let [_, bytes @ ..] = (units(delay.min_ms) << 12 | units(delay.max_ms)).to_be_bytes();
+    bytes
 }
 
 /// Writes the value of the extension element at `offset`, or replaces the element with padding.
@@ -220,6 +277,8 @@ pub struct SharedPacket<'a> {
     pub stored: &'a StoredPacket,
     /// The RTP payload.
     pub payload: &'a [u8],
+    /// The dependency descriptor, or nothing.
+    pub dependencies: &'a [u8],
     /// The previous packet, if RED carries it as a redundant block.
     pub redundant: Option<red::RedundantBlock<'a>>,
     /// The abs-send-time value. It encodes the arrival time, so that a retransmission is identical
@@ -243,6 +302,7 @@ impl<'a> SharedPacket<'a> {
         Some(Self {
             stored,
             payload,
+            dependencies: ring.dependencies(stored),
             redundant,
             abs_send_time: abs_send_time(started_at, stored.arrived),
         })
@@ -273,19 +333,14 @@ pub fn write_media(
         timestamp: segment.timestamp(packet.stored),
         ssrc: template.ssrc,
     };
-    let start = template.header_len();
-    let end = template.payload_len(packet).map(|len| start + len);
-    let Some(end) = end.filter(|end| *end <= buffer.len()) else {
+    let Some(len) = template.payload_len(packet) else {
         return 0;
     };
-    template.write(
-        buffer,
-        fields,
-        &packet.stored.extensions,
-        packet.abs_send_time,
-    );
-    template.write_payload(&mut buffer[start..end], segment, packet);
-    end
+    let Some(start) = template.write_for(buffer, fields, segment, packet, len) else {
+        return 0;
+    };
+    template.write_payload(&mut buffer[start..start + len], segment, packet);
+    start + len
 }
 
 /// Writes a filler packet for a muted track: Opus silence, or else padding only. Returns
@@ -304,7 +359,7 @@ pub fn write_blank(
         timestamp,
         ssrc: template.ssrc,
     };
-    template.write(buffer, fields, &ForwardedExtensions::default(), now);
+    template.write(buffer, fields, None, now);
     let start = template.header_len();
     if is_silence {
         let len = match template.red {
@@ -335,7 +390,7 @@ pub fn write_probe(
         timestamp,
         ssrc: repair.ssrc,
     };
-    repair.write(buffer, fields, &ForwardedExtensions::default(), now);
+    repair.write(buffer, fields, None, now);
     pad(buffer, repair.header_len(), u8::MAX)
 }
 
@@ -351,14 +406,13 @@ fn pad(buffer: &mut [u8], start: usize, len: u8) -> usize {
 /// Writes the result of `number` into a packet's transport-cc extension, if it has one with this id.
 #[inline]
 pub fn set_transport_sequence(packet: &mut [u8], id: u8, number: impl FnOnce() -> u16) {
-    const AT: usize = HEADER_LEN + 4;
     let has_extensions = packet.first().is_some_and(|first| first & 0x10 != 0);
-    if let Some([tag, value @ ..]) = packet.get_mut(AT..AT + 3)
-        && has_extensions
-        && *tag == id << 4 | 1
-    {
-        value.copy_from_slice(&number().to_be_bytes());
-    }
+    let value = match packet.get_mut(HEADER_LEN..).filter(|_| has_extensions) {
+        Some([0xbe, _, _, _, tag, high, low, ..]) if *tag == id << 4 | 1 => [high, low],
+        Some([0x10, _, _, _, tag, 2, high, low, ..]) if *tag == id => [high, low],
+        _ => return,
+    };
+    [*value[0], *value[1]] = number().to_be_bytes();
 }
 
 /// Writes an RTX packet (RFC 4588 §4). `sequence` is the RTX stream's sequence number, and `now` is
@@ -378,16 +432,20 @@ pub fn write_repair(
         timestamp: segment.timestamp(packet.stored),
         ssrc: template.ssrc,
     };
-    let start = template.header_len() + 2;
-    let end = template.payload_len(packet).map(|len| start + len);
-    let Some(end) = end.filter(|end| *end <= buffer.len()) else {
+    let packet = &SharedPacket {
+        abs_send_time: now,
+        ..*packet
+    };
+    let Some(len) = template.payload_len(packet) else {
         return 0;
     };
-    template.write(buffer, fields, &packet.stored.extensions, now);
-    let original = segment.sent(packet.stored.sequence) as u16;
-    buffer[start - 2..start].copy_from_slice(&original.to_be_bytes());
-    template.write_payload(&mut buffer[start..end], segment, packet);
-    end
+    let Some(start) = template.write_for(buffer, fields, segment, packet, 2 + len) else {
+        return 0;
+    };
+    let (original, payload) = buffer[start..start + 2 + len].split_at_mut(2);
+    original.copy_from_slice(&(segment.sent(packet.stored.sequence) as u16).to_be_bytes());
+    template.write_payload(payload, segment, packet);
+    start + 2 + len
 }
 
 #[cfg(test)]
@@ -396,7 +454,7 @@ mod tests {
 
     use super::*;
     use crate::codec::vp8;
-    use crate::rtp::extension;
+    use crate::rtp::extension::{self, ForwardedExtensions};
     use crate::rtp::packet::Header;
 
     fn section() -> SendSection {
@@ -434,7 +492,9 @@ mod tests {
             extensions: ForwardedExtensions {
                 ..ForwardedExtensions::default()
             },
-            vp8: vp8::Descriptor::parse(&PAYLOAD).expect("well formed"),
+            descriptor: vp8::descriptor(&PAYLOAD).expect("well formed"),
+            frame_number: None,
+            dependencies_len: 0,
             carries_redundant: false,
         }
     }
@@ -458,11 +518,12 @@ mod tests {
         let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
+            dependencies: &[],
             redundant: None,
             abs_send_time: [1, 2, 3],
         };
         let mut buffer = [0xff; 200];
-        let template = Template::new(&section(), true);
+        let template = Template::new(&section(), None, true);
         let len = write_media(&mut buffer, &template, &segment(), &shared);
         let header = Header::parse(&buffer[..len]).expect("well formed");
         assert!(header.marker);
@@ -477,7 +538,7 @@ mod tests {
         assert_eq!(extensions, stored.extensions);
         assert!(extension::elements(profile, elements).any(|e| e == (2, &[1, 2, 3][..])));
         let payload = &buffer[header.payload];
-        let descriptor = vp8::Descriptor::parse(payload).expect("well formed");
+        let descriptor = vp8::descriptor(payload).expect("well formed");
         assert_eq!((descriptor.picture_id, descriptor.tl0), (0x101, 3));
         assert_eq!(payload[5..], PAYLOAD[5..]);
     }
@@ -489,11 +550,12 @@ mod tests {
         let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
+            dependencies: &[],
             redundant: None,
             abs_send_time: [1, 2, 3],
         };
         let mut buffer = [0xff; 200];
-        let template = Template::for_repair(&section(), 97);
+        let template = Template::for_repair(&section(), None, 97);
         let len = write_repair(&mut buffer, &template, &segment(), &shared, 77, [0; 3]);
         let header = Header::parse(&buffer[..len]).expect("well formed");
         assert_eq!(header.payload_type, 97);
@@ -508,13 +570,14 @@ mod tests {
     fn rtp_header_has_no_extension_block_when_no_extension_is_negotiated() {
         let mut bare = section();
         bare.extensions = ExtensionIds::default();
-        let template = Template::new(&bare, true);
+        let template = Template::new(&bare, None, true);
         assert_eq!(template.header_len(), HEADER_LEN);
         let now = crate::test_epoch();
         let stored = stored(now);
         let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
+            dependencies: &[],
             redundant: None,
             abs_send_time: [0; 3],
         };

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
-use flotilla_model::track::{Kind, Quality, Track as TrackInfo, TrackCodec};
+use flotilla_model::track::{Kind, Track as TrackInfo, TrackCodec};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use slab::Slab;
@@ -20,6 +20,7 @@ use crate::command::{PeerId, Settings};
 use crate::discard::{Discard, DiscardCounts};
 use crate::event::Event;
 use crate::forward::peer::Peer;
+use crate::forward::select::LAYERS_MAX;
 use crate::forward::subscription::{InitialSequences, Subscription};
 use crate::forward::track::{Outbound, REORDER_CLIENT, Track, hash_of};
 use crate::index::{IdMap, IdSet};
@@ -442,6 +443,7 @@ impl Router {
             let track = self.tracks.get_mut(track);
             let layer = track
                 .filter(|t| t.kind == Kind::Video && t.source == TrackSource::Local(peer_id))
+                .filter(|track| track.svc.is_none() || binding.layer >= LAYERS_MAX)
                 .and_then(|track| track.layers.get_mut(binding.layer));
             if let Some(layer) = layer.filter(|layer| layer.stream.ssrc == 0) {
                 // Assume that the publisher still sends this simulcast layer. `is_live` is cleared
@@ -460,7 +462,7 @@ impl Router {
             }
             let is_local = track.source == TrackSource::Local(peer_id);
             if is_local {
-                track.wanted.reported = Quality::Off;
+                track.forget_reported_qualities();
             }
             if is_local || track.find_subscription(peer_id).is_ok() {
                 track.select(now);

@@ -5,9 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_model::id::TrackSid;
 use flotilla_model::media::ConnectionQuality;
-use flotilla_model::track::{Kind, Quality};
+use flotilla_model::track::Quality;
 use flotilla_model::unit::Bitrate;
 
 use crate::bwe::allocator::{ALL_FRAMES, VideoLayer};
@@ -16,10 +15,9 @@ use crate::command::{PeerId, Settings};
 use crate::forward::rewrite::{
     SharedPacket, Template, abs_send_time, write_blank, write_media, write_probe, write_repair,
 };
-use crate::forward::select::lower;
-use crate::forward::track::quality_of;
+use crate::forward::select::{LAYERS_MAX, lower};
+use crate::forward::track::{CodecRole, quality_of};
 use crate::parameters::SendSection;
-use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
 use crate::receive::report::{SenderClock, to_ticks};
 use crate::receive::ring::{Ring, StoredPacket};
 use crate::receive::stream::Stream;
@@ -31,6 +29,7 @@ use crate::send::segment::{History, Segment};
 use crate::wire::{RtpSink, Wire};
 
 mod catch_up;
+mod takeover;
 mod temporal;
 
 use catch_up::CatchUp;
@@ -63,6 +62,8 @@ pub struct Subscription {
     layer: u8,
     /// Layer to switch to at its next key frame.
     pub target: u8,
+    /// Which of the track's codecs the subscriber gets.
+    pub role: CodecRole,
     /// Whether packets can be sent, which requires a negotiated media section and a connected peer.
     is_ready: bool,
     is_started: bool,
@@ -79,6 +80,8 @@ pub struct Subscription {
     last_timestamp: u32,
     last_picture: u16,
     last_tl0: u8,
+    /// The last frame number sent in a dependency descriptor.
+    last_frame: u16,
     template: Template,
     last_arrived: Instant,
     /// Packets sent, excluding retransmissions.
@@ -164,6 +167,7 @@ impl Subscription {
             peer,
             layer: NO_LAYER,
             target: NO_LAYER,
+            role: CodecRole::Primary,
             is_ready: false,
             is_started: false,
             is_restored: false,
@@ -175,6 +179,7 @@ impl Subscription {
             last_timestamp: 0,
             last_picture: 0,
             last_tl0: 0,
+            last_frame: 0,
             template: placeholder,
             last_arrived: now,
             packets: 0,
@@ -248,11 +253,20 @@ impl Subscription {
         self.cold.section.as_ref().map(|section| section.ssrc)
     }
 
+    /// Returns the quality that the subscriber requested of its codec.
+    #[must_use]
+    pub fn requested(&self) -> Quality {
+        let backup = self.settings.backup_quality;
+        backup
+            .filter(|_| self.role == CodecRole::Backup)
+            .unwrap_or(self.settings.quality)
+    }
+
     /// Returns the quality that the subscriber requested, limited by congestion control.
     #[must_use]
     pub fn wanted(&self) -> Quality {
         match self.allocated.filter(|_| self.settings.enabled) {
-            Some(layer) => lower(self.settings.quality, quality_of(layer.spatial.into())),
+            Some(layer) => lower(self.requested(), quality_of(layer.spatial.into())),
             None => Quality::Off,
         }
     }
@@ -272,12 +286,13 @@ impl Subscription {
         (self.layer, self.is_catching_up) = (NO_LAYER, false);
         self.cold.section = section.cloned();
         if let Some(section) = section {
-            self.template = Template::new(section, true);
-            self.cold.other = Template::new(section, false);
+            let delay = self.settings.playout_delay;
+            self.template = Template::new(section, delay, true);
+            self.cold.other = Template::new(section, delay, false);
             self.has_mid = true;
             self.cold.repair = section
                 .rtx_pt
-                .map(|payload_type| Template::for_repair(section, payload_type));
+                .map(|payload_type| Template::for_repair(section, delay, payload_type));
             self.cold.codec = match Codec::from_mime(&section.mime) {
                 Codec::Red => Codec::Opus,
                 codec => codec,
@@ -293,48 +308,6 @@ impl Subscription {
             }
         }
         self.update_ready();
-    }
-
-    /// Returns the outbound RTP state for a takeover checkpoint, or `None` if no SDP media section
-    /// is negotiated. The returned packet indices lack the rollover counter, which only the SRTP
-    /// context tracks.
-    #[must_use]
-    pub fn sent(&self, now: Instant, track: &TrackSid) -> Option<SentStream> {
-        let section = self.cold.section.as_ref()?;
-        let age = now.saturating_duration_since(self.last_arrived).as_millis();
-        let has_sent = self.has_begun();
-        Some(SentStream {
-            track: track.clone(),
-            ssrc: section.ssrc,
-            repair_ssrc: section.rtx_ssrc,
-            index: self.last_sent % (1 << 16),
-            repair_index: u64::from(self.cold.repair_sequence.saturating_sub(1)),
-            timestamp: self.last_timestamp,
-            age_ms: u32::try_from(age).ok().filter(|_| has_sent),
-            picture: self.last_picture,
-            tl0: self.last_tl0,
-            settings: self.settings,
-        })
-    }
-
-    /// Continues an RTP stream that the previous home sent. Skips [`SRTP_INDEX_SKIP`] sequence
-    /// numbers to avoid reusing an SRTP index. Does nothing if the SSRC differs.
-    pub fn restore(&mut self, now: Instant, from: &SentStream) {
-        if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
-            return;
-        }
-        // Keep only the 16-bit sequence number. The SRTP context tracks the rollover counter.
-        self.last_sent = (1 << 16) + (from.index + SRTP_INDEX_SKIP) % (1 << 16);
-        self.cold.repair_sequence = ((from.repair_index + SRTP_INDEX_SKIP) as u16).wrapping_add(1);
-        let Some(age_ms) = from.age_ms else {
-            return;
-        };
-        self.last_timestamp = from.timestamp;
-        self.last_picture = from.picture;
-        self.last_tl0 = from.tl0;
-        let age = Duration::from_millis(age_ms.into());
-        self.last_arrived = now.checked_sub(age).unwrap_or(now);
-        self.is_restored = true;
     }
 
     /// Returns whether this node or a previous home has sent a packet on this stream.
@@ -424,9 +397,9 @@ impl Subscription {
                 return false;
             }
             // While a switch to a better layer is pending, the current one keeps its frame rate.
-            let allocated = self
-                .allocated
-                .filter(|layer| layer.spatial <= self.layer || self.target == self.layer);
+            let allocated = self.allocated.filter(|layer| {
+                layer.spatial <= self.layer % LAYERS_MAX as u8 || self.target == self.layer
+            });
             match self.temporal.decide(
                 packet.stored,
                 sequence == self.next,
@@ -436,10 +409,10 @@ impl Subscription {
                 Decision::ForwardAfterGap => self.skip_to(sequence),
                 Decision::Drop { is_new_frame } => {
                     self.skip_to(sequence + 1);
-                    self.segment.picture_offset = self
-                        .segment
-                        .picture_offset
-                        .wrapping_sub(is_new_frame.into());
+                    // VP9 refers to earlier pictures by their distance, so its ids keep their gaps.
+                    if is_new_frame && packet.stored.codec == Codec::Vp8 {
+                        self.segment.picture_offset = self.segment.picture_offset.wrapping_sub(1);
+                    }
                     return false;
                 }
             }
@@ -489,6 +462,7 @@ impl Subscription {
         if !stored.is_padding() {
             self.last_picture = self.segment.picture(stored);
             self.last_tl0 = self.segment.tl0(stored);
+            self.last_frame = self.segment.frame_number(stored).unwrap_or(self.last_frame);
         }
     }
 
@@ -585,7 +559,7 @@ impl Subscription {
         self.last_timestamp = self.last_timestamp.wrapping_add(ticks);
         self.last_arrived = now;
         let numbers = (self.last_sent as u16, self.last_timestamp);
-        let is_silence = section.kind == Kind::Audio && !is_encrypted;
+        let is_silence = self.accepts(Codec::Opus) && !is_encrypted;
         let time = abs_send_time(started_at, now);
         wire.send_rtp(self.peer, |buffer| {
             write_blank(buffer, &self.template, numbers, is_silence, time)
@@ -659,6 +633,7 @@ impl Subscription {
             timestamp_offset: 0,
             picture_offset: 0,
             tl0_offset: 0,
+            frame_offset: 0,
         };
         if has_sent {
             let timestamp = self.align(&first, stream, before);
@@ -666,8 +641,13 @@ impl Subscription {
             segment.picture_offset = self
                 .last_picture
                 .wrapping_add(1)
-                .wrapping_sub(first.vp8.picture_id);
-            segment.tl0_offset = self.last_tl0.wrapping_add(1).wrapping_sub(first.vp8.tl0);
+                .wrapping_sub(first.descriptor.picture_id);
+            segment.tl0_offset = self
+                .last_tl0
+                .wrapping_add(1)
+                .wrapping_sub(first.descriptor.tl0);
+            let frame = first.frame_number.unwrap_or(0);
+            segment.frame_offset = self.last_frame.wrapping_add(1).wrapping_sub(frame);
         } else {
             self.last_timestamp = first.timestamp.wrapping_sub(1);
         }

@@ -1,7 +1,7 @@
 //! A track on this shard, with its simulcast layers, subscriptions and relays.
 //!
 //! Publish, route and subscribe commands may arrive in any order, and the first one creates the
-//! track. All nodes index layers by quality, so relay messages need no RIDs.
+//! track. All nodes index layers by codec and quality, so relay messages need no RIDs.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -11,10 +11,11 @@ use flotilla_model::id::{NodeId, TrackSid, fnv1a};
 use flotilla_model::media::ConnectionQuality;
 use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, TrackCodec};
 
+use crate::codec::Codec;
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::forward::rewrite::SharedPacket;
-use crate::forward::select::{LAYERS_MAX, better};
+use crate::forward::select::LAYERS_MAX;
 use crate::forward::subscription::Subscription;
 use crate::index::IdMap;
 use crate::prefetch::prefetch;
@@ -22,6 +23,7 @@ use crate::receive::audio_level::AudioLevel;
 use crate::receive::nack::Reordering;
 use crate::receive::rates::Rates;
 use crate::receive::stream::{Accepted, Stream};
+use crate::receive::svc::Splitter;
 use crate::relay::link::Link;
 use crate::relay::message::{Media, TrackRef, write_media};
 use crate::send::retransmit::Retransmissions;
@@ -29,15 +31,17 @@ use crate::stats::{TrackSource, Traffic};
 use crate::wire::{RtpSink, Wire};
 
 pub mod cache;
+mod codecs;
+mod dynacast;
 mod liveness;
 mod selection;
+mod svc;
 mod traffic;
 
+use dynacast::DesiredQuality;
+pub use flotilla_model::track::CodecRole;
 use liveness::Liveness;
 
-/// Delay before a publisher is notified that its subscribers need only a lower quality. Subscribers
-/// often switch back, and publishers need seconds to restart a layer.
-const QUALITY_DECREASE_DELAY: Duration = Duration::from_secs(5);
 /// Time after which a relay stops if the downstream node has not repeated its request for layers.
 pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an RTCP sender report may wait for a media frame, so that both are sent in one batch.
@@ -79,14 +83,32 @@ pub struct Layer {
     pub remote_generation: Option<u8>,
 }
 
+impl Layer {
+    /// Creates the empty layer `index`, in place of `replaced`.
+    fn new(index: usize, reordering: Reordering, replaced: Option<&Self>) -> Self {
+        let mut stream = Stream::new(quality_of(index), reordering);
+        // Subscriptions must not mistake the new stream for the replaced one.
+        stream.generation = replaced.map_or(0, |layer| layer.stream.generation.wrapping_add(1));
+        Self {
+            rid: String::new(),
+            is_declared: false,
+            is_live: false,
+            liveness: Liveness::default(),
+            upstream_rates: Rates::default(),
+            stream,
+            remote_generation: None,
+        }
+    }
+}
+
 /// State of a track's relay to a downstream node.
 pub struct Outbound {
     /// The downstream node.
     pub node: NodeId,
     /// Bitmask of the simulcast layers that the downstream node requested.
     pub layers: u8,
-    /// Highest quality that the downstream node needs.
-    pub quality: Quality,
+    /// Highest quality that the downstream node needs of the primary and of the backup codec.
+    pub qualities: [Quality; 2],
     /// When the downstream node last requested layers of this track.
     pub last_request: Option<Instant>,
     /// When the next track status message to the downstream node is due.
@@ -96,7 +118,7 @@ pub struct Outbound {
     /// Payload bytes relayed, excluding retransmissions.
     pub bytes: u64,
     /// Retransmission rate limiter of each layer.
-    pub retransmissions: [Retransmissions; LAYERS_MAX],
+    pub retransmissions: [Retransmissions; 2 * LAYERS_MAX],
 }
 
 /// The receiving end of a relay, through which a track arrives from another node.
@@ -117,15 +139,6 @@ pub struct Inbound {
     pub is_urgent: bool,
 }
 
-/// The desired quality reported to the publisher (dynacast).
-#[derive(Debug)]
-pub struct DesiredQuality {
-    /// Last reported quality. Initially `High`, because publishers start with all layers.
-    pub reported: Quality,
-    /// When to tell the publisher that a lower quality is enough. `None` if no decrease is pending.
-    pub lower_at: Option<Instant>,
-}
-
 /// A local or relayed track.
 pub struct Track {
     /// The track's sid.
@@ -144,8 +157,12 @@ pub struct Track {
     pub is_started: bool,
     /// The track's current encodings.
     pub codecs: Vec<TrackCodec>,
-    /// Layers indexed by quality: one for audio, three for video.
+    /// The backup codec, if the track has one that differs from its primary codec.
+    backup: Option<Codec>,
+    /// Layers indexed by quality: one for audio, three for video, and three more for a backup codec.
     pub layers: Vec<Layer>,
+    /// The publisher's SVC stream, which feeds the layers of the primary codec.
+    pub svc: Option<Box<Splitter>>,
     /// Subscriptions, sorted by peer.
     pub subscriptions: Vec<Subscription>,
     /// Received packets that have not been sent to all subscribers yet.
@@ -168,8 +185,8 @@ pub struct Track {
     pub level_reported: f32,
     /// The bitmask of active layers and the mute flag, as last reported to downstream nodes.
     pub last_status: (u8, bool),
-    /// The quality that this node asks the publisher to send.
-    pub wanted: DesiredQuality,
+    /// The quality that this node asks the publisher to send of each codec.
+    wanted: [DesiredQuality; 2],
     /// Whether the source supports NACK.
     pub has_nack: bool,
     /// Whether the source supports key frame requests.
@@ -219,7 +236,9 @@ impl Track {
             is_encrypted: false,
             is_started: false,
             codecs: vec![],
+            backup: None,
             layers: vec![],
+            svc: None,
             subscriptions: vec![],
             pending: vec![],
             is_queued: false,
@@ -231,10 +250,7 @@ impl Track {
             level: AudioLevel::default(),
             level_reported: 0.0,
             last_status: (0, false),
-            wanted: DesiredQuality {
-                reported: Quality::High,
-                lower_at: None,
-            },
+            wanted: DesiredQuality::INITIAL,
             has_nack: false,
             has_pli: false,
             removed_traffic: Traffic::default(),
@@ -246,34 +262,14 @@ impl Track {
     /// Sets the track's kind and replaces its layers with empty ones.
     fn set_kind(&mut self, kind: Kind, reordering: Reordering) {
         self.kind = kind;
-        self.removed_traffic.add_layers(&self.layers);
-        let qualities: &[Quality] = match kind {
-            Kind::Audio => &[Quality::Low],
-            Kind::Video => &[Quality::Low, Quality::Medium, Quality::High],
+        self.removed_traffic = self.traffic_without_outputs();
+        self.svc = None;
+        let count = match kind {
+            Kind::Audio => 1,
+            Kind::Video => self.layers.len().max(LAYERS_MAX),
         };
-        let generations: Vec<u32> = self
-            .layers
-            .iter()
-            .map(|layer| layer.stream.generation)
-            .collect();
-        self.layers = qualities
-            .iter()
-            .enumerate()
-            .map(|(index, quality)| {
-                let mut stream = Stream::new(*quality, reordering);
-                // Increment the restart count, so that subscriptions do not mistake the new stream
-                // for the replaced stream.
-                stream.generation = generations.get(index).map_or(0, |before| before + 1);
-                Layer {
-                    rid: String::new(),
-                    is_declared: false,
-                    is_live: false,
-                    liveness: Liveness::default(),
-                    upstream_rates: Rates::default(),
-                    stream,
-                    remote_generation: None,
-                }
-            })
+        self.layers = (0..count)
+            .map(|index| Layer::new(index, reordering, self.layers.get(index)))
             .collect();
     }
 
@@ -348,6 +344,9 @@ impl Track {
                 }
                 subscription.pause();
             }
+        }
+        if let Some(svc) = self.svc.as_mut().filter(|_| is_muted) {
+            svc.source.nack.clear();
         }
         let needed = self.needed_layers();
         for (index, layer) in self.layers.iter_mut().enumerate() {
@@ -569,65 +568,6 @@ impl Track {
             .fold(local, |bits, outbound| bits | outbound.layers)
     }
 
-    /// Returns a bitmask of the simulcast layers to request initially. It applies until the
-    /// upstream node reports the active layers.
-    #[must_use]
-    pub fn initial_layers(&self) -> u8 {
-        match (self.kind, self.highest_desired_quality()) {
-            (_, Quality::Off) => 0,
-            (Kind::Audio, _) => 1,
-            (Kind::Video, best) => 1 << best as u8,
-        }
-    }
-
-    /// Returns the highest quality that any subscriber or downstream node requests.
-    #[must_use]
-    pub fn highest_desired_quality(&self) -> Quality {
-        let local = self
-            .subscriptions
-            .iter()
-            .filter(|subscription| subscription.settings.enabled)
-            .fold(Quality::Off, |best, subscription| {
-                better(best, subscription.settings.quality)
-            });
-        self.outbound
-            .iter()
-            .fold(local, |best, outbound| better(best, outbound.quality))
-    }
-
-    /// Notifies a local publisher when the highest quality that subscribers request changes
-    /// (dynacast). Decreases are delayed.
-    pub fn report_desired_quality(&mut self, now: Instant, events: &mut VecDeque<Event>) {
-        let TrackSource::Local(peer) = self.source else {
-            return;
-        };
-        if self.kind == Kind::Audio {
-            return;
-        }
-        let best = self.highest_desired_quality();
-        let reported = self.wanted.reported;
-        if best == reported {
-            self.wanted.lower_at = None;
-            return;
-        }
-        if better(best, reported) != best {
-            let at = *self
-                .wanted
-                .lower_at
-                .get_or_insert(now + QUALITY_DECREASE_DELAY);
-            if now < at {
-                return;
-            }
-        }
-        self.wanted.lower_at = None;
-        self.wanted.reported = best;
-        events.push_back(Event::QualityWanted {
-            peer,
-            track: self.sid.clone(),
-            quality: best,
-        });
-    }
-
     /// Returns a bitmask of the simulcast layers that the publisher is sending.
     #[must_use]
     pub fn live_layers(&self) -> u8 {
@@ -668,7 +608,7 @@ fn prefetch_ahead<W: Wire>(
 /// subscription's first media packet was sent.
 fn forward_to_subscriber<'p>(
     subscription: &mut Subscription,
-    packets: impl Iterator<Item = (&'p PendingPacket, &'p SharedPacket<'p>)>,
+    packets: impl Iterator<Item = (&'p PendingPacket, &'p SharedPacket<'p>)> + Clone,
     layers: &[Layer],
     started_at: Instant,
     sink: &mut impl RtpSink,
@@ -677,8 +617,19 @@ fn forward_to_subscriber<'p>(
     // A layer switch forwards the new layer's buffered packets at once. `sent` records that layer
     // and the first sequence number, so the loop does not forward those packets twice.
     let mut sent: Option<(u8, u64)> = None;
+    // The layers of an SVC stream share their key frames, and the subscriber must get each once.
+    let switch = (subscription.target != subscription.layer()).then(|| {
+        let mut keys = packets
+            .clone()
+            .filter(|(one, _)| one.key_frame_start.is_some());
+        keys.find(|(one, _)| one.layer == subscription.target)
+    });
+    let switch_at = switch.flatten().map(|(_, key)| key.stored.timestamp);
     for (pending, packet) in packets {
         let number = pending.layer;
+        if switch_at == Some(packet.stored.timestamp) && number != subscription.target {
+            continue;
+        }
         if sent.is_some_and(|(layer, start)| layer == number && pending.sequence >= start) {
             continue;
         }
@@ -757,13 +708,13 @@ pub fn hash_of(sid: &TrackSid) -> u64 {
     fnv1a(sid.as_str().as_bytes())
 }
 
-/// Quality of the layer with this index.
+/// Quality of the layer with this index, of either codec.
 #[must_use]
 pub fn quality_of(layer: usize) -> Quality {
     match layer {
-        0 => Quality::Low,
-        1 => Quality::Medium,
-        2 => Quality::High,
+        0 | 3 => Quality::Low,
+        1 | 4 => Quality::Medium,
+        2 | 5 => Quality::High,
         _ => Quality::Off,
     }
 }
@@ -775,7 +726,7 @@ impl Outbound {
         Self {
             node,
             layers: 0,
-            quality: Quality::Off,
+            qualities: [Quality::Off; 2],
             last_request: None,
             status_at: now,
             packets: 0,
@@ -787,7 +738,7 @@ impl Outbound {
     /// Stops relaying until the downstream node sends another request.
     pub fn stop(&mut self) {
         self.layers = 0;
-        self.quality = Quality::Off;
+        self.qualities = [Quality::Off; 2];
         self.last_request = None;
     }
 
@@ -815,14 +766,14 @@ impl Outbound {
 /// Builds the relay header of a media packet. `is_repair` marks a packet that was retransmitted on
 /// any hop, so that receivers exclude it from jitter.
 #[must_use]
-pub fn media_head(
+pub fn media_head<'a>(
     now: Instant,
     track: TrackRef,
     layer: usize,
     stream: &Stream,
-    packet: &SharedPacket<'_>,
+    packet: &SharedPacket<'a>,
     is_repair: bool,
-) -> Media {
+) -> Media<'a> {
     Media {
         track,
         layer: layer as u8,
@@ -832,6 +783,7 @@ pub fn media_head(
         marker: packet.stored.marker,
         is_repair,
         extensions: packet.stored.extensions,
+        dependencies: packet.dependencies,
         sequence: packet.stored.sequence as u32,
         timestamp: packet.stored.timestamp,
         age: now.saturating_duration_since(packet.stored.arrived),

@@ -202,13 +202,33 @@ struct Assignment {
     is_negotiated: bool,
 }
 
+/// The codecs in which a track is available.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Formats {
+    /// `None` until the publisher has named or negotiated it.
+    pub primary: Option<Format>,
+    /// The codec for subscribers that lack the primary one.
+    pub backup: Option<Format>,
+}
+
+impl From<Option<Format>> for Formats {
+    fn from(primary: Option<Format>) -> Self {
+        Self {
+            primary,
+            backup: None,
+        }
+    }
+}
+
 /// A track that the peer subscribes to.
 #[derive(Debug)]
 struct Subscription {
     track: TrackSid,
     stream: String,
     kind: Kind,
-    /// The track's codec, once the publisher has negotiated it.
+    /// The track's codecs, once the publisher has named them.
+    formats: Formats,
+    /// The codec that the client gets: the primary one, or else the backup.
     format: Option<Format>,
     /// Whether the track is stereo audio.
     is_stereo: bool,
@@ -335,8 +355,9 @@ impl Negotiation {
         track: &TrackSid,
         stream: &str,
         kind: Kind,
-        format: Option<Format>,
+        formats: impl Into<Formats>,
     ) -> bool {
+        let formats = formats.into();
         if let Some(sub) = self
             .subscriptions
             .iter_mut()
@@ -344,8 +365,7 @@ impl Negotiation {
         {
             stream.clone_into(&mut sub.stream);
             // Offer a rejected track again only if its codec changed.
-            sub.refused &= format.is_none() || format == sub.format;
-            sub.format = format.or(sub.format);
+            sub.refused &= !sub.set_formats(formats);
             // Overwrite the media kind, because after a takeover it was inferred from the restored
             // SDP and may be wrong.
             sub.kind = kind;
@@ -354,7 +374,8 @@ impl Negotiation {
                 track: track.clone(),
                 stream: stream.to_owned(),
                 kind,
-                format,
+                formats,
+                format: formats.primary,
                 is_stereo: false,
                 refused: false,
             });
@@ -386,9 +407,9 @@ impl Negotiation {
         }
     }
 
-    /// Sets a subscribed track's codec and returns whether it changed. Usually needs no
+    /// Sets a subscribed track's codecs and returns whether they changed. Usually needs no
     /// renegotiation, because sections list all codecs that the client supports.
-    pub fn set_format(&mut self, now: Instant, track: &TrackSid, format: Format) -> bool {
+    pub fn set_formats(&mut self, now: Instant, track: &TrackSid, formats: Formats) -> bool {
         let Some(sub) = self
             .subscriptions
             .iter_mut()
@@ -396,7 +417,7 @@ impl Negotiation {
         else {
             return false;
         };
-        if sub.format.replace(format) == Some(format) {
+        if !sub.set_formats(formats) {
             return false;
         }
         if std::mem::take(&mut sub.refused) {
@@ -580,7 +601,8 @@ impl Negotiation {
                 .enumerate()
                 .filter_map(|(position, section)| match section.slot {
                     Slot::Free { since }
-                        if section.can_carry(sub) && !self.avoids_reuse(&section.mid, since) =>
+                        if section.can_carry(sub)
+                            && !self.avoids_reuse(&section.mid, since, sub) =>
                     {
                         Some((since, position))
                     }
@@ -602,10 +624,10 @@ impl Negotiation {
 
     /// Returns whether to add a media section instead of reusing the free section `mid`. A freed
     /// section should stay unused for [`REUSE_DELAY`]. Pion clients need a new section, because
-    /// they never restart a stopped receiver.
-    fn avoids_reuse(&self, mid: &str, since: u64) -> bool {
-        let is_stopped =
-            since > 0 && self.quirks.forgets_codecs && self.role == PeerRole::Subscriber;
+    /// they never restart a stopped receiver. So does a track that shares its stream id.
+    fn avoids_reuse(&self, mid: &str, since: u64, sub: &Subscription) -> bool {
+        let needs_new = self.quirks.forgets_codecs || sub.shares_stream();
+        let is_stopped = since > 0 && needs_new && self.role == PeerRole::Subscriber;
         self.sections.len() < self.limits.sections_max
             && (is_stopped || self.reusable_at.iter().any(|(freed, _)| freed == mid))
     }
@@ -635,6 +657,24 @@ impl Negotiation {
             Slot::Free { .. } | Slot::Draining => None,
         };
         self.sections.iter().filter_map(bound).collect()
+    }
+}
+
+impl Subscription {
+    /// Takes the track's codecs, if they are known. Returns whether they changed.
+    fn set_formats(&mut self, formats: Formats) -> bool {
+        let is_changed = formats.primary.is_some() && formats != self.formats;
+        if is_changed {
+            (self.formats, self.format) = (formats, formats.primary);
+        }
+        is_changed
+    }
+
+    /// Returns whether the stream id lacks the track's sid (`sync_streams`). The client then takes
+    /// the sid from its receiver's track id, which a reused section does not change.
+    fn shares_stream(&self) -> bool {
+        let name = self.stream.split_once('|').map(|(_, name)| name);
+        name.is_some_and(|name| !name.starts_with("TR_"))
     }
 }
 

@@ -82,7 +82,9 @@ impl Section {
             .map(|(_, layer)| *layer)
     }
 
-    fn has_layer(&self, layer: usize) -> bool {
+    /// Returns whether the section carries the track's layer with this index.
+    #[must_use]
+    pub fn has_layer(&self, layer: usize) -> bool {
         self.layers.iter().any(|(_, known)| *known == layer)
     }
 
@@ -327,6 +329,7 @@ mod tests {
                 .collect()
         };
         let negotiated = ReceiveSection {
+            is_backup: false,
             mid: mid.to_owned(),
             track: track.into(),
             kind: Kind::Video,
@@ -355,6 +358,7 @@ mod tests {
         repaired: Option<&'a [u8]>,
     ) -> ReceiveExtensions<'a> {
         ReceiveExtensions {
+            dependencies: &[],
             mid: Some(mid),
             rid,
             repaired_rid: repaired,

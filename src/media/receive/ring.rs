@@ -6,10 +6,11 @@
 
 use std::time::Instant;
 
-use crate::codec::{Codec, vp8};
+use crate::codec::{Codec, Descriptor};
 use crate::rtp::extension::ForwardedExtensions;
 
-/// Maximum payload length in bytes. LiveKit reads packets of up to 1,500 bytes, with a header of 12.
+/// Maximum length of a payload and its dependency descriptor, in bytes. LiveKit reads packets of up to
+/// 1,500 bytes, with a header of 12.
 pub const PAYLOAD_LEN_MAX: usize = 1_488;
 
 /// Metadata of an RTP packet in the ring buffer.
@@ -35,8 +36,12 @@ pub struct StoredPacket {
     pub codec: Codec,
     /// Header extension values to forward.
     pub extensions: ForwardedExtensions,
-    /// VP8's descriptor, all zero for other codecs.
-    pub vp8: vp8::Descriptor,
+    /// Picture counters and temporal layer.
+    pub descriptor: Descriptor,
+    /// The frame number in the dependency descriptor, if the packet has one.
+    pub frame_number: Option<u16>,
+    /// Length of the dependency descriptor, which the ring stores after the payload.
+    pub dependencies_len: u8,
     /// Whether this packet's RED encoding includes the previous packet as a redundant block. This
     /// is decided on arrival, so that retransmissions are identical to the original.
     pub carries_redundant: bool,
@@ -88,7 +93,9 @@ impl Ring {
             is_frame_start: false,
             codec: Codec::Other,
             extensions: ForwardedExtensions::default(),
-            vp8: vp8::Descriptor::default(),
+            descriptor: Descriptor::default(),
+            frame_number: None,
+            dependencies_len: 0,
             carries_redundant: false,
         };
         let bigger = Self {
@@ -98,7 +105,7 @@ impl Ring {
         let smaller = std::mem::replace(self, bigger);
         for stored in &smaller.slots {
             if let Some((stored, payload)) = smaller.get(stored.sequence) {
-                self.insert(*stored, payload);
+                self.insert(*stored, payload, smaller.dependencies(stored));
             }
         }
     }
@@ -114,18 +121,32 @@ impl Ring {
         sequence as usize & (self.slots.len() - 1)
     }
 
-    /// Stores a packet and sets `stored.len` from the payload. Returns false if the ring has no
-    /// slots or the payload exceeds [`PAYLOAD_LEN_MAX`].
-    pub fn insert(&mut self, mut stored: StoredPacket, payload: &[u8]) -> bool {
-        if self.slots.is_empty() || payload.len() > PAYLOAD_LEN_MAX {
+    /// Stores a packet with its dependency descriptor, and sets both lengths in `stored`. Returns
+    /// false if the ring has no slots or they exceed [`PAYLOAD_LEN_MAX`].
+    pub fn insert(
+        &mut self,
+        mut stored: StoredPacket,
+        payload: &[u8],
+        dependencies: &[u8],
+    ) -> bool {
+        if self.slots.is_empty() || payload.len() + dependencies.len() > PAYLOAD_LEN_MAX {
             return false;
         }
         let index = self.index(stored.sequence);
         stored.len = payload.len() as u16;
+        stored.dependencies_len = dependencies.len() as u8;
         self.slots[index] = stored;
         let start = index * PAYLOAD_LEN_MAX;
         self.payloads[start..start + payload.len()].copy_from_slice(payload);
+        self.payloads[start + payload.len()..][..dependencies.len()].copy_from_slice(dependencies);
         true
+    }
+
+    /// Returns the dependency descriptor of a packet in this ring, or nothing.
+    #[must_use]
+    pub fn dependencies(&self, stored: &StoredPacket) -> &[u8] {
+        let start = self.index(stored.sequence) * PAYLOAD_LEN_MAX + usize::from(stored.len);
+        &self.payloads[start..start + usize::from(stored.dependencies_len)]
     }
 
     /// Returns a packet's metadata, if it is still buffered.
@@ -184,7 +205,9 @@ mod tests {
             is_frame_start: false,
             codec: Codec::Opus,
             extensions: ForwardedExtensions::default(),
-            vp8: vp8::Descriptor::default(),
+            descriptor: Descriptor::default(),
+            frame_number: None,
+            dependencies_len: 0,
             carries_redundant: false,
         }
     }
@@ -193,11 +216,11 @@ mod tests {
     fn full_ring_buffer_overwrites_the_oldest_packets() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
-        assert!(!ring.insert(stored(now, 1, 0), b"x"));
+        assert!(!ring.insert(stored(now, 1, 0), b"x", &[]));
         ring.grow(6, now);
         assert_eq!(ring.capacity(), 8);
         for sequence in 100..112_u64 {
-            assert!(ring.insert(stored(now, sequence, 0), &sequence.to_be_bytes()));
+            assert!(ring.insert(stored(now, sequence, 0), &sequence.to_be_bytes(), &[]));
         }
         assert!(ring.get(103).is_none());
         assert!(ring.get(112).is_none());
@@ -205,7 +228,7 @@ mod tests {
             ring.get(104).map(|(_, payload)| payload),
             Some(&104_u64.to_be_bytes()[..])
         );
-        assert!(!ring.insert(stored(now, 112, 0), &[0; PAYLOAD_LEN_MAX + 1]));
+        assert!(!ring.insert(stored(now, 112, 0), &[0; PAYLOAD_LEN_MAX + 1], &[]));
     }
 
     #[test]
@@ -214,7 +237,7 @@ mod tests {
         let mut ring = Ring::empty();
         ring.grow(4, now);
         for sequence in 5..9_u64 {
-            ring.insert(stored(now, sequence, 0), &[sequence as u8]);
+            ring.insert(stored(now, sequence, 0), &[sequence as u8], &[]);
         }
         ring.grow(16, now);
         for sequence in 5..9_u64 {
@@ -233,7 +256,7 @@ mod tests {
         let mut ring = Ring::empty();
         ring.grow(16, now);
         for (sequence, timestamp) in [(10, 1), (11, 2), (12, 2), (14, 3)] {
-            ring.insert(stored(now, sequence, timestamp), b"x");
+            ring.insert(stored(now, sequence, timestamp), b"x", &[]);
         }
         assert_eq!(ring.frame_start(12, 10), Some(11));
         assert_eq!(ring.frame_start(10, 10), Some(10));

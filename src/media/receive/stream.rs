@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::track::Quality;
 use flotilla_model::unit::{Bitrate, Size};
 
-use crate::codec::{Codec, inspect, red};
+use crate::codec::{Codec, Inspection, SpatialLayers, dependencies, inspect, red};
 use crate::discard::Discard;
 use crate::receive::keyframe::KeyFrameRequests;
 use crate::receive::nack::{NackGenerator, Origin, Reordering};
@@ -54,7 +54,7 @@ pub enum SequenceNumber {
 
 /// Metadata of an incoming packet.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrival {
+pub struct Arrival<'a> {
     /// The packet's sequence number: 16 bits from a publisher, or already extended from another
     /// node.
     pub numbering: SequenceNumber,
@@ -68,6 +68,8 @@ pub struct Arrival {
     pub clock_rate: u32,
     /// Header extension values to forward.
     pub extensions: ForwardedExtensions,
+    /// The dependency descriptor, or nothing.
+    pub dependencies: &'a [u8],
     /// Whether the packet is a retransmission.
     pub origin: Origin,
     /// Arrival time at the publisher's node.
@@ -88,6 +90,8 @@ pub struct Accepted {
     /// If this packet belongs to a key frame, the frame's first sequence number. `None` while an
     /// earlier packet of the frame is missing.
     pub key_frame_start: Option<u64>,
+    /// Whether the packet declares several spatial layers.
+    pub is_scalable: bool,
 }
 
 /// Receive counters of one simulcast layer.
@@ -149,6 +153,9 @@ pub struct Stream {
     pub meter: RateMeter,
     /// The last key frame, unless packets have been left out since.
     key_frame: Option<KeyFrame>,
+    /// The spatial layers that the stream declared last.
+    spatial_layers: SpatialLayers,
+    dependencies: dependencies::Reader,
     /// RTP timestamp of the newest frame.
     frame: Option<u32>,
     /// Smoothed payload bitrate.
@@ -186,6 +193,8 @@ impl Stream {
             last_arrival: None,
             meter: RateMeter::default(),
             key_frame: None,
+            spatial_layers: SpatialLayers::default(),
+            dependencies: dependencies::Reader::default(),
             frame: None,
             bitrate: Bitrate(0),
             first: 0,
@@ -237,6 +246,7 @@ impl Stream {
         self.expects_gap = false;
         self.nack.clear();
         self.ring.clear();
+        self.dependencies = dependencies::Reader::default();
         self.generation = self.generation.wrapping_add(1);
     }
 
@@ -266,7 +276,7 @@ impl Stream {
         })
     }
 
-    fn can_carry_redundant(&self, sequence: u64, arrival: &Arrival, payload: &[u8]) -> bool {
+    fn can_carry_redundant(&self, sequence: u64, arrival: &Arrival<'_>, payload: &[u8]) -> bool {
         arrival.codec == Codec::Opus
             && sequence
                 .checked_sub(1)
@@ -280,37 +290,46 @@ impl Stream {
     /// Stores an incoming packet. If `use_nack` is set, schedules NACKs for any gap.
     ///
     /// # Errors
-    /// `Duplicate`, `TooOld` or `TooLarge`.
+    /// `Duplicate`, `TooOld`, `TooLarge` or `Malformed`.
     pub fn receive(
         &mut self,
         now: Instant,
-        arrival: &Arrival,
+        arrival: &Arrival<'_>,
         payload: &[u8],
         use_nack: bool,
     ) -> Result<Accepted, Discard> {
-        if payload.len() > PAYLOAD_LEN_MAX {
+        let described = if payload.is_empty() {
+            &[]
+        } else {
+            arrival.dependencies
+        };
+        if payload.len() + described.len() > PAYLOAD_LEN_MAX {
             return Err(Discard::TooLarge);
         }
+        let mut inspection = inspect(arrival.codec, payload)?;
         let sequence = self.extend_sequence(now, arrival)?;
+        self.dependencies
+            .read(arrival.codec, sequence, described, &mut inspection)?;
         let (is_repair, round_trip) = self.record_sequence(now, sequence, arrival, use_nack)?;
-        let inspection = inspect(arrival.codec, payload);
         let stored = StoredPacket {
             sequence,
             arrived: arrival.arrived,
             timestamp: arrival.timestamp,
             len: 0,
             marker: arrival.marker,
-            is_key_frame: inspection.is_key_frame && !payload.is_empty(),
+            is_key_frame: inspection.is_key_frame,
             is_frame_start: inspection.is_frame_start,
             codec: arrival.codec,
             extensions: arrival.extensions,
-            vp8: inspection.vp8.unwrap_or_default(),
+            descriptor: inspection.descriptor,
+            frame_number: dependencies::frame_number(described),
+            dependencies_len: 0,
             carries_redundant: self.can_carry_redundant(sequence, arrival, payload),
         };
-        self.ring.insert(stored, payload);
+        self.ring.insert(stored, payload, described);
         self.codec = arrival.codec;
         self.clock_rate = arrival.clock_rate;
-        self.size = inspection.size.or(self.size);
+        self.record_size(&inspection, arrival.marker);
         self.counters.packets += 1;
         self.counters.bytes += payload.len() as u64;
         self.metered_bytes += payload.len() as u64;
@@ -323,7 +342,7 @@ impl Stream {
         }
         if !payload.is_empty() {
             self.meter
-                .record(now, stored.vp8.temporal, payload.len(), is_new_frame);
+                .record(now, stored.descriptor.temporal, payload.len(), is_new_frame);
         }
         let key_frame_start = if stored.is_key_frame {
             self.ring.frame_start(sequence, self.first)
@@ -347,11 +366,33 @@ impl Stream {
             is_new_frame,
             round_trip,
             key_frame_start,
+            is_scalable: inspection.layers.is_some_and(|layers| layers.count > 1),
         })
     }
 
+    /// Inspects a stored packet again. Its structure may have arrived after it.
+    pub fn inspect_stored(&mut self, sequence: u64) -> Option<(StoredPacket, Inspection)> {
+        let (stored, payload) = self.ring.get(sequence)?;
+        let mut inspection = inspect(stored.codec, payload).ok()?;
+        let described = self.ring.dependencies(stored);
+        self.dependencies
+            .read(stored.codec, sequence, described, &mut inspection)
+            .ok()?;
+        Some((*stored, inspection))
+    }
+
+    /// Takes the size of the spatial layer that ends a picture.
+    fn record_size(&mut self, inspection: &Inspection, marker: bool) {
+        self.spatial_layers = inspection.layers.unwrap_or(self.spatial_layers);
+        if marker || self.spatial_layers.count == 1 {
+            let layer = inspection.spatial.map_or(0, |frame| frame.layer);
+            let size = self.spatial_layers.sizes.get(usize::from(layer));
+            self.size = size.copied().flatten().or(self.size);
+        }
+    }
+
     /// Returns the extended sequence number. Starts or restarts the stream if necessary.
-    fn extend_sequence(&mut self, now: Instant, arrival: &Arrival) -> Result<u64, Discard> {
+    fn extend_sequence(&mut self, now: Instant, arrival: &Arrival<'_>) -> Result<u64, Discard> {
         let extended = |highest: u64| match arrival.numbering {
             SequenceNumber::Wire(sequence) => extend_16(highest, sequence),
             SequenceNumber::Extended(number) => number,
@@ -396,7 +437,7 @@ impl Stream {
         &mut self,
         now: Instant,
         sequence: u64,
-        arrival: &Arrival,
+        arrival: &Arrival<'_>,
         use_nack: bool,
     ) -> Result<(bool, Option<Duration>), Discard> {
         let mut round_trip = None;
@@ -440,7 +481,7 @@ impl Stream {
     }
 
     /// Returns the relative transit time in RTP ticks (RFC 3550 §A.8).
-    fn transit(&mut self, now: Instant, arrival: &Arrival) -> u32 {
+    fn transit(&mut self, now: Instant, arrival: &Arrival<'_>) -> u32 {
         let origin = *self.started.get_or_insert(now);
         self.metered_since.get_or_insert(now);
         to_ticks(now.saturating_duration_since(origin), arrival.clock_rate)

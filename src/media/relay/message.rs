@@ -30,9 +30,10 @@ const CLIENT_CONGESTED: u8 = 11;
 const FLAG_MARKER: u8 = 1;
 const FLAG_REPAIR: u8 = 2;
 const FLAG_AUDIO_LEVEL: u8 = 4;
-const FLAG_PLAYOUT_DELAY: u8 = 16;
+const FLAG_CAPTURE_TIME: u8 = 32;
+const FLAG_DEPENDENCIES: u8 = 64;
 
-/// Maximum number of layer requests per message, at 20 bytes each.
+/// Maximum number of layer requests per message, at 21 bytes each.
 pub const LAYER_REQUESTS_MAX: usize = 48;
 /// Maximum number of (sequence number, bitmask) pairs per NACK message, at 8 bytes each.
 pub const NACK_PAIRS_MAX: usize = 64;
@@ -48,7 +49,7 @@ pub struct TrackRef {
 
 /// The header of a relay message that carries one RTP payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Media {
+pub struct Media<'a> {
     /// The track that the packet belongs to.
     pub track: TrackRef,
     /// The simulcast layer index.
@@ -66,6 +67,8 @@ pub struct Media {
     pub is_repair: bool,
     /// Values of the forwarded RTP header extensions.
     pub extensions: ForwardedExtensions,
+    /// The dependency descriptor of at most 255 bytes, or nothing.
+    pub dependencies: &'a [u8],
     /// Low 32 bits of the extended sequence number.
     pub sequence: u32,
     /// RTP timestamp.
@@ -92,9 +95,9 @@ pub struct LayerRequest {
     pub layers: u8,
     /// Bitmask of the layers that need a key frame, optionally with [`KEY_FRAME_URGENT`].
     pub key_frames: u8,
-    /// The highest video quality that the node's subscribers request, from 0 (low) to 2 (high). 3
-    /// means that no quality is requested.
-    pub quality: u8,
+    /// The highest quality that the node's subscribers request of the primary and of the backup
+    /// codec, from 0 (low) to 2 (high). 3 means that no quality is requested.
+    pub qualities: [u8; 2],
     /// Fraction of packets lost on the link, in units of 1/256.
     pub fraction_lost: u8,
 }
@@ -117,8 +120,8 @@ pub struct Status {
 /// The optional end of a [`Status`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Details {
-    /// The rates of each simulcast layer. The message carries whole kbit/s.
-    pub rates: [Rates; 3],
+    /// The rates of each layer of both codecs. The message carries whole kbit/s.
+    pub rates: [Rates; 6],
     /// The publisher's connection quality, if known.
     pub quality: Option<ConnectionQuality>,
 }
@@ -140,7 +143,7 @@ pub struct Clock {
 #[derive(Clone, Copy, Debug)]
 pub enum Message<'a> {
     /// The header and payload of a media packet.
-    Media(Media, &'a [u8]),
+    Media(Media<'a>, &'a [u8]),
     /// The layers that the remote node requests.
     LayerRequest(LayerRequests<'a>),
     /// A request to retransmit lost packets.
@@ -176,7 +179,7 @@ impl Iterator for LayerRequests<'_> {
             track: reader.track()?,
             layers: reader.byte()?,
             key_frames: reader.byte()?,
-            quality: reader.byte()?,
+            qualities: reader.array()?,
             fraction_lost: reader.byte()?,
         };
         self.0 = reader.0;
@@ -244,7 +247,7 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
             track,
             layer,
             generation,
-            codec: Codec::from_number(codec).unwrap_or(Codec::Other),
+            codec: Codec::from_number(codec),
             clock_rate: u32::from(clock) * 1_000,
             marker: flags & FLAG_MARKER != 0,
             is_repair: flags & FLAG_REPAIR != 0,
@@ -253,7 +256,11 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
             age: Duration::from_micros(u64::from(reader.u32()?)),
             extensions: ForwardedExtensions {
                 audio_level: reader.flagged(flags & FLAG_AUDIO_LEVEL)?.map(|[v]| v),
-                playout_delay: reader.flagged(flags & FLAG_PLAYOUT_DELAY)?,
+                capture_time: reader.flagged(flags & FLAG_CAPTURE_TIME)?,
+            },
+            dependencies: match reader.flagged(flags & FLAG_DEPENDENCIES)? {
+                Some([len]) => reader.0.split_off(..usize::from(len))?,
+                None => &[],
             },
         };
         Some(media)
@@ -289,7 +296,7 @@ fn parse_status(mut reader: Reader<'_>) -> Option<Status> {
     let details = if flags & 4 == 0 {
         None
     } else {
-        let mut rates = [Rates::default(); 3];
+        let mut rates = [Rates::default(); 6];
         for rate in rates.as_flattened_mut() {
             let [high, low, fps] = reader.array()?;
             let bitrate = Bitrate(u64::from(u16::from_be_bytes([high, low])) * 1_000);
@@ -309,12 +316,13 @@ fn parse_status(mut reader: Reader<'_>) -> Option<Status> {
 }
 
 /// Writes a media message; returns its length, 0 if it does not fit.
-pub fn write_media(buffer: &mut [u8], media: &Media, payload: &[u8]) -> usize {
+pub fn write_media(buffer: &mut [u8], media: &Media<'_>, payload: &[u8]) -> usize {
     let extensions = &media.extensions;
     let flags = flag(media.marker, FLAG_MARKER)
         | flag(media.is_repair, FLAG_REPAIR)
         | flag(extensions.audio_level.is_some(), FLAG_AUDIO_LEVEL)
-        | flag(extensions.playout_delay.is_some(), FLAG_PLAYOUT_DELAY);
+        | flag(extensions.capture_time.is_some(), FLAG_CAPTURE_TIME)
+        | flag(!media.dependencies.is_empty(), FLAG_DEPENDENCIES);
     let mut writer = Writer::new(buffer, MEDIA);
     writer.track(media.track);
     writer.put(&[
@@ -330,8 +338,12 @@ pub fn write_media(buffer: &mut [u8], media: &Media, payload: &[u8]) -> usize {
     if let Some(level) = extensions.audio_level {
         writer.put(&[level]);
     }
-    if let Some(delay) = extensions.playout_delay {
-        writer.put(&delay);
+    if let Some(time) = extensions.capture_time {
+        writer.put(&time);
+    }
+    if !media.dependencies.is_empty() {
+        writer.put(&[media.dependencies.len() as u8]);
+        writer.put(media.dependencies);
     }
     writer.put(payload);
     writer.finish()
@@ -345,7 +357,8 @@ pub fn write_layer_requests(buffer: &mut [u8], requests: &[LayerRequest]) -> usi
         writer.put(&[
             request.layers,
             request.key_frames,
-            request.quality,
+            request.qualities[0],
+            request.qualities[1],
             request.fraction_lost,
         ]);
     }
@@ -550,8 +563,9 @@ mod tests {
                 is_repair: flags & 2 != 0,
                 extensions: ForwardedExtensions {
                     audio_level: (flags & 1 != 0).then_some(7),
-                    playout_delay: (flags & 4 != 0).then_some([1, 2, 3]),
+                    capture_time: (flags & 4 != 0).then_some([1; 8]),
                 },
+                dependencies: if flags & 2 != 0 { &[1, 2, 3] } else { &[] },
                 sequence: 70_000,
                 timestamp: u32::MAX,
                 age: Duration::from_micros(1_234),
@@ -585,7 +599,7 @@ mod tests {
                     rates: [[Rate {
                         bitrate: Bitrate(7_000),
                         fps: 8,
-                    }; 3]; 3],
+                    }; 3]; 6],
                     quality: Some(ConnectionQuality::LOST),
                 }),
                 clock,
@@ -597,7 +611,7 @@ mod tests {
             track: TRACK,
             layers: 4,
             key_frames: 4,
-            quality: 2,
+            qualities: [2, 3],
             fraction_lost: 12,
         };
         let len = write_layer_requests(&mut buffer, &[request; LAYER_REQUESTS_MAX + 3]);

@@ -3,9 +3,64 @@
 //! `receive` reads them once per packet. `forward::rewrite` writes them from a template.
 
 use crate::parameters::ExtensionIds;
+use crate::rtp::packet::HEADER_LEN;
 
 /// Profile value that identifies one-byte RTP header extensions (RFC 8285 §4.2).
 pub const PROFILE_ONE_BYTE: u16 = 0xbede;
+/// Profile value of two-byte extensions (RFC 8285 §4.3).
+const PROFILE_TWO_BYTE: u16 = 0x1000;
+/// Offset of the first element in a packet without CSRCs.
+pub const ELEMENTS_AT: usize = HEADER_LEN + 4;
+/// Maximum length of the elements that [`append`] extends.
+pub const ELEMENTS_LEN_MAX: usize = 48;
+
+/// Returns whether the one-byte form can hold an element.
+#[must_use]
+pub fn fits_one_byte(id: u8, value: &[u8]) -> bool {
+    (1..=14).contains(&id) && (1..=16).contains(&value.len())
+}
+
+/// Adds elements to a packet whose one-byte elements end at `end`, and changes to the two-byte form
+/// if one of them needs it. Returns where the last element ends. The header then ends at the next
+/// multiple of four.
+#[inline]
+pub fn append(packet: &mut [u8], mut end: usize, added: &[Option<(u8, &[u8])>]) -> usize {
+    let added = added.iter().flatten().copied();
+    let mut profile = PROFILE_ONE_BYTE;
+    if added.clone().all(|(id, value)| fits_one_byte(id, value)) {
+        for (id, value) in added {
+            end = put(packet, end, &[id << 4 | (value.len() - 1) as u8], value);
+        }
+    } else {
+        let mut copy = [0; ELEMENTS_LEN_MAX];
+        copy[..end - ELEMENTS_AT].copy_from_slice(&packet[ELEMENTS_AT..end]);
+        (end, profile) = (ELEMENTS_AT, PROFILE_TWO_BYTE);
+        for (id, value) in elements(PROFILE_ONE_BYTE, &copy) {
+            end = put(packet, end, &[id, value.len() as u8], value);
+        }
+        for (id, value) in added {
+            end = put(packet, end, &[id, value.len() as u8], value);
+        }
+    }
+    let words = (end - ELEMENTS_AT).div_ceil(4) as u16;
+    packet[0] |= 0x10;
+    put(
+        packet,
+        HEADER_LEN,
+        &profile.to_be_bytes(),
+        &words.to_be_bytes(),
+    );
+    packet[end..end + 3].fill(0);
+    end
+}
+
+#[inline]
+fn put(packet: &mut [u8], at: usize, head: &[u8], value: &[u8]) -> usize {
+    let (start, end) = (at + head.len(), at + head.len() + value.len());
+    packet[at..start].copy_from_slice(head);
+    packet[start..end].copy_from_slice(value);
+    end
+}
 
 /// Iterator over the id and value of each element in an RTP header extension block.
 pub struct Elements<'a> {
@@ -17,7 +72,7 @@ pub struct Elements<'a> {
 /// profile, and stops at a truncated element.
 #[must_use]
 pub fn elements(profile: u16, bytes: &[u8]) -> Elements<'_> {
-    let is_two_byte = profile & 0xfff0 == 0x1000;
+    let is_two_byte = profile & 0xfff0 == PROFILE_TWO_BYTE;
     let known = is_two_byte || profile == PROFILE_ONE_BYTE;
     Elements {
         rest: if known { bytes } else { &[] },
@@ -52,7 +107,7 @@ impl<'a> Iterator for Elements<'a> {
     }
 }
 
-/// Header extension values that are used on arrival and not forwarded.
+/// Header extension values that are read from the packet on arrival.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReceiveExtensions<'a> {
     /// The MID, which identifies the packet's media section.
@@ -63,6 +118,8 @@ pub struct ReceiveExtensions<'a> {
     pub repaired_rid: Option<&'a [u8]>,
     /// Transport-wide sequence number.
     pub twcc: Option<u16>,
+    /// The dependency descriptor, or nothing.
+    pub dependencies: &'a [u8],
 }
 
 /// Header extension values that are forwarded to subscribers and other nodes.
@@ -70,8 +127,8 @@ pub struct ReceiveExtensions<'a> {
 pub struct ForwardedExtensions {
     /// RFC 6464 byte: voice-activity bit and level in −dBov.
     pub audio_level: Option<u8>,
-    /// Playout delay: a 12-bit minimum and a 12-bit maximum, in units of 10 ms.
-    pub playout_delay: Option<[u8; 3]>,
+    /// Absolute capture time, as NTP time on the clock of the publisher's sender reports.
+    pub capture_time: Option<[u8; 8]>,
 }
 
 /// Parses the extensions that have a negotiated id in `ids`.
@@ -95,8 +152,10 @@ pub fn read<'a>(
             identity.rid = Some(trimmed(value));
         } else if id == ids.repaired_rid {
             identity.repaired_rid = Some(trimmed(value));
-        } else if id == ids.playout_delay {
-            extensions.playout_delay = value.first_chunk().copied();
+        } else if id == ids.dependencies {
+            identity.dependencies = value;
+        } else if id == ids.capture_time {
+            extensions.capture_time = value.first_chunk().copied();
         }
     }
     (identity, extensions)
@@ -123,13 +182,16 @@ mod tests {
         audio_level: Some(1),
         twcc: Some(3),
         abs_send_time: Some(2),
-        playout_delay: Some(5),
+        playout_delay: None,
+        capture_time: Some(5),
+        dependencies: Some(16),
     };
 
     #[test]
     fn one_byte_header_extensions_are_parsed_across_padding() {
         let bytes = [
-            0x40, b'0', 0, 0, 0x31, 0x12, 0x34, 0xa0, b'q', 0x10, 0xb0, 0x52, 1, 2, 3,
+            0x40, b'0', 0, 0, 0x31, 0x12, 0x34, 0xa0, b'q', 0x10, 0xb0, 0x57, 1, 2, 3, 4, 5, 6, 7,
+            8,
         ];
         let (identity, extensions) = read(&IDS, PROFILE_ONE_BYTE, &bytes);
         assert_eq!(identity.mid, Some(&b"0"[..]));
@@ -137,7 +199,26 @@ mod tests {
         assert_eq!(identity.repaired_rid, None);
         assert_eq!(identity.twcc, Some(0x1234));
         assert_eq!(extensions.audio_level, Some(0xb0));
-        assert_eq!(extensions.playout_delay, Some([1, 2, 3]));
+        assert_eq!(extensions.capture_time, Some([1, 2, 3, 4, 5, 6, 7, 8]));
+    }
+
+    #[test]
+    fn long_value_or_high_id_changes_all_elements_to_the_two_byte_form() {
+        for (id, len, profile) in [(9, 16, 0xbede), (9, 17, 0x1000), (16, 3, 0x1000)] {
+            let mut packet = [0xff; 100];
+            packet[0] = 0x80;
+            packet[ELEMENTS_AT..][..5].copy_from_slice(&[0x31, 7, 8, 0, 0]);
+            let value = vec![5; len];
+            let end = append(&mut packet, ELEMENTS_AT + 5, &[None, Some((id, &value))]);
+            let header = crate::rtp::packet::Header::parse(&packet).expect("well formed");
+            assert_eq!(header.payload.start, end.next_multiple_of(4));
+            let (found, range) = header.extension.expect("present");
+            let read: Vec<_> = elements(found, &packet[range]).collect();
+            assert_eq!(
+                (found, read),
+                (profile, vec![(3, &[7, 8][..]), (id, &value)])
+            );
+        }
     }
 
     #[test]

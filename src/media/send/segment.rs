@@ -1,4 +1,4 @@
-//! Maps received sequence numbers, timestamps and VP8 counters to those sent to a subscriber.
+//! Maps received sequence numbers, timestamps and picture counters to those sent to a subscriber.
 //!
 //! The offsets change at layer switches, dropped packets and resumes. A [`Segment`] is a range of
 //! packets with constant offsets. A sent packet depends only on its segment, the header template
@@ -32,10 +32,12 @@ pub struct Segment {
     pub sequence_offset: u64,
     /// Offset added to a received RTP timestamp to get the sent one.
     pub timestamp_offset: u32,
-    /// Offset added to a received VP8 picture id to get the sent one.
+    /// Offset added to a received picture id to get the sent one.
     pub picture_offset: u16,
-    /// Offset added to a received VP8 TL0PICIDX to get the sent one.
+    /// Offset added to a received TL0PICIDX to get the sent one.
     pub tl0_offset: u8,
+    /// Offset added to the frame number of a received dependency descriptor.
+    pub frame_offset: u16,
 }
 
 impl Segment {
@@ -52,6 +54,7 @@ impl Segment {
             timestamp_offset: 0,
             picture_offset: 0,
             tl0_offset: 0,
+            frame_offset: 0,
         }
     }
 
@@ -86,16 +89,26 @@ impl Segment {
         stored.timestamp.wrapping_add(self.timestamp_offset)
     }
 
-    /// Returns the packet's rewritten VP8 picture id.
+    /// Returns the packet's rewritten picture id.
     #[must_use]
     pub fn picture(&self, stored: &StoredPacket) -> u16 {
-        stored.vp8.picture_id.wrapping_add(self.picture_offset) & 0x7fff
+        stored
+            .descriptor
+            .picture_id
+            .wrapping_add(self.picture_offset)
+            & 0x7fff
     }
 
     /// Returns the packet's rewritten TL0PICIDX.
     #[must_use]
     pub fn tl0(&self, stored: &StoredPacket) -> u8 {
-        stored.vp8.tl0.wrapping_add(self.tl0_offset)
+        stored.descriptor.tl0.wrapping_add(self.tl0_offset)
+    }
+
+    /// Returns the rewritten frame number of the packet's dependency descriptor, if it has one.
+    #[must_use]
+    pub fn frame_number(&self, stored: &StoredPacket) -> Option<u16> {
+        Some(stored.frame_number?.wrapping_add(self.frame_offset))
     }
 }
 

@@ -422,6 +422,7 @@ fn write_rates(config: &Config) -> WriteRates {
 fn session_config(start: &Start) -> SessionConfig {
     let config = &start.config;
     let (room, limit) = (&config.cluster.room, &config.cluster.limit);
+    let playout_delay = Some(room.playout_delay).filter(|delay| delay.enabled);
     let unlimited = |bytes: usize| if bytes == 0 { usize::MAX } else { bytes };
     let optional = |count: usize| u32::try_from(count).ok().filter(|count| *count > 0);
     let defaults = SessionConfig::new(NodeId(config.node_id), start.keys.clone());
@@ -461,6 +462,9 @@ fn session_config(start: &Start) -> SessionConfig {
             empty_timeout_ms: u64::from(room.empty_timeout) * 1000,
             departure_timeout_ms: u64::from(room.departure_timeout) * 1000,
             max_participants: room.max_participants,
+            min_playout_delay_ms: playout_delay.map_or(0, |delay| delay.min),
+            max_playout_delay_ms: playout_delay.map_or(0, |delay| delay.max),
+            sync_streams: room.sync_streams,
             ..RoomOptions::default()
         },
         enabled_codecs: config

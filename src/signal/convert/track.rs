@@ -10,8 +10,8 @@ use super::{
     proto, quality, source,
 };
 
-/// Maximum number of codecs read from one `AddTrackRequest`.
-const CODECS_MAX: usize = 4;
+/// Maximum number of codecs read from one `AddTrackRequest`: the primary and the backup codec.
+const CODECS_MAX: usize = 2;
 /// Maximum number of layers per codec.
 const LAYERS_MAX: usize = 4;
 
@@ -62,7 +62,9 @@ fn codec_info(track: &Track, codec: &TrackCodec) -> proto::SimulcastCodecInfo {
         Kind::Video if codec.layers.iter().any(|layer| !layer.rid.is_empty()) => {
             Mode::OneSpatialLayerPerStream
         }
-        Kind::Video if codec.layers.len() > 1 => Mode::MultipleSpatialLayersPerStream,
+        Kind::Video if codec.layers.len() > 1 || track::is_scalable(&codec.mime) => {
+            Mode::MultipleSpatialLayersPerStream
+        }
         Kind::Audio | Kind::Video => Mode::OneSpatialLayerPerStream,
     };
     proto::SimulcastCodecInfo {
@@ -129,7 +131,10 @@ pub fn track_of(
             width: request.width,
             height: request.height,
         },
-        simulcast: kind == Kind::Video && codecs.first().is_some_and(|c| c.layers.len() > 1),
+        simulcast: kind == Kind::Video
+            && codecs
+                .first()
+                .is_some_and(|c| c.layers.len() > 1 && !c.layers[0].rid.is_empty()),
         disable_dtx: request.disable_dtx || has(proto::AudioTrackFeature::TfNoDtx),
         stereo: request.stereo || has(proto::AudioTrackFeature::TfStereo),
         disable_red: request.disable_red,
@@ -196,16 +201,16 @@ pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec
     let kind = kind(request);
     let mut codecs: Vec<TrackCodec> = Vec::new();
     // The first codec may omit its client track id (cid), which then defaults to `request.cid`.
-    // Skip backup codecs without a cid, because a later request publishes them.
+    // A video backup codec gets its cid from the request that publishes it.
     let named = request
         .simulcast_codecs
         .iter()
         .enumerate()
-        .filter(|(index, c)| *index == 0 || !c.cid.is_empty());
-    for (_, named) in named.take(CODECS_MAX) {
+        .filter(|(index, c)| *index == 0 || kind == Kind::Video || !c.cid.is_empty());
+    for (index, named) in named.take(CODECS_MAX) {
         let wanted = mime(kind, &named.codec);
         let mime = enabled_mime(kind, &wanted, enabled);
-        if codecs.iter().any(|codec| codec.mime == mime) {
+        if codecs.iter().any(|codec| codec.mime == mime) || index > 0 && mime.is_empty() {
             continue;
         }
         let layers = if named.layers.is_empty() {
@@ -213,9 +218,11 @@ pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec
         } else {
             &named.layers
         };
-        let svc = named.video_layer_mode
-            == proto::video_layer::Mode::MultipleSpatialLayersPerStream as i32
-            && mime == wanted;
+        let svc = match named.video_layer_mode() {
+            proto::video_layer::Mode::MultipleSpatialLayersPerStream => mime == wanted,
+            proto::video_layer::Mode::Unused => track::is_scalable(&mime),
+            _ => false,
+        };
         let (mime, fmtp) = match mime.as_str() {
             "audio/red" => ("audio/opus".to_owned(), track::RED.to_owned()),
             _ => (mime, String::new()),
@@ -223,7 +230,7 @@ pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec
         codecs.push(TrackCodec {
             mime,
             fmtp,
-            cid: if named.cid.is_empty() {
+            cid: if named.cid.is_empty() && index == 0 {
                 request.cid.clone()
             } else {
                 named.cid.clone()
@@ -393,7 +400,10 @@ mod tests {
         let track = track_of(&camera("vp8"), "TR_1".into(), &enabled());
         assert!(track.simulcast);
         assert_eq!(track.stream, "camera");
-        assert_eq!(track.codecs.len(), 1, "a backup codec comes later");
+        assert_eq!(
+            track.codecs[1].cid, "",
+            "the backup codec is published later"
+        );
         assert_eq!(track.codecs[0].mime, "video/vp8");
         let rids: Vec<_> = track.codecs[0]
             .layers

@@ -148,14 +148,13 @@ impl Core {
 
     /// Codecs that the client may publish with, in LiveKit's order: VP8, other video, audio.
     pub(super) fn publish_codecs(&self) -> Vec<EnabledCodec> {
-        let may_publish = |codec: &&EnabledCodec| {
-            !self.quirks.no_h264 || !codec.mime.eq_ignore_ascii_case("video/h264")
-        };
+        let may_publish = |codec: &&EnabledCodec| self.quirks.may_publish(&codec.mime);
         let enabled = self.config.enabled_codecs.iter();
         let mut codecs: Vec<_> = enabled.filter(may_publish).cloned().collect();
         codecs.sort_by_key(|codec| {
             let mime = codec.mime.to_ascii_lowercase();
-            (mime.starts_with("audio/"), mime != "video/vp8")
+            let is_common = matches!(mime.as_str(), "video/vp8" | "audio/opus");
+            (mime.starts_with("audio/"), !is_common)
         });
         codecs
     }

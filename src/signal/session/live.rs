@@ -268,8 +268,12 @@ impl Live {
                 self.handle_channel_open(core, target, channel);
             }
             Event::Data { channel, payload } => self.handle_data(core, channel, &payload),
-            Event::QualityWanted { track, quality } => {
-                self.handle_quality_wanted(core, now, &track, quality);
+            Event::QualityWanted {
+                track,
+                role,
+                quality,
+            } => {
+                self.handle_quality_wanted(core, now, &track, role, quality);
             }
         }
         Flow::Stay

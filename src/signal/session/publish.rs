@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_model::participant::Participant;
-use flotilla_model::track::{Kind, Quality, Track, TrackCodec};
+use flotilla_model::track::{CodecRole, Kind, Quality, Track, TrackCodec};
 use flotilla_model::unit::Size;
 use flotilla_model::{limit, placement};
 use livekit_protocol as proto;
@@ -52,9 +52,16 @@ struct PublishedTrack {
     is_blocked: bool,
     /// Whether `TrackSubscribed` was sent to the client.
     subscribed_sent: bool,
-    /// The highest video quality that the server last asked the client to send (dynacast).
+    /// What subscribers want of the primary and of the backup codec.
+    dynacast: [Dynacast; 2],
+}
+
+/// The video quality that the server asks for in one codec.
+#[derive(Clone, Copy, Debug, Default)]
+struct Dynacast {
+    /// The highest quality that the server last asked the client to send.
     wanted: Option<Quality>,
-    /// The time at which dynacast will lower the publisher's video quality, and the new quality.
+    /// The time at which the quality will be lowered, and the new quality.
     pending_downgrade: Option<(Instant, Quality)>,
 }
 
@@ -66,9 +73,16 @@ impl PublishedTrack {
             cid,
             committed,
             subscribed_sent: false,
-            wanted: None,
-            pending_downgrade: None,
+            dynacast: Default::default(),
         }
+    }
+
+    /// Returns the quality that the client sends of a codec. It starts without the backup codec.
+    fn wanted(&self, role: CodecRole) -> Quality {
+        self.dynacast[role as usize].wanted.unwrap_or(match role {
+            CodecRole::Primary => Quality::High,
+            CodecRole::Backup => Quality::Off,
+        })
     }
 
     /// Passes the track to the media engine.
@@ -100,7 +114,8 @@ impl Published {
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.tracks
             .values()
-            .filter_map(|own| own.pending_downgrade.map(|(at, _)| at))
+            .flat_map(|own| own.dynacast)
+            .filter_map(|codec| codec.pending_downgrade.map(|(at, _)| at))
             .chain(self.inherited.values().copied())
             .min()
     }
@@ -268,8 +283,12 @@ impl Live {
                 .iter_mut()
                 .find(|own| own.mime == codec.mime);
             match known {
+                Some(known) if known.mid.is_empty() && !request.layers.is_empty() => *known = codec,
                 Some(known) => known.cid = codec.cid,
-                None => own.track.codecs.push(codec),
+                None => {
+                    own.track.codecs.truncate(1);
+                    own.track.codecs.push(codec);
+                }
             }
         }
         own.publish(core, &self.me, self.epoch);
@@ -341,6 +360,8 @@ impl Live {
             }
         }
         if track != own.track {
+            let primary = track.codecs.first().map_or(&[][..], |codec| &codec.layers);
+            track.simulcast = primary.len() > 1 && primary.iter().any(|one| !one.rid.is_empty());
             own.track = track;
             self.propose_track(core, sid, Purpose::Describe(sid.clone()));
         }
@@ -510,30 +531,37 @@ impl Live {
         core: &mut Core,
         now: Instant,
         sid: &TrackSid,
+        role: CodecRole,
         quality: Quality,
     ) {
         let Some(own) = self.published.tracks.get_mut(sid) else {
             return;
         };
-        let before = own.wanted.unwrap_or(Quality::High);
-        if rank(quality) < rank(before) {
-            let at = own
+        let is_lower = rank(quality) < rank(own.wanted(role));
+        let codec = &mut own.dynacast[role as usize];
+        if is_lower {
+            let at = codec
                 .pending_downgrade
                 .map_or(now + DYNACAST_PAUSE_DELAY, |(at, _)| at);
-            own.pending_downgrade = Some((at, quality));
+            codec.pending_downgrade = Some((at, quality));
             return;
         }
-        own.pending_downgrade = None;
-        if own.wanted != Some(quality) {
-            own.wanted = Some(quality);
+        codec.pending_downgrade = None;
+        if codec.wanted.replace(quality) != Some(quality) {
             send_quality(core, own);
         }
     }
 
     pub(super) fn lower_qualities(&mut self, core: &mut Core, now: Instant) {
         for own in self.published.tracks.values_mut() {
-            if let Some((_, quality)) = own.pending_downgrade.take_if(|(at, _)| *at <= now) {
-                own.wanted = Some(quality);
+            let mut is_lowered = false;
+            for codec in &mut own.dynacast {
+                if let Some((_, quality)) = codec.pending_downgrade.take_if(|(at, _)| *at <= now) {
+                    codec.wanted = Some(quality);
+                    is_lowered = true;
+                }
+            }
+            if is_lowered {
                 send_quality(core, own);
             }
         }
@@ -596,31 +624,31 @@ fn rank(quality: Quality) -> u8 {
 
 #[expect(deprecated, reason = "older clients read `subscribed_qualities`")]
 fn send_quality(core: &mut Core, own: &PublishedTrack) {
-    let Some(wanted) = own.wanted.filter(|_| own.track.kind == Kind::Video) else {
+    if own.track.kind == Kind::Audio || own.dynacast.iter().all(|codec| codec.wanted.is_none()) {
         return;
+    }
+    let qualities = |role| {
+        [Quality::Low, Quality::Medium, Quality::High]
+            .map(|quality| proto::SubscribedQuality {
+                quality: quality as i32,
+                enabled: rank(quality) <= rank(own.wanted(role)),
+            })
+            .to_vec()
     };
-    let qualities: Vec<proto::SubscribedQuality> = [Quality::Low, Quality::Medium, Quality::High]
-        .into_iter()
-        .map(|quality| proto::SubscribedQuality {
-            quality: quality as i32,
-            enabled: rank(quality) <= rank(wanted),
+    let mut codecs: Vec<_> = (own.track.codecs.iter().zip(CodecRole::ALL))
+        .filter(|(codec, _)| !codec.mime.is_empty())
+        .map(|(codec, role)| proto::SubscribedCodec {
+            codec: short_codec(&codec.mime).to_owned(),
+            qualities: qualities(role),
         })
         .collect();
-    let codecs = own
-        .track
-        .codecs
-        .iter()
-        .filter(|codec| !codec.mime.is_empty());
+    // The client may have fallen back to its backup codec as the primary one.
+    codecs.dedup_by(|backup, primary| backup.codec == primary.codec);
     core.reply(Message::SubscribedQualityUpdate(
         proto::SubscribedQualityUpdate {
             track_sid: own.track.sid.to_string(),
-            subscribed_codecs: codecs
-                .map(|codec| proto::SubscribedCodec {
-                    codec: short_codec(&codec.mime).to_owned(),
-                    qualities: qualities.clone(),
-                })
-                .collect(),
-            subscribed_qualities: qualities,
+            subscribed_codecs: codecs,
+            subscribed_qualities: qualities(CodecRole::Primary),
         },
     ));
 }

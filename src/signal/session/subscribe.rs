@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use flotilla_model::command::Command;
 use flotilla_model::id::{ParticipantSid, TrackSid};
+use flotilla_model::media::PlayoutDelay;
 use flotilla_model::participant::Participant;
 use flotilla_model::placement;
-use flotilla_model::track::{Kind, Quality, Source, Track};
+use flotilla_model::track::{Kind, Quality, Source, Track, TrackCodec};
 use flotilla_model::unit::Size;
 use livekit_protocol as proto;
 use minicbor::{Decode, Encode};
@@ -29,6 +30,7 @@ use super::proposals::Purpose;
 use crate::config::SessionLimits;
 use crate::convert;
 use crate::media::{self, Settings};
+use crate::quirks::can_sync_streams;
 
 #[derive(Debug)]
 pub(super) struct Subscribed {
@@ -149,8 +151,9 @@ impl Subscribed {
         self.sent.keys()
     }
 
-    fn settings(&self, core: &Core, track: &Track) -> Settings {
+    fn settings(&self, core: &Core, track: &Track, delay: Option<PlayoutDelay>) -> Settings {
         let base = Settings {
+            playout_delay: delay.filter(|_| track.kind == Kind::Video),
             is_screen_share: track.source == Source::ScreenShare,
             never_pauses: !core.allows_pause,
             ..Settings::default()
@@ -158,7 +161,9 @@ impl Subscribed {
         match self.track_settings.get(&track.sid) {
             Some(requested) => Settings {
                 enabled: requested.enabled,
-                quality: requested.quality_of(track),
+                quality: requested.quality_of(track, track.codecs.first()),
+                backup_quality: (track.codecs.get(1))
+                    .map(|codec| requested.quality_of(track, Some(codec))),
                 fps_max: requested.fps_max,
                 priority: requested.priority,
                 pixels: requested.size.width.saturating_mul(requested.size.height),
@@ -176,8 +181,8 @@ impl Subscribed {
 impl TrackSettings {
     /// Returns the video layer that LiveKit would choose: the lowest that has the requested quality,
     /// or nine tenths of the requested height. Among layers of equal height, the best one wins.
-    fn quality_of(&self, track: &Track) -> Quality {
-        let layers = track.codecs.first().map_or(&[][..], |codec| &codec.layers);
+    fn quality_of(&self, track: &Track, codec: Option<&TrackCodec>) -> Quality {
+        let layers = codec.map_or(&[][..], |codec| &codec.layers);
         let layers = layers.iter().filter(|layer| layer.quality != Quality::Off);
         if self.size.width == 0 {
             let sufficient = layers
@@ -327,23 +332,38 @@ impl Live {
         // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
         // before its media arrives.
         self.ensure_sent(core, publisher);
-        let settings = self.subscribed.settings(core, track);
+        let settings = self.subscribed.settings(core, track, self.playout_delay());
         let sent = LastSent {
             publisher: publisher.sid.clone(),
             kind: track.kind,
             settings,
         };
         self.subscribed.sent.insert(track.sid.clone(), sent);
+        // Clients take the track's sid from elsewhere than the stream id from protocol 10 on.
+        let is_synced = self.room.options.sync_streams
+            && core.protocol >= 10
+            && can_sync_streams(&self.me.client);
+        let name = match track.stream.as_str() {
+            name if is_synced && is_msid_token(name) => name,
+            _ => track.sid.as_str(),
+        };
         core.media(media::Command::Subscribe {
             track: track.sid.clone(),
-            stream: format!("{}|{}", publisher.sid, track.sid),
+            stream: format!("{}|{name}", publisher.sid),
             settings,
         });
     }
 
+    /// Returns the room's playout delay. A client that would then play audio too early gets none.
+    fn playout_delay(&self) -> Option<PlayoutDelay> {
+        let options = &self.room.options;
+        PlayoutDelay::new(options.min_playout_delay_ms, options.max_playout_delay_ms)
+            .filter(|_| !options.sync_streams || can_sync_streams(&self.me.client))
+    }
+
     /// Updates a subscription after its settings or the track's layers changed.
     fn adjust(&mut self, core: &mut Core, track: &Track) {
-        let settings = self.subscribed.settings(core, track);
+        let settings = self.subscribed.settings(core, track, self.playout_delay());
         if let Some(sent) = self.subscribed.sent.get_mut(&track.sid)
             && sent.settings != settings
         {
@@ -538,6 +558,12 @@ impl Live {
         };
         core.propose(command, Purpose::SubscriptionPermission);
     }
+}
+
+/// Returns whether a publisher's stream name can be part of a subscriber's `a=msid` (RFC 8830 §2).
+fn is_msid_token(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=48).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with("TR")
 }
 
 /// Sends the client a subscription error for a track.

@@ -212,10 +212,15 @@ impl World {
         let length = match draw.byte() % 8 {
             0..=3 => {
                 let media = Media {
+                    dependencies: draw.pick::<&[u8]>(&[
+                        &[],
+                        &[0xc0, 0, 42, 0x80, 0, 0xe0],
+                        &[0xc0, 0, 43],
+                    ]),
                     track,
                     layer,
                     generation: draw.byte() % 4,
-                    codec: Codec::from_number(draw.byte() % 6).unwrap_or(Codec::Opus),
+                    codec: Codec::from_number(draw.byte() % 10),
                     clock_rate: u32::from(draw.byte()) * 1000,
                     marker: draw.flag(),
                     is_repair: draw.flag(),
@@ -236,7 +241,7 @@ impl World {
                         track,
                         layers: draw.byte(),
                         key_frames: draw.byte(),
-                        quality: draw.byte(),
+                        qualities: [draw.byte(), draw.byte()],
                         fraction_lost: draw.byte(),
                     })
                     .collect();
@@ -344,7 +349,7 @@ fn extensions(draw: &mut Draw<'_>) -> ForwardedExtensions {
         extensions.audio_level = Some(draw.byte());
     }
     if draw.flag() {
-        extensions.playout_delay = Some([draw.byte(); 3]);
+        extensions.capture_time = Some([draw.byte(); 8]);
     }
     extensions
 }

@@ -233,7 +233,11 @@ impl World {
                 channel,
                 payload: draw.bytes().to_vec().into(),
             },
-            _ => media::Event::QualityWanted { track, quality },
+            _ => media::Event::QualityWanted {
+                track,
+                role: *draw.pick(&flotilla_model::track::CodecRole::ALL),
+                quality,
+            },
         };
         self.input(index, Input::Media(event));
     }

@@ -209,11 +209,10 @@ fn audio_bps(track: &Track, section: &SendSection) -> u64 {
 /// Describes a video subscription to the allocator. Returns `None` if it needs no bandwidth.
 fn demand(key: usize, track: &Track, subscription: &Subscription) -> Option<Demand> {
     // Before the first packet, any layer may come.
-    let has_live = track.layers.iter().any(|layer| layer.is_live);
+    let own = &track.layers[track.layers_of(subscription.role)];
+    let has_live = own.iter().any(|layer| layer.is_live);
     let usable = || {
-        track
-            .layers
-            .iter()
+        own.iter()
             .map(move |layer| layer.is_live || !has_live)
             .enumerate()
     };
@@ -223,7 +222,7 @@ fn demand(key: usize, track: &Track, subscription: &Subscription) -> Option<Dema
             quality,
         )
     };
-    let top = choose(subscription.settings.quality).filter(|_| !track.is_muted)?;
+    let top = choose(subscription.requested()).filter(|_| !track.is_muted)?;
     let layers = usable()
         .take(top + 1)
         .filter(|(_, is_usable)| *is_usable)
@@ -232,10 +231,7 @@ fn demand(key: usize, track: &Track, subscription: &Subscription) -> Option<Dema
                 bitrate: Bitrate(ASSUMED_BPS[index]),
                 fps: 0,
             };
-            (
-                index as u8,
-                track.layers[index].rates().unwrap_or([assumed; 3]),
-            )
+            (index as u8, own[index].rates().unwrap_or([assumed; 3]))
         });
     let current = subscription.allocated.and_then(|layer| {
         let spatial = choose(quality_of(layer.spatial.into()))? as u8;
@@ -265,6 +261,7 @@ fn apply(
     budget: Budget,
 ) -> Option<Event> {
     let index = track.find_subscription(peer).ok()?;
+    let own = track.layers_of(track.subscriptions[index].role);
     let subscription = &mut track.subscriptions[index];
     let mut layer = demand.layer();
     if let Some(layer) = layer.as_mut().filter(|_| budget.bps == u64::MAX) {
@@ -273,12 +270,14 @@ fn apply(
     }
     let was_paused = std::mem::replace(&mut subscription.allocated, layer).is_none();
     let current = Some(subscription.layer()).filter(|current| *current != NO_LAYER);
+    let current = current.map(|current| current % LAYERS_MAX as u8);
     if let Mode::Overload { queue } = budget.mode
         && layer.map(|layer| layer.spatial) < current
     {
         // The former layer would keep the queue full, and a full queue would drop the key frame.
         subscription.abandon_layer(now + queue.clamp(DRAIN_MIN, DRAIN_MAX));
-        if let Some(next) = layer.and_then(|layer| track.layers.get_mut(usize::from(layer.spatial)))
+        if let Some(next) =
+            layer.and_then(|layer| track.layers[own].get_mut(usize::from(layer.spatial)))
         {
             next.stream.key_frames.mark_urgent();
         }

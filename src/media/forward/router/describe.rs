@@ -6,11 +6,13 @@ use std::collections::VecDeque;
 use flotilla_model::track::{Kind, Layer as LayerInfo, Quality, TrackCodec};
 use flotilla_model::unit::Size;
 
+use crate::codec::Codec;
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::track::{Track, quality_of};
 use crate::parameters::ReceiveSection;
+use crate::receive::demux::Section;
 
 /// Merges the codecs from the publisher's `AddTrackRequest` into the track. Keeps values that the
 /// router learned after that request, such as SSRCs.
@@ -51,6 +53,7 @@ pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
         }
     }
     track.codecs = codecs;
+    track.update_backup();
 }
 
 /// Updates the track's codecs from its negotiated SDP media section. Emits `TrackDescribed` if they
@@ -61,9 +64,13 @@ pub(super) fn record_section(
     section: &ReceiveSection,
     events: &mut VecDeque<Event>,
 ) {
+    if section.is_backup {
+        track.add_backup_layers();
+    }
     let layers = section_layers(track, section);
     let before = track.codecs.clone();
-    if track.codecs.is_empty() {
+    let codec = usize::from(section.is_backup);
+    while track.codecs.len() <= codec {
         track.codecs.push(TrackCodec {
             mime: String::new(),
             fmtp: String::new(),
@@ -72,7 +79,7 @@ pub(super) fn record_section(
             layers: vec![],
         });
     }
-    if let (Some(known), Some(negotiated)) = (track.codecs.first_mut(), section.codecs.first()) {
+    if let (Some(known), Some(negotiated)) = (track.codecs.get_mut(codec), section.codecs.first()) {
         // Use the codec from the `AddTrackRequest` if it was negotiated, otherwise the client's
         // preferred codec.
         let chosen = section
@@ -91,8 +98,11 @@ pub(super) fn record_section(
             .map(Some)
             .chain(std::iter::repeat(None)),
     ) {
-        track.layers[*layer].is_declared = true;
-        track.layers[*layer].rid.clone_from(rid);
+        let Some(declared_layer) = track.layers.get_mut(*layer) else {
+            continue;
+        };
+        declared_layer.is_declared = true;
+        declared_layer.rid.clone_from(rid);
         let info = layer_info(track, *layer);
         if let Some(info) = info {
             info.rid.clone_from(rid);
@@ -103,10 +113,42 @@ pub(super) fn record_section(
         }
     }
     if track.codecs != before {
+        track.update_backup();
         events.push_back(Event::TrackDescribed {
             peer,
             track: track.sid.clone(),
             codecs: track.codecs.clone(),
+        });
+    }
+}
+
+/// Records the codec of a publisher's packet, if the track's description has another one. Some
+/// clients name no codec, and send any that the answer lists.
+pub(super) fn record_codec(
+    track: &mut Track,
+    peer: PeerId,
+    section: &Section,
+    codec: Codec,
+    events: &mut VecDeque<Event>,
+) {
+    if section.codecs.len() == 1 || codec == Codec::Red {
+        return;
+    }
+    let index = section.codecs.iter().position(|one| *one == codec);
+    let negotiated = index.map(|index| &section.negotiated.codecs[index]);
+    let known = track
+        .codecs
+        .get_mut(usize::from(section.negotiated.is_backup));
+    if let Some((known, negotiated)) = known.zip(negotiated)
+        && known.mime != negotiated.mime
+        && known.mime != "audio/red"
+    {
+        known.mime.clone_from(&negotiated.mime);
+        track.update_backup();
+        events.push_back(Event::CodecReceived {
+            peer,
+            mid: section.negotiated.mid.clone(),
+            codec,
         });
     }
 }
@@ -137,12 +179,12 @@ pub(super) fn record_ssrc(
     }
 }
 
-/// Returns a layer's `LayerInfo` in the track's first codec, creating it if missing. Without
-/// simulcast, returns the only entry regardless of its quality.
+/// Returns a layer's `LayerInfo` in its codec, creating it if missing. Without simulcast, returns
+/// the highest entry regardless of its quality.
 fn layer_info(track: &mut Track, layer: usize) -> Option<&mut LayerInfo> {
     let rid = track.layers.get(layer)?.rid.clone();
     let kind = track.kind;
-    let codec = track.codecs.first_mut()?;
+    let codec = track.codecs.get_mut(layer / LAYERS_MAX)?;
     let quality = match kind {
         Kind::Audio => Quality::High,
         Kind::Video => quality_of(layer),
@@ -156,7 +198,9 @@ fn layer_info(track: &mut Track, layer: usize) -> Option<&mut LayerInfo> {
     });
     let index = match (same, codec.layers.len()) {
         (Some(index), _) => index,
-        (None, 1) if rid.is_empty() => 0,
+        (None, count @ 1..) if rid.is_empty() && (count == 1 || quality == Quality::High) => {
+            count - 1
+        }
         _ => {
             codec.layers.push(LayerInfo {
                 quality,
@@ -183,6 +227,19 @@ pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(St
     if track.kind == Kind::Audio {
         return vec![(String::new(), 0)];
     }
+    let codec = usize::from(section.is_backup);
+    let announced = track
+        .codecs
+        .get(codec)
+        .map_or(&[][..], |codec| &codec.layers);
+    let mut layers = video_layers(announced, section);
+    for (_, layer) in &mut layers {
+        *layer += codec * LAYERS_MAX;
+    }
+    layers
+}
+
+fn video_layers(announced: &[LayerInfo], section: &ReceiveSection) -> Vec<(String, usize)> {
     if section.rids.is_empty() {
         // Without RIDs, treat a single stream as the highest layer, and several SSRCs in the SDP as
         // simulcast layers.
@@ -192,7 +249,6 @@ pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(St
             .map(|layer| (String::new(), layer))
             .collect();
     }
-    let announced = track.codecs.first().map_or(&[][..], |codec| &codec.layers);
     let layer_index = |index: usize, rid: &str| {
         let by_announcement = announced
             .iter()
@@ -228,6 +284,7 @@ mod tests {
 
     fn section(rids: &[&str], ssrcs: &[(u32, Option<u32>)]) -> ReceiveSection {
         ReceiveSection {
+            is_backup: false,
             mid: "3".to_owned(),
             track: "TR_a".into(),
             kind: Kind::Video,

@@ -13,9 +13,10 @@ use crate::forward::numbering::Numbering;
 use crate::forward::peer::Peer;
 use crate::forward::router::Router;
 use crate::forward::subscription::Subscription;
-use crate::forward::track::{Layer, Track};
+use crate::forward::track::Track;
 use crate::index::IdMap;
 use crate::receive::report::SenderClock;
+use crate::receive::stream::Stream;
 use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, SenderInfo};
 use crate::stats::TrackSource;
 use crate::wire::Wire;
@@ -67,8 +68,8 @@ impl Router {
                 }
                 Packet::Bye(ssrcs) => {
                     for ssrc in ssrcs {
-                        if let Some((_, layer)) = self.published_layer(peer, ssrc) {
-                            layer.stream.last_arrival = None;
+                        if let Some((_, stream)) = self.published_stream(peer, ssrc) {
+                            stream.last_arrival = None;
                         }
                     }
                 }
@@ -78,8 +79,8 @@ impl Router {
         Ok(())
     }
 
-    /// Returns the index in `tracks` and the simulcast layer that belong to a publisher's SSRC.
-    fn published_layer(&mut self, peer_id: PeerId, ssrc: u32) -> Option<(usize, &mut Layer)> {
+    /// Returns the index in `tracks` and the stream that belong to a publisher's SSRC.
+    fn published_stream(&mut self, peer_id: PeerId, ssrc: u32) -> Option<(usize, &mut Stream)> {
         let peer = self.peers.get(&peer_id)?;
         let binding = peer.demux.get(ssrc).filter(|binding| !binding.is_repair)?;
         let key = peer.demux.sections().get(binding.section)?.track;
@@ -87,20 +88,20 @@ impl Router {
         if track.source != TrackSource::Local(peer_id) {
             return None;
         }
-        let layer = track.layers.get_mut(binding.layer)?;
-        (layer.stream.ssrc == ssrc).then_some((key, layer))
+        let stream = track.received_stream_mut(binding.layer)?;
+        (stream.ssrc == ssrc).then_some((key, stream))
     }
 
     fn handle_sender_report(&mut self, now: Instant, peer: PeerId, ssrc: u32, info: &SenderInfo) {
-        let Some((key, layer)) = self.published_layer(peer, ssrc) else {
+        let Some((key, stream)) = self.published_stream(peer, ssrc) else {
             return;
         };
-        layer.stream.clock = Some(SenderClock {
+        stream.clock = Some(SenderClock {
             ntp: info.ntp,
             rtp: info.rtp,
             at: now,
         });
-        layer.stream.reception.sender_reported(now, info.ntp);
+        stream.reception.sender_reported(now, info.ntp);
         for outbound in &mut self.tracks[key].outbound {
             outbound.status_at = now;
         }

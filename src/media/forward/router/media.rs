@@ -12,7 +12,7 @@ use crate::forward::router::{Router, describe};
 use crate::forward::track::{FanOutContext, Track};
 use crate::receive::demux::{Binding, Section, UnboundPacket};
 use crate::receive::nack::Origin;
-use crate::receive::stream::{Arrival, SequenceNumber};
+use crate::receive::stream::{Accepted, Arrival, SequenceNumber};
 use crate::rtp::extension::{self, ForwardedExtensions, ReceiveExtensions};
 use crate::rtp::packet::Header;
 use crate::stats::TrackSource;
@@ -20,6 +20,14 @@ use crate::wire::Wire;
 
 /// Assumed duration of an audio packet in codecs other than Opus.
 const AUDIO_PACKET: Duration = Duration::from_millis(20);
+
+/// The parts of a publisher's RTP packet.
+struct Parsed<'a> {
+    header: Header,
+    extensions: ForwardedExtensions,
+    dependencies: &'a [u8],
+    payload: &'a [u8],
+}
 
 impl Router {
     pub(super) fn receive_rtp<W: Wire>(
@@ -47,7 +55,13 @@ impl Router {
             Some(binding) => binding,
             None => self.learn_stream(peer_id, &header, &identity, packet)?,
         };
-        self.receive_media(now, peer_id, &header, extensions, binding, packet, wire)
+        let parsed = Parsed {
+            payload: &packet[header.payload.clone()],
+            header,
+            extensions,
+            dependencies: identity.dependencies,
+        };
+        self.receive_media(now, peer_id, parsed, binding, wire)
     }
 
     #[cold]
@@ -71,8 +85,8 @@ impl Router {
         let has_gap_at = |section: &Section, layer: usize, sequence: u16| {
             tracks
                 .get(section.track)
-                .and_then(|track| track.layers.get(layer))
-                .is_some_and(|layer| layer.stream.has_gap_at(sequence))
+                .and_then(|track| track.received_stream(layer))
+                .is_some_and(|stream| stream.has_gap_at(sequence))
         };
         let binding = peer.demux.learn(unknown, has_gap_at)?;
         let section = &peer.demux.sections()[binding.section];
@@ -89,17 +103,15 @@ impl Router {
         Ok(binding)
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the parsed parts of one packet")]
     fn receive_media<W: Wire>(
         &mut self,
         now: Instant,
         peer_id: PeerId,
-        header: &Header,
-        extensions: ForwardedExtensions,
+        packet: Parsed<'_>,
         binding: Binding,
-        packet: &[u8],
         wire: &mut W,
     ) -> Result<(), Discard> {
+        let (header, mut payload) = (&packet.header, packet.payload);
         let peer = self.peers.get_mut(&peer_id).ok_or(Discard::UnknownPeer)?;
         let section = &peer.demux.sections()[binding.section];
         let track = self
@@ -109,39 +121,46 @@ impl Router {
                 track.source == TrackSource::Local(peer_id) && track.sid == section.negotiated.track
             })
             .ok_or(Discard::UnknownTrack)?;
-        let layer = track
-            .layers
-            .get_mut(binding.layer)
-            .ok_or(Discard::UnknownStream)?;
-        let mut payload = &packet[header.payload.clone()];
+        // An RTX payload starts with the original sequence number (RFC 4588). A shorter payload is
+        // a bandwidth probe.
         let mut sequence = header.sequence;
         if binding.is_repair {
-            // An RTX payload starts with the original sequence number (RFC 4588). A shorter payload
-            // is a bandwidth probe.
             let (original, rest) = payload.split_first_chunk().ok_or(Discard::Probe)?;
-            if layer.stream.highest().is_none() {
-                return Err(Discard::UnknownStream);
-            }
-            sequence = u16::from_be_bytes(*original);
-            payload = rest;
-            layer.stream.repair_ssrc = header.ssrc;
-        } else if layer.stream.ssrc != header.ssrc {
-            if layer.stream.ssrc != 0 {
-                layer.stream.restart();
-            }
-            layer.stream.ssrc = header.ssrc;
-            peer.any_ssrc = header.ssrc;
+            (sequence, payload) = (u16::from_be_bytes(*original), rest);
         }
         let (codec, clock_rate, has_repair) = section
             .codec(header.payload_type, binding.is_repair)
             .ok_or(Discard::UnknownPayloadType)?;
+        if !binding.is_repair && !payload.is_empty() {
+            track.end_svc_unless(binding.layer, codec);
+            describe::record_codec(track, peer_id, section, codec, &mut self.events);
+        }
+        if payload.is_empty() && !track.receives_on(binding.layer) {
+            return Err(Discard::Probe);
+        }
+        let stream = track
+            .received_stream_mut(binding.layer)
+            .ok_or(Discard::UnknownStream)?;
+        if binding.is_repair {
+            if stream.highest().is_none() || stream.ssrc == 0 {
+                return Err(Discard::UnknownStream);
+            }
+            stream.repair_ssrc = header.ssrc;
+        } else if stream.ssrc != header.ssrc {
+            if stream.ssrc != 0 {
+                stream.restart();
+            }
+            stream.ssrc = header.ssrc;
+            peer.any_ssrc = header.ssrc;
+        }
         let mut arrival = Arrival {
             numbering: SequenceNumber::Wire(sequence),
             timestamp: header.timestamp,
             marker: header.marker,
             codec,
             clock_rate,
-            extensions,
+            extensions: packet.extensions,
+            dependencies: packet.dependencies,
             origin: if binding.is_repair {
                 Origin::Repair
             } else if has_repair {
@@ -170,7 +189,7 @@ impl Router {
         &mut self,
         now: Instant,
         key: usize,
-        (sequence, arrival): (u16, &Arrival),
+        (sequence, arrival): (u16, &Arrival<'_>),
         blocks: &red::Blocks<'_>,
         wire: &mut W,
     ) {
@@ -206,7 +225,7 @@ impl Router {
         now: Instant,
         key: usize,
         layer_index: usize,
-        arrival: &Arrival,
+        arrival: &Arrival<'_>,
         payload: &[u8],
         wire: &mut W,
     ) -> Result<Option<Duration>, Discard> {
@@ -215,34 +234,59 @@ impl Router {
         // Store a muted track's packets without their payload. Receiver reports stay correct, and
         // neither a retransmission nor RED can leak the payload later.
         let payload = if track.is_muted { &[] } else { payload };
-        let layer = track
-            .layers
-            .get_mut(layer_index)
+        let stream = track
+            .received_stream_mut(layer_index)
             .ok_or(Discard::UnknownStream)?;
-        let accepted = layer.stream.receive(now, arrival, payload, has_nack)?;
-        layer.is_declared = true;
-        if let Some(at) = layer.stream.nack.deadline() {
+        let accepted = stream.receive(now, arrival, payload, has_nack)?;
+        if let Some(at) = stream.nack.deadline() {
             self.timers.schedule_nack(at);
         }
         if !track.is_started {
             self.events.push_back(started(track));
             track.is_started = true;
         }
-        if accepted.is_new_frame && track.record_frame(layer_index) {
-            // Run layer selection immediately, so that subscribers do not miss a key frame at the
-            // start of a newly active layer.
-            track.select(now);
-            self.timers.run_soon();
-        }
-        if track.is_muted {
-            return Ok(accepted.round_trip);
-        }
-        if let Some(level) = arrival.extensions.audio_level {
+        if let Some(level) = arrival.extensions.audio_level.filter(|_| !track.is_muted) {
             let duration = match arrival.codec {
                 Codec::Opus => opus::duration(payload),
                 _ => AUDIO_PACKET,
             };
             track.level.observe(now, level, duration);
+        }
+        let active = track.svc.as_ref().map(|svc| svc.active());
+        let Some(parts) = track.split(layer_index, &accepted) else {
+            track.layers[layer_index].is_declared = true;
+            self.distribute(now, key, layer_index, &accepted, wire);
+            return Ok(accepted.round_trip);
+        };
+        for part in parts {
+            let is_repair = accepted.is_repair && part.source == accepted.sequence;
+            if let Some(accepted) = self.tracks[key].receive_part(now, part, is_repair) {
+                self.distribute(now, key, part.layer, &accepted, wire);
+            }
+        }
+        let track = &mut self.tracks[key];
+        if track.svc.as_ref().map(|svc| svc.active()) != active {
+            track.select(now);
+            self.timers.run_soon();
+        }
+        Ok(accepted.round_trip)
+    }
+
+    /// Relays a packet that a layer has stored, and queues it for [`Router::forward`].
+    fn distribute<W: Wire>(
+        &mut self,
+        now: Instant,
+        key: usize,
+        layer: usize,
+        accepted: &Accepted,
+        wire: &mut W,
+    ) {
+        let track = &mut self.tracks[key];
+        if accepted.is_new_frame && track.record_frame(layer) {
+            // Run layer selection immediately, so that subscribers do not miss a key frame at the
+            // start of a newly active layer.
+            track.select(now);
+            self.timers.run_soon();
         }
         let mut context = FanOutContext {
             now,
@@ -251,10 +295,9 @@ impl Router {
             wire: &mut Numbering::new(now, track.kind, &mut self.peers, wire),
             events: &mut self.events,
         };
-        if track.enqueue(layer_index, &accepted, &mut context) {
+        if !track.is_muted && track.enqueue(layer, accepted, &mut context) {
             self.pending.push_back(key);
         }
-        Ok(accepted.round_trip)
     }
 }
 

@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use flotilla_model::media::{ConnectionQuality, PathEvent};
-use flotilla_model::track::{Kind, Quality};
+use flotilla_model::track::{CodecRole, Kind, Quality};
 
 use crate::codec::Codec;
 use crate::event::Event;
@@ -67,7 +67,9 @@ impl Router {
                     .filter(|track| track.source == TrackSource::Local(*id));
                 // A track that has not yet started on this node may be waiting for a takeover.
                 if let Some(track) = track.filter(|track| {
-                    track.is_started && !track.is_muted && track.wanted.reported != Quality::Off
+                    track.is_started
+                        && !track.is_muted
+                        && track.reported_quality(CodecRole::Primary) != Quality::Off
                 }) {
                     expects_media = true;
                     peer.quality.observe(layer_points(stopped_layers(track)));
@@ -114,7 +116,8 @@ impl Router {
 
 /// Counts the wanted simulcast layers above the best live one, if the publisher has ever sent them.
 fn stopped_layers(track: &Track) -> u8 {
-    let wanted = track.layers.iter().take(track.wanted.reported as usize + 1);
+    let reported = track.reported_quality(CodecRole::Primary);
+    let wanted = track.layers.iter().take(reported as usize + 1);
     let above = wanted.rev().take_while(|layer| !layer.is_live);
     above
         .filter(|layer| layer.stream.counters.packets > 0)

@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use flotilla_model::id::{Epoch, NodeId};
-use flotilla_model::track::{Quality, Track as TrackInfo};
+use flotilla_model::track::{CodecRole, Quality, Track as TrackInfo};
 
 use crate::discard::Discard;
 use crate::forward::rewrite::SharedPacket;
@@ -103,7 +103,7 @@ impl Router {
         &mut self,
         now: Instant,
         node: NodeId,
-        media: &Media,
+        media: &Media<'_>,
         payload: &[u8],
         wire: &mut W,
     ) -> Result<(), Discard> {
@@ -136,6 +136,7 @@ impl Router {
             codec: media.codec,
             clock_rate: media.clock_rate,
             extensions: media.extensions,
+            dependencies: media.dependencies,
             origin: if media.is_repair {
                 Origin::Repair
             } else {
@@ -154,13 +155,20 @@ impl Router {
         };
         let track = &mut self.tracks[*key];
         let live = track.live_layers();
-        let quality = quality_of(usize::from(want.quality));
+        let qualities = want.qualities.map(|quality| match quality {
+            0..3 => quality_of(quality.into()),
+            _ => Quality::Off,
+        });
         let mut layers = want.layers & ((1 << track.layers.len()) - 1);
-        if layers & live == 0 && quality != Quality::Off && want.layers & LAYERS_PAUSED == 0 {
-            // The publisher sends none of the requested layers, so add the live layer that best
-            // matches the requested quality.
-            let candidates = (0..track.layers.len()).map(|i| (quality_of(i), live & 1 << i != 0));
-            layers = choose(candidates, quality).map_or(layers, |best| layers | 1 << best);
+        for (role, quality) in CodecRole::ALL.into_iter().zip(qualities) {
+            let own = track.layers_of(role);
+            let is_served = own.clone().any(|index| layers & live & 1 << index != 0);
+            if !is_served && want.layers & LAYERS_PAUSED == 0 {
+                // The publisher sends none of the requested layers, so add the live layer that best
+                // matches the requested quality.
+                let candidates = own.clone().map(|i| (quality_of(i), live & 1 << i != 0));
+                layers |= choose(candidates, quality).map_or(0, |best| 1 << (own.start + best));
+            }
         }
         let Some(outbound) = track
             .outbound
@@ -175,7 +183,7 @@ impl Router {
         }
         outbound.last_request = Some(now);
         outbound.layers = layers;
-        outbound.quality = quality;
+        outbound.qualities = qualities;
         for (index, layer) in track.layers.iter_mut().enumerate() {
             let is_asked = (want.key_frames | added) & layers & 1 << index != 0;
             if is_asked && layer.stream.codec.has_key_frames() && !track.is_muted {
@@ -228,6 +236,7 @@ impl Router {
             let packet = SharedPacket {
                 stored,
                 payload,
+                dependencies: stream.ring.dependencies(stored),
                 redundant: None,
                 abs_send_time: [0; 3],
             };

@@ -3,9 +3,10 @@
 use std::time::Instant;
 
 use flotilla_model::id::Epoch;
-use flotilla_model::track::{Kind, Quality};
+use flotilla_model::track::{CodecRole, Kind, Quality};
 
 use crate::forward::router::Router;
+use crate::forward::select::better;
 use crate::forward::subscription::Subscription;
 use crate::forward::track::{Layer, Outbound, Track, quality_of};
 use crate::stats::{LayerStats, LinkStats, RelayStats, Stats, SubscriptionStats, TrackStats};
@@ -54,19 +55,24 @@ fn track_stats(track: &Track) -> TrackStats {
         source: track.source,
         epoch: Epoch(track.reference.epoch),
         is_muted: track.is_muted,
-        wanted: track.highest_desired_quality(),
+        wanted: CodecRole::ALL
+            .map(|role| track.highest_desired_quality(role))
+            .into_iter()
+            .fold(Quality::Off, better),
         layers: layers
             .filter(|(_, layer)| layer.is_declared)
-            .map(|(index, layer)| layer_stats(track.kind, index, layer))
+            .map(|(index, layer)| layer_stats(track, index, layer))
             .collect(),
     }
 }
 
-fn layer_stats(kind: Kind, index: usize, layer: &Layer) -> LayerStats {
+fn layer_stats(track: &Track, index: usize, layer: &Layer) -> LayerStats {
     let stream = &layer.stream;
+    // The losses of an SVC stream count for the layer that its SSRC is bound to.
+    let received = track.received_stream(index).unwrap_or(stream);
     LayerStats {
         rid: layer.rid.clone(),
-        quality: match kind {
+        quality: match track.kind {
             Kind::Audio => Quality::High,
             Kind::Video => quality_of(index),
         },
@@ -75,10 +81,10 @@ fn layer_stats(kind: Kind, index: usize, layer: &Layer) -> LayerStats {
         packets: stream.counters.packets,
         bytes: stream.counters.bytes,
         bitrate: stream.bitrate,
-        packets_lost: stream.nack.unrecovered(),
+        packets_lost: received.nack.unrecovered(),
         packets_repaired: stream.counters.repaired,
         packets_duplicate: stream.counters.duplicates,
-        nacks: stream.nack.requested(),
+        nacks: received.nack.requested(),
         plis: stream.key_frames.sent(),
         key_frames: stream.counters.key_frames,
         jitter: stream.reception.jitter(),
@@ -111,7 +117,7 @@ fn relay_stats(track: &Track, outbound: &Outbound) -> RelayStats {
         to: outbound.node,
         track: track.sid.clone(),
         is_active: outbound.layers != 0,
-        wanted: outbound.quality,
+        wanted: outbound.qualities.into_iter().fold(Quality::Off, better),
         packets: outbound.packets,
         bytes: outbound.bytes,
         retransmissions: outbound.retransmissions.iter().map(|r| r.sent()).sum(),

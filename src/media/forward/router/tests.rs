@@ -12,5 +12,6 @@ mod mute;
 mod publish;
 mod relay;
 mod simulcast;
+mod svc;
 mod viewer;
 mod world;

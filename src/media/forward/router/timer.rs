@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
-use flotilla_model::track::{Kind, Quality};
+use flotilla_model::track::{CodecRole, Kind, Quality};
 
 use crate::command::PeerId;
 use crate::event::Event;
@@ -15,7 +15,7 @@ use crate::forward::numbering::Numbering;
 use crate::forward::quality::loss_points;
 use crate::forward::router::Router;
 use crate::forward::track::cache::PACING_INTERVAL;
-use crate::forward::track::{RELAY_TIMEOUT, Track};
+use crate::forward::track::{Layer, RELAY_TIMEOUT, Track};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
     Clock, Details, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LAYERS_PAUSED, LayerRequest, Status,
@@ -121,6 +121,12 @@ impl Router {
         self.timers.tick
     }
 
+    /// Returns when the timers last ran, which is at most a tick ago while media arrives.
+    #[must_use]
+    pub fn last_run(&self) -> Instant {
+        self.timers.last
+    }
+
     /// Runs the expired timers and the next periodic tick, even if that tick is not due yet.
     pub fn tick_early<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         self.run_timers(now, now.max(self.timers.tick), wire);
@@ -180,8 +186,9 @@ impl Router {
                     outbound.stop();
                 }
             }
-            for layer in &mut track.layers {
-                layer.stream.update_rates(now);
+            let layers = track.layers.iter_mut().map(|layer| &mut layer.stream);
+            for stream in layers.chain(track.svc.iter_mut().map(|svc| &mut svc.source)) {
+                stream.update_rates(now);
             }
             track.select(now);
             if track.is_catching_up {
@@ -224,16 +231,17 @@ impl Router {
             let Some(sender) = self.peers.get(&peer).map(|peer| peer.ssrc) else {
                 continue;
             };
-            for layer in &mut track.layers {
-                if layer.is_live && layer.stream.ssrc != 0 && layer.stream.key_frames.take_due(now)
-                {
-                    let media = layer.stream.ssrc;
-                    wire.send_rtcp(peer, |buffer| {
-                        let mut writer = Writer::new(buffer);
-                        writer.pli(sender, media);
-                        writer.len()
-                    });
-                }
+            let svc = track.take_due_svc_request(now);
+            let live = track.layers.iter_mut().filter(|layer| layer.is_live);
+            let due = live.filter_map(|Layer { stream, .. }| {
+                (stream.ssrc != 0 && stream.key_frames.take_due(now)).then_some(stream.ssrc)
+            });
+            for media in due.chain(svc) {
+                wire.send_rtcp(peer, |buffer| {
+                    let mut writer = Writer::new(buffer);
+                    writer.pli(sender, media);
+                    writer.len()
+                });
             }
         }
     }
@@ -242,14 +250,13 @@ impl Router {
         self.timers.nack = None;
         let mut missing = [0_u64; MISSING_MAX];
         for (_, track) in &mut self.tracks {
-            let reference = track.reference;
-            for (index, layer) in track.layers.iter_mut().enumerate() {
-                let stream = &mut layer.stream;
+            let (reference, source) = (track.reference, track.source);
+            for (index, stream) in track.received_streams_mut() {
                 let (Some(at), Some(highest)) = (stream.nack.deadline(), stream.highest()) else {
                     continue;
                 };
                 if at <= now {
-                    let rtt = match track.source {
+                    let rtt = match source {
                         TrackSource::Local(peer) => self.peers.get(&peer).map(|peer| peer.rtt()),
                         TrackSource::Relay(node) => self.links.get(&node).map(|link| link.rtt()),
                         TrackSource::Pending => None,
@@ -260,7 +267,7 @@ impl Router {
                     };
                     let count = stream.nack.due(now, rtt, highest, &mut missing);
                     let missing = &missing[..count];
-                    match track.source {
+                    match source {
                         TrackSource::Local(peer) => {
                             let sender = self.peers.get(&peer).map_or(0, |peer| peer.ssrc);
                             nack_peer(wire, peer, sender, stream.ssrc, missing);
@@ -356,17 +363,21 @@ impl Router {
                     .iter()
                     .any(|codec| codec.mime == "audio/red");
                 wants_remb |= feedback.remb && peer.arrivals.is_none();
-                for layer in &mut track.layers {
-                    let stream = &mut layer.stream;
-                    if stream.ssrc == 0 || stream.highest().is_none() || count == blocks.len() {
+                let (kind, is_muted) = (track.kind, track.is_muted);
+                for (index, stream) in track.received_streams_mut() {
+                    if !section.has_layer(index)
+                        || stream.ssrc == 0
+                        || stream.highest().is_none()
+                        || count == blocks.len()
+                    {
                         continue;
                     }
                     blocks[count] = stream.reception.take_block(now, stream.ssrc);
                     ssrcs[count] = stream.ssrc;
                     fraction_lost = fraction_lost.max(blocks[count].fraction_lost);
-                    if !track.is_muted {
+                    if !is_muted {
                         peer.quality.observe(loss_points(
-                            track.kind,
+                            kind,
                             has_red,
                             blocks[count].fraction_lost,
                         ));
@@ -492,7 +503,7 @@ const EMPTY_LAYER_REQUEST: LayerRequest = LayerRequest {
     track: crate::relay::message::TrackRef { hash: 0, epoch: 0 },
     layers: 0,
     key_frames: 0,
-    quality: Quality::Off as u8,
+    qualities: [Quality::Off as u8; 2],
     fraction_lost: 0,
 };
 
@@ -504,7 +515,7 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
     }
     let needed = track.needed_layers();
     let initial = track.initial_layers();
-    let best = track.highest_desired_quality();
+    let qualities = CodecRole::ALL.map(|role| track.highest_desired_quality(role) as u8);
     let is_started = track.is_started;
     let is_paused = needed == 0
         && track
@@ -579,7 +590,7 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
             layers
         },
         key_frames,
-        quality: best as u8,
+        qualities,
         fraction_lost,
     })
 }

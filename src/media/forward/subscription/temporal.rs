@@ -1,6 +1,6 @@
-//! Drops the VP8 frames above a subscriber's temporal layer (RFC 7741 §4.2).
+//! Drops the VP8, VP9 and AV1 pictures above a subscriber's temporal layer.
 //!
-//! The subscriber must see no gap in sequence numbers or picture ids. A frame is therefore dropped
+//! The subscriber must see no gap in sequence numbers or VP8 picture ids. A frame is therefore dropped
 //! only if its first packet arrives in order. After a loss, the missing packets may belong to any
 //! layer, so the next frame is forwarded.
 
@@ -30,6 +30,8 @@ pub(super) struct TemporalFilter {
     waited: u8,
     /// The RTP timestamp and picture id of the newest frame, if it is dropped.
     dropped: Option<(u32, u16)>,
+    /// The RTP timestamp of the newest forwarded picture. Its spatial layers share one decision.
+    forwarded: Option<u32>,
 }
 
 impl Default for TemporalFilter {
@@ -39,6 +41,7 @@ impl Default for TemporalFilter {
             current: ALL_FRAMES,
             waited: 0,
             dropped: None,
+            forwarded: None,
         }
     }
 }
@@ -53,7 +56,7 @@ impl TemporalFilter {
         is_next: bool,
         wanted: Option<u8>,
     ) -> Decision {
-        let vp8 = &packet.vp8;
+        let descriptor = &packet.descriptor;
         let mut has_gap = false;
         if let Some((timestamp, picture_id)) = self.dropped {
             if packet.timestamp == timestamp {
@@ -62,17 +65,21 @@ impl TemporalFilter {
                 };
             }
             self.dropped = None;
-            let mask = if vp8.is_wide { 0x7fff } else { 0x7f };
-            let follows = vp8.picture_id_at != 0 && vp8.picture_id == (picture_id + 1) & mask;
-            has_gap = !is_next && vp8.is_frame_start && follows;
+            let mask = if descriptor.is_wide { 0x7fff } else { 0x7f };
+            let follows =
+                descriptor.picture_id_at != 0 && descriptor.picture_id == (picture_id + 1) & mask;
+            has_gap = !is_next && packet.is_frame_start && follows;
         }
-        if vp8.is_frame_start {
-            let layer = vp8.temporal.min(ALL_FRAMES);
+        if packet.is_frame_start && self.forwarded != Some(packet.timestamp) {
+            let layer = descriptor.temporal.min(ALL_FRAMES);
             self.follow(packet, layer, wanted.unwrap_or(self.current));
             if layer > self.current && (is_next || has_gap) {
-                self.dropped = Some((packet.timestamp, vp8.picture_id));
+                self.dropped = Some((packet.timestamp, descriptor.picture_id));
                 return Decision::Drop { is_new_frame: true };
             }
+        }
+        if !packet.is_padding() {
+            self.forwarded = Some(packet.timestamp);
         }
         if has_gap {
             Decision::ForwardAfterGap
@@ -84,9 +91,10 @@ impl TemporalFilter {
     /// Moves towards the wanted layer at the start of a frame of `layer`.
     fn follow(&mut self, packet: &StoredPacket, layer: u8, wanted: u8) {
         let has_waited = self.waited >= SYNC_WAIT_FRAMES_MAX && layer == 0;
-        if wanted <= self.current || packet.is_key_frame || has_waited {
+        let is_switching_point = layer <= self.current && packet.descriptor.is_switching_up_point;
+        if wanted <= self.current || packet.is_key_frame || is_switching_point || has_waited {
             (self.current, self.waited) = (wanted, 0);
-        } else if layer == self.current + 1 && packet.vp8.is_layer_sync {
+        } else if layer == self.current + 1 && packet.descriptor.is_layer_sync {
             self.current = layer;
         } else if layer > self.current {
             self.waited = self.waited.saturating_add(1);

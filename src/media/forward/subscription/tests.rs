@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use flotilla_model::track::Kind;
+
 use super::*;
 use crate::forward::track::REORDER_CLIENT;
 use crate::parameters::ExtensionIds;
@@ -72,6 +74,7 @@ impl Fixture {
     fn receive(&mut self, sequence: u16, payload: &[u8]) {
         self.now += Duration::from_millis(3);
         let arrival = Arrival {
+            dependencies: &[],
             numbering: SequenceNumber::Wire(sequence),
             timestamp: u32::from(sequence) * 10,
             marker: true,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::{Layer, Track};
 use crate::event::Event;
+use crate::forward::select::LAYERS_MAX;
 use crate::forward::subscription::Subscription;
 use crate::wire::Wire;
 
@@ -64,7 +65,8 @@ pub(super) fn start_from_cache(
     let candidates = layers
         .iter()
         .enumerate()
-        .take(usize::from(subscription.target) + 1);
+        .take(usize::from(subscription.target) + 1)
+        .skip(subscription.role as usize * LAYERS_MAX);
     let mut usable = candidates.filter(|(index, layer)| {
         layer.is_live && flowing & 1 << index != 0 && subscription.accepts(layer.stream.codec)
     });

@@ -8,7 +8,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Layer, Track, quality_of};
+use super::codecs::role_of;
+use super::{CodecRole, Layer, Track, quality_of};
 use crate::forward::select::better;
 use crate::receive::rates::Rates;
 
@@ -58,8 +59,8 @@ impl Layer {
 impl Track {
     /// Records a new frame on the layer `index`. Returns whether that layer may have become live.
     pub fn record_frame(&mut self, index: usize) -> bool {
-        for (other, layer) in self.layers.iter_mut().enumerate() {
-            let missed = &mut layer.liveness.missed;
+        for other in self.layers_of(role_of(index)) {
+            let missed = &mut self.layers[other].liveness.missed;
             *missed = if other == index {
                 0
             } else {
@@ -77,17 +78,20 @@ impl Track {
             }
             return;
         }
-        if !self.layers.iter().any(|layer| layer.is_flowing(now)) {
+        for role in CodecRole::ALL {
+            self.update_live_of(now, role);
+        }
+    }
+
+    fn update_live_of(&mut self, now: Instant, role: CodecRole) {
+        let has_backlog = self.received_streams().any(|one| one.nack.has_backlog(now));
+        let (own, wanted) = (self.layers_of(role), self.reported_quality(role));
+        let layers = &mut self.layers[own];
+        if !layers.iter().any(|layer| layer.is_flowing(now)) {
             return;
         }
-        if self.inbound.is_none()
-            && self
-                .layers
-                .iter()
-                .any(|layer| layer.stream.nack.has_backlog(now))
-        {
-            for upper in self
-                .layers
+        if self.inbound.is_none() && has_backlog {
+            for upper in layers
                 .iter_mut()
                 .filter(|layer| layer.is_flowing(now))
                 .skip(1)
@@ -95,12 +99,11 @@ impl Track {
                 (upper.liveness.is_unsteady, upper.liveness.returned_at) = (true, Some(now));
             }
         }
-        let live = self.layers.iter().filter(|layer| layer.is_live);
+        let live = layers.iter().filter(|layer| layer.is_live);
         let fps_min = live.map(Layer::fps).max().unwrap_or(0) * 3 / 4;
         let is_steady = |layer: &Layer| layer.is_flowing(now) && !layer.liveness.is_unsteady;
-        let has_steady = self.layers.iter().any(is_steady);
-        let wanted = self.wanted.reported;
-        for (index, layer) in self.layers.iter_mut().enumerate() {
+        let has_steady = layers.iter().any(is_steady);
+        for (index, layer) in layers.iter_mut().enumerate() {
             let is_flowing = layer.is_flowing(now);
             let wait = if layer.fps() >= fps_min {
                 STEADY_AFTER

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::track::Kind;
 
 use super::cache::start_from_cache;
-use super::{Track, quality_of};
+use super::{CodecRole, Track, quality_of};
 use crate::forward::select::choose;
 use crate::forward::subscription::NO_LAYER;
 use crate::receive::stream::CACHE_AGE_MAX;
@@ -23,6 +23,8 @@ impl Track {
     /// requests key frames for pending switches.
     pub fn select(&mut self, now: Instant) {
         self.update_live(now);
+        self.assign_codecs();
+        let by_role = CodecRole::ALL.map(|role| self.layers_of(role));
         let has_key_frames = self.kind == Kind::Video && !self.is_muted;
         let flowing = self
             .inbound
@@ -37,11 +39,13 @@ impl Track {
                 subscription.target = NO_LAYER;
                 continue;
             }
-            let live = layers.iter().enumerate();
-            let live = live.map(|(index, layer)| (quality_of(index), layer.is_live));
+            let own = &by_role[subscription.role as usize];
+            let live = own
+                .clone()
+                .map(|index| (quality_of(index), layers[index].is_live));
             // Keep the current target layer if the publisher is sending no layer.
             if let Some(target) = choose(live, subscription.wanted()) {
-                subscription.target = target as u8;
+                subscription.target = (own.start + target) as u8;
             }
             let age_max = if is_crowd || !subscription.cold.has_other_video {
                 CACHE_AGE_MAX

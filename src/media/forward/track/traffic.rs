@@ -3,7 +3,7 @@
 
 use flotilla_model::id::NodeId;
 
-use super::{Layer, Outbound, Track};
+use super::{Outbound, Track};
 use crate::command::PeerId;
 use crate::forward::subscription::Subscription;
 use crate::stats::Traffic;
@@ -12,13 +12,23 @@ impl Track {
     /// Returns the traffic since the track was created.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
-        let mut traffic = self.removed_traffic;
-        traffic.add_layers(&self.layers);
+        let mut traffic = self.traffic_without_outputs();
         for subscription in &self.subscriptions {
             traffic.add_subscription(subscription);
         }
         for relay in &self.outbound {
             traffic.add_relay(relay);
+        }
+        traffic
+    }
+
+    /// Returns the traffic without that of the current subscriptions and relays.
+    pub(super) fn traffic_without_outputs(&self) -> Traffic {
+        let mut traffic = self.removed_traffic;
+        for stream in self.received_streams() {
+            traffic.received_packets += stream.counters.packets;
+            traffic.received_bytes += stream.counters.bytes;
+            traffic.received_packets_lost += stream.nack.unrecovered();
         }
         traffic
     }
@@ -40,14 +50,6 @@ impl Track {
 }
 
 impl Traffic {
-    pub(super) fn add_layers(&mut self, layers: &[Layer]) {
-        for Layer { stream, .. } in layers {
-            self.received_packets += stream.counters.packets;
-            self.received_bytes += stream.counters.bytes;
-            self.received_packets_lost += stream.nack.unrecovered();
-        }
-    }
-
     fn add_subscription(&mut self, subscription: &Subscription) {
         self.sent_packets += subscription.packets;
         self.sent_bytes += subscription.bytes;

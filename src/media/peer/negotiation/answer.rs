@@ -204,8 +204,8 @@ impl Negotiation {
         if offered.direction.sends() || kind.is_some_and(|kind| formats.can_send(kind, None)) {
             formats.restrict(&mut codecs);
         }
-        if self.quirks.no_h264 && offered.direction.sends() {
-            codecs.retain(|codec| codec.format.mime() != codec::H264);
+        if offered.direction.sends() {
+            codecs.retain(|codec| self.quirks.may_publish(codec.format.mime()));
         }
         let extensions = kind
             .map(|kind| extension::accept(&offered, kind))

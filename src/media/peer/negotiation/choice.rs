@@ -7,7 +7,8 @@
 //! Some clients stop offering any codec that an answer omits. For these clients, the answer lists
 //! the other codecs after the selected one.
 //!
-//! A subscription with an unsupported codec is reported as [`super::Due::CodecUnsupported`].
+//! A subscriber that lacks a track's codec gets its backup codec. If it lacks both, the subscription
+//! is reported as [`super::Due::CodecUnsupported`].
 
 use std::time::Instant;
 
@@ -15,8 +16,8 @@ use flotilla_model::id::TrackSid;
 use flotilla_model::media::Quirks;
 use flotilla_model::track::{self, Encryption, Kind, Track};
 
-use super::publish::{BindState, Publication};
 use super::{Negotiation, Section, Slot, Subscription};
+use crate::codec::Codec;
 use crate::id::PeerRole;
 use crate::peer::sdp;
 use crate::peer::sdp::codec::{self, Accepted, Format};
@@ -83,7 +84,9 @@ impl Negotiation {
             let asked = preference
                 .as_ref()
                 .map(|preference| preference.mime.as_str());
-            let chosen = [asked, receive.agreed].into_iter().flatten().find(offers);
+            let opus = Some(Format::Opus.mime()).filter(|_| first != Some(Format::Red.mime()));
+            let candidates = [receive.received, asked, receive.agreed, opus];
+            let chosen = candidates.into_iter().flatten().find(offers);
             let Some(mime) = chosen.or(first) else {
                 continue;
             };
@@ -101,12 +104,7 @@ impl Negotiation {
     /// Returns the requested codec settings for each media section. Sections that have no track yet
     /// are paired with pending tracks of the same kind, oldest track first.
     fn codec_preferences(&self) -> Vec<Option<CodecPreference>> {
-        let mut unbound: Vec<&Publication> = self
-            .published
-            .values()
-            .filter(|publication| publication.state == BindState::Pending)
-            .collect();
-        unbound.sort_by_key(|publication| publication.since);
+        let mut unbound = self.unbound();
         let mut preference = |section: &Section| {
             let receive = section.receive.as_ref()?;
             if let Some(binding) = &receive.binding {
@@ -114,8 +112,9 @@ impl Negotiation {
                 return Some(CodecPreference::of(&publication.track, binding.codec));
             }
             let kind = section.media.kind()?;
-            let index = unbound.iter().position(|p| p.track.kind == kind)?;
-            Some(CodecPreference::of(&unbound.remove(index).track, 0))
+            let next = unbound.remove(unbound.iter().position(|one| one.kind == kind)?);
+            let publication = self.published.get(&next.track)?;
+            Some(CodecPreference::of(&publication.track, next.codec))
         };
         self.sections.iter().map(&mut preference).collect()
     }
@@ -134,6 +133,7 @@ impl Negotiation {
                     .any(|c| c.format.mime() == preference.mime)
             };
             receive.binding.is_some()
+                && receive.received.is_none()
                 && match preference.opus {
                     // For audio, only a change to stereo justifies renegotiation.
                     Some(opus) => opus.is_stereo && receive.opus != preference.opus,
@@ -148,10 +148,26 @@ impl Negotiation {
                 .any(differs)
     }
 
+    /// Makes `codec` the codec of the media section `mid`, because the client sends it there.
+    pub fn learn_codec(&mut self, mid: &str, codec: Codec) {
+        let is_received = |one: &Accepted| Codec::from_mime(one.format.mime()) == codec;
+        for section in self.sections.iter_mut().filter(|one| one.mid == mid) {
+            let found = section.codecs.iter().find(|one| is_received(one));
+            if let Some((receive, found)) = section.receive.as_mut().zip(found) {
+                receive.received = Some(found.format.mime());
+                receive.agreed = receive.received;
+                section.codecs.sort_by_key(|one| !is_received(one));
+            }
+        }
+    }
+
     /// Sets the workarounds that this client needs. They take effect in the next SDP offer or
     /// answer.
     pub fn set_quirks(&mut self, quirks: Quirks) {
         self.quirks = quirks;
+        if quirks.no_av1 {
+            self.limits.formats = self.limits.formats.without(Format::Av1);
+        }
         if quirks.publisher_is_primary && self.role == PeerRole::Subscriber && !self.has_offered() {
             self.sections.clear();
             self.negotiate_at = None;
@@ -196,6 +212,12 @@ impl Negotiation {
     /// subscriptions that the client cannot decode. Call this after each SDP from the client and
     /// after each codec change.
     pub(super) fn check_codecs(&mut self, now: Instant) {
+        for index in 0..self.subscriptions.len() {
+            let sub = &self.subscriptions[index];
+            if sub.formats.backup.is_some() && (!self.can_play(sub) || self.lacks_codec(sub)) {
+                self.subscriptions[index].format = sub.formats.backup;
+            }
+        }
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
             let subscription_on = self.subscription_on(section);
@@ -213,6 +235,14 @@ impl Negotiation {
         for track in unplayable {
             self.reject_unsupported(now, &track);
         }
+    }
+
+    /// Returns whether a subscription's media section does not support its codec.
+    fn lacks_codec(&self, sub: &Subscription) -> bool {
+        self.sections.iter().any(|section| {
+            matches!(&section.slot, Slot::Bound(assignment) if assignment.track == sub.track)
+                && !section.has_codec(sub.format)
+        })
     }
 
     /// Marks a subscription as rejected and queues one `CodecUnsupported` event.

@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::TrackSid;
-use flotilla_model::track::{Kind, Layer, Quality, Track, TrackCodec};
+use flotilla_model::track::{Kind, Layer, Quality, Track, TrackCodec, is_scalable};
 use flotilla_model::unit::Size;
 
 use super::choice::OpusSettings;
@@ -27,15 +27,27 @@ const BIND_BY_KIND_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Publication {
     pub(super) track: Box<Track>,
-    pub(super) since: Instant,
+    since: Instant,
+    /// When the client announced that it sends the backup codec, until a section carries that.
+    backup_since: Option<Instant>,
     /// The encodings last returned by `take_changed_encodings`.
     described: Vec<TrackCodec>,
-    pub(super) state: BindState,
+    state: BindState,
+}
+
+/// One codec of a published track that no media section carries yet.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Unbound {
+    since: Instant,
+    pub(super) track: TrackSid,
+    /// Index into the track's codecs.
+    pub(super) codec: usize,
+    pub(super) kind: Kind,
 }
 
 /// Whether a published track is matched to an SDP media section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum BindState {
+enum BindState {
     /// No SDP media section has matched the track yet.
     Pending,
     /// The track was matched to a media section, or replaced by a newer track with the same cid. It
@@ -57,6 +69,8 @@ pub(super) struct Receive {
     pub(super) offered: Vec<Accepted>,
     /// MIME type of the codec selected in the answer.
     pub(super) agreed: Option<&'static str>,
+    /// MIME type of the client's packets, if it sent another codec than the selected one.
+    pub(super) received: Option<&'static str>,
     /// The Opus settings in the answer.
     pub(super) opus: Option<OpusSettings>,
     /// The published track that this media section carries, with an index into the track's codecs.
@@ -74,6 +88,13 @@ pub(super) struct Binding {
     is_exact: bool,
 }
 
+impl Publication {
+    fn mark_bound(&mut self, codec: usize) {
+        self.state = BindState::Bound;
+        self.backup_since.take_if(|_| codec > 0);
+    }
+}
+
 impl Receive {
     pub(super) fn new(
         now: Instant,
@@ -89,6 +110,7 @@ impl Receive {
             since: now,
             offered,
             agreed: None,
+            received: None,
             opus: None,
             binding: None,
             learned: Vec::new(),
@@ -102,6 +124,7 @@ impl Receive {
         if self.cid() == known.cid() {
             self.binding.clone_from(&known.binding);
             self.agreed = known.agreed;
+            self.received = known.received;
             self.opus = known.opus;
             self.learned = known
                 .learned
@@ -142,11 +165,18 @@ impl Negotiation {
     /// Adds or updates a publication. Returns `false` if the track limit is reached.
     pub fn publish(&mut self, now: Instant, track: Box<Track>) -> bool {
         if let Some(known) = self.published.get_mut(&track.sid) {
+            let backup = |track: &Track| track.codecs.get(1).map(|codec| codec.cid.clone());
+            if backup(&track).is_some_and(|cid| !cid.is_empty())
+                && backup(&track) != backup(&known.track)
+            {
+                known.backup_since = Some(now);
+            }
             known.track = track;
         } else if self.published.len() < self.limits.tracks_max {
             let publication = Publication {
                 track,
                 since: now,
+                backup_since: None,
                 described: Vec::new(),
                 state: BindState::Pending,
             };
@@ -308,7 +338,7 @@ impl Negotiation {
                 });
             }
             if let Some(publication) = self.published.get_mut(&binding.track) {
-                publication.state = BindState::Bound;
+                publication.mark_bound(binding.codec);
             }
             if let Some(receive) = &mut self.sections[index].receive {
                 receive.binding = Some(binding);
@@ -316,24 +346,36 @@ impl Negotiation {
         }
     }
 
+    /// Returns the codecs that wait for a media section, oldest first.
+    pub(super) fn unbound(&self) -> Vec<Unbound> {
+        let mut unbound = Vec::new();
+        for publication in self.published.values() {
+            let primary =
+                Some(publication.since).filter(|_| publication.state == BindState::Pending);
+            for (codec, since) in [primary, publication.backup_since].into_iter().enumerate() {
+                unbound.extend(since.map(|since| Unbound {
+                    since,
+                    track: publication.track.sid.clone(),
+                    codec,
+                    kind: publication.track.kind,
+                }));
+            }
+        }
+        unbound.sort();
+        unbound
+    }
+
     /// Matches published tracks to media sections by kind (audio or video). This fallback serves
     /// clients whose msid differs from the cid in `AddTrackRequest`.
     fn bind_by_kind(&mut self, now: Instant) {
         self.bind_at = None;
-        let mut unbound: Vec<(Instant, TrackSid, Kind)> = self
-            .published
-            .values()
-            .filter(|publication| publication.state == BindState::Pending)
-            .map(|publication| {
-                (
-                    publication.since,
-                    publication.track.sid.clone(),
-                    publication.track.kind,
-                )
-            })
-            .collect();
-        unbound.sort();
-        for (since, track, kind) in unbound {
+        for Unbound {
+            since,
+            track,
+            codec,
+            kind,
+        } in self.unbound()
+        {
             let section = self.sections.iter_mut().find_map(|section| {
                 let is_kind = section.media.kind() == Some(kind) && !section.rejected;
                 section
@@ -347,11 +389,11 @@ impl Negotiation {
             let ready = since.max(receive.since) + BIND_BY_KIND_DELAY;
             if ready <= now {
                 if let Some(publication) = self.published.get_mut(&track) {
-                    publication.state = BindState::Bound;
+                    publication.mark_bound(codec);
                 }
                 receive.binding = Some(Binding {
                     track,
-                    codec: 0,
+                    codec,
                     is_exact: false,
                 });
             } else {
@@ -506,6 +548,19 @@ fn described_codecs(track: &Track, bound_sections: &[BoundSection]) -> Vec<Track
         codec.mid.clone_from(&bound_section.mid);
         codec.layers = match track.kind {
             Kind::Audio => layers(&bound_section.sources, std::iter::once((Quality::High, ""))),
+            // The spatial layers of an SVC stream share its SSRC.
+            Kind::Video
+                if bound_section.rids.is_empty()
+                    && is_scalable(&codec.mime)
+                    && codec.layers.len() > 1 =>
+            {
+                let announced = codec.layers.iter().map(|layer| (layer.quality, ""));
+                sized(
+                    layers(&bound_section.sources, announced),
+                    track,
+                    &codec.layers,
+                )
+            }
             Kind::Video if bound_section.rids.is_empty() => {
                 let announced = codec.layers.iter().map(|layer| layer.quality);
                 let quality = announced.max().unwrap_or(Quality::High);
@@ -607,6 +662,10 @@ pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
     let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
     let binding = receive.binding.as_ref()?;
     let kind = section.media.kind()?;
+    // Only video has a backup codec.
+    if binding.codec > usize::from(kind == Kind::Video) {
+        return None;
+    }
     let feedback = section
         .codecs
         .iter()
@@ -632,6 +691,7 @@ pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
         mid: section.mid.clone(),
         track: binding.track.clone(),
         kind,
+        is_backup: binding.codec > 0,
         codecs: codecs.collect(),
         extensions: extension_ids(&section.extensions),
         rids: receive.rids.clone(),
@@ -665,6 +725,8 @@ pub(super) fn extension_ids(extensions: &[(Extension, u8)]) -> ExtensionIds {
             Extension::AbsSendTime => &mut ids.abs_send_time,
             Extension::TransportCc => &mut ids.twcc,
             Extension::PlayoutDelay => &mut ids.playout_delay,
+            Extension::CaptureTime => &mut ids.capture_time,
+            Extension::Dependencies => &mut ids.dependencies,
         };
         *field = Some(*id);
     }

@@ -194,7 +194,7 @@ fn sdp_answers_accept_every_media_section_of_offers_captured_from_livekit_sdks()
                 let formats = if theirs.direction.sends() {
                     &["111"][..]
                 } else {
-                    &["111", "63"]
+                    &["111", "63", "0", "8"]
                 };
                 assert_eq!(ours.formats, formats, "{name}");
             } else {
@@ -335,7 +335,7 @@ fn no_media_section_is_requested_for_a_codec_that_the_client_lacks() {
         &sid,
         "PA_x|TR_VC1",
         Kind::Video,
-        Some(Format::Vp9),
+        Some(Format::H265),
     );
     assert_eq!(fixture.due(), Some(Due::CodecUnsupported(sid)));
     assert_eq!(fixture.due(), None);
@@ -358,7 +358,7 @@ fn subscribed_track_whose_codec_is_learned_after_the_sdp_answer_needs_no_new_off
     assert!(
         fixture
             .negotiation
-            .set_format(fixture.now, &sid, h264.expect("H.264"))
+            .set_formats(fixture.now, &sid, h264.into())
     );
     let sent = fixture.negotiation.send_sections();
     assert_eq!((sent[0].pt, sent[0].rtx_pt), (108, Some(109)));
@@ -637,8 +637,8 @@ fn invalid_offers_are_rejected_with_a_specific_error() {
 #[test]
 fn answer_rejects_only_the_media_section_without_a_supported_codec() {
     let mut fixture = Fixture::new(PeerRole::Publisher);
-    let only_vp9 = captures::PY_V0_OFFER.replace("VP8/90000", "VP9/90000");
-    let (answer, _) = fixture.offer(&only_vp9);
+    let unknown = captures::PY_V0_OFFER.replace("VP8/90000", "VC1/90000");
+    let (answer, _) = fixture.offer(&unknown);
     assert!(answer.sections[0].is_rejected());
     assert_eq!(answer.bundle, ["1", "2"]);
     assert_eq!(answer.sections[1].direction, Direction::RecvOnly);

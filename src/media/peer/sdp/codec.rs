@@ -1,15 +1,12 @@
 //! The codecs that the engine forwards, and their mapping to a client's payload types.
 //!
-//! The engine negotiates Opus, RED, VP8 and H.264 in packetization mode 1. It recognizes VP9 and
-//! AV1 but does not negotiate them, because forwarding does not support SVC yet.
+//! The engine negotiates Opus, RED, G.711, VP8, H.264 in packetization mode 1, and the 8-bit 4:2:0
+//! profiles of VP9, AV1 and H.265.
 
 use flotilla_model::track::{self, Kind};
 
 use super::{Codec, Feedback, Section};
 use crate::codec::red;
-
-/// MIME type of [`Format::H264`].
-pub const H264: &str = "video/h264";
 
 /// A codec that the engine recognizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,10 +19,16 @@ pub enum Format {
     Vp8,
     /// H.264 in packetization mode 1.
     H264(Profile),
-    /// VP9, which the engine recognizes but never negotiates.
+    /// VP9, profile 0.
     Vp9,
-    /// AV1, which the engine recognizes but never negotiates.
+    /// AV1, Main profile.
     Av1,
+    /// H.265, Main profile.
+    H265,
+    /// G.711 µ-law.
+    Pcmu,
+    /// G.711 A-law.
+    Pcma,
 }
 
 /// H.264 profiles, grouped by the decoder capabilities that they require.
@@ -49,26 +52,36 @@ impl Format {
             Self::Opus => "audio/opus",
             Self::Red => "audio/red",
             Self::Vp8 => "video/vp8",
-            Self::H264(_) => H264,
+            Self::H264(_) => "video/h264",
             Self::Vp9 => "video/vp9",
             Self::Av1 => "video/av1",
+            Self::H265 => "video/h265",
+            Self::Pcmu => "audio/pcmu",
+            Self::Pcma => "audio/pcma",
         }
-    }
-
-    /// Returns whether the engine can forward this codec.
-    fn is_negotiated(self) -> bool {
-        FORWARDED.contains(&self)
     }
 
     /// Returns the format of an SDP payload type, if recognized.
     fn of(codec: &Codec, kind: Kind) -> Option<Self> {
         let named = |name: &str| codec.name.eq_ignore_ascii_case(name);
+        let is_default = |key: &str, default: &str| {
+            parameter(&codec.fmtp, key).is_none_or(|value| value == default)
+        };
         match (kind, codec.clock_rate) {
+            (Kind::Audio, 8_000) if named("PCMU") => Some(Self::Pcmu),
+            (Kind::Audio, 8_000) if named("PCMA") => Some(Self::Pcma),
             (Kind::Audio, 48_000) if named("opus") && codec.channels == 2 => Some(Self::Opus),
             (Kind::Audio, 48_000) if named("red") && codec.channels == 2 => Some(Self::Red),
             (Kind::Video, 90_000) if named("VP8") => Some(Self::Vp8),
-            (Kind::Video, 90_000) if named("VP9") => Some(Self::Vp9),
-            (Kind::Video, 90_000) if named("AV1") => Some(Self::Av1),
+            (Kind::Video, 90_000) if named("VP9") => {
+                is_default("profile-id", "0").then_some(Self::Vp9)
+            }
+            (Kind::Video, 90_000) if named("AV1") => {
+                is_default("profile", "0").then_some(Self::Av1)
+            }
+            (Kind::Video, 90_000) if named("H265") => (is_default("profile-id", "1")
+                && is_default("sprop-max-don-diff", "0"))
+            .then_some(Self::H265),
             (Kind::Video, 90_000) if named("H264") => h264(&codec.fmtp),
             _ => None,
         }
@@ -84,17 +97,11 @@ impl Format {
             } else {
                 Self::Opus
             })
-        } else if is("video/vp8") {
-            Some(Self::Vp8)
         } else if is("video/h264") {
             // Assume the most common profile until the track's parameters are known.
             Some(h264(fmtp).unwrap_or(Self::H264(Profile::ConstrainedBaseline)))
-        } else if is("video/vp9") {
-            Some(Self::Vp9)
-        } else if is("video/av1") {
-            Some(Self::Av1)
         } else {
-            None
+            FORWARDED.into_iter().find(|format| is(format.mime()))
         }
     }
 }
@@ -103,14 +110,19 @@ impl Format {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FormatSet([bool; FORWARDED.len()]);
 
-const FORWARDED: [Format; 7] = [
+const FORWARDED: [Format; 12] = [
     Format::Opus,
     Format::Red,
+    Format::Pcmu,
+    Format::Pcma,
     Format::Vp8,
     Format::H264(Profile::ConstrainedBaseline),
     Format::H264(Profile::Baseline),
     Format::H264(Profile::Main),
     Format::H264(Profile::High),
+    Format::Vp9,
+    Format::Av1,
+    Format::H265,
 ];
 
 impl FormatSet {
@@ -130,21 +142,30 @@ impl FormatSet {
         self
     }
 
+    /// Removes one format.
+    pub(crate) fn without(mut self, format: Format) -> Self {
+        for (is_set, own) in self.0.iter_mut().zip(FORWARDED) {
+            *is_set &= own != format;
+        }
+        self
+    }
+
     /// Removes the codecs that are not in the set.
     pub(crate) fn restrict(self, codecs: &mut Vec<Accepted>) {
         codecs.retain(|codec| self.formats().any(|format| format == codec.format));
         // RED carries Opus, so it is useless alone.
-        if codecs.iter().all(|codec| codec.format == Format::Red) {
-            codecs.clear();
+        if codecs.iter().all(|codec| codec.format != Format::Opus) {
+            codecs.retain(|codec| codec.format != Format::Red);
         }
     }
 
     /// Returns whether a track can be sent in a format of the set, with the fallbacks of [`select`].
     pub(crate) fn can_send(self, kind: Kind, format: Option<Format>) -> bool {
         self.formats().any(|own| match (kind, format) {
-            (Kind::Audio, _) => own == Format::Opus,
+            (Kind::Audio, None) => own != Format::Red && own.mime().starts_with("audio/"),
+            (_, Some(Format::Red)) => own == Format::Opus,
             (Kind::Video, None) => own.mime().starts_with("video/"),
-            (Kind::Video, Some(format)) => own.mime() == format.mime(),
+            (_, Some(format)) => own.mime() == format.mime(),
         })
     }
 
@@ -197,7 +218,7 @@ impl Accepted {
 pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
     let mut accepted = Vec::new();
     for codec in &section.codecs {
-        let Some(format) = Format::of(codec, kind).filter(|format| format.is_negotiated()) else {
+        let Some(format) = Format::of(codec, kind) else {
             continue;
         };
         let rtx = section.codecs.iter().find(|rtx| {
@@ -232,64 +253,58 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
 /// Returns the codecs that the engine offers to a subscriber for this media kind.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<Accepted> {
-    let video = Feedback {
-        nack: true,
-        pli: true,
-        fir: true,
-        remb: true,
-        transport_cc: true,
+    let audio = |pt, format, name: &str, fmtp: &str| {
+        let is_g711 = matches!(format, Format::Pcmu | Format::Pcma);
+        Accepted {
+            pt,
+            rtx_pt: None,
+            format,
+            name: name.to_owned(),
+            clock_rate: if is_g711 { 8_000 } else { 48_000 },
+            channels: if is_g711 { 1 } else { 2 },
+            fmtp: fmtp.to_owned(),
+            feedback: Feedback {
+                nack: format == Format::Opus,
+                ..Feedback::default()
+            },
+        }
     };
-    let h264 = |pt, profile, id| Accepted {
+    let video = |pt, format, name: &str, fmtp: &str| Accepted {
         pt,
         rtx_pt: Some(pt + 1),
-        format: Format::H264(profile),
-        name: "H264".to_owned(),
+        format,
+        name: name.to_owned(),
         clock_rate: 90_000,
         channels: 1,
-        fmtp: format!("level-asymmetry-allowed=1;packetization-mode=1;profile-level-id={id}"),
-        feedback: video,
+        fmtp: fmtp.to_owned(),
+        feedback: Feedback {
+            nack: true,
+            pli: true,
+            fir: true,
+            remb: true,
+            transport_cc: true,
+        },
+    };
+    let h264 = |pt, profile, id| {
+        let fmtp = format!("level-asymmetry-allowed=1;packetization-mode=1;profile-level-id={id}");
+        video(pt, Format::H264(profile), "H264", &fmtp)
     };
     match kind {
         Kind::Audio => vec![
-            Accepted {
-                pt: 111,
-                rtx_pt: None,
-                format: Format::Opus,
-                name: "opus".to_owned(),
-                clock_rate: 48_000,
-                channels: 2,
-                fmtp: "minptime=10;useinbandfec=1".to_owned(),
-                feedback: Feedback {
-                    nack: true,
-                    ..Feedback::default()
-                },
-            },
-            Accepted {
-                pt: 63,
-                rtx_pt: None,
-                format: Format::Red,
-                name: "red".to_owned(),
-                clock_rate: 48_000,
-                channels: 2,
-                fmtp: "111/111".to_owned(),
-                feedback: Feedback::default(),
-            },
+            audio(111, Format::Opus, "opus", "minptime=10;useinbandfec=1"),
+            audio(63, Format::Red, "red", "111/111"),
+            audio(0, Format::Pcmu, "PCMU", ""),
+            audio(8, Format::Pcma, "PCMA", ""),
         ],
         Kind::Video => vec![
-            Accepted {
-                pt: 96,
-                rtx_pt: Some(97),
-                format: Format::Vp8,
-                name: "VP8".to_owned(),
-                clock_rate: 90_000,
-                channels: 1,
-                fmtp: String::new(),
-                feedback: video,
-            },
+            video(96, Format::Vp8, "VP8", ""),
             h264(102, Profile::ConstrainedBaseline, "42e01f"),
             h264(104, Profile::Baseline, "42001f"),
             h264(106, Profile::Main, "4d001f"),
             h264(108, Profile::High, "64001f"),
+            video(98, Format::Vp9, "VP9", "profile-id=0"),
+            video(100, Format::Av1, "AV1", ""),
+            video(116, Format::H265, "H265", ""),
         ],
     }
 }

@@ -24,11 +24,15 @@ pub enum Extension {
     TransportCc,
     /// Requested playout delay at the receiver.
     PlayoutDelay,
+    /// The time at which the media was captured.
+    CaptureTime,
+    /// The dependency descriptor, which describes the layers of a frame.
+    Dependencies,
 }
 
 impl Extension {
     /// All supported extensions.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Mid,
         Self::Rid,
         Self::RepairedRid,
@@ -36,6 +40,8 @@ impl Extension {
         Self::AbsSendTime,
         Self::TransportCc,
         Self::PlayoutDelay,
+        Self::CaptureTime,
+        Self::Dependencies,
     ];
 
     /// Returns the URI used in `a=extmap`.
@@ -51,6 +57,8 @@ impl Extension {
                 "http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01"
             }
             Self::PlayoutDelay => "http://www.webrtc.org/experiments/rtp-hdrext/playout-delay",
+            Self::CaptureTime => "http://www.webrtc.org/experiments/rtp-hdrext/abs-capture-time",
+            Self::Dependencies => crate::codec::dependencies::URI,
         }
     }
 
@@ -65,17 +73,27 @@ impl Extension {
     /// Returns whether the extension applies to this media kind.
     fn applies_to(self, kind: Kind) -> bool {
         match self {
-            Self::Mid | Self::AbsSendTime => true,
+            Self::Mid | Self::AbsSendTime | Self::CaptureTime => true,
             // With transport-cc on audio too, Chromium keeps the queue of a narrow uplink full.
             Self::TransportCc => kind == Kind::Video,
             Self::AudioLevel => kind == Kind::Audio,
-            Self::Rid | Self::RepairedRid | Self::PlayoutDelay => kind == Kind::Video,
+            Self::Rid | Self::RepairedRid | Self::PlayoutDelay | Self::Dependencies => {
+                kind == Kind::Video
+            }
+        }
+    }
+
+    /// Returns the highest usable id. The other extensions are in each header, which keeps the
+    /// one-byte form.
+    fn id_max(self) -> u8 {
+        match self {
+            Self::CaptureTime | Self::Dependencies => u8::MAX,
+            _ => 14,
         }
     }
 }
 
-/// Returns the supported RTP header extensions of a client's media section. Skips ids above 14,
-/// which need two-byte headers.
+/// Returns the supported RTP header extensions of a client's media section.
 ///
 /// Extensions are accepted even if the section's direction does not need them. The direction may
 /// change later, and Chromium never offers a rejected extension again.
@@ -85,7 +103,7 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     for extmap in &section.extensions {
         if let Some(extension) = Extension::from_uri(&extmap.uri)
             && extension.applies_to(kind)
-            && (1..=14).contains(&extmap.id)
+            && (1..=extension.id_max()).contains(&extmap.id)
             && !accepted
                 .iter()
                 .any(|(other, id)| *other == extension || *id == extmap.id)
@@ -100,12 +118,14 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
 /// without transport-cc needs abs-send-time for REMB.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<(Extension, u8)> {
-    const OFFERED: [(Extension, u8); 5] = [
+    const OFFERED: [(Extension, u8); 7] = [
         (Extension::AudioLevel, 1),
         (Extension::AbsSendTime, 2),
         (Extension::TransportCc, 3),
         (Extension::Mid, 4),
         (Extension::PlayoutDelay, 5),
+        (Extension::CaptureTime, 6),
+        (Extension::Dependencies, 7),
     ];
     OFFERED
         .into_iter()

@@ -74,7 +74,12 @@ fn every_sdp_captured_from_livekit_sdks_parses() {
             match kind {
                 Kind::Audio => {
                     let found: Vec<_> = codecs.iter().map(|c| (c.pt, c.format)).collect();
-                    let expected = [(111, Format::Opus), (63, Format::Red)];
+                    let expected = [
+                        (111, Format::Opus),
+                        (63, Format::Red),
+                        (0, Format::Pcmu),
+                        (8, Format::Pcma),
+                    ];
                     assert_eq!(found, expected, "{name}");
                 }
                 Kind::Video => {
@@ -141,6 +146,8 @@ fn rid_and_codec_order_is_preserved() {
             (102, Some(103), Format::H264(Profile::Baseline)),
             (108, Some(109), Format::H264(Profile::ConstrainedBaseline)),
             (116, Some(117), Format::H264(Profile::Main)),
+            (45, Some(46), Format::Av1),
+            (98, Some(99), Format::Vp9),
         ]
     );
 }
@@ -332,7 +339,7 @@ fn another_h264_profile_is_selected_if_the_sdp_lacks_the_requested_profile() {
         codec::select(baseline_only, baseline).map(|codec| codec.pt),
         Some(102)
     );
-    assert_eq!(codec::select(&codecs, Format::Vp9), None);
+    assert_eq!(codec::select(&codecs, Format::Pcmu), None);
 }
 
 #[test]

@@ -83,7 +83,7 @@ pub struct SentStream {
     /// Milliseconds between the last packet and the checkpoint, or `None` if nothing was sent.
     #[n(6)]
     pub age_ms: Option<u32>,
-    /// Last VP8 picture id sent.
+    /// Last picture id sent.
     #[n(7)]
     pub picture: u16,
     /// Last TL0PICIDX sent.
@@ -92,6 +92,9 @@ pub struct SentStream {
     /// The subscriber's track settings.
     #[n(9)]
     pub settings: Settings,
+    /// Last frame number sent in a dependency descriptor.
+    #[cbor(n(10), default)]
+    pub frame: u16,
 }
 
 impl PathSnapshot {

@@ -47,6 +47,7 @@ fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
 
 fn snapshot() -> ConnectionSnapshot {
     let stream = SentStream {
+        frame: 9,
         track: "TR_1".into(),
         ssrc: 7,
         repair_ssrc: 8,
@@ -135,6 +136,7 @@ fn peer_connection_snapshot_encodes_to_and_decodes_from_golden_cbor_bytes() {
         &[11],
         &[12],
         &settings,
+        &[9],
     ]);
     let path = record(&[
         b"\x81\x82\x62us\x66secret",

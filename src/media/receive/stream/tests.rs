@@ -3,8 +3,9 @@
 
 use super::*;
 
-fn arrival(now: Instant, sequence: u16) -> Arrival {
+fn arrival(now: Instant, sequence: u16) -> Arrival<'static> {
     Arrival {
+        dependencies: &[],
         numbering: SequenceNumber::Wire(sequence),
         timestamp: 0,
         marker: false,

@@ -235,6 +235,7 @@ fn take(world: &mut World, clients: &mut [usize; 3], step: Step) {
                     payload: payload.into(),
                 },
                 MediaStep::Quality(number, quality) => media::Event::QualityWanted {
+                    role: flotilla_model::track::CodecRole::ALL[number as usize % 2],
                     track: track(world, number),
                     quality: crate::convert::quality(i32::from(quality)),
                 },

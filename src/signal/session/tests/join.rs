@@ -132,6 +132,8 @@ fn sdp_offer_and_tracks_in_a_join_request_reach_the_media_engine_immediately() {
                 media::Quirks {
                     no_red: false,
                     no_h264: false,
+                    no_vp9: false,
+                    no_av1: false,
                     forgets_codecs: false,
                     no_packet_trailer: true,
                     needs_ice_checks: false,

@@ -326,7 +326,14 @@ fn dynacast_enables_layers_immediately_and_pauses_them_after_a_delay() {
     world.clients[alice].take();
     let wanted = |world: &mut World, quality| {
         let track = track.clone();
-        world.media(alice, media::Event::QualityWanted { track, quality });
+        world.media(
+            alice,
+            media::Event::QualityWanted {
+                track,
+                role: flotilla_model::track::CodecRole::Primary,
+                quality,
+            },
+        );
     };
     let enabled = |world: &mut World| -> Vec<usize> {
         let replies = world.clients[alice].take().into_iter();

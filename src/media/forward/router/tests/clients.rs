@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::fixture;
 use flotilla_model::track::{Kind, Quality, Track as TrackInfo};
 
-use crate::codec::{red, vp8};
+use crate::codec::{Descriptor, red, vp8};
 use crate::command::{PeerId, Settings};
 use crate::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection, SendSection};
 use crate::rtp::packet::{Fields, HEADER_LEN, Header};
@@ -22,6 +22,8 @@ pub(super) const IDS: ExtensionIds = ExtensionIds {
     twcc: Some(3),
     abs_send_time: Some(2),
     playout_delay: None,
+    capture_time: Some(6),
+    dependencies: Some(7),
 };
 
 /// The publishers' NTP time at the start of a test, in 32.32 fixed point seconds.
@@ -163,6 +165,7 @@ impl Publisher {
                 mid: "1".to_owned(),
                 track: sid.into(),
                 kind,
+                is_backup: false,
                 codecs: vec![codec],
                 extensions: IDS,
                 rids: vec![],
@@ -471,7 +474,7 @@ impl Encoding {
     }
 }
 
-fn build(fields: Fields, elements: &[(u8, Vec<u8>)], payload: &[u8]) -> Vec<u8> {
+pub(super) fn build(fields: Fields, elements: &[(u8, Vec<u8>)], payload: &[u8]) -> Vec<u8> {
     let mut head = [0; HEADER_LEN];
     fields.write(&mut head, !elements.is_empty());
     let mut bytes = head.to_vec();
@@ -872,12 +875,12 @@ impl Subscriber {
 }
 
 /// Splits a test payload into its VP8 descriptor and its trailing test metadata.
-fn parse(payload: &[u8]) -> Option<(Option<vp8::Descriptor>, [u8; 14])> {
+fn parse(payload: &[u8]) -> Option<(Option<Descriptor>, [u8; 14])> {
     let tail = *payload.last_chunk::<14>()?;
     let descriptor = if payload[0] == 0xfc {
         None
     } else {
-        vp8::Descriptor::parse(payload)
+        vp8::descriptor(payload)
     };
     Some((descriptor, tail))
 }

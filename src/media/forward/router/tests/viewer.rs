@@ -51,8 +51,9 @@ impl Link {
 }
 
 struct Packet {
-    descriptor: vp8::Descriptor,
+    descriptor: crate::codec::Descriptor,
     is_key: bool,
+    is_frame_start: bool,
     marker: bool,
     layer: u8,
 }
@@ -85,10 +86,11 @@ impl Decoder {
         if self.next.is_some_and(|(next, _)| number < next) {
             return;
         }
-        let inspection = vp8::inspect(payload);
+        let inspection = vp8::inspect(payload).expect("is VP8");
         let packet = Packet {
-            descriptor: inspection.vp8.expect("is VP8"),
+            descriptor: inspection.descriptor,
             is_key: inspection.is_key_frame,
+            is_frame_start: inspection.is_frame_start,
             marker,
             layer: payload[payload.len() - 6],
         };
@@ -117,7 +119,7 @@ impl Decoder {
                 .last()
                 .is_some_and(|(_, layer)| *layer == first.layer);
         // The late rest of a dropped frame only fills its sequence numbers.
-        if first.descriptor.is_frame_start {
+        if first.is_frame_start {
             assert!(first.is_key || is_continued);
             self.frames.push((now, first.layer));
         }

@@ -100,7 +100,7 @@ fn sdp_answer_lists_unused_codecs_for_clients_that_reoffer_only_answered_codecs(
             .negotiation
             .publish(fixture.now, camera("TR_VC", JS_V0_CID, mime));
         let (answer, _) = fixture.offer(captures::JS_V0_VIDEO);
-        assert_eq!(names(&answer.sections[0]), order);
+        assert_eq!(names(&answer.sections[0]), [order, ["AV1", "VP9"]].concat());
         let described = described_mime(&mut fixture);
         assert_eq!(described, [("TR_VC".to_owned(), mime.to_owned())]);
     }
@@ -118,7 +118,7 @@ fn answer_omits_h264_for_clients_with_the_no_h264_quirk() {
         .negotiation
         .publish(fixture.now, camera("TR_VC", JS_V0_CID, "video/h264"));
     let (answer, _) = fixture.offer(&preferring(captures::JS_V0_VIDEO, H264));
-    assert_eq!(names(&answer.sections[0]), ["VP8"]);
+    assert_eq!(names(&answer.sections[0]), ["VP8", "AV1", "VP9"]);
 }
 
 #[test]
@@ -296,9 +296,9 @@ fn subscribers_are_offered_stereo_and_red() {
     let [_, music, speech] = &offer.sections[..] else {
         panic!("data and two tracks: {written:?}");
     };
-    assert_eq!(names(music), ["opus", "red"]);
+    assert_eq!(names(music), ["opus", "red", "PCMU", "PCMA"]);
     assert!(music.codecs[0].fmtp.ends_with(";sprop-stereo=1"));
-    assert_eq!(names(speech), ["red", "opus"]);
+    assert_eq!(names(speech), ["red", "opus", "PCMU", "PCMA"]);
     assert_eq!(speech.codecs[0].fmtp, "111/111");
     assert!(!speech.codecs[1].fmtp.contains("stereo"));
     // A client without RED gets plain Opus.
@@ -330,7 +330,10 @@ fn subscriber_without_red_support_negotiates_plain_opus_for_a_red_track() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     subscribe(&mut fixture);
     assert_eq!(fixture.due(), Some(Due::Offer));
-    assert_eq!(names(&fixture.write_offer().1.sections[1]), ["opus"]);
+    assert_eq!(
+        names(&fixture.write_offer().1.sections[1]),
+        ["opus", "PCMU", "PCMA"]
+    );
 
     let mut fixture = Fixture::new(PeerRole::Single);
     subscribe(&mut fixture);
@@ -407,7 +410,11 @@ fn media_section_is_released_when_subscriber_lacks_the_track_codec() {
     let (_, written) = fixture.offer(&without);
     assert_eq!(written.mid_to_track.len(), 1);
     let h264 = Format::H264(Profile::ConstrainedBaseline);
-    assert!(fixture.negotiation.set_format(fixture.now, &sid, h264));
+    assert!(
+        fixture
+            .negotiation
+            .set_formats(fixture.now, &sid, Some(h264).into())
+    );
     assert!(
         fixture
             .negotiation
@@ -425,7 +432,7 @@ fn media_section_is_released_when_subscriber_lacks_the_track_codec() {
     assert!(
         fixture
             .negotiation
-            .set_format(fixture.now, &sid, Format::Vp8)
+            .set_formats(fixture.now, &sid, Some(Format::Vp8).into())
     );
     assert_eq!(
         fixture.due(),
@@ -496,5 +503,57 @@ fn offer_is_accepted_with_each_rtp_profile_and_without_video_orientation() {
         assert_eq!(names(&answer.sections[0]), ["VP8"]);
         assert_eq!(described_mime(&mut fixture).len(), 1, "{profile}");
         assert!(!format!("{answer:?}").contains("orientation"));
+    }
+}
+
+#[test]
+fn subscriber_without_the_primary_codec_gets_the_backup_codec() {
+    let formats = Formats {
+        primary: Some(Format::Vp9),
+        backup: Some(Format::Vp8),
+    };
+    for role in [PeerRole::Single, PeerRole::Subscriber] {
+        for (lacking, expected) in [("VP9/", "video/vp8"), ("AV1/", "video/vp9")] {
+            let mut fixture = Fixture::new(role);
+            let (now, sid) = (fixture.now, "TR_V1".into());
+            let negotiation = &mut fixture.negotiation;
+            negotiation.subscribe(now, &sid, "PA_x|TR_V1", Kind::Video, formats);
+            if role == PeerRole::Single {
+                fixture.offer(&captures::JS_V1_JOIN.replace(lacking, "X/"));
+            } else {
+                fixture.await_offer();
+                let (id, offer, written) = fixture.write_offer();
+                let answer =
+                    client_answer(&offer, &written.sdp, |_, line| line.replace(lacking, "X/"));
+                let applied = fixture.negotiation.handle_answer(fixture.now, id, &answer);
+                applied.expect("a good answer");
+            }
+            assert_eq!(fixture.negotiation.send_sections()[0].mime, expected);
+            assert_eq!(fixture.due(), None);
+        }
+    }
+}
+
+#[test]
+fn svc_track_keeps_its_announced_layers_and_simulcast_gets_its_rids() {
+    let qualities = [Quality::Low, Quality::Medium, Quality::High];
+    let without_rids = captures::JS_V0_VIDEO.lines();
+    let without_rids =
+        without_rids.filter(|line| !line.starts_with("a=rid") && !line.starts_with("a=simulcast"));
+    let svc = without_rids.collect::<Vec<_>>().join("\r\n") + "\r\n";
+    for (offer, has_rids) in [(&svc[..], false), (captures::JS_V0_VIDEO, true)] {
+        let mut fixture = Fixture::new(PeerRole::Publisher);
+        let mut camera = track("TR_VC", Kind::Video, JS_V0_CID, &qualities);
+        camera.codecs[0].mime = "video/vp9".to_owned();
+        fixture.negotiation.publish(fixture.now, camera);
+        fixture.offer(offer);
+        let (_, codecs) = fixture.negotiation.take_changed_encodings().remove(0);
+        assert!(codecs[0].layers.len() > 1);
+        assert!(
+            codecs[0]
+                .layers
+                .iter()
+                .all(|layer| layer.rid.is_empty() != has_rids)
+        );
     }
 }

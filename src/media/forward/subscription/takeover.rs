@@ -1,0 +1,65 @@
+//! Saves a subscription's outbound RTP state for a takeover, and continues it on the new home.
+
+use std::time::{Duration, Instant};
+
+use flotilla_model::id::TrackSid;
+
+use super::Subscription;
+use crate::codec::Codec;
+use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
+
+/// How far a new home advances each frame counter, because the previous home continued after its
+/// checkpoint. libwebrtc drops a key frame whose dependency descriptor has an old frame number.
+const FRAME_SKIP: u16 = 1 << 12;
+const VP9_PICTURE_SKIP: u16 = 1 << 10;
+const VP9_TL0_SKIP: u8 = 1 << 6;
+
+impl Subscription {
+    /// Returns the outbound RTP state for a takeover checkpoint, or `None` if no SDP media section
+    /// is negotiated. The returned packet indices lack the rollover counter, which only the SRTP
+    /// context tracks.
+    #[must_use]
+    pub fn sent(&self, now: Instant, track: &TrackSid) -> Option<SentStream> {
+        let section = self.cold.section.as_ref()?;
+        let age = now.saturating_duration_since(self.last_arrived).as_millis();
+        let has_sent = self.has_begun();
+        Some(SentStream {
+            track: track.clone(),
+            ssrc: section.ssrc,
+            repair_ssrc: section.rtx_ssrc,
+            index: self.last_sent % (1 << 16),
+            repair_index: u64::from(self.cold.repair_sequence.saturating_sub(1)),
+            timestamp: self.last_timestamp,
+            age_ms: u32::try_from(age).ok().filter(|_| has_sent),
+            picture: self.last_picture,
+            tl0: self.last_tl0,
+            frame: self.last_frame,
+            settings: self.settings,
+        })
+    }
+
+    /// Continues an RTP stream that the previous home sent. Skips [`SRTP_INDEX_SKIP`] sequence
+    /// numbers to avoid reusing an SRTP index. Does nothing if the SSRC differs.
+    pub fn restore(&mut self, now: Instant, from: &SentStream) {
+        if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
+            return;
+        }
+        // Keep only the 16-bit sequence number. The SRTP context tracks the rollover counter.
+        self.last_sent = (1 << 16) + (from.index + SRTP_INDEX_SKIP) % (1 << 16);
+        self.cold.repair_sequence = ((from.repair_index + SRTP_INDEX_SKIP) as u16).wrapping_add(1);
+        let Some(age_ms) = from.age_ms else {
+            return;
+        };
+        self.last_timestamp = from.timestamp;
+        self.last_picture = from.picture;
+        self.last_tl0 = from.tl0;
+        self.last_frame = from.frame.wrapping_add(FRAME_SKIP);
+        if self.accepts(Codec::Vp9) {
+            self.last_picture = from.picture.wrapping_add(VP9_PICTURE_SKIP);
+            self.last_tl0 = from.tl0.wrapping_add(VP9_TL0_SKIP);
+        }
+        let age = Duration::from_millis(age_ms.into());
+        self.last_arrived = now.checked_sub(age).unwrap_or(now);
+        self.is_restored = true;
+    }
+}
