@@ -4,7 +4,7 @@
 import fs from 'node:fs';
 import { createRequire } from 'node:module';
 
-import { camera, microphone } from './devices.mjs';
+import { CODECS, camera, microphone } from './devices.mjs';
 import { temporary } from './processes.mjs';
 import { credentials } from './servers.mjs';
 
@@ -26,7 +26,7 @@ const FLAGS = [
 /** Returns the browsers by role. */
 export async function startBrowsers(network, options) {
   const { chromium } = requireFromInterop('playwright-core');
-  fs.writeFileSync(`${temporary}/camera.y4m`, camera());
+  fs.writeFileSync(`${temporary}/camera.y4m`, camera(CODECS[options.codec].width));
   fs.writeFileSync(`${temporary}/microphone.wav`, microphone());
   const launch = (role) => chromium.launch({ executablePath: network.launcher(role, options.chromium), args: FLAGS });
   const [publisher, viewer] = await Promise.all([launch('publisher'), launch('viewer')]);
@@ -48,8 +48,8 @@ export class Client {
     return this.#page.evaluate((access) => join(access), credentials(server, room, identity));
   }
 
-  publish(tracks) {
-    return this.#page.evaluate((count) => publish(count), tracks);
+  publish(tracks, codec) {
+    return this.#page.evaluate((args) => publish(...args), [tracks, codec]);
   }
 
   stats() {

@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Client } from './browsers.mjs';
 import { CELLS } from './cells.mjs';
+import { CODECS } from './devices.mjs';
 import { readEstimates } from './servers.mjs';
 
 // Time between the viewer's join and the first sample.
@@ -38,8 +39,9 @@ class Call {
     this.viewer = await Client.open(this.browsers.viewer);
     this.publisher = await Client.open(this.browsers.publisher);
     await this.publisher.join(this.server, this.room, 'publisher');
-    await this.publisher.publish(tracks);
-    const isAtFullRate = (stream) => stream.frameHeight === 720 && stream.targetBitrate > 1.4e6;
+    await this.publisher.publish(tracks, this.options.codec);
+    const { fullBps } = CODECS[this.options.codec];
+    const isAtFullRate = (stream) => stream.frameHeight === 720 && stream.targetBitrate > fullBps;
     for (const deadline = Date.now() + RAMP_UP_MS_MAX; Date.now() < deadline; await sleep(200)) {
       if ((await this.publisher.stats()).filter(isAtFullRate).length === tracks) return;
     }

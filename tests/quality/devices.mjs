@@ -1,29 +1,34 @@
 // Generates the files that Chromium plays in a loop as its camera and its microphone. Both are equal in every run.
 
-// The picture is a narrow strip of 720p, because that needs little CPU time to encode.
-const WIDTH = 128;
+/**
+ * The picture's width for each codec, and a bitrate that only a publisher at full quality exceeds.
+ * The picture is a narrow strip of 720p, because that needs little CPU time to encode.
+ * Chromium encodes three spatial layers of VP9 only if the short side has 540 pixels.
+ */
+export const CODECS = { vp8: { width: 128, fullBps: 1.4e6 }, vp9: { width: 544, fullBps: 0.8e6 } };
+
 const HEIGHT = 720;
 const FRAMES = 31;
 const SAMPLE_RATE = 48000;
 const AUDIO_SECONDS = 4;
 
 /** Returns a Y4M file. A still texture makes key frames large, and new noise makes each layer use its bitrate. */
-export function camera() {
+export function camera(width) {
   const random = seededRandom();
-  const texture = noise(random);
-  const chroma = Buffer.alloc((WIDTH * HEIGHT) / 2, 128);
-  const parts = [Buffer.from(`YUV4MPEG2 W${WIDTH} H${HEIGHT} F30:1 Ip A1:1 C420jpeg\n`)];
+  const texture = noise(random, width);
+  const chroma = Buffer.alloc((width * HEIGHT) / 2, 128);
+  const parts = [Buffer.from(`YUV4MPEG2 W${width} H${HEIGHT} F30:1 Ip A1:1 C420jpeg\n`)];
   for (let frame = 0; frame < FRAMES; frame++) {
-    const luma = new Uint8Array(noise(random).map((value, pixel) => 128 + 60 * texture[pixel] + 12 * value));
+    const luma = new Uint8Array(noise(random, width).map((value, pixel) => 128 + 60 * texture[pixel] + 12 * value));
     parts.push(Buffer.from('FRAME\n'), luma, chroma);
   }
   return Buffer.concat(parts);
 }
 
 /** Sums noise in blocks of 1, 2 and 4 pixels, so that some remains in each scaled layer. */
-function noise(random) {
-  const values = Float32Array.from({ length: WIDTH * HEIGHT }, () => random() - 0.5);
-  return values.map((fine, pixel) => fine + values[(pixel | 1 | WIDTH) - 1] + values[pixel | 3 | (3 * WIDTH)]);
+function noise(random, width) {
+  const values = Float32Array.from({ length: width * HEIGHT }, () => random() - 0.5);
+  return values.map((fine, pixel) => fine + values[(pixel | 1 | width) - 1] + values[pixel | 3 | (3 * width)]);
 }
 
 /** Returns a WAV file with a voice-like tone. The tone has no pauses, so DTX never starts. */

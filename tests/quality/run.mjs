@@ -12,6 +12,7 @@ import { fileURLToPath } from 'node:url';
 import { startBrowsers } from './browsers.mjs';
 import { measure } from './call.mjs';
 import { CELLS } from './cells.mjs';
+import { CODECS } from './devices.mjs';
 import { SERVERS } from './comparison.mjs';
 import { Network } from './network.mjs';
 import { OUTPUT, loadRuns, report } from './report.mjs';
@@ -37,8 +38,11 @@ function readOptions(env) {
   if (!cells.length) throw new Error(`ONLY matches none of the cells: ${Object.keys(CELLS).join(', ')}`);
   const servers = env.SERVERS ? env.SERVERS.split(',') : SERVERS;
   if (!servers.every((server) => SERVERS.includes(server))) throw new Error(`SERVERS must be among ${SERVERS}`);
+  const codec = env.CODEC || 'vp8';
+  if (!CODECS[codec]) throw new Error(`CODEC must be among ${Object.keys(CODECS)}`);
   return {
     cells,
+    codec,
     servers,
     rounds: Number(env.ROUNDS || 1),
     together: env.TOGETHER === '1',
