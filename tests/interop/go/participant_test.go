@@ -60,6 +60,9 @@ type participant struct {
 	packets  map[string]int
 	widths   map[string]int
 	payloads map[string]int
+	// The codec of the RTP packets, and the first 100 payloads that are not empty, by track sid.
+	mimes map[string]string
+	first map[string][][]byte
 	// Number of OnTrackSubscribed callbacks, by track sid.
 	reported map[string]int
 	data     map[string][]string
@@ -77,6 +80,8 @@ func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *p
 		packets:  map[string]int{},
 		widths:   map[string]int{},
 		payloads: map[string]int{},
+		mimes:    map[string]string{},
+		first:    map[string][][]byte{},
 		reported: map[string]int{},
 		data:     map[string][]string{},
 	}
@@ -132,6 +137,10 @@ func (p *participant) watch(track *webrtc.TrackRemote, sid string) {
 		p.mu.Lock()
 		p.packets[sid]++
 		p.payloads[sid] = max(p.payloads[sid], len(packet.Payload))
+		if len(packet.Payload) > 0 && len(p.first[sid]) < 100 {
+			p.mimes[sid] = track.Codec().MimeType
+			p.first[sid] = append(p.first[sid], packet.Payload)
+		}
 		if width > 0 {
 			p.widths[sid] = width
 		}

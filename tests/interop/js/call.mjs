@@ -9,22 +9,26 @@ import { setTimeout } from 'node:timers/promises';
 import { AccessToken } from 'livekit-server-sdk';
 
 import { launch } from './chromium.mjs';
+import { FirefoxPage } from './firefox_page.mjs';
 
 export const nodes = JSON.parse(process.env.FLOTILLA_NODES ?? '[]');
 assert.equal(nodes.length, 3, 'FLOTILLA_NODES names the three nodes');
 
 let browser;
 let server;
+const scripts = {};
+
+function serve(request, response) {
+  const script = scripts[request.url];
+  response.setHeader('content-type', script ? 'text/javascript' : 'text/html');
+  response.end(script ?? '<!doctype html><title>codecs</title><pre id="log"></pre>');
+}
+
 before(async () => {
-  const scripts = {};
   for (const path of ['/livekit-client.esm.mjs', '/livekit-client.e2ee.worker.mjs']) {
     scripts[path] = await readFile(new URL(`node_modules/livekit-client/dist${path}`, import.meta.url));
   }
-  server = createServer((request, response) => {
-    const script = scripts[request.url];
-    response.setHeader('content-type', script ? 'text/javascript' : 'text/html');
-    response.end(script ?? '<!doctype html><title>codecs</title><pre id="log"></pre>');
-  });
+  server = createServer(serve);
   await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
   browser = await launch();
 });
@@ -39,17 +43,35 @@ async function token(room, identity) {
   return made.toJwt();
 }
 
-/**
- * Joins from a new page. `first` is the preferred video MIME type, and `lacking` a disabled one.
- * With `adaptive`, the page uses adaptive stream and attaches no track.
- * `keyOwners` enables end-to-end encryption, with one key for each of these identities.
- */
-export async function join(node, room, identity, options) {
+async function openChromium(identity) {
   const page = await browser.newPage();
   page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
   await page.goto(`http://127.0.0.1:${server.address().port}/`);
+  return page;
+}
+
+/** Returns a new room's name and a `join` for that room, whose pages close at the end of the test. */
+export function newRoom(context) {
+  const room = `room-${Date.now()}`;
+  const enter = async (node, identity, options = {}) => {
+    const page = await join(node, room, identity, options);
+    context.after(() => page.close());
+    return page;
+  };
+  return { room, enter };
+}
+
+/**
+ * Joins from a new page, of Firefox if `firefox` is set.
+ * `first` is the preferred video MIME type, and `lacking` a disabled one.
+ * With `adaptive`, the page uses adaptive stream and attaches no track.
+ * `keyOwners` enables end-to-end encryption, with one key for each of these identities.
+ * `extension` is an RTP header extension to negotiate. With `manual`, the page subscribes to nothing by itself.
+ */
+export async function join(node, room, identity, options) {
+  const page = options.firefox ? await FirefoxPage.open(serve) : await openChromium(identity);
   await page.evaluate(
-    async ({ url, jwt, single, first, lacking, rsa, adaptive = false, keyOwners }) => {
+    async ({ url, jwt, single, first, lacking, rsa, adaptive = false, keyOwners, extension, manual }) => {
       const arrange = (connection) => {
         for (const transceiver of connection.getTransceivers()) {
           if (transceiver.receiver.track.kind !== 'video' || transceiver.stopped) continue;
@@ -59,10 +81,16 @@ export async function join(node, room, identity, options) {
           transceiver.setCodecPreferences(kept.sort((one, other) => rank(one) - rank(other)));
         }
       };
+      const enableExtension = (transceiver) => {
+        const all = transceiver.getHeaderExtensionsToNegotiate();
+        for (const one of all) if (one.uri === extension) one.direction = 'sendrecv';
+        transceiver.setHeaderExtensionsToNegotiate(all);
+      };
       for (const name of ['createOffer', 'createAnswer']) {
         const original = RTCPeerConnection.prototype[name];
         RTCPeerConnection.prototype[name] = function (...options) {
           if (first || lacking) arrange(this);
+          if (extension) this.getTransceivers().forEach(enableExtension);
           return original.apply(this, options);
         };
       }
@@ -89,7 +117,7 @@ export async function join(node, room, identity, options) {
       const publicExponent = new Uint8Array([1, 0, 1]);
       const key = { name: 'RSASSA-PKCS1-v1_5', hash: 'SHA-256', modulusLength: 2048, publicExponent };
       const certificates = rsa ? [await RTCPeerConnection.generateCertificate(key)] : undefined;
-      await room.connect(url, jwt, { rtcConfig: { certificates } });
+      await room.connect(url, jwt, { autoSubscribe: !manual, rtcConfig: { certificates } });
     },
     { url: node.url, jwt: await token(room, identity), ...options },
   );

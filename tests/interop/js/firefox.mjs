@@ -4,12 +4,13 @@
 // Prints `ready` as the agents do, once both have media and data. Holds the call until it reads input.
 // The profile trusts the CA that ../../certificate.sh has put into HOME.
 
-import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { cp, mkdtemp, readFile, writeFile } from 'node:fs/promises';
+import { cp, mkdtemp, readFile } from 'node:fs/promises';
 import { createServer } from 'node:http';
 import { networkInterfaces } from 'node:os';
 import { text } from 'node:stream/consumers';
+
+import { launchFirefox } from './firefox_page.mjs';
 
 /** Connects the two participants. This function runs inside the Firefox page. */
 async function call(words) {
@@ -61,16 +62,8 @@ await once(server.listen(0, hasIpv4 ? '127.0.0.1' : '::1'), 'listening');
 
 const profile = await mkdtemp(`${process.env.HOME}/firefox-`);
 await cp(`${process.env.HOME}/.pki/nssdb`, profile, { recursive: true });
-const preferences = {
-  'media.navigator.streams.fake': true,
-  'media.navigator.permission.disabled': true,
-  'browser.preonboarding.enabled': false,
-  'datareporting.policy.dataSubmissionEnabled': false,
-};
-const lines = Object.entries(preferences).map(([name, value]) => `user_pref("${name}", ${value});\n`);
-await writeFile(`${profile}/user.js`, lines);
 const address = `http://${hasIpv4 ? '127.0.0.1' : '[::1]'}:${server.address().port}/`;
-const firefox = spawn('firefox-esr', ['--headless', '--profile', profile, address], { stdio: ['ignore', 2, 2], detached: true });
+const kill = await launchFirefox(profile, address);
 await once(process.stdin, 'readable');
-process.kill(-firefox.pid, 'SIGKILL');
+await kill();
 process.exit(0);

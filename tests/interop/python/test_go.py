@@ -6,6 +6,7 @@ import pathlib
 import subprocess
 
 import pytest
+import test_js
 from cluster import ROOT, Cluster
 
 GO = pathlib.Path(__file__).resolve().parent.parent / "go"
@@ -49,6 +50,23 @@ def test_go_sdk_exchanges_media_and_data(program, cluster):
 
 def test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks(program, cluster):
     run(program, cluster, "^(TestCodecOfEachTrack|TestMutedTrack)$", 180)
+
+
+def test_go_sdk_gets_h265_from_a_key_frame_and_g711(program, cluster):
+    run(program, cluster, "^(TestH265|TestG711)$", 120)
+
+
+@pytest.mark.long
+def test_go_sdk_publishes_only_enabled_codecs(program):
+    enabled = [{"mime": mime} for mime in ("audio/opus", "audio/PCMA", "video/VP8")]
+    with Cluster.running(nodes=1, settings={"room": {"enabled_codecs": enabled}}) as cluster:
+        run(program, cluster, "^TestDisabledCodecs$", 120)
+
+
+@pytest.mark.long
+def test_chromium_hears_g711_from_the_go_sdk(program, cluster):
+    nodes = [{"url": cluster.url(n)} for n in (1, 2, 3)]
+    test_js.run("g711.test.mjs", 120, FLOTILLA_NODES=json.dumps(nodes), FLOTILLA_GO=str(program))
 
 
 def test_go_sdk_sees_a_muted_encrypted_track_without_any_payload(program, cluster):

@@ -14,9 +14,10 @@ from cluster import ROOT, binary, free_port
 JS = pathlib.Path(__file__).resolve().parent.parent / "js"
 
 
-def run(name, seconds, **environment):
+def run(name, seconds, only=".", **environment):
+    """Runs the tests of a file whose names match the regular expression `only`."""
     done = subprocess.run(
-        ["node", "--test", "--test-force-exit", "--test-reporter=spec", name],
+        ["node", "--test", "--test-force-exit", "--test-reporter=spec", f"--test-name-pattern={only}", name],
         cwd=JS,
         env=dict(os.environ, **environment),
         timeout=seconds,
@@ -26,7 +27,8 @@ def run(name, seconds, **environment):
     )
     print(done.stdout, done.stderr)
     assert done.returncode == 0, f"{name} failed"
-    assert re.search(r"pass [1-9]", done.stdout), f"{name} ran no test"
+    # If no test matches, the runner reports the file itself as a test that has passed.
+    assert re.search(r"pass [1-9]", done.stdout) and f"✔ {name}" not in done.stdout, f"{name} ran no test"
 
 
 def test_node_sdk_exchanges_media_and_data(cluster):

@@ -20,7 +20,7 @@ from test_keys import response
 
 SETTINGS = {
     "room": {
-        "enabled_codecs": [{"mime": mime} for mime in ("audio/opus", "video/VP9", "video/H264")],
+        "enabled_codecs": [{"mime": mime} for mime in ("audio/opus", "video/theora", "video/H264")],
         "max_metadata_size": 10,
         "max_room_name_length": 60,
         "max_participant_identity_length": 12,

@@ -1,0 +1,90 @@
+"""Runs the browser tests of VP9, AV1, backup codecs, playout delay and capture time in ../js."""
+
+import json
+
+import pytest
+import test_js
+from cluster import Cluster
+
+
+def long(*values):
+    return [pytest.param(value, marks=pytest.mark.long) for value in values]
+
+
+def run(cluster, name, test):
+    nodes = [{"url": cluster.url(node.number), "pid": node.process.pid} for node in cluster.nodes]
+    test_js.run(f"{name}.test.mjs", 150, f"^{test}$", FLOTILLA_NODES=json.dumps((nodes * 3)[:3]))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "vp9 L3T3_KEY, one connection",
+        "av1 L3T3_KEY, two connections",
+        *long("vp9 L3T3_KEY, two connections", "av1 L3T3_KEY, one connection", "vp9 L3T3", "av1 L3T3"),
+    ],
+)
+def test_chromium_decodes_every_switch_of_svc_layers(cluster, case):
+    run(cluster, "layers", f"switches of {case}")
+
+
+@pytest.mark.parametrize("codec", long("vp9", "av1"))
+def test_firefox_decodes_every_switch_of_svc_layers(cluster, codec):
+    run(cluster, "layers", f"switches of {codec} L3T3_KEY, Firefox")
+
+
+@pytest.mark.parametrize("codec", long("vp9", "av1"))
+def test_chromium_limits_the_frame_rate_of_svc(cluster, codec):
+    run(cluster, "layers", f"frame rate limit of {codec}")
+
+
+@pytest.mark.parametrize("codec", ["vp9", *long("av1")])
+def test_chromium_starts_svc_from_a_cached_key_frame(cluster, codec):
+    run(cluster, "layers", f"cached key frame of {codec}")
+
+
+@pytest.mark.parametrize("role", ["publisher", *long("viewer")])
+def test_chromium_decodes_svc_after_a_takeover(own_cluster, role):
+    run(own_cluster, "layers", f"takeover of the {role}")
+
+
+@pytest.mark.parametrize("codec", long("vp9", "av1"))
+def test_chromium_switches_simulcast_layers_of_vp9_and_av1(cluster, codec):
+    run(cluster, "layers", f"simulcast of {codec}")
+
+
+@pytest.mark.long
+def test_chromium_switches_layers_of_encrypted_vp9(cluster):
+    run(cluster, "layers", "encrypted vp9")
+
+
+@pytest.mark.parametrize("mode", ["one connection", *long("two connections")])
+def test_chromium_sends_a_backup_codec_only_while_it_is_needed(cluster, mode):
+    run(cluster, "layers", f"backup codec, {mode}")
+
+
+@pytest.mark.parametrize("mode", long("one connection", "two connections"))
+def test_chromium_delays_playout(cluster, mode):
+    run(cluster, "timing", f"playout delay, {mode}")
+
+
+@pytest.mark.parametrize("mode", ["two connections", *long("one connection")])
+def test_chromium_gets_delayed_and_synchronised_streams_after_a_republication(cluster, mode):
+    run(cluster, "timing", f"synchronised streams, {mode}")
+
+
+@pytest.mark.long
+def test_firefox_delays_playout_unless_streams_are_synchronised(cluster):
+    run(cluster, "timing", "Firefox .*")
+
+
+@pytest.mark.long
+def test_chromium_gets_the_configured_playout_delay_and_synchronised_streams():
+    room = {"playout_delay": {"enabled": True, "min": 800, "max": 2000}, "sync_streams": True}
+    with Cluster.running(nodes=1, settings={"room": room}) as cluster:
+        run(cluster, "timing", "configured defaults")
+
+
+@pytest.mark.parametrize("mode", long("one connection", "two connections"))
+def test_chromium_reads_the_absolute_capture_time(cluster, mode):
+    run(cluster, "timing", f"capture time, {mode}")
