@@ -25,13 +25,11 @@ use tokio::sync::Notify;
 use tonic::codegen::{Service, http::Uri};
 use tonic::service::Routes;
 use tonic::transport::server::{Connected, TcpIncoming};
-use tonic::transport::{
-    Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig,
-};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
 
-use crate::auth::{Authenticated, Guard, Guarded, Secret};
 pub use crate::connector::Tunnel;
-use crate::connector::{Connector, RouteTable};
+use crate::connector::{CONNECT_TIMEOUT, Connector, RouteTable};
+use crate::tls::{PeerChannel, Tls};
 
 /// Idle time before an HTTP/2 ping. Lower values detect dead nodes sooner but add idle traffic. The
 /// value is just above one second, so a connection with one heartbeat per second never needs a
@@ -48,11 +46,10 @@ const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Maximum number of concurrent RPCs per connection.
 const STREAMS_MAX: u32 = 4096;
+/// Timeout for a TLS handshake. It allows a lost packet between distant regions.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that in-flight RPCs get to finish during shutdown.
 pub const STOP_GRACE: Duration = Duration::from_millis(1000);
-
-/// An authenticated channel to a peer, for use with generated gRPC clients.
-pub type PeerChannel = Authenticated<Channel>;
 
 /// A traffic class with its own connection, so that heartbeats never queue behind bulk data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -67,42 +64,6 @@ pub enum Lane {
     Mesh,
     /// Liveness pings between nodes. They never use a detour.
     Ping,
-}
-
-/// Certificates for mutual TLS between nodes, all PEM.
-#[derive(Clone)]
-pub struct Tls {
-    /// Certificate of the CA that signed every node's certificate.
-    pub authority: String,
-    /// This node's certificate chain.
-    pub certificate: String,
-    /// This node's private key.
-    pub key: String,
-    /// Name that every node's certificate carries as subject alternative name.
-    pub name: String,
-}
-
-/// Configuration of the connection pool.
-#[derive(Clone)]
-pub struct ChannelsConfig {
-    /// The shared secret that authenticates RPCs between nodes.
-    pub secret: Secret,
-    /// TLS certificates, or `None` for plain TCP.
-    pub tls: Option<Tls>,
-    /// Timeout for opening a connection.
-    pub connect_timeout: Duration,
-}
-
-impl ChannelsConfig {
-    /// Returns a configuration for plain TCP with a connect timeout of 500 ms.
-    #[must_use]
-    pub fn new(secret: &str) -> Self {
-        Self {
-            secret: Secret::new(secret),
-            tls: None,
-            connect_timeout: Duration::from_millis(500),
-        }
-    }
 }
 
 /// An error from creating a channel.
@@ -193,38 +154,39 @@ pub struct Channels {
 }
 
 struct Shared {
-    config: ChannelsConfig,
+    transport: Transport,
     /// The tokio runtime that drives inter-node connections. It is separate from the runtime that
     /// serves clients.
     runtime: Option<Handle>,
-    dialer: Option<Dialer>,
     /// The channels by peer address and lane. All tasks share the map and lock it only for a
     /// lookup.
     pool: Mutex<HashMap<(String, Lane), PeerChannel>>,
     routes: RouteTable,
-    guard: Arc<Guard>,
+}
+
+enum Transport {
+    Tcp(Tls),
+    Custom(Dialer),
 }
 
 impl Channels {
     /// Creates an empty pool. The current tokio runtime drives its connections.
     #[must_use]
-    pub fn new(config: ChannelsConfig) -> Self {
-        Self::with(config, None)
+    pub fn new(tls: Tls) -> Self {
+        Self::with(Transport::Tcp(tls))
     }
 
-    /// Creates an empty pool that connects through `dialer` instead of TCP.
+    /// Creates an empty pool for a simulated network. It connects through `dialer`, without TLS.
     #[must_use]
-    pub fn with_dialer(config: ChannelsConfig, dialer: Dialer) -> Self {
-        Self::with(config, Some(dialer))
+    pub fn with_dialer(dialer: Dialer) -> Self {
+        Self::with(Transport::Custom(dialer))
     }
 
-    fn with(config: ChannelsConfig, dialer: Option<Dialer>) -> Self {
+    fn with(transport: Transport) -> Self {
         Self {
             shared: Arc::new(Shared {
-                guard: Arc::new(Guard::new(config.secret.clone())),
-                config,
+                transport,
                 runtime: Handle::try_current().ok(),
-                dialer,
                 pool: Mutex::default(),
                 routes: RouteTable::default(),
             }),
@@ -247,15 +209,16 @@ impl Channels {
         }
         let endpoint = self.endpoint(address)?;
         let _context = self.enter();
-        let channel = match &self.shared.dialer {
-            Some(dialer) => endpoint.connect_with_connector_lazy(DialerService(dialer.clone())),
-            None => endpoint.connect_with_connector_lazy(Connector {
+        let channel = match &self.shared.transport {
+            Transport::Custom(dialer) => (endpoint.connect_timeout(CONNECT_TIMEOUT))
+                .connect_with_connector_lazy(DialerService(dialer.clone())),
+            Transport::Tcp(_) => endpoint.connect_with_connector_lazy(Connector {
                 address: address.to_owned(),
                 routes: self.shared.routes.clone(),
                 is_direct: lane == Lane::Ping,
             }),
         };
-        let channel = Authenticated::new(channel, self.shared.config.secret.clone());
+        let channel = PeerChannel(channel);
         pool.insert(key, channel.clone());
         Ok(channel)
     }
@@ -272,36 +235,37 @@ impl Channels {
         if !address.contains(':') || address.contains('/') {
             return Err(bad());
         }
-        let scheme = if self.shared.config.tls.is_some() {
+        let scheme = if self.tls().is_some() {
             "https"
         } else {
             "http"
         };
         let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| bad())?;
         let endpoint = endpoint
-            .connect_timeout(self.shared.config.connect_timeout)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
-        match &self.shared.config.tls {
+        match self.tls() {
             None => Ok(endpoint),
             Some(tls) => endpoint
                 .tls_config(
                     ClientTlsConfig::new()
                         .ca_certificate(Certificate::from_pem(&tls.authority))
                         .identity(Identity::from_pem(&tls.certificate, &tls.key))
-                        .domain_name(&tls.name),
+                        .domain_name(&tls.name)
+                        .timeout(HANDSHAKE_TIMEOUT),
                 )
                 .map_err(|error| ChannelError::Tls(error.to_string())),
         }
     }
 
-    /// Wraps a gRPC service so that it accepts only RPCs signed with the cluster secret.
-    #[must_use]
-    pub fn guard<S>(&self, service: S) -> Guarded<S> {
-        Guarded::new(service, Arc::clone(&self.shared.guard))
+    fn tls(&self) -> Option<&Tls> {
+        match &self.shared.transport {
+            Transport::Tcp(tls) => Some(tls),
+            Transport::Custom(_) => None,
+        }
     }
 
     /// Enters the pool's runtime. Tasks spawned while the guard lives run there.
@@ -319,13 +283,14 @@ impl Channels {
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
-        match &self.shared.config.tls {
+        match self.tls() {
             None => Ok(server),
             Some(tls) => server
                 .tls_config(
                     ServerTlsConfig::new()
                         .identity(Identity::from_pem(&tls.certificate, &tls.key))
-                        .client_ca_root(Certificate::from_pem(&tls.authority)),
+                        .client_ca_root(Certificate::from_pem(&tls.authority))
+                        .timeout(HANDSHAKE_TIMEOUT),
                 )
                 .map_err(|error| ChannelError::Tls(error.to_string())),
         }
@@ -399,7 +364,7 @@ mod tests {
 
     #[tokio::test]
     async fn pool_keeps_one_grpc_channel_per_node_for_consensus_and_one_for_bulk_transfers() {
-        let channels = Channels::new(ChannelsConfig::new("s"));
+        let channels = Channels::new(Tls::from_secrets("s", &[]));
         for _ in 0..3 {
             channels.get("127.0.0.1:1", Lane::Consensus).expect("valid");
             channels.get("127.0.0.1:1", Lane::Bulk).expect("valid");
@@ -409,7 +374,7 @@ mod tests {
 
     #[tokio::test]
     async fn connection_pool_rejects_malformed_node_addresses() {
-        let channels = Channels::new(ChannelsConfig::new("s"));
+        let channels = Channels::new(Tls::from_secrets("s", &[]));
         for bad in ["", "host", "http://h:1", "a b:1", "h:1/x"] {
             let result = channels.get(bad, Lane::Consensus);
             assert!(matches!(result, Err(ChannelError::Address(_))), "{bad}");
@@ -418,13 +383,12 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_certificates_give_a_tls_error() {
-        let mut config = ChannelsConfig::new("s");
-        config.tls = Some(Tls {
+        let config = Tls {
             authority: "x".into(),
             certificate: "x".into(),
             key: "x".into(),
             name: "flotilla".into(),
-        });
+        };
         let result = Channels::new(config).get("127.0.0.1:1", Lane::Consensus);
         assert!(matches!(result, Err(ChannelError::Tls(_))));
     }

@@ -60,10 +60,6 @@ pub struct GroupConfig {
     pub append_timeout: Duration,
     /// Timeout for a Raft snapshot transfer.
     pub snapshot_timeout: Duration,
-    /// Target number of voters, usually 3 or 5. Other members stay learners.
-    pub voters_target: usize,
-    /// How long a voter may be unreachable before a live learner takes its place.
-    pub replace_dead_after: Duration,
     /// Maximum clock skew between a joining node and the cluster.
     pub clock_skew_max: Duration,
     /// Number of new log entries that triggers a Raft snapshot.
@@ -98,8 +94,6 @@ impl GroupConfig {
             call_timeout: Duration::from_secs(1),
             append_timeout: Duration::from_secs(3),
             snapshot_timeout: Duration::from_secs(120),
-            voters_target: 3,
-            replace_dead_after: Duration::from_secs(60),
             clock_skew_max: Duration::from_secs(5),
             snapshot_entries: 20_000,
             snapshot_bytes: 64 << 20,
@@ -138,12 +132,6 @@ impl GroupConfig {
                 "the minimum election timeout ({election_min:?}) must be at least twice the heartbeat \
                  interval ({:?})",
                 self.heartbeat
-            ));
-        }
-        if ![1, 3, 5, 7].contains(&self.voters_target) {
-            return wrong(format!(
-                "invalid number of voters {}: choose 3 or 5",
-                self.voters_target
             ));
         }
         let heartbeat = millis(self.heartbeat);
@@ -204,13 +192,11 @@ mod tests {
     fn raft_config_validation_rejects_invalid_settings() {
         let mut election = config();
         election.election.0 = Duration::from_millis(60);
-        let mut voters = config();
-        voters.voters_target = 2;
         let mut node = config();
         node.node = NodeId(0);
         let mut region = config();
         region.id = GroupId::Region(Region::from("Überall"));
-        for wrong in [election, voters, node, region] {
+        for wrong in [election, node, region] {
             assert!(matches!(wrong.openraft(), Err(StartError::Config(_))));
         }
     }

@@ -9,13 +9,18 @@ use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::codegen::http::Uri;
 use tower_service::Service;
+
+/// Timeout for opening a connection, without its TLS handshake.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 type ConnectFuture<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
 
@@ -98,9 +103,9 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let (tunnel, mut changes) = routes.lookup(&address);
             let stream: Box<dyn Stream> = match tunnel.filter(|_| !is_direct) {
-                Some(tunnel) => Box::new(tunnel.open().await?),
+                Some(tunnel) => Box::new(timeout(CONNECT_TIMEOUT, tunnel.open()).await??),
                 None => {
-                    let stream = TcpStream::connect(&address).await?;
+                    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
                     stream.set_nodelay(true)?;
                     Box::new(stream)
                 }

@@ -87,14 +87,6 @@ impl Local {
         request
     }
 
-    /// Builds a request that does not name the receiving node. Use it when only that node's address
-    /// is known.
-    pub(crate) fn unaddressed_request<T>(&self, body: T) -> Request<T> {
-        let mut request = Request::new(body);
-        insert(request.metadata_mut(), GROUP, &self.group);
-        request
-    }
-
     /// Verifies that a request is addressed to this node id and incarnation (data directory id).
     /// Returns the sender's node id. A node without a cluster id adopts the sender's cluster id.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
@@ -125,6 +117,14 @@ impl Local {
             .map_err(Status::failed_precondition)?;
         Ok(NodeId(from))
     }
+}
+
+/// Builds a request that does not name the receiving node. Use it when only that node's address is
+/// known.
+pub(crate) fn request_to_group<T>(group: &str, body: T) -> Request<T> {
+    let mut request = Request::new(body);
+    insert(request.metadata_mut(), GROUP, group);
+    request
 }
 
 /// Returns the Raft group name in a request's metadata.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use crate::envelope::{Cluster, Local};
 use crate::error::{BootstrapError, ProposeError, ReadError, StartError};
 use crate::feed::{Applied, Change, Feed, History, Lagged};
 use crate::forward::AppendOutcome;
-use crate::incarnation;
+use crate::incarnation::{self, Generation};
 use crate::machine::{Machine, Progress, Raft};
 use crate::maintenance::Maintenance;
 use crate::network::{Addresses, Network};
@@ -52,6 +53,9 @@ pub(crate) struct Core {
     pub(crate) config: GroupConfig,
     pub(crate) local: Local,
     pub(crate) started_at: UnixMillis,
+    pub(crate) generation: Generation,
+    /// Set by each append, and cleared by [`Group::mismatch`].
+    pub(crate) has_heard_leader: AtomicBool,
     pub(crate) network: Network,
     pub(crate) raft: Raft,
     storage: Storage,
@@ -173,6 +177,8 @@ impl Group {
         let core = Arc::new(Core {
             stamp: Arc::new(Timestamper::new(config.clock.clone())),
             started_at: config.clock.now(),
+            generation: Generation::load(&storage)?,
+            has_heard_leader: AtomicBool::new(false),
             config,
             local,
             network,

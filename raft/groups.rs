@@ -5,7 +5,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use tonic::service::Routes;
 
-use crate::channels::Channels;
 use crate::config::GroupId;
 use crate::group::Group;
 use crate::network::MESSAGE_MAX;
@@ -54,16 +53,15 @@ impl Groups {
         groups.get(name).cloned()
     }
 
-    /// Returns the authenticated Raft services for the cluster port. Wrap additional services with
-    /// [`Channels::guard`].
+    /// Returns the Raft services for the cluster port.
     #[must_use]
-    pub fn routes(&self, channels: &Channels) -> Routes {
+    pub fn routes(&self) -> Routes {
         let service = Service::new(self.clone());
         let consensus = ConsensusServer::new(service.clone())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX);
         let membership = MembershipServer::new(service);
-        Routes::new(channels.guard(consensus)).add_service(channels.guard(membership))
+        Routes::new(consensus).add_service(membership)
     }
 }
 

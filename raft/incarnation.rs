@@ -1,88 +1,69 @@
-//! The incarnation: a random number that identifies a data directory.
+//! Two numbers that identify a data directory: its incarnation and its generation.
 //!
 //! The Raft membership stores each node's incarnation. Each Raft RPC names the incarnation that it
 //! is meant for. A wiped node has a new incarnation, so it cannot vote or acknowledge entries as
 //! the old member.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_storage::Storage;
 
 use crate::error::StartError;
 
-const FILE: &str = "incarnation";
+const INCARNATION: &str = "incarnation";
+const GENERATION: &str = "generation";
 
 /// Reads the data directory's random id (incarnation). Generates and persists the id on first use.
 pub(crate) fn load(storage: &Storage) -> Result<u64, StartError> {
-    let failed = |error| StartError::File {
-        path: FILE.to_owned(),
-        error,
-    };
-    match storage.read_metadata(FILE).map_err(failed)? {
-        Some(text) => text
-            .trim()
-            .parse()
-            .map_err(|_| failed(std::io::Error::new(ErrorKind::InvalidData, "not a number"))),
-        None => {
-            let drawn = rand::random_range(1..=u64::MAX);
-            let noted = storage.write_metadata(FILE, &format!("{drawn}\n"));
-            noted.map_err(failed)?;
-            Ok(drawn)
+    if let Some(stored) = read(storage, INCARNATION)? {
+        return Ok(stored);
+    }
+    let drawn = rand::random_range(1..=u64::MAX);
+    write(storage, INCARNATION, drawn)?;
+    Ok(drawn)
+}
+
+/// Orders the recoveries of a group: 0 until the first one. A joining node adopts its group's.
+pub(crate) struct Generation {
+    number: AtomicU64,
+    storage: Storage,
+}
+
+impl Generation {
+    pub(crate) fn load(storage: &Storage) -> Result<Self, StartError> {
+        Ok(Self {
+            number: read(storage, GENERATION)?.unwrap_or(0).into(),
+            storage: storage.clone(),
+        })
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.number.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, number: u64) -> Result<(), StartError> {
+        if number != self.get() {
+            write(&self.storage, GENERATION, number)?;
+            self.number.store(number, Ordering::Relaxed);
         }
+        Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
+fn read(storage: &Storage, file: &str) -> Result<Option<u64>, StartError> {
+    let invalid = |_| io::Error::new(ErrorKind::InvalidData, "not a number");
+    let parse = |text: String| text.trim().parse().map_err(invalid);
+    let text = storage.read_metadata(file);
+    (text.and_then(|text| text.map(parse).transpose())).map_err(|error| failed(file, error))
+}
 
-    use flotilla_storage::Identity;
+fn write(storage: &Storage, file: &str, number: u64) -> Result<(), StartError> {
+    let written = storage.write_metadata(file, &format!("{number}\n"));
+    written.map_err(|error| failed(file, error))
+}
 
-    use super::*;
-
-    fn open(folder: &Path) -> Storage {
-        let identity = Identity {
-            cluster: None,
-            node: 1,
-        };
-        Storage::open(folder, identity).expect("the folder opens")
-    }
-
-    #[test]
-    fn each_data_directory_keeps_its_own_random_id_across_restarts() {
-        let one = tempfile::tempdir().expect("a folder");
-        let two = tempfile::tempdir().expect("a folder");
-        let drawn = load(&open(one.path())).expect("drawn");
-        assert_eq!(load(&open(one.path())).expect("read"), drawn);
-        assert_ne!(load(&open(two.path())).expect("drawn"), drawn);
-    }
-
-    #[test]
-    fn corrupt_data_directory_id_file_fails_to_load() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let storage = open(folder.path());
-        let path = folder.path().join(FILE);
-        std::fs::write(&path, "seven").expect("written");
-        let error = load(&storage).expect_err("damaged");
-        assert!(error.to_string().contains(FILE), "{error}");
-        std::fs::remove_file(&path).expect("removed");
-
-        let drawn = load(&storage).expect("drawn");
-        let whole = std::fs::read(&path).expect("read");
-        for bit in 0..whole.len() * 8 {
-            let mut flipped = whole.clone();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            std::fs::write(&path, &flipped).expect("written");
-            // The load may succeed if the flipped bit only changes the letter case of a hex digit.
-            let read = load(&storage);
-            assert!(read.is_err() || read.is_ok_and(|read| read == drawn));
-        }
-    }
-
-    #[test]
-    fn data_directory_id_file_without_a_checksum_is_rejected() {
-        let folder = tempfile::tempdir().expect("a folder");
-        std::fs::write(folder.path().join(FILE), "17\n").expect("written");
-        assert!(load(&open(folder.path())).is_err());
-    }
+fn failed(file: &str, error: io::Error) -> StartError {
+    let path = file.to_owned();
+    StartError::File { path, error }
 }

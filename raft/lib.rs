@@ -7,7 +7,7 @@
 //! A node runs the [`Group`] of its region. The group calls peers through [`Channels`] and serves
 //! them through [`Groups::routes`]. Crates above this one do not use openraft directly.
 
-mod auth;
+mod autopilot;
 mod blocking;
 mod channels;
 mod clock;
@@ -29,19 +29,20 @@ mod pending;
 mod proposer;
 mod proto;
 mod reader;
+mod recovery;
 mod service;
 mod status;
 mod stop;
 mod timers;
+mod tls;
 mod types;
+mod verify;
 mod weight;
 #[cfg(feature = "fuzzing")]
 mod wire;
 
-pub use auth::{Authenticated, Guarded, Secret};
 pub use channels::{
-    ByteStream, ChannelError, Channels, ChannelsConfig, Connection, Dialer, Lane, PeerChannel,
-    STOP_GRACE, ServeError, Tls, Tunnel,
+    ByteStream, ChannelError, Channels, Connection, Dialer, Lane, STOP_GRACE, ServeError, Tunnel,
 };
 pub use clock::{Clock, wall};
 pub use config::{GroupConfig, GroupId};
@@ -49,7 +50,10 @@ pub use error::{BootstrapError, ChangeError, JoinError, ProposeError, ReadError,
 pub use feed::{Applied, Change, Feed, FeedError, HISTORY_MAX, Lagged};
 pub use group::Group;
 pub use groups::Groups;
+pub use recovery::{Image, ImageOrigin, Objection};
 pub use status::{MemberStatus, Position, Role, StateHash, Status};
+pub use tls::{PeerChannel, Tls};
 pub use types::Member;
+pub use verify::Mismatch;
 #[cfg(feature = "fuzzing")]
 pub use wire::check_wire;

@@ -405,7 +405,7 @@ fn read_snapshot(store: &SnapshotStore) -> io::Result<Option<Snapshot>> {
     }))
 }
 
-fn encode(at: UnixMillis, state: &State) -> Bytes {
+pub(crate) fn encode(at: UnixMillis, state: &State) -> Bytes {
     let body = encode_snapshot(state);
     let mut bytes = BytesMut::with_capacity(9 + body.len());
     bytes.put_u8(SNAPSHOT_VERSION);

@@ -2,20 +2,22 @@
 //!
 //! A joining node learns the leader's address from any member. The leader handles local and remote
 //! ([`crate::service`]) requests in [`Core::add_member`] and [`Core::change`]. Automatic voter
-//! changes are in [`crate::maintenance`].
+//! changes are in [`crate::autopilot`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flotilla_model::id::NodeId;
+use flotilla_model::membership::Replication;
+use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::TransferLeaderRequest;
-use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use crate::channels::{Lane, PeerChannel};
+use crate::channels::Lane;
+use crate::envelope::request_to_group;
 use crate::error::{ChangeError, JoinError};
 use crate::group::{Core, Group, has_incarnation};
 use crate::network::with_timeout;
@@ -24,6 +26,7 @@ use crate::proto;
 use crate::proto::change_request::Change;
 use crate::proto::change_response::Outcome;
 use crate::proto::membership_client::MembershipClient;
+use crate::tls::PeerChannel;
 use crate::types::{Member, Metrics};
 
 /// Timeout for joining, including retries.
@@ -34,8 +37,6 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay between attempts to update this node's address in the Raft membership.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(300);
-/// Time without an acknowledgement after which the leader considers a member dead.
-pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of seed addresses tried per join.
 const SEEDS_MAX: usize = 64;
 
@@ -92,12 +93,7 @@ impl Group {
             if own.is_none_or(|own| own.address == core.config.address) {
                 return;
             }
-            let metrics = core.metrics();
-            let others = metrics.membership_config.nodes();
-            let others: Vec<String> = others
-                .filter(|(id, _)| **id != core.config.node)
-                .map(|(id, member)| core.network.addresses.of(*id, member))
-                .collect();
+            let others = self.peer_addresses();
             if core.leader() == Leader::This {
                 let member = proto::Member::new(core.config.node, &core.member());
                 core.change(Change::AddLearner(member)).await;
@@ -262,9 +258,12 @@ impl Core {
         let mut client = self
             .membership_client(address)
             .map_err(Status::unavailable)?;
-        let request = self.local.unaddressed_request(proto::HelloRequest {
-            node: self.config.node.0,
-        });
+        let request = request_to_group(
+            &self.local.group,
+            proto::HelloRequest {
+                node: self.config.node.0,
+            },
+        );
         with_timeout(self.config.call_timeout, client.hello(request)).await
     }
 
@@ -305,6 +304,10 @@ impl Core {
         if hello.leader_address.is_empty() {
             return Ok(ChangeOutcome::Busy("the seed knows no leader".to_owned()));
         }
+        if !self.is_initialized() {
+            let adopted = self.generation.set(hello.generation);
+            adopted.map_err(|error| JoinError::Refused(error.to_string()))?;
+        }
         self.request_join(&hello.leader_address, hello.cluster)
             .await
     }
@@ -315,11 +318,15 @@ impl Core {
         cluster: String,
     ) -> Result<ChangeOutcome, JoinError> {
         let mut client = self.membership_client(leader).map_err(JoinError::Address)?;
-        let request = self.local.unaddressed_request(proto::JoinRequest {
-            cluster: cluster.clone(),
-            member: Some(proto::Member::new(self.config.node, &self.member())),
-            clock_ms: self.config.clock.now().0,
-        });
+        let request = request_to_group(
+            &self.local.group,
+            proto::JoinRequest {
+                cluster: cluster.clone(),
+                member: Some(proto::Member::new(self.config.node, &self.member())),
+                clock_ms: self.config.clock.now().0,
+                generation: self.generation.get(),
+            },
+        );
         let deadline = self.config.propose_timeout + self.config.call_timeout;
         let response = match with_timeout(deadline, client.join(request)).await {
             Ok(response) => response,
@@ -407,6 +414,10 @@ impl Core {
                 "this is cluster {own}, not {}",
                 request.cluster
             )));
+        }
+        if request.generation != self.generation.get() {
+            let reason = format!("node {node} has data from before or after a recovery");
+            return self.respond(ChangeOutcome::Busy(reason));
         }
         let now = self.config.clock.now().0;
         let skew = now.abs_diff(request.clock_ms);
@@ -515,7 +526,7 @@ impl Core {
     async fn remove(&self, node: NodeId) -> ChangeOutcome {
         // Retry for a while before refusing the removal. A new or recently paused leader lacks
         // recent acknowledgements, so live voters appear dead at first.
-        let deadline = Instant::now() + LIVENESS_TIMEOUT;
+        let deadline = Instant::now() + Replication::RESPONSE_TIMEOUT;
         loop {
             let metrics = self.metrics();
             let config = metrics.membership_config.membership();
@@ -530,7 +541,8 @@ impl Core {
                 let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
                 return self.commit(change, false).await;
             }
-            voters.extend(self.ready_learners(&metrics).into_iter().next());
+            let mut learners = config.non_write_voter_ids();
+            voters.extend(learners.find(|id| self.replication(&metrics, *id).is_caught_up()));
             if voters.is_empty() {
                 return ChangeOutcome::Refused(format!(
                     "node {node} is the only voter: add another node before it is removed"
@@ -538,7 +550,7 @@ impl Core {
             }
             let alive = voters
                 .iter()
-                .filter(|id| **id == self.config.node || self.is_alive(&metrics, **id))
+                .filter(|id| self.is_alive(&metrics, **id))
                 .count();
             if alive > voters.len() / 2 {
                 return self.replace_voters(node, voters).await;
@@ -599,7 +611,7 @@ impl Core {
         }
     }
 
-    async fn transfer_leadership(&self, to: NodeId) -> ChangeOutcome {
+    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> ChangeOutcome {
         let metrics = self.metrics();
         if to == self.config.node {
             return match self.leader() {
@@ -630,28 +642,8 @@ impl Core {
         }
     }
 
-    /// Returns the live learners within [`LAG_MAX`] entries of the leader. Returns an empty list if
-    /// this node is not leader.
-    pub(crate) fn ready_learners(&self, metrics: &Metrics) -> Vec<NodeId> {
-        let Some(replication) = &metrics.replication else {
-            return Vec::new();
-        };
-        let last = metrics.last_log_index.unwrap_or(0);
-        let config = metrics.membership_config.membership();
-        config
-            .non_write_voter_ids()
-            .filter(|id| self.is_alive(metrics, *id))
-            .filter(|id| {
-                let matched = replication.get(id).copied().flatten();
-                matched.is_some_and(|matched| matched.index + LAG_MAX >= last)
-            })
-            .collect()
-    }
-
-    pub(crate) fn is_alive(&self, metrics: &Metrics, node: NodeId) -> bool {
-        let heartbeat = metrics.heartbeat.as_ref();
-        let confirmed = heartbeat.and_then(|heartbeat| heartbeat.get(&node)?.as_ref());
-        confirmed.is_some_and(|confirmed| confirmed.elapsed() < LIVENESS_TIMEOUT)
+    fn is_alive(&self, metrics: &Metrics, node: NodeId) -> bool {
+        self.replication(metrics, node).responds()
     }
 
     pub(crate) fn respond(&self, done: ChangeOutcome) -> proto::ChangeResponse {
@@ -667,9 +659,6 @@ impl Core {
         }
     }
 }
-
-/// Maximum lag, in log entries, at which a learner may be promoted.
-const LAG_MAX: u64 = 1000;
 
 impl From<proto::ChangeResponse> for ChangeOutcome {
     fn from(response: proto::ChangeResponse) -> Self {

@@ -30,10 +30,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::channels::{Channels, Lane, PeerChannel};
+use crate::channels::{Channels, Lane};
 use crate::envelope::Local;
 use crate::proto;
 use crate::proto::consensus_client::ConsensusClient;
+use crate::tls::PeerChannel;
 use crate::types::{LogId, Member, Snapshot, TypeConfig, Vote};
 
 /// Maximum number of unacknowledged appends per peer.
@@ -252,7 +253,7 @@ impl Connection {
         })
     }
 
-    /// Sends a heartbeat, reusing the stream to save headers and authentication. A failed or
+    /// Sends a heartbeat, reusing the stream to save headers. A failed or
     /// cancelled heartbeat drops the stream, so a late response cannot acknowledge a later
     /// heartbeat.
     async fn heartbeat(
@@ -585,7 +586,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::channels::{ChannelsConfig, Dialer};
+    use crate::channels::Dialer;
     use crate::envelope::Cluster;
     use crate::types::SnapshotMeta;
 
@@ -610,7 +611,7 @@ mod tests {
                 incarnation: 1,
                 cluster: Cluster::new(storage),
             },
-            channels: Channels::with_dialer(ChannelsConfig::new("secret"), dialer),
+            channels: Channels::with_dialer(dialer),
             timeouts: Arc::new(Timeouts {
                 call: Duration::from_secs(30),
                 append: Duration::from_secs(30),

@@ -2,6 +2,7 @@
 //! openraft or [`crate::membership`].
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -77,8 +78,10 @@ impl Consensus for Service {
         request: Request<Streaming<proto::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (core, from) = self.addressed(request.metadata())?;
+        let receiver = Arc::clone(&core);
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |request| {
             let request = request.ok()?;
+            receiver.has_heard_leader.store(true, Ordering::Relaxed);
             AppendEntriesRequest::<TypeConfig>::try_from(request)
                 .inspect_err(|error| tracing::warn!(peer = %from, %error, "this node refused log entries from another node; check that both are of one cluster and version"))
                 .ok()
@@ -310,7 +313,17 @@ impl Membership for Service {
             leader_address: core.leader_address(),
             incarnation: core.local.incarnation,
             started_at_ms: core.started_at.0,
+            generation: core.generation.get(),
         }))
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<proto::InspectRequest>,
+    ) -> Result<Response<proto::InspectResponse>, Status> {
+        let core = self.group(request.metadata())?.core;
+        let asking = NodeId(request.into_inner().node);
+        Ok(Response::new(core.describe_to(asking).await))
     }
 
     async fn join(

@@ -40,7 +40,7 @@ pub(crate) enum Scenario {
     MuteFlood,
     /// Accidentally insecure settings, and access to the demo API.
     OpenSettings,
-    /// Cluster RPCs replayed at another node or with another body.
+    /// A recorded connection between nodes, replayed at each node.
     Replay,
     /// Log injection through line breaks in names.
     LogLines,

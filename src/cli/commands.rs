@@ -3,12 +3,14 @@
 //! `main` calls [`run`]. Flags and environment variables match those of `livekit-server` where the
 //! meaning is the same.
 
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use flotilla_config::{Config, reference, strict};
 use flotilla_node::run::BootstrapMode;
+use flotilla_node::run::Restart;
 use flotilla_node::telemetry;
 use serde_norway::Value;
 
@@ -20,6 +22,7 @@ pub(crate) mod dev;
 mod keys;
 mod livekit;
 mod node;
+mod recovery;
 mod region;
 mod token;
 
@@ -299,7 +302,26 @@ fn serve(
     // also drop the session tasks, which marks their pending data messages as delivered. Clients
     // would then get acknowledgements for undelivered messages.
     std::mem::forget(runtime);
-    ended
+    match ended {
+        Err(error) if error.is::<Restart>() => {
+            tracing::warn!("{error}");
+            Err(error.context(format!("cannot replace the process: {}", exec_self())))
+        }
+        ended => ended,
+    }
+}
+
+/// Replaces this process by a new run of the same command line. Returns only with an error.
+fn exec_self() -> std::io::Error {
+    let mut args = std::env::args_os();
+    let name = args.next().unwrap_or_default();
+    // An upgrade may have deleted the running file.
+    let running = std::env::current_exe().ok().filter(|path| path.exists());
+    let program = running.unwrap_or_else(|| name.clone().into());
+    std::process::Command::new(program)
+        .arg0(name)
+        .args(args)
+        .exec()
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {

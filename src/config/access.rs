@@ -169,6 +169,21 @@ pub(crate) fn cluster_secret(
     secret("cluster.secret", CLUSTER_SECRET_MIN, text, file)
 }
 
+pub(crate) fn previous_secrets(texts: Vec<String>) -> Result<Vec<Secret>, ConfigError> {
+    let check = |text| {
+        secret(
+            "cluster.previous_secrets",
+            CLUSTER_SECRET_MIN,
+            Some(text),
+            None,
+        )
+    };
+    texts
+        .into_iter()
+        .filter_map(|text| check(text).transpose())
+        .collect()
+}
+
 pub(crate) fn admin_token(
     text: Option<String>,
     file: Option<&Path>,

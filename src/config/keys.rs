@@ -612,13 +612,25 @@ const KEYS: &[Key] = &[
         "cluster.secret",
         "text, 16 characters or more",
         "none (only `dev` works without)",
-        "Secret shared by all nodes. It authenticates calls between nodes, and relay keys are derived from it. It grants full access to the cluster.",
+        "Secret shared by all nodes. The certificates for TLS between nodes and the relay keys are derived from it. It grants full access to the cluster.",
     ),
     node(
         "cluster.secret_file",
         "path",
         "none",
         "File that holds `cluster.secret` instead.",
+    ),
+    list(node(
+        "cluster.previous_secrets",
+        "list of texts",
+        "[]",
+        "Further secrets that this node accepts from others. Use it to change `cluster.secret` node by node (runbook.md).",
+    )),
+    node(
+        "cluster.zone",
+        "text",
+        "none",
+        "This node's availability zone. Voters spread over the zones of a region.",
     ),
     list(node(
         "cluster.seeds",
@@ -659,8 +671,14 @@ const KEYS: &[Key] = &[
     cluster(
         "cluster.voter_replace_after",
         "duration",
-        "5m",
-        "Time after which a learner replaces an unreachable voter.",
+        "30s",
+        "Time after which a learner replaces an unreachable voter. A voter that stops or drains is replaced at once.",
+    ),
+    cluster(
+        "cluster.node_remove_after",
+        "duration",
+        "1h",
+        "Time after which an unreachable learner is removed. If it returns, it joins again by itself. `0s` keeps it forever.",
     ),
     cluster(
         "cluster.failure_detection",
@@ -683,8 +701,8 @@ const KEYS: &[Key] = &[
     node(
         "cluster.tls.cert_file",
         "path",
-        "none (plain)",
-        "PEM certificate for mutual TLS between nodes. All nodes then need `cert_file`, `key_file` and `ca_file`.",
+        "derived from `cluster.secret`",
+        "Your own PEM certificate for mutual TLS between nodes. All nodes then need `cert_file`, `key_file` and `ca_file`.",
     ),
     node(
         "cluster.tls.key_file",

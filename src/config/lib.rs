@@ -109,6 +109,8 @@ pub struct ClusterConfig {
     pub election_timeout_max: Duration,
     /// Time after which an unreachable voter is replaced.
     pub voter_replace_after: Duration,
+    /// Time after which an unreachable learner is removed. Zero keeps it forever.
+    pub node_remove_after: Duration,
     /// Time without contact after which a node counts as unreachable.
     pub failure_detection: Duration,
     /// Time after which a reachable but unhealthy node is declared lost.
@@ -225,6 +227,10 @@ pub struct Config {
     pub client_url: Option<String>,
     /// The cluster secret, shared by all nodes.
     pub secret: Option<Secret>,
+    /// Further cluster secrets that this node accepts, while the secret changes.
+    pub previous_secrets: Vec<Secret>,
+    /// This node's availability zone.
+    pub zone: Option<String>,
     /// Cluster addresses of other nodes. A name may resolve to several.
     pub seeds: Vec<String>,
     /// Number of seeds with empty data directories that form a new cluster.
@@ -362,6 +368,9 @@ struct Cluster {
     election_timeout_min: Option<Period>,
     election_timeout_max: Option<Period>,
     voter_replace_after: Option<Period>,
+    node_remove_after: Option<Period>,
+    zone: Option<String>,
+    previous_secrets: Vec<String>,
     failure_detection: Option<Period>,
     node_lost_after: Option<Period>,
     clock_skew_max: Option<Period>,
@@ -574,6 +583,8 @@ impl Config {
             relay_port: file.cluster.relay_port,
             client_url: file.cluster.client_url,
             secret,
+            previous_secrets: access::previous_secrets(file.cluster.previous_secrets)?,
+            zone: file.cluster.zone.filter(|zone| !zone.is_empty()),
             seeds: file.cluster.seeds,
             bootstrap_expect: file.cluster.bootstrap_expect,
             remote_redis,
@@ -665,6 +676,9 @@ impl ClusterConfig {
     }
 }
 
+/// A shorter time would remove nodes that only restart.
+const NODE_REMOVE_AFTER_MIN: Duration = Duration::from_secs(5);
+
 fn parse_cluster(file: &File) -> Result<ClusterConfig, ConfigError> {
     let given = &file.cluster;
     let period = |given: &Option<Period>, default_ms: u64| {
@@ -678,7 +692,8 @@ fn parse_cluster(file: &File) -> Result<ClusterConfig, ConfigError> {
         heartbeat: period(&given.heartbeat, 50),
         election_timeout_min: period(&given.election_timeout_min, 150),
         election_timeout_max: period(&given.election_timeout_max, 300),
-        voter_replace_after: period(&given.voter_replace_after, 300_000),
+        voter_replace_after: period(&given.voter_replace_after, 30_000),
+        node_remove_after: period(&given.node_remove_after, 3_600_000),
         failure_detection: period(&given.failure_detection, 500),
         node_lost_after: period(&given.node_lost_after, 10_000),
         clock_skew_max: period(&given.clock_skew_max, 5_000),
@@ -690,6 +705,11 @@ fn parse_cluster(file: &File) -> Result<ClusterConfig, ConfigError> {
     };
     if !matches!(cluster.voters, 1 | 3 | 5 | 7) {
         return Err(ConfigError::value("cluster.voters", "must be 1, 3, 5 or 7"));
+    }
+    let remove_after = cluster.node_remove_after;
+    if !remove_after.is_zero() && remove_after < NODE_REMOVE_AFTER_MIN {
+        let reason = "must be at least 5s, or 0s to keep unreachable nodes forever";
+        return Err(ConfigError::value("cluster.node_remove_after", reason));
     }
     if cluster.heartbeat.is_zero() || cluster.election_timeout_min < cluster.heartbeat * 2 {
         return Err(ConfigError::value(

@@ -4,6 +4,7 @@
 //! `flotilla-node` runs them with real clocks and sockets, the simulator with virtual ones.
 
 pub mod audience;
+pub mod autopilot;
 pub mod bootstrap;
 pub mod detours;
 pub mod drain;

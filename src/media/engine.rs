@@ -43,6 +43,7 @@ use crate::peer::negotiation::{Due, Limits};
 use crate::peer::sctp::{DataCounts, DataLimits};
 use crate::peer::transport::TransportEvent;
 use crate::quota;
+use crate::relay::keys::RelaySecrets;
 use crate::relay::proxy::Direction;
 use crate::rtp::rtcp;
 use crate::stats::Stats;
@@ -75,8 +76,8 @@ pub struct EngineConfig {
     /// The shard's index. It must be unique within the node, because relay keys are derived from
     /// it.
     pub shard: u16,
-    /// Secret shared by the cluster's nodes, from which relay keys are derived.
-    pub relay_secret: [u8; 32],
+    /// The secrets from which relay keys are derived.
+    pub relay_secrets: RelaySecrets,
     /// The DTLS certificate that all nodes share.
     pub certificate: Arc<Certificate>,
     /// A DTLS certificate unique to this node. After a takeover without the session keys,
@@ -122,7 +123,7 @@ impl EngineConfig {
     pub fn new(
         node: NodeId,
         boot: BootId,
-        relay_secret: [u8; 32],
+        relay_secrets: impl Into<RelaySecrets>,
         certificate: Arc<Certificate>,
         candidates: Vec<SocketAddr>,
         seed: [u8; 32],
@@ -131,7 +132,7 @@ impl EngineConfig {
             node,
             boot,
             shard: 0,
-            relay_secret,
+            relay_secrets: relay_secrets.into(),
             fresh_certificate: certificate.clone(),
             rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
             has_congestion_control: true,
@@ -218,7 +219,7 @@ impl Engine {
                 node: config.node,
                 boot: config.boot,
                 shard: config.shard,
-                relay_secret: config.relay_secret,
+                relay_secrets: config.relay_secrets.clone(),
                 counters_from: config.counters_from,
                 seed,
                 has_congestion_control: config.has_congestion_control,

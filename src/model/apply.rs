@@ -202,9 +202,12 @@ impl State {
     pub(crate) fn version_for(&self, command: &Command) -> u8 {
         let is_import = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Import(_)));
         let remote = self.regions.nodes.values().filter(|_| !is_import);
-        remote
-            .map(|node| node.formats.log)
-            .fold(self.log_version(), u8::min)
+        let local = match command {
+            // A region's first node has no record yet that could show what it reads.
+            Command::PutNode(node) if self.nodes.is_empty() => node.formats.log,
+            _ => self.log_version(),
+        };
+        remote.map(|node| node.formats.log).fold(local, u8::min)
     }
 
     /// Whether all nodes of all regions can serve an audience. False during a rolling upgrade.

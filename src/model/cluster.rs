@@ -129,6 +129,9 @@ pub struct Node {
     /// The node's own floating IP, and those taken over from lost nodes. At most [`crate::limit::FLOATING_IPS_MAX`].
     #[n(12)]
     pub floating_ips: Vec<IpAddr>,
+    /// The node's availability zone, if it has one. Voters spread over zones.
+    #[cbor(n(13), tag(14))]
+    pub zone: Option<String>,
 }
 
 impl Node {

@@ -43,6 +43,7 @@ pub fn node(id: u64) -> Node {
         },
         returns: 0,
         floating_ips: Vec::new(),
+        zone: None,
     }
 }
 

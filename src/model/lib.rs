@@ -21,6 +21,7 @@ pub mod id;
 pub mod limit;
 pub mod map;
 pub mod media;
+pub mod membership;
 pub mod participant;
 pub mod participants;
 pub mod permission;

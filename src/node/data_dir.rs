@@ -20,6 +20,8 @@ const OWNER: &str = "node.json";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 const RAFT: &str = "raft";
+/// A Raft store that a recovery is still writing.
+const STAGED_RAFT: &str = "raft.new";
 /// Data directory format version that is assumed if `node.json` has no `format` field.
 const UNMARKED_FORMAT: u64 = 2;
 
@@ -76,7 +78,7 @@ pub enum DataDirError {
         wanted: String,
     },
     /// A file is corrupt.
-    #[error("{path} is damaged: {reason}; restore it from a backup")]
+    #[error("{path} is damaged: {reason}; move the data directory away, and the node joins again")]
     Damaged {
         /// Path of the corrupt file.
         path: PathBuf,
@@ -99,6 +101,9 @@ struct Owner {
     /// The node's region, or `None` until the node is in a cluster.
     #[serde(default)]
     region: Option<String>,
+    /// Whether the next start must set the Raft store aside.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_obsolete: bool,
 }
 
 /// The directory that stores a node's identity, DTLS certificate and Raft data.
@@ -128,6 +133,7 @@ impl DataDir {
                 node,
                 seeds: Vec::new(),
                 region: None,
+                is_obsolete: false,
             },
             Err(source) => return Err(io_error(&file, source)),
         };
@@ -171,6 +177,71 @@ impl DataDir {
     #[must_use]
     pub fn seeds(&self) -> &[String] {
         &self.owner.seeds
+    }
+
+    /// Returns `configured`, followed by the stored seeds that it lacks.
+    #[must_use]
+    pub fn seeds_with(&self, configured: &[String]) -> Vec<String> {
+        let others = self.seeds().iter().filter(|one| !configured.contains(one));
+        configured.iter().chain(others).cloned().collect()
+    }
+
+    /// Makes the next start set the Raft store aside, and join through `seeds`.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn mark_obsolete(&mut self, seeds: Vec<String>) -> Result<(), DataDirError> {
+        self.owner.is_obsolete = true;
+        self.set_seeds(seeds)
+    }
+
+    /// Sets the Raft store aside if it is marked as obsolete. Returns its new path.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn set_aside_if_obsolete(&mut self) -> Result<Option<PathBuf>, DataDirError> {
+        if !self.owner.is_obsolete {
+            return Ok(None);
+        }
+        self.set_aside()
+    }
+
+    fn set_aside(&mut self) -> Result<Option<PathBuf>, DataDirError> {
+        let name = format!("{RAFT}.set-aside.{}", crate::clock::wall_clock_ms());
+        let aside = self.raft().exists().then(|| self.path.join(name));
+        if let Some(aside) = &aside {
+            self.rename(&self.raft(), aside)?;
+        }
+        self.owner.is_obsolete = false;
+        self.write_owner()?;
+        Ok(aside)
+    }
+
+    /// Returns the path at which a recovery writes a new Raft store. Removes an unfinished one.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn stage_raft(&self) -> Result<PathBuf, DataDirError> {
+        let path = self.path.join(STAGED_RAFT);
+        if path.exists() {
+            fs::remove_dir_all(&path).map_err(|source| io_error(&path, source))?;
+        }
+        Ok(path)
+    }
+
+    /// Replaces the Raft store by the staged one. Returns the new path of the previous store.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn activate_staged_raft(&mut self) -> Result<Option<PathBuf>, DataDirError> {
+        let aside = self.set_aside()?;
+        self.rename(&self.path.join(STAGED_RAFT), &self.raft())?;
+        Ok(aside)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), DataDirError> {
+        let renamed = fs::rename(from, to).and_then(|()| fs::File::open(&self.path)?.sync_all());
+        renamed.map_err(|source| io_error(from, source))
     }
 
     /// Stores the seed addresses.

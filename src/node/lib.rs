@@ -9,6 +9,7 @@
 
 pub mod api;
 pub mod audience;
+pub mod backup;
 pub mod budget;
 pub mod clock;
 pub mod control;

@@ -14,7 +14,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use flotilla_config::Config;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::{BootId, NodeId};
-use flotilla_raft::{Channels, ChannelsConfig, Group, GroupConfig, GroupId, Lane, Tls};
+use flotilla_raft::{Channels, Group, GroupConfig, GroupId, Lane, Mismatch, Tls};
 use flotilla_signal::token::Keys;
 use futures_util::FutureExt as _;
 use tokio::signal::unix::{SignalKind, signal};
@@ -30,6 +30,7 @@ use crate::mesh::Body;
 use crate::mesh::proto::BootstrapRequest;
 use crate::mesh::{Mesh, enroll};
 use crate::regions;
+use crate::secret::Secrets;
 use crate::shard::Shards;
 use crate::takeover::Takeover;
 use crate::telemetry::{self, Metrics};
@@ -44,6 +45,7 @@ mod media;
 mod member;
 mod membership;
 mod ports;
+mod recovery;
 mod region;
 mod starting;
 mod stop;
@@ -56,6 +58,7 @@ use media::Media;
 use member::Member;
 use membership::{enroll_request, enroll_with_retry, pem, seeds_in_region};
 use ports::{Admission, Ports};
+pub use recovery::{Recovered, recover, restore};
 use region::Region;
 use starting::LateRoutes;
 
@@ -73,6 +76,11 @@ pub enum BootstrapMode {
     /// already a member, or joins through the seed nodes.
     Never,
 }
+
+/// The error of a node whose log is obsolete. A new process sets the log aside and joins again.
+#[derive(Debug, thiserror::Error)]
+#[error("this node starts again as a new learner, because {0}")]
+pub struct Restart(Mismatch);
 
 /// Context shared by all startup steps.
 struct Start {
@@ -167,7 +175,8 @@ impl Node {
             start.activity.subscribe(),
             stopped.map(drop),
         ));
-        let (member, arriving) = Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
+        let (member, arriving, mut obsolete) =
+            Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
         clients.spawn(
             &mut tasks,
             receive(member.hub.clone(), member.takeover.clone(), arriving),
@@ -177,7 +186,11 @@ impl Node {
         let admin_port = admission.grpc("admin", ports.admin);
         let stop_admin_port =
             api::serve_admin((&start, &member, &media.shards), admin_port, &mut tasks)?;
-        let region = Region::start(&start, &member, media, &mut tasks).await?;
+        let region = tokio::select! {
+            region = Region::start(&start, &member, media, &mut tasks) => region?,
+            error = &mut obsolete => return Err(error),
+        };
+        tasks.spawn(obsolete.map(Err));
         start.set_activity("it catches up with the other regions");
         region
             .follow_other_regions(&start, &clients, &mut tasks)
@@ -267,25 +280,13 @@ fn halted(reason: &str) -> anyhow::Error {
     anyhow!("the Raft group has stopped on this node: {reason}")
 }
 
-/// Returns the cluster secret. Development mode generates one if none is set.
-fn secret(config: &Config) -> anyhow::Result<String> {
-    match &config.secret {
-        Some(secret) => Ok(secret.0.clone()),
-        None if config.development => Ok(format!("{:032x}", rand::random::<u128>())),
-        None => bail!(
-            "cluster.secret is not set: all nodes of a cluster share one; \
-             `flotilla generate-keys` prints a good one"
-        ),
-    }
-}
-
 /// The pool of connections to other nodes.
 ///
 /// # Errors
 /// Certificate files cannot be read.
-pub fn channels(config: &Config, secret: &str) -> anyhow::Result<Channels> {
+pub fn channels(config: &Config, secrets: &Secrets) -> anyhow::Result<Channels> {
     let tls = match &config.cluster_tls {
-        None => None,
+        None => secrets.tls(),
         Some(files) => {
             let read = |path: &std::path::Path| {
                 std::fs::read_to_string(path)
@@ -295,21 +296,29 @@ pub fn channels(config: &Config, secret: &str) -> anyhow::Result<Channels> {
                 .ca_file
                 .as_deref()
                 .context("cluster.tls.ca_file is needed")?;
-            Some(Tls {
+            Tls {
                 authority: read(authority)?,
                 certificate: read(&files.cert_file)?,
                 key: read(&files.key_file)?,
                 name: files.domain.clone(),
-            })
+            }
         }
     };
-    let channels = Channels::new(ChannelsConfig {
-        tls,
-        ..ChannelsConfig::new(secret)
-    });
+    let channels = Channels::new(tls);
     let remedy = "cluster.tls: cert_file, key_file and ca_file must be PEM files, and the key that of the certificate";
     channels.server().context(remedy)?;
     Ok(channels)
+}
+
+fn group_config(config: &Config, address: &str, data: &DataDir) -> GroupConfig {
+    let cluster = &config.cluster;
+    GroupConfig {
+        id: GroupId::Region(config.region.as_str().into()),
+        heartbeat: cluster.heartbeat,
+        election: (cluster.election_timeout_min, cluster.election_timeout_max),
+        clock_skew_max: cluster.clock_skew_max,
+        ..GroupConfig::new(NodeId(config.node_id), address, data.raft())
+    }
 }
 
 async fn start_group(
@@ -319,16 +328,7 @@ async fn start_group(
     channels: &Channels,
 ) -> anyhow::Result<Group> {
     data.check_region(&config.region)?;
-    let cluster = &config.cluster;
-    let settings = GroupConfig {
-        id: GroupId::Region(config.region.as_str().into()),
-        heartbeat: cluster.heartbeat,
-        election: (cluster.election_timeout_min, cluster.election_timeout_max),
-        voters_target: usize::from(cluster.voters),
-        replace_dead_after: cluster.voter_replace_after,
-        clock_skew_max: cluster.clock_skew_max,
-        ..GroupConfig::new(NodeId(config.node_id), address, data.raft())
-    };
+    let settings = group_config(config, address, data);
     std::fs::create_dir_all(data.raft())
         .with_context(|| format!("cannot create {}", data.raft().display()))?;
     Group::start(settings, channels.clone())
@@ -362,8 +362,8 @@ async fn receive(
 /// # Errors
 /// Fails if the directory is in use, or already belongs to a cluster.
 pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
-    let secret = secret(config)?;
-    let channels = channels(config, &secret)?;
+    let secrets = Secrets::of(config)?;
+    let channels = channels(config, &secrets)?;
     let address = offline_address(config).await?;
     for (seed, reply) in discovery::ask_seeds(config, &channels).await? {
         ensure!(
@@ -390,13 +390,13 @@ pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
 /// # Errors
 /// No seed responds, or the cluster refuses the node.
 pub async fn join_cluster(config: &Config, seeds: Vec<String>) -> anyhow::Result<(String, bool)> {
-    let secret = secret(config)?;
-    let channels = channels(config, &secret)?;
+    let secrets = Secrets::of(config)?;
+    let channels = channels(config, &secrets)?;
     let address = offline_address(config).await?;
     let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
     let request = enroll_request(config, &address);
     let enroll =
-        async |seeds: &[String]| Ok(enroll::enroll(&channels, &secret, seeds, &request).await?);
+        async |seeds: &[String]| Ok(enroll::enroll(&channels, &secrets, seeds, &request).await?);
     let (enrolled, _) = enroll_with_retry(&seeds, JOIN_COMMAND_TIMEOUT, enroll).await?;
     let group = start_group(config, &address, &data, &channels).await?;
     let bootstrapped = async {
@@ -457,7 +457,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     let certificates = Certificates::read(&config.connectivity.certificates)?;
     client_ports::check_turn_domain(config, &certificates)?;
     admin::check(config.admin_bind, api::admin_access(config)?)?;
-    channels(config, &secret(config)?)?;
+    channels(config, &Secrets::of(config)?)?;
     ports::check_distinct(config)?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
@@ -505,12 +505,13 @@ pub async fn run(
             );
         }
     };
-    if let Some(failure) = &failure {
+    let restarts = failure.as_ref().is_some_and(anyhow::Error::is::<Restart>);
+    if let Some(failure) = failure.as_ref().filter(|_| !restarts) {
         error!(%failure, "this node has failed and exits; start it again");
     }
     // If Raft has failed, the node cannot drain or learn of takeovers, so exit at once. Other nodes
     // detect the exit within milliseconds and take its clients over.
-    if failure.is_some() && node.group.status().fault.is_some() {
+    if restarts || failure.is_some() && node.group.status().fault.is_some() {
         // Skip the destructors: all acknowledged Raft entries are already on disk.
         let _ = ManuallyDrop::new(node);
         return failure.map_or(Ok(()), Err);

@@ -1,13 +1,95 @@
-//! Derives per-purpose keys from the cluster's secret, and seals data with AES-256-GCM.
+//! Derives per-purpose keys from the cluster's secrets, and seals data with AES-256-GCM.
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
+use anyhow::bail;
+use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hkdf;
+use flotilla_config::Config;
+use flotilla_media::relay::keys::RelaySecrets;
+use flotilla_raft::Tls;
 
-const NONCE_BYTES: usize = 12;
+/// The purpose of the key that seals the cluster's DTLS certificate.
+pub const CERTIFICATE: &str = "certificate hand-over";
 
-/// Derives a key for one purpose from the cluster's secret.
-#[must_use]
-pub fn derive(secret: &str, purpose: &str) -> [u8; 32] {
+/// The secret with which this node encrypts, and the further ones that it accepts.
+#[derive(Clone)]
+pub struct Secrets {
+    current: String,
+    previous: Vec<String>,
+}
+
+impl From<&str> for Secrets {
+    fn from(secret: &str) -> Self {
+        Self {
+            current: secret.to_owned(),
+            previous: Vec::new(),
+        }
+    }
+}
+
+impl Secrets {
+    /// Takes `cluster.secret` and `cluster.previous_secrets`. Development mode generates a missing
+    /// secret.
+    ///
+    /// # Errors
+    /// `cluster.secret` is not set.
+    pub fn of(config: &Config) -> anyhow::Result<Self> {
+        let current = match &config.secret {
+            Some(secret) => secret.0.clone(),
+            None if config.development => format!("{:032x}", rand::random::<u128>()),
+            None => bail!(
+                "cluster.secret is not set: all nodes of a cluster share one; \
+                 `flotilla generate-keys` prints a good one"
+            ),
+        };
+        let previous = config.previous_secrets.iter().map(|one| one.0.clone());
+        let previous = previous.collect();
+        Ok(Self { current, previous })
+    }
+
+    /// Derives the certificates for TLS between nodes.
+    #[must_use]
+    pub fn tls(&self) -> Tls {
+        Tls::from_secrets(&self.current, &self.previous)
+    }
+
+    /// Derives the secrets of the media relays.
+    #[must_use]
+    pub fn relays(&self) -> RelaySecrets {
+        let derive = |secret: &String| derive(secret, "media relays");
+        RelaySecrets {
+            current: derive(&self.current),
+            previous: self.previous.iter().map(derive).collect(),
+        }
+    }
+
+    /// Encrypts `plain` with the key for `purpose`, and authenticates it together with `associated`.
+    /// Returns a random nonce, the ciphertext and the tag.
+    #[must_use]
+    pub fn seal(&self, purpose: &str, associated: &[u8], mut plain: Vec<u8>) -> Vec<u8> {
+        let nonce = key(&self.current, purpose)
+            .seal_in_place_append_tag(Aad::from(associated), &mut plain)
+            .expect("the message is far below the cipher's limit");
+        let nonce: &[u8; NONCE_LEN] = nonce.as_ref();
+        [&nonce[..], &plain].concat()
+    }
+
+    /// Decrypts the output of [`Self::seal`]. Returns `None` for an unknown secret or modified bytes.
+    #[must_use]
+    pub fn open(&self, purpose: &str, associated: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, body) = sealed.split_first_chunk()?;
+        let mut accepted = [&self.current].into_iter().chain(&self.previous);
+        accepted.find_map(|secret| {
+            let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
+            let opened =
+                key(secret, purpose).open_in_place(nonce, Aad::from(associated), &mut body);
+            let length = opened.ok()?.len();
+            body.truncate(length);
+            Some(body)
+        })
+    }
+}
+
+fn derive(secret: &str, purpose: &str) -> [u8; 32] {
     let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"flotilla");
     let mut key = [0; 32];
     salt.extract(secret.as_bytes())
@@ -17,35 +99,9 @@ pub fn derive(secret: &str, purpose: &str) -> [u8; 32] {
     key
 }
 
-const SEAL: &str = "certificate hand-over";
-
-/// Encrypts and authenticates `plain` with a key derived from the cluster secret.
-#[must_use]
-pub fn seal(secret: &str, plain: &[u8]) -> Vec<u8> {
-    let key = RandomizedNonceKey::new(&AES_256_GCM, &derive(secret, SEAL))
-        .expect("the key has the algorithm's length");
-    let mut sealed = plain.to_vec();
-    let nonce = key
-        .seal_in_place_append_tag(Aad::empty(), &mut sealed)
-        .expect("the message is short");
-    let mut whole = nonce.as_ref().to_vec();
-    whole.append(&mut sealed);
-    whole
-}
-
-/// Decrypts the output of [`seal`]. Returns `None` for a wrong secret or modified bytes.
-#[must_use]
-pub fn open(secret: &str, sealed: &[u8]) -> Option<Vec<u8>> {
-    let (nonce, body) = sealed.split_at_checked(NONCE_BYTES)?;
-    let key = RandomizedNonceKey::new(&AES_256_GCM, &derive(secret, SEAL)).ok()?;
-    let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-    let mut body = body.to_vec();
-    let length = key
-        .open_in_place(nonce, Aad::empty(), &mut body)
-        .ok()?
-        .len();
-    body.truncate(length);
-    Some(body)
+fn key(secret: &str, purpose: &str) -> RandomizedNonceKey {
+    RandomizedNonceKey::new(&AES_256_GCM, &derive(secret, purpose))
+        .expect("the key has the algorithm's length")
 }
 
 #[cfg(test)]
@@ -53,24 +109,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sealed_data_decrypts_only_with_the_same_secret() {
-        let sealed = seal("one secret", b"certificate");
-        assert_eq!(
-            open("one secret", &sealed).as_deref(),
-            Some(&b"certificate"[..])
-        );
-        assert_eq!(open("another", &sealed), None);
-        for cut in 0..sealed.len() {
-            assert_eq!(open("one secret", &sealed[..cut]), None);
-        }
-        let mut changed = sealed;
-        changed[14] ^= 1;
-        assert_eq!(open("one secret", &changed), None);
-    }
-
-    #[test]
-    fn one_secret_yields_different_keys_for_different_key_derivation_labels() {
-        assert_ne!(derive("s", "a"), derive("s", "b"));
-        assert_eq!(derive("s", "a"), derive("s", "a"));
+    fn sealed_data_opens_only_unchanged_and_with_an_accepted_secret() {
+        let mut sealed = Secrets::from("old").seal("purpose", b"sid", b"text".into());
+        let mut changing = Secrets::from("new");
+        assert_eq!(changing.open("purpose", b"sid", &sealed), None);
+        changing.previous.push("old".into());
+        let opened = changing.open("purpose", b"sid", &sealed);
+        assert_eq!(opened.as_deref(), Some(&b"text"[..]));
+        assert_eq!(changing.open("other", b"sid", &sealed), None);
+        assert_eq!(changing.open("purpose", b"other", &sealed), None);
+        assert_eq!(changing.open("purpose", b"sid", &sealed[..5]), None);
+        sealed[NONCE_LEN] ^= 1;
+        assert_eq!(changing.open("purpose", b"sid", &sealed), None);
     }
 }

@@ -58,21 +58,21 @@ pub struct Takeover {
 }
 
 impl Takeover {
-    /// Creates the takeover state with no checkpoints. `secret` is the cluster secret, from which
-    /// the checkpoint encryption keys derive.
+    /// Creates the takeover state with no checkpoints. The keys that encrypt checkpoints derive from
+    /// `secrets`.
     #[must_use]
     pub fn new(
         node: NodeId,
         group: Group,
         hub: Hub,
-        secret: String,
+        secrets: crate::secret::Secrets,
         history: History,
     ) -> Arc<Self> {
         Arc::new(Self {
             node,
             group,
             hub,
-            cipher: SnapshotCipher::new(secret),
+            cipher: SnapshotCipher::new(secrets),
             enforcers: Enforcers::default(),
             store: Store::new(node),
             floating_ips: Default::default(),

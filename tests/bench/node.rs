@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
 use flotilla_model::command::{Command, CreateRoom};
 use flotilla_model::id::{NodeId, RequestId, RoomName, RoomSid};
 use flotilla_model::room::RoomOptions;
-use flotilla_raft::{Channels, ChannelsConfig, Group, GroupConfig, Groups, ProposeError};
+use flotilla_raft::{Channels, Group, GroupConfig, Groups, ProposeError, Tls};
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::service::Routes;
@@ -36,11 +37,18 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn serve(arguments: Arguments) -> Result<()> {
-    let channels = Channels::new(ChannelsConfig::new("benchmark"));
+    let channels = Channels::new(Tls::from_secrets("benchmark", &[]));
     let config = GroupConfig::new(NodeId(arguments.id), &arguments.cluster, &arguments.data);
     let group = Group::start(config, channels.clone()).await?;
     let listener = TcpListener::bind(&arguments.cluster).await?;
-    let routes = Groups::from(group.clone()).routes(&channels);
+    let routes = Groups::from(group.clone()).routes();
+    let mut autopilot = Autopilot::new(AutopilotConfig {
+        voters: 3,
+        replace_after: std::time::Duration::from_secs(30),
+        remove_after: None,
+    });
+    let decide = move |now, members: &_, state: &_| autopilot.decide(now, members, state);
+    tokio::spawn(group.clone().run_autopilot(decide));
     tokio::spawn(async move {
         let ended = channels
             .serve(listener, routes, std::future::pending())

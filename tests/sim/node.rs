@@ -492,6 +492,7 @@ fn record(id: u64, boot: BootId) -> Record {
         formats: FORMATS,
         returns: 0,
         floating_ips: Vec::new(),
+        zone: None,
     }
 }
 

@@ -19,6 +19,7 @@ const NODE: &[&str] = &[
     "shard",
     "inbox",
     "data_dir",
+    "backup",
     "mesh",
     "telemetry",
     "peers",

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
-use flotilla_raft::{Channels, ChannelsConfig, Group, GroupConfig, ProposeError, ReadError, Role};
+use flotilla_raft::{Channels, Group, GroupConfig, ProposeError, ReadError, Role, Tls};
 use futures_util::FutureExt;
 use tracing::Subscriber;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
@@ -210,8 +210,8 @@ async fn leader_transfers_leadership_on_shutdown() {
         .expect("applied");
     cluster.stop(leader).await;
     // Leadership was transferred, so a new leader exists without an election timeout.
-    let next = cluster.any().group.status();
-    assert!(next.leader.is_some_and(|id| id.0 != leader), "{next:?}");
+    let roles = cluster.nodes.values().map(|node| node.group.status().role);
+    assert_eq!(roles.filter(|role| *role == Role::Leader).count(), 1);
     let written = cluster.any().propose(create("after")).await;
     written.expect("applied");
     cluster.start(leader).await;
@@ -294,7 +294,7 @@ async fn read_without_a_leader_retries_at_a_bounded_rate() {
         config.election = (Duration::from_millis(400), Duration::from_millis(500));
         Group::start(
             config,
-            Channels::new(ChannelsConfig::new("a secret of the tests")),
+            Channels::new(Tls::from_secrets("a secret of the tests", &[])),
         )
     };
     let group = start().await.expect("starts");

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
 use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Reply};
 use flotilla_model::id::{NodeId, RequestId, RoomName, RoomSid};
 use flotilla_model::room::RoomOptions;
 use flotilla_raft::{
-    Channels, ChannelsConfig, Group, GroupConfig, Groups, JoinError, ProposeError, ReadError,
+    Channels, Group, GroupConfig, Groups, JoinError, ProposeError, ReadError, Tls,
 };
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -35,7 +36,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, Node>,
     addresses: BTreeMap<u64, String>,
     pub(crate) settings: fn(&mut GroupConfig),
-    pub(crate) channels: ChannelsConfig,
+    pub(crate) tls: Tls,
+    pub(crate) replace_after: Duration,
 }
 
 impl Cluster {
@@ -50,7 +52,8 @@ impl Cluster {
             nodes: BTreeMap::new(),
             addresses: BTreeMap::new(),
             settings,
-            channels: ChannelsConfig::new("a secret of the tests"),
+            tls: Tls::from_secrets("a secret of the tests", &[]),
+            replace_after: Duration::from_secs(60),
         }
     }
 
@@ -115,8 +118,13 @@ impl Cluster {
         change(&mut config);
         let channels = {
             let _context = runtime.enter();
-            Channels::new(self.channels.clone())
+            Channels::new(self.tls.clone())
         };
+        let mut autopilot = Autopilot::new(AutopilotConfig {
+            voters: 3,
+            replace_after: self.replace_after,
+            remove_after: None,
+        });
         let (stop, stopped) = oneshot::channel::<()>();
         let group = runtime
             .spawn(async move {
@@ -130,7 +138,10 @@ impl Cluster {
                         Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                     }
                 };
-                let routes = Groups::from(group.clone()).routes(&channels);
+                let routes = Groups::from(group.clone()).routes();
+                let decide =
+                    move |now, members: &_, state: &_| autopilot.decide(now, members, state);
+                tokio::spawn(group.clone().run_autopilot(decide));
                 tokio::spawn(async move {
                     let stop = async {
                         let _ = stopped.await;

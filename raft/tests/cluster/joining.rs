@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_model::command::{Command, CreateRoom};
 use flotilla_model::id::NodeId;
-use flotilla_raft::{BootstrapError, ChannelsConfig, GroupConfig, JoinError, ProposeError, Tls};
+use flotilla_raft::{BootstrapError, GroupConfig, JoinError, ProposeError, Tls};
 use flotilla_storage::{Identity, Storage};
 
 use crate::harness::{
@@ -15,11 +15,27 @@ use crate::harness::{
 async fn join_with_a_wrong_cluster_secret_is_refused() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let seeds = [cluster.nodes[&1].address.clone()];
-    cluster.channels = ChannelsConfig::new("another secret");
-    cluster.start(2).await;
-    let error = refused(cluster.nodes[&2].join(&seeds).await);
-    assert!(matches!(error, JoinError::WrongSecret { .. }), "{error}");
-    assert_contains(&error, &["wrong cluster secret", &seeds[0]]);
+    // The second node trusts the first one, which does not trust it.
+    for others in [vec![], vec!["a secret of the tests".to_owned()]] {
+        cluster.tls = Tls::from_secrets("another secret", &others);
+        cluster.start(2).await;
+        let error = refused(cluster.nodes[&2].join(&seeds).await);
+        assert!(matches!(error, JoinError::WrongSecret { .. }), "{error}");
+        assert_contains(&error, &["wrong cluster secret", &seeds[0]]);
+        cluster.kill(2);
+    }
+}
+
+#[tokio::test]
+async fn nodes_with_different_secrets_replicate_if_each_accepts_both() {
+    let mut cluster = Cluster::new(|_| {});
+    cluster.tls = Tls::from_secrets("old", &["new".to_owned()]);
+    cluster.grow(2).await;
+    cluster.tls = Tls::from_secrets("new", &["old".to_owned()]);
+    cluster.start(3).await;
+    let (seeds, third) = ([cluster.nodes[&1].address.clone()], &cluster.nodes[&3]);
+    third.join(&seeds).await.expect("joins");
+    third.propose(create("room")).await.expect("applied");
 }
 
 #[tokio::test]
@@ -284,23 +300,23 @@ async fn restarted_node_updates_its_address_in_the_raft_membership() {
     cluster.await_equal().await;
 }
 
-fn tls(node: &str) -> Option<Tls> {
+fn tls(node: &str) -> Tls {
     let read = |name: &str| {
         let path = format!("{}/tests/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
         std::fs::read_to_string(path).expect("a fixture")
     };
-    Some(Tls {
+    Tls {
         authority: read("authority.pem"),
         certificate: read(&format!("{node}.pem")),
         key: read(&format!("{node}-key.pem")),
         name: "flotilla".to_owned(),
-    })
+    }
 }
 
 #[tokio::test]
 async fn mutual_tls_admits_only_trusted_certificates() {
     let mut cluster = Cluster::new(|_| {});
-    cluster.channels.tls = tls("node");
+    cluster.tls = tls("node");
     cluster.grow(3).await;
     for node in cluster.nodes.values() {
         let name = format!("by-{}", node.id);
@@ -308,9 +324,9 @@ async fn mutual_tls_admits_only_trusted_certificates() {
     }
     cluster.await_equal().await;
     let seeds = [cluster.nodes[&1].address.clone()];
-    // Try to join without a certificate, then with a certificate from an untrusted authority.
-    for untrusted in [None, tls("untrusted")] {
-        cluster.channels.tls = untrusted;
+    // Try to join with a derived certificate, then with one from an untrusted authority.
+    for untrusted in [Tls::from_secrets("a secret", &[]), tls("untrusted")] {
+        cluster.tls = untrusted;
         cluster.start(4).await;
         let group = cluster.nodes[&4].group.clone();
         let seeds = seeds.clone();

@@ -6,5 +6,6 @@ mod failure;
 mod feed;
 mod harness;
 mod joining;
+mod recovery;
 mod replication;
 mod voters;

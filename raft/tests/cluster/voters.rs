@@ -11,10 +11,9 @@ use crate::harness::{
 
 #[tokio::test]
 async fn a_dead_voter_is_replaced_by_a_live_learner() {
-    let mut cluster = Cluster::of(4, |config| {
-        config.replace_dead_after = Duration::from_millis(1500);
-    })
-    .await;
+    let mut cluster = Cluster::new(|_| {});
+    cluster.replace_after = Duration::from_millis(1500);
+    cluster.grow(4).await;
     let leader = cluster.leader().await;
     let all = voters(&cluster.nodes[&leader]);
     let learner = (1..=4).find(|id| !all.contains(id)).expect("four nodes");
@@ -41,10 +40,9 @@ async fn a_dead_voter_is_replaced_by_a_live_learner() {
 
 #[tokio::test]
 async fn dead_voter_is_kept_when_no_learner_can_replace_it() {
-    let mut cluster = Cluster::of(3, |config| {
-        config.replace_dead_after = Duration::from_millis(300);
-    })
-    .await;
+    let mut cluster = Cluster::new(|_| {});
+    cluster.replace_after = Duration::from_millis(300);
+    cluster.grow(3).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
     let leader = &cluster.nodes[&cluster.leader().await];

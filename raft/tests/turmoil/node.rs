@@ -9,10 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
 use flotilla_model::id::{NodeId, Revision};
-use flotilla_raft::{
-    Channels, ChannelsConfig, Clock, FeedError, Group, GroupConfig, Groups, JoinError,
-};
+use flotilla_raft::{Channels, Clock, FeedError, Group, GroupConfig, Groups, JoinError};
 use flotilla_storage::simulation::SimulatedDisk;
 use flotilla_storage::{Identity, Storage};
 
@@ -81,10 +80,8 @@ impl Shared {
 
     fn config(&self, node: u64) -> GroupConfig {
         let mut config = GroupConfig::new(NodeId(node), address(node), "data");
-        config.voters_target = self.plan.voters;
         config.snapshot_entries = self.plan.snapshot_entries;
         config.retained_entries = self.plan.retained_entries;
-        config.replace_dead_after = Duration::from_secs(3);
         config.snapshot_timeout = Duration::from_secs(10);
         config.propose_timeout = Duration::from_secs(2);
         config.read_timeout = Duration::from_secs(2);
@@ -131,9 +128,9 @@ async fn start(shared: &Arc<Shared>, node: u64) -> anyhow::Result<Group> {
     };
     let storage = Storage::open_simulated("data", &shared.disks[&node], identity)
         .context("cannot open storage")?;
-    let channels = Channels::with_dialer(ChannelsConfig::new("a secret of the tests"), dialer());
+    let channels = Channels::with_dialer(dialer());
     let group = Group::start_in(storage, shared.config(node), channels.clone()).await?;
-    let routes = Groups::from(group.clone()).routes(&channels);
+    let routes = Groups::from(group.clone()).routes();
     let connections = incoming().await?;
     tokio::spawn(async move {
         let never = std::future::pending();
@@ -142,6 +139,13 @@ async fn start(shared: &Arc<Shared>, node: u64) -> anyhow::Result<Group> {
             panic!("the cluster port is not served: {error}");
         }
     });
+    let mut autopilot = Autopilot::new(AutopilotConfig {
+        voters: shared.plan.voters,
+        replace_after: Duration::from_secs(3),
+        remove_after: None,
+    });
+    let decide = move |now, members: &_, state: &_| autopilot.decide(now, members, state);
+    tokio::spawn(group.clone().run_autopilot(decide));
     tokio::spawn(join_cluster(Arc::clone(shared), node, group.clone()));
     Ok(group)
 }

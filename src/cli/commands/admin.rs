@@ -281,6 +281,11 @@ pub(crate) async fn run(mut args: AdminArgs) -> anyhow::Result<()> {
 }
 
 /// Creates a client for the node at `--address`.
+/// Returns the bytes of a backup file from the node that `args` names.
+pub(super) async fn download_backup(args: &AdminArgs) -> anyhow::Result<Vec<u8>> {
+    client(args)?.backup().await
+}
+
 fn client(args: &AdminArgs) -> anyhow::Result<Client> {
     let tls = TlsFiles {
         authority: args.ca_file.clone(),

@@ -1,4 +1,4 @@
-//! `flotilla cluster`: bootstrap, join, status and node removal.
+//! `flotilla cluster`: bootstrap, join, status, node removal and disaster recovery.
 
 use anyhow::bail;
 use clap::{Args, Parser, Subcommand};
@@ -6,7 +6,7 @@ use flotilla_config::Config;
 use flotilla_node::telemetry;
 
 use super::admin::AdminArgs;
-use super::{ConfigArgs, print, runtime};
+use super::{ConfigArgs, print, recovery, runtime};
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
@@ -17,8 +17,16 @@ pub(super) enum ClusterCommand {
     Join(JoinArgs),
     /// Show the leader and voters, as seen by the configured node.
     Status(StatusArgs),
-    /// Remove a node permanently from the Raft group and move its participants.
+    /// Remove a stopped node from the Raft group and move its participants. A node that still runs
+    /// joins again.
     Remove(RemoveArgs),
+    /// Write the region's state to a new file. The configured node must be running.
+    Backup(recovery::FileArgs),
+    /// Make this stopped node the only voter of its region, with the state of a backup.
+    Restore(recovery::FileArgs),
+    /// Make this stopped node the only voter of its region, after the other voters have lost their
+    /// data.
+    Recover(ConfigArgs),
 }
 
 #[derive(Args)]
@@ -56,10 +64,14 @@ struct Admin {
 
 /// Runs `flotilla admin` with the arguments `words` against the configured node.
 pub(super) fn administer(config: &Config, words: &[&str]) -> anyhow::Result<()> {
-    let line = ["flotilla"].iter().chain(words);
-    let mut admin = Admin::try_parse_from(line)?;
+    runtime()?.block_on(super::admin::run(admin_args(config, words)?))
+}
+
+/// Returns the arguments `words` of `flotilla admin`, directed to the configured node.
+pub(super) fn admin_args(config: &Config, words: &[&str]) -> anyhow::Result<AdminArgs> {
+    let mut admin = Admin::try_parse_from(["flotilla"].iter().chain(words))?;
     admin.args.direct_to(config);
-    runtime()?.block_on(super::admin::run(admin.args))
+    Ok(admin.args)
 }
 
 pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
@@ -77,6 +89,9 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
             let config = args.config.load(&[])?;
             administer(&config, &["remove-node", &args.node.to_string()])
         }
+        ClusterCommand::Backup(args) => recovery::backup(&args),
+        ClusterCommand::Restore(args) => recovery::restore(&args),
+        ClusterCommand::Recover(args) => recovery::recover(&args),
         ClusterCommand::Init(args) => {
             let config = args.load(&[])?;
             telemetry::start_logging("warn", false)?;

@@ -103,7 +103,7 @@ impl Bench {
             boot: BootId(1),
             shard: 0,
             counters_from: 0,
-            relay_secret: [1; 32],
+            relay_secrets: [1; 32].into(),
             seed: [2; 32],
         };
         let mut router = Router::new(start, config);

@@ -27,6 +27,7 @@ use crate::index::{IdMap, IdSet};
 use crate::parameters::{ReceiveSection, SendSection};
 use crate::peer::snapshot::path::{STREAMS_MAX, SentStream};
 use crate::receive::demux::Section;
+use crate::relay::keys::RelaySecrets;
 use crate::relay::link::{Link, Local};
 use crate::relay::message::write_proxied;
 use crate::relay::proxy::ProxyHeader;
@@ -59,8 +60,8 @@ pub struct RouterConfig {
     pub boot: BootId,
     /// The shard index. Relay keys are derived from it, so that two shards never share a key.
     pub shard: u16,
-    /// Secret shared by the cluster's nodes, from which relay keys are derived.
-    pub relay_secret: [u8; 32],
+    /// The secrets from which relay keys are derived.
+    pub relay_secrets: RelaySecrets,
     /// Initial nonce counter for relay packets. After a router restart, it must exceed every
     /// counter that this shard has used in this process. Otherwise receivers reject the packets as
     /// replays.
@@ -507,14 +508,12 @@ impl Router {
         let local = Local {
             end: self.local_end(),
             shard: self.config.shard,
-            secret: &self.config.relay_secret,
+            secrets: &self.config.relay_secrets,
         };
         let link = Link::new(now, local.towards(node), node, boot, address, counter);
-        let tag = link.tag();
-        if let Some(before) = self.links.insert(node, link) {
-            self.tags.remove(&before.tag());
-        }
-        self.tags.insert(tag, node);
+        self.tags.retain(|_, linked| *linked != node);
+        self.tags.extend(link.tags().map(|tag| (tag, node)));
+        self.links.insert(node, link);
         self.renew_detours(now, node);
         self.restart_relays(now, node);
         self.timers.run_soon();

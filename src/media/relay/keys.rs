@@ -23,6 +23,34 @@ pub const HEAD_LEN: usize = 13;
 /// Length of the authentication tag in bytes.
 pub const TAG_LEN: usize = 16;
 
+/// The secrets from which a node derives its relay keys.
+#[derive(Clone)]
+pub struct RelaySecrets {
+    /// The secret of the packets that this node sends.
+    pub current: [u8; 32],
+    /// Further secrets that this node accepts while the cluster's secret changes.
+    pub previous: Vec<[u8; 32]>,
+}
+
+impl RelaySecrets {
+    pub(super) fn accepted(&self) -> impl Iterator<Item = &[u8; 32]> {
+        [&self.current].into_iter().chain(&self.previous)
+    }
+}
+
+impl std::fmt::Debug for RelaySecrets {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("RelaySecrets(…)")
+    }
+}
+
+impl From<[u8; 32]> for RelaySecrets {
+    fn from(current: [u8; 32]) -> Self {
+        let previous = Vec::new();
+        Self { current, previous }
+    }
+}
+
 /// The identity of the node at one end of a relay link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkEnd {

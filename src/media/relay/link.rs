@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::{BootId, NodeId};
 
 use crate::discard::Discard;
-use crate::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN};
+use crate::relay::keys::{self, DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN};
 use crate::relay::message;
 use crate::relay::transit::Detour;
 use crate::wire::Wire;
@@ -27,8 +27,8 @@ pub struct Local<'a> {
     pub end: LinkEnd,
     /// The local shard's index.
     pub shard: u16,
-    /// The cluster's relay secret.
-    pub secret: &'a [u8; 32],
+    /// The cluster's relay secrets.
+    pub secrets: &'a keys::RelaySecrets,
 }
 
 /// The highest id of a real node. Higher values are pseudo node ids for this node's own shards (see
@@ -70,7 +70,8 @@ pub struct Link {
     /// Number of relay packets received on this link that passed authentication.
     pub packets_received: u64,
     sealing: DirectionKey,
-    opening: DirectionKey,
+    /// One key for each accepted secret.
+    opening: Vec<DirectionKey>,
     counter: u64,
     replay: ReplayWindow,
     first_received: Option<u64>,
@@ -101,8 +102,10 @@ impl Link {
             detour: None,
             packets_sent: 0,
             packets_received: 0,
-            sealing: DirectionKey::derive(local.secret, local.shard, local.end, remote),
-            opening: DirectionKey::derive(local.secret, local.shard, remote, local.end),
+            sealing: DirectionKey::derive(&local.secrets.current, local.shard, local.end, remote),
+            opening: (local.secrets.accepted())
+                .map(|secret| DirectionKey::derive(secret, local.shard, remote, local.end))
+                .collect(),
             counter,
             replay: ReplayWindow::default(),
             first_received: None,
@@ -113,10 +116,9 @@ impl Link {
         }
     }
 
-    /// Returns the key identifier of incoming packets.
-    #[must_use]
-    pub fn tag(&self) -> u32 {
-        self.opening.tag
+    /// Returns the key identifiers that incoming packets may have.
+    pub fn tags(&self) -> impl Iterator<Item = u32> {
+        self.opening.iter().map(|key| key.tag)
     }
 
     /// Returns the smoothed RTT, or a default before the first measurement.
@@ -184,7 +186,9 @@ impl Link {
     /// # Errors
     /// `Unauthenticated` or `Replayed`.
     pub fn open<'a>(&mut self, packet: &'a mut [u8]) -> Result<&'a [u8], Discard> {
-        let (counter, plain) = self.opening.open(packet)?;
+        let (tag, _) = keys::head(packet)?;
+        let key = self.opening.iter().find(|key| key.tag == tag);
+        let (counter, plain) = key.ok_or(Discard::Unauthenticated)?.open(packet)?;
         self.replay.accept(counter)?;
         self.first_received = Some(
             self.first_received

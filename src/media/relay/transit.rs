@@ -16,7 +16,7 @@ use flotilla_model::id::{BootId, NodeId};
 use ring::aead::Aad;
 
 use crate::discard::Discard;
-use crate::relay::keys::{self, LinkEnd, ReplayWindow, SaltedKey, TAG_LEN};
+use crate::relay::keys::{self, LinkEnd, RelaySecrets, ReplayWindow, SaltedKey, TAG_LEN};
 
 /// First byte of a transit packet, which wraps a relay packet for forwarding by a third node.
 pub const FIRST_BYTE: u8 = 0xc2;
@@ -127,7 +127,8 @@ impl Detour {
 pub struct TransitKey {
     /// The source node's process incarnation, from which the key was derived.
     pub boot: BootId,
-    key: SaltedKey,
+    /// One key for each accepted secret.
+    keys: Vec<SaltedKey>,
     replay: ReplayWindow,
 }
 
@@ -136,7 +137,7 @@ impl TransitKey {
     /// `target`.
     #[must_use]
     pub fn new(
-        secret: &[u8; 32],
+        secrets: &RelaySecrets,
         shard: u16,
         from: LinkEnd,
         local: LinkEnd,
@@ -144,7 +145,9 @@ impl TransitKey {
     ) -> Self {
         Self {
             boot: from.boot,
-            key: derive_transit_key(secret, shard, from, local, target),
+            keys: (secrets.accepted())
+                .map(|secret| derive_transit_key(secret, shard, from, local, target))
+                .collect(),
             replay: ReplayWindow::default(),
         }
     }
@@ -157,10 +160,14 @@ impl TransitKey {
         let (_, counter) = head(packet)?;
         let end = packet.len() - TAG_LEN;
         let (authenticated, tag) = packet.split_at_mut(end);
-        self.key
-            .key
-            .open_in_place(self.key.nonce(counter), Aad::from(&*authenticated), tag)
-            .map_err(|_| Discard::Unauthenticated)?;
+        // The tag covers no ciphertext, so a failed attempt changes no byte.
+        let mut opens = |key: &SaltedKey| {
+            let aad = Aad::from(&*authenticated);
+            key.key.open_in_place(key.nonce(counter), aad, tag).is_ok()
+        };
+        if !self.keys.iter().any(&mut opens) {
+            return Err(Discard::Unauthenticated);
+        }
         self.replay.accept(counter)?;
         Ok(&authenticated[HEAD_LEN..])
     }
@@ -234,7 +241,11 @@ mod tests {
     #[test]
     fn replayed_detour_packet_is_rejected() {
         let mut packet = wrapped(&mut detour());
-        let mut transit_key = TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
+        let secrets = RelaySecrets {
+            current: [4; 32],
+            previous: vec![SECRET],
+        };
+        let mut transit_key = TransitKey::new(&secrets, 0, end(1, 10), end(2, 20), NodeId(3));
         let header = TransitHeader {
             from: NodeId(1),
             target: NodeId(3),
@@ -247,18 +258,18 @@ mod tests {
     #[test]
     fn detour_packet_with_a_flipped_bit_or_wrong_key_is_rejected() {
         let packet = wrapped(&mut detour());
-        let transit_key = || TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(3));
+        let transit_key = || TransitKey::new(&SECRET.into(), 0, end(1, 10), end(2, 20), NodeId(3));
         for bit in 0..packet.len() * 8 {
             let mut bad = packet.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(transit_key().open(&mut bad).is_err(), "bit {bit}");
         }
         for other in [
-            TransitKey::new(&[4; 32], 0, end(1, 10), end(2, 20), NodeId(3)),
-            TransitKey::new(&SECRET, 1, end(1, 10), end(2, 20), NodeId(3)),
-            TransitKey::new(&SECRET, 0, end(1, 11), end(2, 20), NodeId(3)),
-            TransitKey::new(&SECRET, 0, end(1, 10), end(2, 21), NodeId(3)),
-            TransitKey::new(&SECRET, 0, end(1, 10), end(2, 20), NodeId(4)),
+            TransitKey::new(&[4; 32].into(), 0, end(1, 10), end(2, 20), NodeId(3)),
+            TransitKey::new(&SECRET.into(), 1, end(1, 10), end(2, 20), NodeId(3)),
+            TransitKey::new(&SECRET.into(), 0, end(1, 11), end(2, 20), NodeId(3)),
+            TransitKey::new(&SECRET.into(), 0, end(1, 10), end(2, 21), NodeId(3)),
+            TransitKey::new(&SECRET.into(), 0, end(1, 10), end(2, 20), NodeId(4)),
         ] {
             let mut other = other;
             let mut packet = packet.clone();

@@ -33,6 +33,7 @@ impl State {
         ] {
             limit::check_name("bytes of a node's address", text)?;
         }
+        limit::check_name("bytes of a zone", node.zone.as_deref().unwrap_or("none"))?;
         limit::check("shards", node.relay_addresses.len(), limit::SHARDS_MAX)?;
         limit::check(
             "floating IPs",

@@ -99,6 +99,8 @@ pub struct AdminContext {
     pub is_starting: Arc<AtomicBool>,
     /// The state of this node's relay links.
     pub relay_health: RelayHealth,
+    /// What a backup records besides the replicated state.
+    pub backup_source: crate::backup::Source,
 }
 
 /// Authentication settings of the admin port.

@@ -36,7 +36,7 @@ pub async fn register(group: &Group, record: Node) -> anyhow::Result<()> {
                 if warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
                     warned_at = Some(Instant::now());
                     warn!(%reason, "this node cannot register in the log yet: start a majority of the voters; \
-                        if this node was removed, empty its data directory");
+                        if their data is lost, see docs/runbook.md");
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }

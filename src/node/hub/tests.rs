@@ -9,7 +9,7 @@ use flotilla_model::command::{Command, LoggedCommand, Rehome};
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Identity, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_raft::{Channels, ChannelsConfig};
+use flotilla_raft::{Channels, Tls};
 use flotilla_signal::data::{Cache, CachedMessage};
 use flotilla_signal::media::Channel;
 
@@ -41,7 +41,7 @@ impl World {
             cluster_id: String::new(),
             config_hash: [0; 32],
         };
-        let channels = Channels::new(ChannelsConfig::new("secret"));
+        let channels = Channels::new(Tls::from_secrets("secret", &[]));
         let mesh = Mesh::new(own, channels, metrics.clone());
         let mut world = Self {
             hub: Hub::new(NodeId(1), mesh, metrics),

@@ -1,8 +1,8 @@
 //! Enrollment: checks that a starting node is compatible with the cluster.
 //!
-//! A node enrolls before joining, with a new or an existing data directory. It authenticates with
-//! the cluster secret and presents its configuration hash and wall clock. It receives the cluster
-//! id and the DTLS certificate, encrypted with a key derived from the secret.
+//! A node enrolls before joining, with a new or an existing data directory. It presents its
+//! configuration hash and wall clock. It receives the cluster id and
+//! the DTLS certificate, encrypted with a key derived from the secret.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::proto::mesh_client::MeshClient;
 use super::proto::{EnrollReply, EnrollRequest};
 use super::{Mesh, VERSION};
 use crate::clock::wall_clock_ms;
-use crate::secret;
+use crate::secret::{self, Secrets};
 
 /// How long a node must be unresponsive before a node at another address may enroll with the same
 /// id.
@@ -208,6 +208,7 @@ impl Enrollment {
         }
         // Reject the node id if a live node at another address already uses it.
         if let Some(known) = state.node(node)
+            && !known.state.is_lost()
             && known.cluster_address != request.address
             && known.boot != BootId(request.boot)
             && self.mesh.is_alive(node, NODE_ID_REUSE_AFTER)
@@ -282,7 +283,7 @@ pub enum EnrollError {
         reason: String,
     },
     /// The certificate in the response cannot be decrypted.
-    #[error("{seed} sent a certificate that this node's cluster.secret does not open")]
+    #[error("{seed} has another cluster secret: give all nodes the same cluster.secret")]
     Sealed {
         /// Address of the seed.
         seed: String,
@@ -310,7 +311,7 @@ pub struct Enrolled {
 /// Fails if that seed rejects the request, or if no seed responds.
 pub async fn enroll(
     channels: &Channels,
-    secret: &str,
+    secrets: &Secrets,
     seeds: &[String],
     request: &EnrollRequest,
 ) -> Result<Enrolled, EnrollError> {
@@ -343,7 +344,8 @@ pub async fn enroll(
                     let (seed, reason) = (seed.clone(), refusal.to_string());
                     return Err(EnrollError::Refused { seed, reason });
                 }
-                let certificate = secret::open(secret, &reply.sealed_certificate)
+                let certificate = secrets
+                    .open(secret::CERTIFICATE, &[], &reply.sealed_certificate)
                     .ok_or_else(|| EnrollError::Sealed { seed: seed.clone() })?;
                 return Ok(Enrolled {
                     cluster_id: reply.cluster_id,

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use flotilla_control::liveness::table::{HealthFault, IDLE_GRACE};
 use flotilla_model::State;
-use flotilla_raft::ChannelsConfig;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -14,7 +13,7 @@ use super::proto::mesh_client::MeshClient;
 use super::proto::mesh_server::MeshServer;
 use super::proto::{Data, EnrollRequest, IndirectPingRequest};
 use super::*;
-use crate::secret;
+use crate::secret::{self, Secrets};
 
 const SECRET: &str = "a secret for tests";
 const SKEW: Duration = Duration::from_secs(5);
@@ -40,7 +39,7 @@ struct TestNode {
 }
 
 fn channels(secret: &str) -> Channels {
-    Channels::new(ChannelsConfig::new(secret))
+    Channels::new(Secrets::from(secret).tls())
 }
 
 fn own(node: u64) -> LocalNode {
@@ -83,7 +82,11 @@ impl TestNode {
                     cluster_id: "C_1".into(),
                     config_hash: [7; 32],
                     clock_skew_max: SKEW,
-                    sealed_certificate: secret::seal(SECRET, b"PEM"),
+                    sealed_certificate: Secrets::from(SECRET).seal(
+                        secret::CERTIFICATE,
+                        &[],
+                        b"PEM".into(),
+                    ),
                     state: Box::new(|| Arc::new(State::default())),
                     mesh,
                 },
@@ -115,7 +118,7 @@ impl TestNode {
         self.address = listener.local_addr().expect("bound").to_string();
         let listener = listener.into_std().expect("a socket");
         let server = MeshServer::new(self.service.clone());
-        let routes = tonic::service::Routes::new(self.channels.guard(server));
+        let routes = tonic::service::Routes::new(server);
         let channels = self.channels.clone();
         // Run the server on its own runtime. Dropping the runtime then breaks all open streams, as
         // a process exit would.
@@ -476,7 +479,7 @@ fn request() -> EnrollRequest {
 async fn node_joining_the_cluster_receives_the_cluster_id_and_certificate() {
     let side = TestNode::new(2).await;
     let seeds = ["127.0.0.1:1".to_owned(), side.address.clone()];
-    let enrolled = enroll::enroll(&channels(SECRET), SECRET, &seeds, &request())
+    let enrolled = enroll::enroll(&channels(SECRET), &SECRET.into(), &seeds, &request())
         .await
         .expect("enrolled");
     assert_eq!(enrolled.cluster_id, "C_1");
@@ -488,7 +491,7 @@ async fn cluster_join_error_reports_a_wrong_secret_cluster_or_config_or_a_duplic
     let side = TestNode::new(2).await;
     let seeds = [side.address.clone()];
     let refused = async |request: EnrollRequest, secret: &'static str| {
-        enroll::enroll(&channels(secret), secret, &seeds, &request)
+        enroll::enroll(&channels(secret), &secret.into(), &seeds, &request)
             .await
             .expect_err("refused")
             .to_string()
@@ -513,7 +516,7 @@ async fn cluster_join_error_reports_a_wrong_secret_cluster_or_config_or_a_duplic
 #[tokio::test]
 async fn enrollment_error_lists_the_unreachable_seeds() {
     let seeds = ["127.0.0.1:1".to_owned()];
-    let error = enroll::enroll(&channels(SECRET), SECRET, &seeds, &request())
+    let error = enroll::enroll(&channels(SECRET), &SECRET.into(), &seeds, &request())
         .await
         .expect_err("the seed is unreachable");
     assert!(matches!(error, EnrollError::Unreachable { .. }));
@@ -529,7 +532,7 @@ async fn node_with_an_older_protocol_version_can_neither_enroll_nor_connect() {
         mesh_version: 0,
         ..request()
     };
-    let result = enroll::enroll(&channels, SECRET, &seeds, &old).await;
+    let result = enroll::enroll(&channels, &SECRET.into(), &seeds, &old).await;
     let error = result.expect_err("enrollment is rejected").to_string();
     assert!(error.contains(&expected), "{error}");
 

@@ -1,7 +1,7 @@
 //! Tunnels connections through a third node while the direct link is down.
 //!
 //! The caller streams its bytes to the third node, which forwards them over TCP to the target's
-//! cluster port. With `cluster.tls`, the bytes are encrypted end to end. The caller names the
+//! cluster port. TLS encrypts the bytes end to end. The caller names the
 //! target by node id, so a tunnel can reach only cluster members.
 
 use std::future::Future;

@@ -143,6 +143,11 @@ pub(super) fn serve_admin(
         takeovers: member.takeover.history.clone(),
         is_starting: start.is_starting.clone(),
         relay_health: shards.relay_health().clone(),
+        backup_source: crate::backup::Source {
+            cluster_name: start.config.cluster.name.clone(),
+            region: start.config.region.clone(),
+            sealed_certificate: member.sealed_certificate.clone(),
+        },
     };
     let access = admin_access(&start.config)?;
     let (stop, stopped) = oneshot::channel::<()>();

@@ -13,7 +13,6 @@ use flotilla_net::udp::{Socket, Waker};
 use tokio::sync::mpsc;
 
 use super::{Member, Start};
-use crate::secret;
 use crate::shard::{ShardCommand, ShardEvent, Shards};
 
 /// Maximum time to withhold a SACK while a client's reliable message is replicated to other nodes.
@@ -52,7 +51,7 @@ impl Media {
         let mut engine = EngineConfig::new(
             start.id,
             start.boot,
-            secret::derive(&member.secret, "media relays"),
+            member.secrets.relays(),
             member.certificate.clone(),
             addresses
                 .candidates

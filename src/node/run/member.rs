@@ -8,18 +8,22 @@ use anyhow::Context as _;
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::from_fn;
+use flotilla_config::ClusterConfig;
+use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::command::Command;
 use flotilla_net::tcp::{Port, admit_callers};
-use flotilla_raft::{Channels, Group, Groups};
+use flotilla_raft::{Channels, Group, Groups, Mismatch};
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 use tonic::service::Routes;
+use tracing::warn;
 
-use super::discovery::{Discovery, follow_seeds};
+use super::discovery::{Discovery, follow_seeds, resolve_seeds};
 use super::membership::Membership;
 use super::starting::LateRoutes;
-use super::{BootstrapMode, Start, Tasks, channels, halted, start_group};
+use super::{BootstrapMode, Restart, Start, Tasks, channels, halted, start_group};
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
 use crate::data_dir::DataDir;
@@ -33,7 +37,7 @@ use crate::mesh::proto::viewers_server::ViewersServer;
 use crate::mesh::{INBOUND_MAX, Inbound, LocalHealth, LocalNode, Mesh, MeshService, ServiceConfig};
 use crate::regions::Remote;
 use crate::regions::service::RegionService;
-use crate::secret;
+use crate::secret::{self, Secrets};
 use crate::shard::paths::PathService;
 use crate::takeover::Takeover;
 use crate::takeover::history::History;
@@ -50,7 +54,8 @@ pub(super) struct Member {
     pub(super) audience: Audience,
     pub(super) paths: PathService,
     pub(super) local_health: LocalHealth,
-    pub(super) secret: String,
+    pub(super) secrets: Secrets,
+    pub(super) sealed_certificate: Vec<u8>,
     pub(super) certificate: Arc<Certificate>,
     /// The command that tells a new region about the existing regions. Set only if this node
     /// bootstrapped the new region.
@@ -60,13 +65,17 @@ pub(super) struct Member {
 
 impl Member {
     /// Bootstraps, joins or reopens the Raft group. Also returns the receiver for messages from
-    /// other nodes.
+    /// other nodes, and a future that ends if the data directory turns out to be obsolete.
     pub(super) async fn join(
         start: &Start,
         bootstrap: BootstrapMode,
         port: Port,
         tasks: &mut Tasks,
-    ) -> anyhow::Result<(Self, mpsc::Receiver<Inbound>)> {
+    ) -> anyhow::Result<(
+        Self,
+        mpsc::Receiver<Inbound>,
+        BoxFuture<'static, anyhow::Error>,
+    )> {
         let Start {
             config,
             addresses,
@@ -74,9 +83,12 @@ impl Member {
             ..
         } = start;
         let (id, boot) = (start.id, start.boot);
-        let secret = super::secret(config)?;
-        let channels = channels(config, &secret)?;
+        let secrets = Secrets::of(config)?;
+        let channels = channels(config, &secrets)?;
         let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+        if let Some(path) = data.set_aside_if_obsolete()? {
+            warn!(path = %path.display(), "the previous log is set aside; delete it once the cluster is healthy");
+        }
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
         let (discovery, routes) = (
@@ -93,12 +105,21 @@ impl Member {
             discovery: &discovery,
             activity: &start.activity,
             address: &addresses.cluster,
-            secret: &secret,
+            secrets: &secrets,
             channels: &channels,
             data: &data,
             group: &group,
         };
         let joined = member.prepare(bootstrap).await?;
+        if group.is_initialized() {
+            start.set_activity("it compares its data directory with the other nodes");
+            let seeds = resolve_seeds(&data.seeds_with(&config.seeds)).await;
+            if let Err(mismatch) = group.verify_at_start(seeds).await {
+                return Err(mark_obsolete(&mut data, &group, mismatch));
+            }
+        }
+        let pem = joined.certificate.clone().into_bytes();
+        let sealed_certificate = secrets.seal(secret::CERTIFICATE, &[], pem);
         let certificate = Certificate::from_pem(&joined.certificate)
             .context("dtls.pem in the data directory must hold a certificate and its ECDSA P-256 key as PKCS#8")?;
 
@@ -117,7 +138,7 @@ impl Member {
         let local_health = LocalHealth::default();
         let hub = Hub::new(id, mesh.clone(), metrics.clone());
         let history = History::new(id, metrics.clone());
-        let takeover = Takeover::new(id, group.clone(), hub.clone(), secret.clone(), history);
+        let takeover = Takeover::new(id, group.clone(), hub.clone(), secrets.clone(), history);
         let (inbound, arriving) = mpsc::channel(INBOUND_MAX);
         let enrollment = Enrollment {
             node: id,
@@ -129,7 +150,7 @@ impl Member {
             config_hash: own.config_hash,
             settings: config.cluster.describe(),
             clock_skew_max: config.cluster.clock_skew_max,
-            sealed_certificate: secret::seal(&secret, joined.certificate.as_bytes()),
+            sealed_certificate: sealed_certificate.clone(),
             state: Box::new({
                 let group = group.clone();
                 move || group.state()
@@ -153,13 +174,14 @@ impl Member {
         let paths = PathService::new(id, mesh.clone());
         let audience = Audience::new(id, group.clone(), hub.clone(), metrics.clone());
         let services = (service, paths.clone(), ViewerService(audience.clone()));
-        routes.set(cluster_routes(&channels, remote, services));
+        routes.set(cluster_routes(remote, services));
         start.set_activity("it joins the Raft group");
         tokio::select! {
             joined = member.join(&joined) => joined?,
             reason = group.stopped() => return Err(halted(&reason)),
         }
         data.set_region(&config.region)?;
+        tokio::spawn(autopilot(group.clone(), &config.cluster));
         let certificate = Arc::new(certificate);
         let member = Self {
             group,
@@ -169,27 +191,52 @@ impl Member {
             audience,
             paths,
             local_health,
-            secret,
+            secrets,
+            sealed_certificate,
             certificate,
             introduction: data.introduction()?.map(|entry| entry.command),
             stop_cluster_port,
         };
-        Ok((member, arriving))
+        let obsolete = watch_data(data, member.group.clone(), config.seeds.clone());
+        Ok((member, arriving, Box::pin(obsolete)))
+    }
+}
+
+fn autopilot(group: Group, cluster: &ClusterConfig) -> impl Future<Output = ()> + use<> {
+    let mut autopilot = Autopilot::new(AutopilotConfig {
+        voters: cluster.voters.into(),
+        replace_after: cluster.voter_replace_after,
+        remove_after: Some(cluster.node_remove_after).filter(|after| !after.is_zero()),
+    });
+    group.run_autopilot(move |now, membership, state| autopilot.decide(now, membership, state))
+}
+
+/// Waits until the running node turns out to be removed or superseded.
+async fn watch_data(mut data: DataDir, group: Group, seeds: Vec<String>) -> anyhow::Error {
+    let seeds = data.seeds_with(&seeds);
+    let mismatch = group.mismatch(|| resolve_seeds(&seeds)).await;
+    mark_obsolete(&mut data, &group, mismatch)
+}
+
+/// Marks the data directory, so that the next process sets the log aside. Returns [`Restart`].
+fn mark_obsolete(data: &mut DataDir, group: &Group, mismatch: Mismatch) -> anyhow::Error {
+    match data.mark_obsolete(data.seeds_with(&group.peer_addresses())) {
+        Ok(()) => Restart(mismatch).into(),
+        Err(error) => error.into(),
     }
 }
 
 fn cluster_routes(
-    channels: &Channels,
     remote: Remote,
     (service, paths, viewers): (MeshService, PathService, ViewerService),
 ) -> Router {
     let groups = Groups::from(remote.group.clone());
     let regions = RegionsServer::new(RegionService::new(remote));
     let mesh = MeshServer::new(service).max_decoding_message_size(MESH_MESSAGE_MAX);
-    let routes = groups.routes(channels).add_service(channels.guard(mesh));
-    let routes = routes.add_service(channels.guard(regions));
-    let routes = routes.add_service(channels.guard(PathsServer::new(paths)));
-    let routes = routes.add_service(channels.guard(ViewersServer::new(viewers)));
+    let routes = groups.routes().add_service(mesh);
+    let routes = routes.add_service(regions);
+    let routes = routes.add_service(PathsServer::new(paths));
+    let routes = routes.add_service(ViewersServer::new(viewers));
     routes.into_axum_router()
 }
 
@@ -206,7 +253,7 @@ fn serve_cluster_port(
         let response = late.call(request, Duration::ZERO).await;
         response.unwrap_or_else(|| Status::unavailable("the node is in no cluster yet").into_http())
     };
-    let routes = Routes::new(channels.guard(DiscoveryServer::new(discovery)));
+    let routes = Routes::new(DiscoveryServer::new(discovery));
     let routes = routes
         .into_axum_router()
         .fallback(others)

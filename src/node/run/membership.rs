@@ -21,6 +21,7 @@ use crate::data_dir::DataDir;
 use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;
 use crate::mesh::software_version;
+use crate::secret::Secrets;
 
 /// Timeout for the compatibility check that a restarting node requests from another member. A
 /// longer timeout catches more mismatches, but slows a full cluster restart.
@@ -39,7 +40,7 @@ pub(super) struct Membership<'a> {
     /// What the node is doing, for the health checks.
     pub(super) activity: &'a watch::Sender<String>,
     pub(super) address: &'a str,
-    pub(super) secret: &'a str,
+    pub(super) secrets: &'a Secrets,
     pub(super) channels: &'a Channels,
     pub(super) data: &'a DataDir,
     pub(super) group: &'a Group,
@@ -57,7 +58,8 @@ impl Membership<'_> {
     /// Bootstraps a cluster, enrolls at a seed, or restarts as a member.
     pub(super) async fn prepare(&self, bootstrap: BootstrapMode) -> anyhow::Result<Joined> {
         let certificate = self.data.certificate()?;
-        let is_new = !self.group.is_initialized();
+        // Stored seeds show that this node has known a cluster, so it must not bootstrap another.
+        let is_new = !self.group.is_initialized() && self.data.seeds().is_empty();
         let discovers = is_new && self.config.bootstrap_expect.is_some();
         if discovers && let Some((enrolled, seeds)) = self.discover().await? {
             return self.accept(enrolled, seeds);
@@ -69,12 +71,7 @@ impl Membership<'_> {
         if self.group.is_member() {
             return self.restart_as_member(certificate).await;
         }
-        let mut seeds = self.config.seeds.clone();
-        for seed in self.data.seeds() {
-            if !seeds.contains(seed) {
-                seeds.push(seed.clone());
-            }
-        }
+        let seeds = self.data.seeds_with(&self.config.seeds);
         if seeds.is_empty() {
             // This node may have restarted while it was joining the cluster. Its Raft log then
             // already lists the other members.
@@ -174,14 +171,7 @@ impl Membership<'_> {
     /// Checks compatibility with the other members, and restores a missing certificate.
     async fn restart_as_member(&self, certificate: Option<String>) -> anyhow::Result<Joined> {
         let cluster_id = self.group.cluster_id().unwrap_or_default();
-        let others: Vec<String> = self
-            .group
-            .status()
-            .members
-            .into_iter()
-            .filter(|member| member.node.0 != self.config.node_id)
-            .map(|member| member.address)
-            .collect();
+        let others = self.group.peer_addresses();
         if !others.is_empty() {
             match self
                 .enroll_again(&others, &cluster_id, certificate.is_some())
@@ -273,7 +263,7 @@ pub(super) async fn enroll_with_retry(
         let addresses = resolve_seeds(seeds).await;
         match enroll(&addresses).await {
             Err(error) if !is_refusal(&error) && begun.elapsed() < timeout => {
-                info!(%error, "waiting for a seed with a cluster; cluster.bootstrap_expect would form a new one");
+                info!(%error, "waiting for a seed with a cluster");
                 tokio::time::sleep(SEED_RETRY_DELAY).await;
             }
             result => return Ok((result?, addresses)),
@@ -314,7 +304,7 @@ async fn enroll_at(
         cluster_id,
         ..enroll_request(member.config, member.address)
     };
-    Ok(enroll::enroll(member.channels, member.secret, seeds, &request).await?)
+    Ok(enroll::enroll(member.channels, member.secrets, seeds, &request).await?)
 }
 
 pub(super) fn pem(enrolled: &Enrolled) -> anyhow::Result<String> {

@@ -319,6 +319,7 @@ fn record(start: &Start, shards: &Shards) -> NodeRecord {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         formats: FORMATS,
         returns: 0,
+        zone: config.zone.clone(),
         floating_ips: config
             .floating
             .iter()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use flotilla_control::drain;
+use flotilla_control::{autopilot, drain};
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::command::Command;
 use flotilla_signal::session::RESUME_SETTLE;
@@ -24,11 +24,13 @@ const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Time without a Raft leader after which a drain is abandoned, because the other nodes are
 /// presumably stopping too.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a learner to take this node's vote.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for sessions to end at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Stops gracefully: moves clients to other nodes and transfers Raft leadership.
+    /// Stops gracefully: moves clients to other nodes and hands over its vote and leadership.
     pub async fn stop(mut self) {
         info!(node = %self.id, "stopping");
         self.open.store(false, Ordering::Relaxed);
@@ -54,6 +56,7 @@ impl Node {
         // Clients of other nodes may still use this node's TURN server. Keep forwarding their
         // packets while their homes ask them to resume.
         self.wait_for_proxied_paths().await;
+        self.wait_for_handover().await;
         self.group.shutdown().await;
         self.mesh.stop();
         let ports = [self.stop_cluster_port.take(), self.stop_admin_port.take()];
@@ -132,6 +135,30 @@ impl Node {
             took_ms = begun.elapsed().as_millis(),
             "all participants moved to other nodes"
         );
+    }
+
+    /// Waits until the autopilot has given this node's vote to a learner, if there is one.
+    async fn wait_for_handover(&self) {
+        let (begun, target) = (Instant::now(), usize::from(self.config.cluster.voters));
+        let mut leader_seen_at = begun;
+        loop {
+            let (status, (_, voters)) = (self.group.status(), self.group.voters());
+            let state = self.group.state();
+            let waits = autopilot::awaits_handover(self.id, &voters, target, &state);
+            if !self.is_lost() || !(waits || status.changing) {
+                return;
+            }
+            if proposal::can_change(&status) {
+                leader_seen_at = Instant::now();
+            }
+            if begun.elapsed() > HANDOVER_TIMEOUT || leader_seen_at.elapsed() > LEADERLESS_TIMEOUT {
+                warn!(
+                    "no learner has taken this node's vote; check `flotilla cluster status` before you stop another node"
+                );
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     /// Returns true if no other node, in any region, can take over this node's participants.

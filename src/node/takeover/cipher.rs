@@ -4,14 +4,13 @@
 //! The layout is: key rotation period number (8 bytes), random nonce (12), ciphertext, tag. The
 //! associated data binds a snapshot to its type and its participant.
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use bytes::Bytes;
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, Descriptions, decode, encode};
 use flotilla_model::id::ParticipantSid;
 use flotilla_signal::session::SessionSnapshot;
 use minicbor::{Decode, Encode};
 
-use crate::secret;
+use crate::secret::Secrets;
 
 /// Rotation period of the snapshot encryption key, in milliseconds.
 const PERIOD_MS: u64 = 3_600_000;
@@ -37,12 +36,12 @@ impl Snapshot for SessionSnapshot {
 /// Encrypts and decrypts takeover snapshots. The key derives from the cluster secret and rotates
 /// hourly.
 pub(super) struct SnapshotCipher {
-    secret: String,
+    secrets: Secrets,
 }
 
 impl SnapshotCipher {
-    pub(super) const fn new(secret: String) -> Self {
-        Self { secret }
+    pub(super) const fn new(secrets: Secrets) -> Self {
+        Self { secrets }
     }
 
     /// Encodes and encrypts a snapshot. `wall_ms` is the Unix time, which selects the key.
@@ -53,36 +52,31 @@ impl SnapshotCipher {
         wall_ms: u64,
     ) -> Bytes {
         let period = wall_ms / PERIOD_MS;
-        let mut body = encode(snapshot);
-        let nonce = self
-            .key(period)
-            .seal_in_place_append_tag(associated_data::<T>(sid), &mut body)
-            .expect("a snapshot is far below the cipher's limit");
-        let nonce: &[u8; NONCE_LEN] = nonce.as_ref();
-        [&period.to_be_bytes()[..], nonce, &body].concat().into()
+        let associated = associated_data::<T>(sid);
+        let sealed = (self.secrets).seal(&purpose(period), &associated, encode(snapshot));
+        [&period.to_be_bytes()[..], &sealed].concat().into()
     }
 
     /// Decrypts and decodes a snapshot. Returns `None` if the bytes are corrupt, or belong to
     /// another type, participant or cluster.
     pub(super) fn open<T: Snapshot>(&self, sid: &ParticipantSid, sealed: &[u8]) -> Option<T> {
         let (period, rest) = sealed.split_first_chunk()?;
-        let (nonce, body) = rest.split_first_chunk()?;
-        let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
-        let plain = self
-            .key(u64::from_be_bytes(*period))
-            .open_in_place(nonce, associated_data::<T>(sid), &mut body)
-            .ok()?;
-        decode(plain).ok()
-    }
-
-    fn key(&self, period: u64) -> RandomizedNonceKey {
-        let bytes = secret::derive(&self.secret, &format!("sessions {period}"));
-        RandomizedNonceKey::new(&AES_256_GCM, &bytes).expect("the key has the cipher's length")
+        let purpose = purpose(u64::from_be_bytes(*period));
+        decode(
+            &self
+                .secrets
+                .open(&purpose, &associated_data::<T>(sid), rest)?,
+        )
+        .ok()
     }
 }
 
-fn associated_data<T: Snapshot>(sid: &ParticipantSid) -> Aad<Vec<u8>> {
-    Aad::from([&[T::KIND], sid.as_str().as_bytes()].concat())
+fn purpose(period: u64) -> String {
+    format!("sessions {period}")
+}
+
+fn associated_data<T: Snapshot>(sid: &ParticipantSid) -> Vec<u8> {
+    [&[T::KIND], sid.as_str().as_bytes()].concat()
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! injected bugs.
 
 mod audience;
+mod autopilot;
 mod bootstrap;
 mod regions;
 mod regressions;

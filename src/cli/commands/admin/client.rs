@@ -346,6 +346,16 @@ impl Client {
         self.service.watch(request).await.map(Response::into_inner)
     }
 
+    pub(super) async fn backup(&mut self) -> anyhow::Result<Vec<u8>> {
+        let request = self.unary(proto::BackupRequest {});
+        let response = self.service.backup(request).await;
+        let (mut chunks, mut bytes) = (self.unpack(response)?, Vec::new());
+        while let Some(next) = (chunks.message().await).map_err(|status| self.explain(&status))? {
+            bytes.extend(next.chunk);
+        }
+        Ok(bytes)
+    }
+
     pub(super) async fn trigger_snapshot(
         &mut self,
         purge_log: bool,

@@ -204,6 +204,7 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
     let mut table = table(&[
         "node",
         "region",
+        "zone",
         "state",
         "participants",
         "rooms",
@@ -223,6 +224,7 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
             vec![
                 node.id.to_string(),
                 node.region.clone(),
+                node.zone.clone(),
                 name(node.state().as_str_name(), "NODE_STATE_"),
                 format!("{}{capacity}", node.participants),
                 node.rooms.to_string(),

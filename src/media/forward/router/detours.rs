@@ -31,11 +31,11 @@ impl Router {
         }
         let local = self.local_end();
         let RouterConfig {
-            relay_secret,
+            relay_secrets,
             shard,
             ..
         } = &self.config;
-        let new = || TransitKey::new(relay_secret, *shard, from, local, header.target);
+        let new = || TransitKey::new(relay_secrets, *shard, from, local, header.target);
         let transit_key = self.transit_keys.entry(header).or_insert_with(new);
         if transit_key.boot != from.boot {
             *transit_key = new();
@@ -61,7 +61,7 @@ impl Router {
         let local = self.local_end();
         let counter = self.counter_from(now);
         let RouterConfig {
-            relay_secret,
+            relay_secrets,
             shard,
             ..
         } = &self.config;
@@ -70,8 +70,16 @@ impl Router {
             if used.map(|detour| (detour.via, detour.address)) == next_hop {
                 return;
             }
-            link.detour = next_hop
-                .map(|next_hop| Detour::new(relay_secret, *shard, local, next_hop, node, counter));
+            link.detour = next_hop.map(|next_hop| {
+                Detour::new(
+                    &relay_secrets.current,
+                    *shard,
+                    local,
+                    next_hop,
+                    node,
+                    counter,
+                )
+            });
         }
         self.timers.run_soon();
     }

@@ -65,6 +65,7 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
             .collect(),
         floating_ips: node.floating_ips.iter().map(ToString::to_string).collect(),
         capacity: node.capacity,
+        zone: node.zone.clone().unwrap_or_default(),
         version: node.formats.label(&node.version),
         participants,
         rooms,

@@ -12,7 +12,7 @@ use flotilla_model::id::{BootId, NodeId, RequestId};
 use flotilla_model::track::{Quality, Source, Track};
 use flotilla_model::unit::Size;
 use flotilla_net::tcp;
-use flotilla_raft::{Channels, ChannelsConfig, Group, GroupConfig};
+use flotilla_raft::{Channels, Group, GroupConfig, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -43,7 +43,7 @@ impl Port {
     /// Bootstraps the Raft group, registers nodes 1 and 2, and starts the admin service.
     pub async fn open() -> Self {
         let data = tempfile::tempdir().expect("a folder");
-        let channels = Channels::new(ChannelsConfig::new("a secret between nodes"));
+        let channels = Channels::new(Tls::from_secrets("a secret between nodes", &[]));
         let config = GroupConfig::new(NodeId(1), "127.0.0.1:1", data.path());
         let group = Group::start(config, channels).await.expect("starts");
         group.bootstrap().await.expect("bootstraps");
@@ -70,12 +70,13 @@ impl Port {
         let metrics = crate::telemetry::Metrics::new(NodeId(1)).expect("no clash");
         let mesh = Mesh::new(
             own,
-            Channels::new(ChannelsConfig::new("secret")),
+            Channels::new(Tls::from_secrets("secret", &[])),
             metrics.clone(),
         );
         let context = AdminContext {
             hub: crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics),
             is_starting: Default::default(),
+            backup_source: Default::default(),
             relay_health: Default::default(),
             paths: PathService::new(NodeId(1), mesh.clone()),
             mesh,

@@ -1,12 +1,17 @@
 //! The gRPC methods of the admin service. Each delegates to a sibling module.
 
 use flotilla_raft::Applied;
+use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::proto::admin_server::Admin;
 use super::stream::{Changes, Streams};
 use super::{AdminContext, error, proto};
+use crate::backup::Backup;
+
+/// Size of one message of a backup. gRPC clients accept 4 MiB by default.
+const BACKUP_CHUNK_BYTES: usize = 1 << 20;
 
 /// The fully qualified name of the gRPC service.
 pub(super) const NAME: &str = "flotilla.admin.v1.Admin";
@@ -66,6 +71,29 @@ pub(super) fn required<'a>(what: &str, value: &'a str) -> Result<&'a str, Status
 #[tonic::async_trait]
 impl Admin for AdminService {
     type WatchStream = Changes;
+    type BackupStream = BoxStream<'static, Result<proto::BackupResponse, Status>>;
+
+    async fn backup(
+        &self,
+        _request: Request<proto::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        let image = self.context.group.image().await;
+        let backup = Backup {
+            image: image.map_err(|error| error::of_read(&error))?,
+            source: self.context.backup_source.clone(),
+            taken_at_ms: self.context.group.time().0,
+        };
+        let encoded = tokio::task::spawn_blocking(|| backup.encode()).await;
+        let bytes =
+            bytes::Bytes::from(encoded.map_err(|error| Status::internal(error.to_string()))?);
+        let chunks = (0..bytes.len())
+            .step_by(BACKUP_CHUNK_BYTES)
+            .map(move |start| {
+                let chunk = bytes.slice(start..bytes.len().min(start + BACKUP_CHUNK_BYTES));
+                Ok(proto::BackupResponse { chunk })
+            });
+        Ok(Response::new(Box::pin(tokio_stream::iter(chunks))))
+    }
 
     async fn get_status(
         &self,

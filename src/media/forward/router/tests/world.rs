@@ -127,7 +127,7 @@ pub(super) fn router(now: Instant, node: usize, boot: u64) -> Router {
             node: node_id(node),
             boot: BootId(boot),
             shard: 0,
-            relay_secret: [9; 32],
+            relay_secrets: [9; 32].into(),
             counters_from: elapsed,
             seed,
             has_congestion_control: true,

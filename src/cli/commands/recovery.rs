@@ -1,0 +1,118 @@
+//! `flotilla cluster backup`, `restore` and `recover`.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use flotilla_config::Config;
+use flotilla_node::backup::Backup;
+use flotilla_node::run::Recovered;
+use flotilla_node::telemetry;
+
+use super::{ConfigArgs, print, runtime};
+
+#[derive(Args)]
+pub(super) struct FileArgs {
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// The backup file.
+    #[arg(value_name = "BACKUP")]
+    file: PathBuf,
+}
+
+pub(super) fn backup(args: &FileArgs) -> anyhow::Result<()> {
+    let (config, path) = (args.config.load(&[])?, args.file.display());
+    ensure!(!args.file.exists(), "{path} exists: choose a new name");
+    let admin = super::cluster::admin_args(&config, &["status"])?;
+    let bytes = runtime()?.block_on(super::admin::download_backup(&admin))?;
+    let backup = Backup::decode(&bytes).context("the node's backup")?;
+    write_durably(&args.file, &bytes).with_context(|| format!("cannot write {path}"))?;
+    print(&format!(
+        "Wrote {path}: region `{}` of cluster `{}`, with {} at log index {}.\n\
+         A restore of it loses every later change.\n",
+        backup.source.region,
+        backup.source.cluster_name,
+        rooms(backup.image.state.rooms.len()),
+        backup.image.origin.index,
+    ));
+    Ok(())
+}
+
+/// Writes a file that only its owner can read. The file gets its name once it is complete.
+fn write_durably(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(format!(".partial-{}", std::process::id()));
+    let mut file = (File::options().write(true).create_new(true).mode(0o600)).open(&partial)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    if let Err(error) = written.and_then(|()| fs::rename(&partial, path)) {
+        let _ = fs::remove_file(&partial);
+        return Err(error);
+    }
+    let absolute = std::path::absolute(path)?;
+    File::open(absolute.parent().unwrap_or(&absolute))?.sync_all()
+}
+
+pub(super) fn restore(args: &FileArgs) -> anyhow::Result<()> {
+    let (config, path) = (args.config.load(&[])?, args.file.display());
+    telemetry::start_logging("warn", false)?;
+    let bytes = fs::read(&args.file).with_context(|| format!("cannot read {path}"))?;
+    let backup = Backup::decode(&bytes).with_context(|| format!("cannot restore {path}"))?;
+    let restored = runtime()?.block_on(flotilla_node::run::restore(&config, backup))?;
+    let lost = format!(
+        "Lost: every change since the backup was taken, {} ago, token revocations included.\n\
+         Rooms that were deleted since then are back, and webhooks may be sent again.",
+        age(&restored)
+    );
+    report(&config, &restored, &lost);
+    Ok(())
+}
+
+pub(super) fn recover(args: &ConfigArgs) -> anyhow::Result<()> {
+    let config = args.load(&[])?;
+    telemetry::start_logging("warn", false)?;
+    let recovered = runtime()?.block_on(flotilla_node::run::recover(&config))?;
+    let lost = format!(
+        "Lost: any change that had not reached this node. Its last change is {} old.\n\
+         A change that was in progress during the failure may have taken effect.",
+        age(&recovered)
+    );
+    report(&config, &recovered, &lost);
+    Ok(())
+}
+
+fn report(config: &Config, recovered: &Recovered, lost: &str) {
+    print(&format!(
+        "Node {} is now the only voter of region `{}`, with {}.\n{lost}\n",
+        config.node_id,
+        config.region,
+        rooms(recovered.rooms),
+    ));
+    if let Some(path) = &recovered.set_aside {
+        print(&format!(
+            "The previous log is kept in {}.\n",
+            path.display()
+        ));
+    }
+    if recovered.lacks_certificate {
+        print(
+            "The backup has another cluster secret, so this region gets a new DTLS certificate.\n\
+             If other regions run, copy dtls.pem from one of their data directories before the start.\n",
+        );
+    }
+    print("Start this node with `flotilla start`, then the others. They join as new learners.\n");
+}
+
+fn rooms(count: usize) -> String {
+    format!("{count} room{}", if count == 1 { "" } else { "s" })
+}
+
+fn age(recovered: &Recovered) -> String {
+    match recovered.age.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} minutes", seconds / 60),
+        seconds => format!("{} hours", seconds / 3600),
+    }
+}

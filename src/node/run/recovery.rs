@@ -1,0 +1,145 @@
+//! `flotilla cluster recover` and `restore`: makes a stopped node the only voter of its region.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use flotilla_config::Config;
+use flotilla_raft::{GroupConfig, Image, StartError};
+use flotilla_storage::OpenError;
+
+use super::discovery::resolve_seeds;
+use super::{channels, group_config, offline_address};
+use crate::backup::Backup;
+use crate::clock::wall_clock_ms;
+use crate::data_dir::DataDir;
+use crate::secret::{self, Secrets};
+
+/// What a recovery or a restore has done.
+#[derive(Debug)]
+pub struct Recovered {
+    /// Number of rooms in the new log.
+    pub rooms: usize,
+    /// Time since the survivor's last change, or since the backup was taken.
+    pub age: Duration,
+    /// Where the node's previous log is kept, if it had one.
+    pub set_aside: Option<PathBuf>,
+    /// Whether the backup's DTLS certificate was sealed with an unknown secret.
+    pub lacks_certificate: bool,
+}
+
+/// A stopped node's data directory.
+struct Offline<'a> {
+    config: &'a Config,
+    secrets: Secrets,
+    data: DataDir,
+    group: GroupConfig,
+}
+
+impl<'a> Offline<'a> {
+    async fn open(config: &'a Config) -> anyhow::Result<Self> {
+        let (secrets, address) = (Secrets::of(config)?, offline_address(config).await?);
+        let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+        data.check_region(&config.region)?;
+        Ok(Self {
+            group: group_config(config, &address, &data),
+            config,
+            secrets,
+            data,
+        })
+    }
+
+    /// Reads the node's log. The inner error says that the log is damaged.
+    async fn read(&self) -> anyhow::Result<Result<Option<Image>, StartError>> {
+        if !self.group.data.exists() {
+            return Ok(Ok(None));
+        }
+        match Image::read(&self.group).await {
+            Err(StartError::Storage(OpenError::Locked { holder, .. })) => {
+                bail!("this node is running ({holder}): stop it first")
+            }
+            read => Ok(read),
+        }
+    }
+
+    /// Replaces the node's log, unless another node objects. `at_ms` is the image's date.
+    async fn replace(
+        &mut self,
+        mut image: Image,
+        at_ms: u64,
+        is_survivor: bool,
+    ) -> anyhow::Result<Recovered> {
+        let channels = channels(self.config, &self.secrets)?;
+        let seeds = resolve_seeds(&self.data.seeds_with(&self.config.seeds)).await;
+        image
+            .check(&self.group, &channels, seeds, is_survivor)
+            .await?;
+        let staged = GroupConfig {
+            data: self.data.stage_raft()?,
+            ..self.group.clone()
+        };
+        image.install(&staged).await?;
+        self.data.set_region(&self.config.region)?;
+        Ok(Recovered {
+            rooms: image.state.rooms.len(),
+            age: Duration::from_millis(wall_clock_ms().saturating_sub(at_ms)),
+            set_aside: self.data.activate_staged_raft()?,
+            lacks_certificate: false,
+        })
+    }
+}
+
+/// Makes this node the only voter, with all that its own log holds.
+///
+/// # Errors
+/// The node runs or has no readable log, or the region has a majority or a newer survivor.
+pub async fn recover(config: &Config) -> anyhow::Result<Recovered> {
+    let remedy = "recover another node, or use `flotilla cluster restore`";
+    let path = config.data_dir.display();
+    let nothing = || format!("{path} holds no log: correct cluster.data_dir, {remedy}");
+    ensure!(DataDir::stored_node(&config.data_dir).is_some(), nothing());
+    let mut node = Offline::open(config).await?;
+    let read = node.read().await?;
+    let read = read.with_context(|| format!("the log in {path} cannot be read; {remedy}"))?;
+    let image = read.with_context(nothing)?;
+    let at_ms = image.origin.at.0;
+    node.replace(image, at_ms, true).await
+}
+
+/// Makes this node the only voter, with the state of `backup`.
+///
+/// # Errors
+/// The node runs, the backup is of another cluster or region, or the region has a majority.
+pub async fn restore(config: &Config, backup: Backup) -> anyhow::Result<Recovered> {
+    let Backup {
+        source,
+        taken_at_ms,
+        image,
+    } = backup;
+    for (key, found, own) in [
+        ("name", &source.cluster_name, &config.cluster.name),
+        ("region", &source.region, &config.region),
+    ] {
+        ensure!(
+            found == own,
+            "the backup has cluster.{key} `{found}`, but this node has `{own}`: use another backup, or correct that key"
+        );
+    }
+    let mut node = Offline::open(config).await?;
+    // A damaged log is a reason to restore.
+    if let Ok(Some(own)) = node.read().await? {
+        let (own, found) = (own.origin.cluster, &image.origin.cluster);
+        ensure!(
+            own == *found,
+            "the backup is of another cluster ({found}) than this data directory ({own}): \
+             use another backup, or an empty cluster.data_dir"
+        );
+    }
+    let mut restored = node.replace(image, taken_at_ms, false).await?;
+    let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
+    match certificate.and_then(|pem| String::from_utf8(pem).ok()) {
+        Some(pem) => node.data.set_certificate(&pem)?,
+        None => restored.lacks_certificate = node.data.certificate()?.is_none(),
+    }
+    Ok(restored)
+}
