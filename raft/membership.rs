@@ -450,6 +450,8 @@ impl Core {
             tracing::warn!(%node, "a node with an empty data directory replaces the member with its id");
             match self.change(Change::RemoveNode(node.0)).await {
                 ChangeOutcome::Done => {}
+                // The autopilot may have removed the member meanwhile.
+                ChangeOutcome::Refused(_) if self.known(node).is_none() => {}
                 other => return self.respond(other),
             }
         }

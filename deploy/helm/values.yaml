@@ -1,4 +1,4 @@
-# Three nodes vote, and further ones are learners. Remove a node from the cluster before you scale down.
+# Three nodes vote, and further ones are learners. A stopping voter hands its vote to a learner.
 replicaCount: 3
 
 image:

@@ -3,7 +3,8 @@
 //! `main` calls [`run`]. Flags and environment variables match those of `livekit-server` where the
 //! meaning is the same.
 
-use std::os::unix::process::CommandExt as _;
+use std::ffi::{CString, OsString};
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -312,16 +313,23 @@ fn serve(
 }
 
 /// Replaces this process by a new run of the same command line. Returns only with an error.
+///
+/// `Command::exec` would first unignore SIGPIPE, while other threads still write to sockets.
+#[expect(unsafe_code, reason = "the standard library has no plain execvp")]
 fn exec_self() -> std::io::Error {
-    let mut args = std::env::args_os();
-    let name = args.next().unwrap_or_default();
+    let to_c = |text: OsString| CString::new(text.into_vec()).unwrap_or_default();
+    let args: Vec<CString> = std::env::args_os().map(to_c).collect();
     // An upgrade may have deleted the running file.
     let running = std::env::current_exe().ok().filter(|path| path.exists());
-    let program = running.unwrap_or_else(|| name.clone().into());
-    std::process::Command::new(program)
-        .arg0(name)
-        .args(args)
-        .exec()
+    let program = running.map(|path| to_c(path.into()));
+    let program = program
+        .or_else(|| args.first().cloned())
+        .unwrap_or_default();
+    let pointers = args.iter().map(|arg| arg.as_ptr());
+    let pointers: Vec<_> = pointers.chain([std::ptr::null()]).collect();
+    // SAFETY: `program` and `args` are C strings that outlive the call, and the list ends with null.
+    unsafe { libc::execvp(program.as_ptr(), pointers.as_ptr()) };
+    std::io::Error::last_os_error()
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {

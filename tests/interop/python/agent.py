@@ -3,6 +3,7 @@
 usage: agent.py
 stdin   {"do": "join", "url": …, "token": …, "hears": null or [IDENTITY, …], "pause": MS} | {"do": "leave"} | {"do": "quit"}
         {"do": "simulate", "scenario": "force-tcp"}
+        A join with "camera": false publishes no video.
 stdout  events and arrival times, in CLOCK_MONOTONIC milliseconds; arrival times are batched every 250 ms
 
 The audio is a fixed cycle of eight 20 ms tones. A receiver records the time of each step in that cycle.
@@ -100,7 +101,7 @@ class Agent:
     def event(self, name, **more):
         self.emit(kind="event", at=round(now_ms(), 2), name=name, **more)
 
-    async def join(self, url, token, hears, pause):
+    async def join(self, url, token, hears, pause, camera):
         room = self.room = rtc.Room()
         for name in EVENTS:
             room.on(name, lambda *args, name=name: self.seen(name, args))
@@ -119,19 +120,20 @@ class Agent:
                 rtc.LocalAudioTrack.create_audio_track("code", audio),
                 rtc.TrackPublishOptions(source=rtc.TrackSource.SOURCE_MICROPHONE, dtx=False, red=False),
             )
-            video = rtc.VideoSource(WIDTH, HEIGHT)
-            await local.publish_track(
-                rtc.LocalVideoTrack.create_video_track("counter", video),
-                rtc.TrackPublishOptions(
-                    source=rtc.TrackSource.SOURCE_CAMERA, simulcast=False, video_codec=rtc.VideoCodec.VP8
-                ),
-            )
+            if camera:
+                video = rtc.VideoSource(WIDTH, HEIGHT)
+                await local.publish_track(
+                    rtc.LocalVideoTrack.create_video_track("counter", video),
+                    rtc.TrackPublishOptions(
+                        source=rtc.TrackSource.SOURCE_CAMERA, simulcast=False, video_codec=rtc.VideoCodec.VP8
+                    ),
+                )
+                self.tasks.append(asyncio.create_task(self.paint(video)))
         except Exception as failure:
             self.event("join_failed", text=repr(failure))
             return
         self.tasks += [
             asyncio.create_task(self.send_audio(audio)),
-            asyncio.create_task(self.paint(video)),
             asyncio.create_task(self.number_messages(room, pause / 1000)),
         ]
         self.event("joined", sid=local.sid)
@@ -267,7 +269,7 @@ async def main():
     async for line in reader:
         command = json.loads(line)
         if command["do"] == "join":
-            await agent.join(command["url"], command["token"], command["hears"], command["pause"])
+            await agent.join(command["url"], command["token"], command["hears"], command["pause"], command.get("camera", True))
         elif command["do"] == "simulate":
             name = "SIMULATE_" + command["scenario"].upper().replace("-", "_")
             await agent.room.simulate_scenario(rtc.SimulateScenarioKind.Value(name))

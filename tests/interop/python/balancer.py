@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 
-HEALTH = b"GET / HTTP/1.0\r\n\r\n"
-
 
 class Balancer:
     """Forwards each connection to the healthy node with the fewest open connections."""
+
+    health_path = "/"
 
     def __init__(self, ports):
         self.open = dict.fromkeys(ports, 0)
@@ -23,12 +23,14 @@ class Balancer:
     def add(self, port):
         self.open[port] = 0
 
-    @staticmethod
-    async def is_healthy(port):
+    async def connect(self, port):
+        return await asyncio.open_connection("127.0.0.1", port)
+
+    async def is_healthy(self, port):
         with contextlib.suppress(OSError, asyncio.TimeoutError):
             async with asyncio.timeout(1):
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                writer.write(HEALTH)
+                reader, writer = await self.connect(port)
+                writer.write(f"GET {self.health_path} HTTP/1.0\r\n\r\n".encode())
                 response = await reader.readline()
                 writer.close()
                 return b" 200" in response
@@ -43,7 +45,7 @@ class Balancer:
             return
         self.open[port] += 1
         try:
-            back_reader, back_writer = await asyncio.open_connection("127.0.0.1", port)
+            back_reader, back_writer = await self.connect(port)
             await asyncio.gather(self.copy(reader, back_writer), self.copy(back_reader, writer))
         except OSError:
             writer.close()

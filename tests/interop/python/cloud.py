@@ -4,14 +4,12 @@ Host N is `nN` at 10.77.0.N. A 1:1 NAT without hairpinning gives it the public a
 The name `all` resolves to every host. The clients and a STUN server are outside."""
 
 import contextlib
-import ctypes
 import http.client
 import json
 import os
 import shutil
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster, binary
 from driver import PYTHON, Agent
@@ -27,11 +25,38 @@ def signed(identity="operator", key=KEY, secret=SECRET, **grants):
     return api.AccessToken(key, secret).with_identity(identity).with_grants(api.VideoGrants(**grants)).to_jwt()
 
 
-class Host:
+class Endpoint:
+    """The HTTP ports of the node in a network namespace."""
+
+    def __init__(self, network, name):
+        self.network, self.name = network, name
+
+    def http(self, path, port=7880, body=None, headers=None):
+        """Returns the status and body of the node's response. The status is 0 without a response."""
+
+        def request():
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+                try:
+                    connection.request("POST" if body else "GET", path, body, headers or {})
+                    response = connection.getresponse()
+                    return response.status, response.read().decode()
+                except OSError as failure:
+                    return 0, str(failure)
+
+        return self.network.call(self.name, request)
+
+    def room_service(self, method, key=KEY, secret=SECRET, **body):
+        jwt = signed(key=key, secret=secret, room_create=True, room_list=True)
+        headers = {"Authorization": f"Bearer {jwt}", "Content-Type": "application/json"}
+        return self.http(f"/twirp/livekit.RoomService/{method}", body=json.dumps(body), headers=headers)
+
+
+class Host(Endpoint):
     """A machine with its own network, host name and folder, on which one node runs."""
 
     def __init__(self, cloud, number):
-        self.cloud, self.network, self.name = cloud, cloud.network, f"n{number}"
+        super().__init__(cloud.network, f"n{number}")
+        self.cloud = cloud
         self.ip, self.public = None, f"198.18.1.{number}"
         self.folder = cloud.folder / self.name
         self.folder.mkdir()
@@ -43,8 +68,13 @@ class Host:
         self.ip = f"10.77.0.{last}"
         self.network.ip(self.name, "link set eth0 up", "address flush dev eth0")
         self.network.ip(self.name, f"address add {self.ip}/24 dev eth0", "route add default via 10.77.0.254")
-        names = "".join(f"{host.ip} {host.name} all\n" for host in self.cloud.hosts)
-        (self.cloud.folder / "hosts").write_text(f"127.0.0.1 localhost\n{names}")
+        self.cloud.write_names()
+
+    def disconnect(self):
+        """Takes the host off the network and out of the name `all`, until its next move."""
+        self.ip = None
+        self.network.ip(self.name, "link set eth0 down")
+        self.cloud.write_names()
 
     def configure(self, **settings):
         self.config.write_text(json.dumps({"keys": {KEY: SECRET}, **settings}))
@@ -78,24 +108,6 @@ class Host:
         Cluster.wait(lambda: self.lines(*parts), 40, f"{self.name} logs {parts}")
         return self.lines(*parts)[-1]
 
-    def http(self, path, port=7880, body=None, headers=None):
-        """Returns the status and body of the node's response. The status is 0 without a response."""
-
-        def request():
-            # Only this thread enters the host's network namespace.
-            with open(f"/run/netns/{self.network.within(self.name)[-1]}") as namespace:
-                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
-            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
-                try:
-                    connection.request("POST" if body else "GET", path, body, headers or {})
-                    response = connection.getresponse()
-                    return response.status, response.read().decode()
-                except OSError as failure:
-                    return 0, str(failure)
-
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(request).result()
-
     def wait_for_http(self, path, status, text=""):
         def answers():
             if self.process.poll() is not None:
@@ -118,11 +130,6 @@ class Host:
         status, text = self.cli("admin", "--json", *words)
         assert status == 0, text
         return json.loads(text)
-
-    def room_service(self, method, key=KEY, secret=SECRET, **body):
-        jwt = signed(key=key, secret=secret, room_create=True, room_list=True)
-        headers = {"Authorization": f"Bearer {jwt}", "Content-Type": "application/json"}
-        return self.http(f"/twirp/livekit.RoomService/{method}", body=json.dumps(body), headers=headers)
 
 
 class Cloud:
@@ -159,6 +166,10 @@ class Cloud:
         self.network.ip("router", f"link add {host.name} up master net1 type veth {peer}")
         host.move(len(self.hosts))
         return host
+
+    def write_names(self):
+        names = "".join(f"{host.ip} {host.name} all\n" for host in self.hosts if host.ip)
+        (self.folder / "hosts").write_text(f"127.0.0.1 localhost\n{names}")
 
     def open_ports(self, tcp, udp):
         """Connects the hosts to the outside, from where only these ports are open."""

@@ -95,6 +95,9 @@ class Node:
             },
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
             **settings,
+            # Tests choose each client's node, and must not depend on the machine's load.
+            "room": {"colocate_up_to": 0, **settings.get("room", {})},
+            "limit": {"shard_load_percent": 0, **settings.get("limit", {})},
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
         if self.shards > 1:

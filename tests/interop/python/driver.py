@@ -10,6 +10,7 @@ from media import token, until
 
 PYTHON = pathlib.Path(__file__).resolve().parent
 JS = PYTHON.parent / "js"
+KINDS = ("audio", "video", "data")
 # SDK events that indicate a departed participant or a full reconnect.
 DISTURBANCES = {
     "participant_disconnected",
@@ -83,19 +84,19 @@ class Agent:
         await asyncio.wait_for(self.process.wait(), 30)
         await self.reader
 
-    def has_all(self, other, since):
-        return all(self.last.get((what, other), 0) > since for what in ("audio", "video", "data"))
+    def has_all(self, other, since, kinds=KINDS):
+        return all(self.last.get((kind, other), 0) > since for kind in kinds)
 
 
-async def wait_for_media(participants, what):
-    """Waits until each client receives new audio, video and data from every other client."""
+async def wait_for_media(participants, what, kinds=KINDS):
+    """Waits until each client receives new media of all `kinds` from every other client."""
     since = time.monotonic() * 1000 + 500
     for participant in participants:
         for other in (other.identity for other in participants if other is not participant):
             await until(
-                lambda participant=participant, other=other: participant.has_all(other, since),
+                lambda participant=participant, other=other: participant.has_all(other, since, kinds),
                 40,
-                f"{what}: {participant.identity} receives audio, video and data from {other}",
+                f"{what}: {participant.identity} receives {', '.join(kinds)} from {other}",
             )
 
 

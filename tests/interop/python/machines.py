@@ -6,6 +6,8 @@ Neither systemd nor sshd runs on them: the scripts in `stand-ins` replace `syste
 import asyncio
 import contextlib
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -55,17 +57,20 @@ class Machines:
         self.network.ip("router", "link add net1 up type bridge", "address add 198.18.1.254/24 dev net1")
         self.network.attach("clients", 1, [100])
         for number, name in enumerate(ADDRESSES, 1):
-            self.network.attach(name, 1, [number])
-            boot = ["unshare", "--mount", "--uts", "sh", "-ec", BOOT, "sh", name, PYTHON / "stand-ins"]
-            process = subprocess.Popen([*self.network.within(name), *boot], stdout=subprocess.PIPE)
-            self.network.processes.append(process)
-            assert process.stdout.readline() == b"up\n", f"{name} did not start"
-            self.pids[name] = process.pid
-            self.home(name).mkdir()
-            (self.home(name) / "pid").write_text(str(process.pid))
-            self.run(name, "echo 127.0.0.1 localhost >/etc/hosts")
+            self.add(name, number)
         for name, address in ADDRESSES.items():
             self.resolve(address, name)
+
+    def add(self, name, number):
+        self.network.attach(name, 1, [number])
+        boot = ["unshare", "--mount", "--uts", "sh", "-ec", BOOT, "sh", name, PYTHON / "stand-ins"]
+        process = subprocess.Popen([*self.network.within(name), *boot], stdout=subprocess.PIPE)
+        self.network.processes.append(process)
+        assert process.stdout.readline() == b"up\n", f"{name} did not start"
+        self.pids[name] = process.pid
+        self.home(name).mkdir()
+        (self.home(name) / "pid").write_text(str(process.pid))
+        self.run(name, "echo 127.0.0.1 localhost >/etc/hosts")
 
     def home(self, name):
         return self.folder / name
@@ -90,6 +95,31 @@ class Machines:
         """Starts a script that runs a node in the foreground."""
         with (self.home(name) / "node.log").open("a") as log:
             self.network.processes.append(subprocess.Popen(self.shell(name, script), stdout=log, stderr=log))
+
+    def follow(self, page, heading, **variables):
+        """Runs a section's blocks on the machines that their first lines name. Returns the last output."""
+        section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+        assignments = "".join(f"{name}={shlex.quote(str(value))}\n" for name, value in variables.items())
+        for block in re.findall(r"^```\w*\n(.*?)^```$", section, re.MULTILINE | re.DOTALL):
+            where = re.match(r"# On (n\d(?: and n\d)?|each machine)\b", block)
+            assert where, f"this block does not say where it runs:\n{block}"
+            for name in ADDRESSES if where[1] == "each machine" else where[1].split(" and "):
+                if block.splitlines()[-1].startswith("flotilla start"):
+                    self.spawn(name, assignments + block)
+                else:
+                    output = self.run(name, assignments + block)
+        return output
+
+    def follow_guide(self):
+        """Installs and starts the cluster of the deployment guide. Returns the guide's two tokens."""
+        package = build_package(self.folder)
+        for name in self.pids:
+            os.link(package, self.home(name) / os.path.basename(package))
+        os.remove(package)
+        subprocess.run([ROOT / "tests/certificate.sh", self.folder, f"DNS:{DOMAIN}"], check=True, capture_output=True)
+        shutil.copy(self.folder / "cert.pem", self.home("n1") / "fullchain.pem")
+        shutil.copy(self.folder / "key.pem", self.home("n1") / "privkey.pem")
+        return self.follow("docs/deployment.md", "Three machines with TLS").split()
 
     def install_binary(self):
         for name in ADDRESSES:

@@ -7,10 +7,12 @@ clients. A node must respond from that address, or the client's NAT drops the re
 The addresses are public, because libwebrtc ignores private candidates with port 443."""
 
 import contextlib
+import ctypes
 import json
 import os
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import CLUSTER_SECRET, ROOT, Cluster, binary
 from media import KEY, SECRET
@@ -31,6 +33,17 @@ class Networks:
         done = subprocess.run([*self.within(name), *command], input=text, capture_output=True, text=True, check=False)
         assert done.returncode == 0, f"{command}: {done.stderr}"
         return done.stdout
+
+    def call(self, name, function):
+        """Returns the result of `function`, which runs in a thread that has entered the network namespace."""
+
+        def enter_and_call():
+            with open(f"/run/netns/{self.within(name)[-1]}") as namespace:
+                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+            return function()
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(enter_and_call).result()
 
     def ip(self, name, *lines):
         self.run(name, "ip", "-batch", "-", text="\n".join(lines) + "\n")
@@ -95,6 +108,7 @@ class Networks:
                 "tcp_port": 443,
                 "tls_port": 443,
             },
+            "room": {"colocate_up_to": 0},
             "cluster": {
                 "node_id": node,
                 "data_dir": str(self.folder / name),

@@ -348,6 +348,83 @@ def test_each_wiped_node_returns_and_creates_no_second_cluster(hosts):
     assert node_ids(hosts[0]) == ids
 
 
+@pytest.mark.long
+def test_own_certificates_replace_those_from_the_secret(cloud, hosts):
+    pem, key = str(cloud.folder / "cluster.pem"), str(cloud.folder / "cluster.key")
+    request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=flotilla"
+    extensions = "-addext subjectAltName=DNS:flotilla -addext basicConstraints=CA:FALSE"
+    subprocess.run([*request.split(), *extensions.split(), "-keyout", key, "-out", pem], check=True, capture_output=True)
+    for host in hosts:
+        configure(host, tls={"cert_file": pem, "key_file": key, "ca_file": pem})
+    form(hosts)
+    assert_one_cluster(hosts)
+
+    other = cloud.add_host()
+    configure(other)
+    assert_refused(other, ["start"], "wrong cluster secret or certificate")
+
+
+def voters(host):
+    return {node["node"] for node in host.admin("status")["nodes"] if node["role"] == "voter"}
+
+
+def by_id(hosts):
+    return {host.admin("status")["node"]: host for host in hosts}
+
+
+def test_leader_and_a_voter_that_stop_together_hand_their_votes_to_learners(cloud, hosts):
+    form(hosts)
+    learners = [cloud.add_host(), cloud.add_host()]
+    for host in learners:
+        configure(host)
+    start(learners)
+    nodes, leader = by_id(cloud.hosts), hosts[0].admin("status")["leader"]
+    stopping = [nodes.pop(leader), nodes.pop(min(voters(hosts[0]) - {leader}))]
+
+    for host in stopping:
+        host.process.terminate()
+
+    assert [host.process.wait(45) for host in stopping] == [0, 0]
+    assert_one_cluster(list(nodes.values()))
+    assert voters(learners[0]) == set(nodes)
+
+
+@pytest.mark.long
+def test_voters_spread_over_the_zones(cloud, hosts):
+    for host in hosts:
+        configure(host, zone="a")
+    form(hosts)
+    others = [cloud.add_host(), cloud.add_host()]
+    for host, zone in zip(others, "bc", strict=True):
+        configure(host, zone=zone)
+
+    start(others)
+
+    Cluster.wait(lambda: voters(hosts[0]) > set(by_id(others)), 60, "the nodes of both new zones vote")
+    wait_for_voters(cloud.hosts)
+
+
+@pytest.mark.long
+def test_dead_voter_is_replaced_and_removed_and_returns_as_a_learner(cloud, hosts):
+    learner, dead = cloud.add_host(), hosts[0]
+    for host in cloud.hosts:
+        configure(host, voter_replace_after="3s", node_remove_after="5s")
+    form(hosts)
+    start([learner])
+    ids, living = set(by_id(cloud.hosts)), set(by_id(cloud.hosts[1:]))
+
+    dead.kill()
+
+    Cluster.wait(lambda: voters(learner) == node_ids(learner) == living, 40, "the dead node is replaced and removed")
+
+    start([dead])
+
+    wait_for_voters(cloud.hosts)
+    assert_one_cluster(cloud.hosts)
+    assert (node_ids(learner), voters(learner)) == (ids, living)
+    assert len(list(dead.data.glob("raft.set-aside.*"))) == 1
+
+
 def test_different_values_of_bootstrap_expect_are_refused(hosts):
     configure(hosts[1], bootstrap_expect=2)
     both = hosts[:2]
