@@ -16,7 +16,7 @@ KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(RO
 # `make test` leaves out the packages of the system harnesses. They enable no dependency feature of their own,
 # so `make test-system` reuses its whole build. Selecting with `--package` would change features and recompile.
 UNPRIVILEGED := --workspace $(addprefix --exclude ,jepsen bench-commits bench-forward powercut)
-HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward powercut)
+HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward flotilla-load powercut)
 
 # Flotilla's own crates are unoptimised by default. These flags optimise them, and reuse the compiled dependencies.
 OPTIMISED := --config .cargo/optimised.toml --workspace
@@ -62,11 +62,11 @@ sim: need-rust ## simulate clusters (SEEDS=2000 FROM=0, or HOURS=300)
 bench: need-root+rust+go setup page ## benchmark against etcd and LiveKit (QUICK=1, AGAINST=binary, OLD=commit); needs root
 	tests/setup.sh bench
 	GOBIN=$(abspath $(TARGET))/livekit go install github.com/livekit/livekit-server/cmd/server@$(LIVEKIT)
-	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward --bin chaos
+	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward --bin flotilla-load --bin chaos
 	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3) \
 		$(if $(AGAINST),$(addprefix --against ,$(wildcard $(dir $(AGAINST))bench-commits)))
 	$(TARGET)/release/bench-forward --livekit $(TARGET)/livekit/server $(if $(AGAINST),--against $(AGAINST)) \
-		$(if $(QUICK),--turns 6 --scenes video:250 --scenes audio:500 --livekit-video-only) $(BENCH_ARGS)
+		$(if $(QUICK),--room-rounds 1 --turns 6 --scenes video:250 --scenes audio:500 --livekit-video-only) $(BENCH_ARGS)
 	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
 	$(if $(QUICK),,tests/bench/builds.sh)
 	$(if $(OLD),tests/bench/builds.sh $(OLD))

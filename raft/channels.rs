@@ -44,6 +44,9 @@ const PEERS_MAX: usize = 4096;
 /// without a window update.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
+/// Receive window of a forwarded client, in bytes. Clients that do not read cannot fill the
+/// connection's window, because that has room for all streams.
+const CLIENT_WINDOW: u32 = 64 << 10;
 /// Maximum number of concurrent RPCs per connection.
 const STREAMS_MAX: u32 = 4096;
 /// Timeout for a TLS handshake. It allows a lost packet between distant regions.
@@ -64,6 +67,8 @@ pub enum Lane {
     Mesh,
     /// Liveness pings between nodes. They never use a detour.
     Ping,
+    /// Client connections that one node forwards to another.
+    Clients,
 }
 
 /// An error from creating a channel.
@@ -207,7 +212,12 @@ impl Channels {
         if pool.len() >= PEERS_MAX {
             return Err(ChannelError::Full);
         }
-        let endpoint = self.endpoint(address)?;
+        let mut endpoint = self.endpoint(address)?;
+        if lane == Lane::Clients {
+            endpoint = endpoint
+                .initial_stream_window_size(CLIENT_WINDOW)
+                .initial_connection_window_size(CLIENT_WINDOW * STREAMS_MAX);
+        }
         let _context = self.enter();
         let channel = match &self.shared.transport {
             Transport::Custom(dialer) => (endpoint.connect_timeout(CONNECT_TIMEOUT))

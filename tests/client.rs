@@ -26,6 +26,7 @@ use webrtc::data_channel::DataChannel;
 use crate::tunnel::Tunnel;
 
 pub use peer::Sender;
+pub use signal::{Server, resolve};
 pub use tap::{Reading, Tap};
 
 /// A received RTP packet with its arrival time.
@@ -72,7 +73,7 @@ impl Message {
 /// Connection options of a test client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Base URL of a node, `http://host:port`.
+    /// Base URL of a node, such as `http://host:port` or `wss://host`.
     pub url: String,
     /// LiveKit access token (JWT) for joining the room.
     pub token: String,
@@ -88,6 +89,8 @@ pub struct Options {
     pub keeps_media: bool,
     /// For load tests: counts packets at the socket and decrypts only a sample.
     pub tap: Option<Arc<Tap>>,
+    /// With a `tap`: published packets get transport-wide sequence numbers and sender reports.
+    pub sends_transport_cc: bool,
     /// Carries media over TCP instead of UDP.
     pub tunnel: Option<Tunnel>,
     /// Timeout for the join response, and for establishing the peer connection.
@@ -114,6 +117,7 @@ impl Options {
             publishes: true,
             keeps_media: false,
             tap: None,
+            sends_transport_cc: false,
             tunnel: None,
             timeout: Duration::from_secs(15),
             resume_at: Vec::new(),

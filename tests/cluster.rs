@@ -130,6 +130,9 @@ impl Node {
                 "secret": CLUSTER_SECRET,
                 "seeds": seeds,
             },
+            // Tests choose each client's node, and must not depend on the machine's load.
+            "room": { "colocate_up_to": 0 },
+            "limit": { "shard_load_percent": 0 },
             "admin": { "bind": admin_address, "token": ADMIN_TOKEN },
         });
         if let Some(floating) = spec.floating {

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod disk;
 pub mod process;
 pub mod room_service;
+pub mod synthetic;
 pub mod tls;
 pub mod token;
 pub mod tunnel;

@@ -1,4 +1,4 @@
-//! Reads the CPU time of a process from `/proc`.
+//! Reads the CPU time of a process from `/proc`, and raises the limit of open files.
 
 use std::collections::HashMap;
 use std::fs;
@@ -27,4 +27,20 @@ pub fn cpu_ns(process: u32) -> Result<HashMap<String, u64>> {
 /// Fails if the process has exited.
 pub fn cpu_time(process: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(cpu_ns(process)?.values().sum()))
+}
+
+/// Raises this process's limit of open files to the hard limit, if the system allows it.
+#[expect(unsafe_code, reason = "the standard library has no call for it")]
+pub fn raise_open_files() {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: both calls read or write only the structure that they are given.
+    unsafe {
+        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
+            limit.rlim_cur = limit.rlim_max;
+            libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
+        }
+    }
 }

@@ -29,17 +29,26 @@ pub fn join(room: &str, identity: &str, more: &Value) -> String {
 /// If the wall clock is before 1970.
 #[must_use]
 pub fn sign(identity: &str, grants: &Value) -> String {
+    sign_with((KEY, SECRET), identity, grants)
+}
+
+/// Like [`sign`], with another API key and its secret.
+///
+/// # Panics
+/// If the wall clock is before 1970.
+#[must_use]
+pub fn sign_with((key, secret): (&str, &str), identity: &str, grants: &Value) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("the clock is set")
         .as_secs();
     let claims = json!({
-        "iss": KEY, "sub": identity, "nbf": now - 5, "exp": now + 3600, "video": grants,
+        "iss": key, "sub": identity, "nbf": now - 5, "exp": now + 3600, "video": grants,
     });
     jsonwebtoken::encode(
         &Header::default(),
         &claims,
-        &EncodingKey::from_secret(SECRET.as_bytes()),
+        &EncodingKey::from_secret(secret.as_bytes()),
     )
     .expect("claims are JSON")
 }

@@ -395,6 +395,8 @@ fn configuration(
             "enable_loopback_candidate": true,
             "shards": SHARDS,
         },
+        // The demo shows relays, so each client stays on its node.
+        "room": { "colocate_up_to": 0 },
         "signal": { "ping_interval": 2, "ping_timeout": 6 },
         "cluster": {
             // Use a generous failure detection timeout, because the nodes and a browser share one

@@ -308,6 +308,12 @@ const KEYS: &[Key] = &[
         "one per core, as far as `udp_port` has ports",
         "Media threads, each with its own UDP port. Nodes may differ. With `floating_ip` the default is 1, and all nodes need the same number.",
     ),
+    node(
+        "rtc.read_interval",
+        "duration, at most 10ms",
+        "1.8ms",
+        "Above 1,000 datagrams a second, a media thread reads its socket at most this often, or twice as often if it relays. That saves CPU time. `0s` reads at once.",
+    ),
     cluster(
         "limit.max_metadata_size",
         "bytes",
@@ -367,6 +373,12 @@ const KEYS: &[Key] = &[
         "bytes per second",
         "0",
         "Received plus sent media, averaged over 10 s, at which this node refuses new participants with 503. Reconnects are exempt. 0 or less: no limit.",
+    ),
+    node(
+        "limit.shard_load_percent",
+        "number",
+        "85",
+        "A media thread that works this share of the time for two seconds gets no new participants. Other nodes get them, or they get 503. 0: no limit.",
     ),
     node(
         "limit.subscription_limit_audio",

@@ -197,6 +197,8 @@ pub struct Config {
     pub prometheus_auth: Option<(String, Secret)>,
     /// The media threads.
     pub shards: Shards,
+    /// Minimum time between two reads of a busy shard.
+    pub read_interval: Duration,
     /// UDP media port of the first shard. Further shards use the following ports.
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
@@ -335,6 +337,7 @@ struct Rtc {
     #[serde(deserialize_with = "value::limit")]
     data_channel_max_buffered_amount: usize,
     shards: Option<u16>,
+    read_interval: Option<Period>,
 }
 
 #[derive(Deserialize, Default)]
@@ -567,6 +570,7 @@ impl Config {
             prometheus_port: file.prometheus.port.or(file.prometheus_port),
             prometheus_auth,
             shards,
+            read_interval: shards::read_interval(file.rtc.read_interval)?,
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
             addresses,

@@ -94,6 +94,8 @@ pub struct NodeLimits {
     /// Media bytes per second, received plus sent, at which this node refuses joins.
     #[serde(deserialize_with = "limit")]
     pub bytes_per_sec: usize,
+    /// Load of a media thread, in percent, at which this node refuses joins. 0 means no limit.
+    pub shard_load_percent: u32,
     /// Maximum audio tracks that one participant receives.
     #[serde(deserialize_with = "limit")]
     pub subscription_limit_audio: usize,
@@ -148,6 +150,7 @@ impl Default for NodeLimits {
             max_data_blobs_size: 64_000,
             num_tracks: 0,
             bytes_per_sec: 0,
+            shard_load_percent: 85,
             subscription_limit_audio: 0,
             subscription_limit_video: 0,
             max_lk_attributes_size: 65_536,

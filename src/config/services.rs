@@ -33,6 +33,8 @@ pub struct Services {
     /// Number of logged participants from which further clients that may not publish join as viewers.
     /// 0 means never.
     pub audience_after: u32,
+    /// Number of participants up to which a room stays on one node of a region. 0 means never.
+    pub colocate_up_to: u32,
     /// Broadcasts per second that reach an audience from outside the stage. 0 means all.
     pub audience_messages_per_second: u32,
     /// Maximum size of an agent worker's message, in bytes.
@@ -74,6 +76,7 @@ struct RoomSection {
     revoke_tokens_on_removal: bool,
     restart_failed_agent_jobs: bool,
     audience_after: Option<u32>,
+    colocate_up_to: Option<u32>,
     audience_messages_per_second: Option<u32>,
     room_configurations: BTreeMap<String, RoomConfigClaim>,
 }
@@ -155,6 +158,7 @@ impl Services {
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,
             restart_failed_agent_jobs: file.room.restart_failed_agent_jobs,
             audience_after: file.room.audience_after.unwrap_or(500),
+            colocate_up_to: file.room.colocate_up_to.unwrap_or(16),
             audience_messages_per_second: file.room.audience_messages_per_second.unwrap_or(5),
             worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
                 Some(0) => usize::MAX,

@@ -1,7 +1,10 @@
 //! Chooses a node's number of media threads from its cores and its UDP ports.
 
+use std::time::Duration;
+
 use super::value::PortRange;
 use super::{ConfigError, range};
+use crate::value::Period;
 
 /// Maximum number of shards of a node.
 const SHARDS_MAX: u16 = 64;
@@ -55,6 +58,18 @@ impl Shards {
             )
         })
     }
+}
+
+/// Checks `rtc.read_interval`.
+pub(crate) fn read_interval(given: Option<Period>) -> Result<Duration, ConfigError> {
+    let interval = given.map_or(Duration::from_micros(1800), |period| period.0);
+    if interval > Duration::from_millis(10) {
+        return Err(ConfigError::value(
+            "rtc.read_interval",
+            "must be at most 10ms",
+        ));
+    }
+    Ok(interval)
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::command::Rehome;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
+use crate::placement::is_small;
+
 /// Interval at which a serving node checks whether it should drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two batches of participant moves during a drain.
@@ -24,6 +26,8 @@ const MOVES_MAX: usize = 256;
 /// Schedules the participant moves of a drain.
 pub struct Plan {
     node: NodeId,
+    /// The value of `room.colocate_up_to`. Such a room moves as a whole.
+    pub colocate_up_to: u32,
     per_second: u32,
     /// Delay before the first move, so that load balancers stop routing clients to this node.
     notice: Duration,
@@ -43,6 +47,7 @@ impl Plan {
     pub fn new(node: NodeId, per_second: u32, notice: Duration) -> Self {
         Self {
             node,
+            colocate_up_to: 0,
             per_second,
             notice,
             since: None,
@@ -95,7 +100,11 @@ impl Plan {
             let present = room.participants.at(self.node);
             present.map(move |participant| (room, participant))
         }) {
-            if self.tokens < 1.0 || moves.len() >= MOVES_MAX {
+            let completes_room = moves
+                .last()
+                .is_some_and(|last: &Rehome| last.room == room.name)
+                && is_small(state, room, 0, self.colocate_up_to);
+            if self.tokens < 1.0 && !completes_room || moves.len() >= MOVES_MAX {
                 break;
             }
             let key = (room.name.clone(), participant.sid.clone());
@@ -121,8 +130,8 @@ impl Plan {
         moves
     }
 
-    /// Spends what [`Self::pick`] has left of the rate on viewers. `drain` asks up to the given
-    /// number of them to move, and returns how many it asked.
+    /// Spends what [`Self::pick`] has left of the rate on viewers and forwarded connections.
+    /// `drain` asks up to the given number of them to move, and returns how many it asked.
     pub fn pick_viewers(&mut self, state: &State, drain: impl FnOnce(usize) -> usize) {
         let can_move = || has_successor(state, self.node) || state.regions.has_alternative();
         if self.tokens >= 1.0 && can_move() {

@@ -16,6 +16,7 @@ pub mod load;
 pub mod mirror;
 pub mod nearest;
 pub mod orphans;
+pub mod placement;
 pub mod rebalance;
 pub mod regions;
 pub mod takeover;

@@ -12,6 +12,8 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
 use tracing::warn;
 
+use crate::placement::is_small;
+
 /// Interval at which this node compares its participant count with the region's average.
 pub const STEP: Duration = Duration::from_secs(1);
 /// Timeout for a requested move. If the client is still on this node afterwards, the move counts as
@@ -42,6 +44,8 @@ pub struct SelectedParticipant {
 /// Schedules the participant moves that rebalance this node.
 pub struct Plan {
     node: NodeId,
+    /// The value of `room.colocate_up_to`. The participants of such a room stay together.
+    pub colocate_up_to: u32,
     /// Maximum moves per second. 0 disables rebalancing.
     per_second: u32,
     /// How long the node must be overloaded before moves start.
@@ -66,6 +70,7 @@ impl Plan {
     pub fn new(node: NodeId, per_second: u32, after: Duration) -> Self {
         Self {
             node,
+            colocate_up_to: 0,
             per_second,
             after,
             uneven_since: None,
@@ -103,6 +108,7 @@ impl Plan {
         }
         let rooms = state.rooms.values();
         let rooms = rooms.filter(|room| room.homes.contains_key(&self.node));
+        let rooms = rooms.filter(|room| !is_small(state, room, 0, self.colocate_up_to));
         let served = rooms.flat_map(|room| {
             let here = room.participants.at(self.node);
             here.map(|participant| (&room.name, participant))

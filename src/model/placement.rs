@@ -331,7 +331,9 @@ const SECOND_STANDBY_PEERS_MIN: usize = 4;
 const POSSIBLE_STANDBYS: usize = 3;
 
 /// Returns a node's rendezvous hashing weight for a sid or a room. The highest weight wins.
-fn weight(key: &str, node: NodeId) -> u64 {
+/// Returns the rendezvous weight of `node` for `key`. The node with the highest weight is chosen.
+#[must_use]
+pub fn weight(key: &str, node: NodeId) -> u64 {
     mix(fnv1a(key.as_bytes()) ^ mix(node.0))
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_config::Config;
@@ -35,10 +36,12 @@ pub mod admin;
 mod agent;
 mod body;
 mod demo;
+mod forward;
 pub mod health;
 mod inflate;
 pub mod listeners;
 mod metrics;
+mod placement;
 mod regions;
 mod rtc;
 mod serve;
@@ -47,6 +50,7 @@ mod twirp;
 pub mod webhooks;
 
 pub use body::{Bodies, discard};
+pub use forward::Forwarding;
 pub use metrics::router as metrics_router;
 pub use rtc::JoinLimit;
 pub use serve::{Io, serve, serve_one};
@@ -71,6 +75,8 @@ pub struct Shared {
     pub group: Group,
     /// Links to other nodes.
     pub mesh: Mesh,
+    /// Passes clients to the nodes that serve them.
+    pub forwarding: Forwarding,
     /// History of recent takeovers.
     pub takeovers: History,
     /// The client URL of this region.
@@ -136,7 +142,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
     Router::new()
         .merge(health::routes())
         .route("/agent", get(agent::open))
-        .merge(rtc::routes())
+        .merge(rtc::routes().route_layer(from_fn_with_state(shared.clone(), placement::place)))
         .merge(regions::routes())
         .merge(twirp::routes())
         .layer(cors)

@@ -29,7 +29,7 @@ mod ping;
 mod queue;
 mod service;
 mod ticker;
-mod tunnel;
+pub(crate) mod tunnel;
 
 pub use ping::{LocalHealth, SharedLiveness};
 pub use service::{Claims, MeshService, ServiceConfig, crash};

@@ -113,6 +113,7 @@ pub struct Node {
     group: Group,
     mesh: Mesh,
     hub: Hub,
+    forwarding: crate::api::Forwarding,
     shards: Arc<Shards>,
     tasks: JoinSet<anyhow::Result<()>>,
     /// The runtime of the sessions. It is dropped after the other components.
@@ -201,6 +202,7 @@ impl Node {
             region: &region,
             admission: &admission,
             paths: &member.paths,
+            forwarding: &member.forwarding,
         };
         let (stop_client_ports, stop) = watch::channel(());
         start.is_starting.store(false, Ordering::Relaxed);
@@ -235,6 +237,7 @@ impl Node {
             group: member.group,
             mesh: member.mesh,
             hub: member.hub,
+            forwarding: member.forwarding,
             shards: region.sessions.shards.clone(),
             tasks,
             _clients: clients,

@@ -13,7 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -43,6 +43,7 @@ pub mod closed;
 pub mod connection;
 mod connections;
 mod fenced;
+mod pace;
 pub mod paths;
 mod relay_health;
 mod reports;
@@ -53,6 +54,7 @@ pub use relay_health::RelayHealth;
 use connection::Connection;
 use connections::Connections;
 use fenced::{Fenced, STALL_THRESHOLD, lateness};
+use pace::{LoadMeter, ReadPause};
 use reports::Reports;
 
 /// Capacity of the command queue. When it is full, senders wait and lossy data is dropped.
@@ -138,6 +140,7 @@ pub struct ShardHandle {
     commands: mpsc::Sender<ShardCommand>,
     datagrams: mpsc::Sender<(ConnectionId, Vec<u8>)>,
     waker: Waker,
+    load_percent: Arc<AtomicU32>,
     /// Index of the shard on this node.
     pub index: usize,
     /// The socket's address.
@@ -145,6 +148,12 @@ pub struct ShardHandle {
 }
 
 impl ShardHandle {
+    /// Returns the share of the last two seconds in which the thread did not wait.
+    #[must_use]
+    pub fn load_percent(&self) -> u32 {
+        self.load_percent.load(Ordering::Relaxed)
+    }
+
     /// Queues a command, waiting for capacity. Commands to a stopped shard are dropped.
     pub async fn send(&self, command: ShardCommand) {
         let _ = self.commands.send(command).await;
@@ -225,13 +234,14 @@ impl Shards {
         SessionKey(self.next_key.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Starts one thread per socket.
+    /// Starts one thread per socket. A busy thread reads at most once per `read_interval`.
     ///
     /// # Errors
     /// Returns the OS error if a thread cannot be started.
     pub fn start(
         sockets: Vec<(Socket, Waker)>,
         engine: &EngineConfig,
+        read_interval: Duration,
         lease: &Lease,
         metrics: &Arc<Metrics>,
     ) -> io::Result<(Self, mpsc::Receiver<ShardEvent>)> {
@@ -257,8 +267,11 @@ impl Shards {
             let (datagrams, datagrams_out) = mpsc::channel(TURN_DATAGRAMS_MAX);
             let connections =
                 Connections::new((config.node, index), datagrams_out, metrics.clone())?;
+            let load_percent = Arc::<AtomicU32>::default();
             let shard = Shard {
                 index,
+                pause: ReadPause::new(read_interval, Instant::now()),
+                load: LoadMeter::new(load_percent.clone(), Instant::now()),
                 reports: Reports::open(&socket),
                 socket,
                 extra_sockets: Vec::new(),
@@ -286,6 +299,7 @@ impl Shards {
                 commands,
                 datagrams,
                 waker,
+                load_percent,
                 index,
                 address,
             });
@@ -355,6 +369,8 @@ struct Shard {
     index: usize,
     socket: Socket,
     reports: Option<Reports>,
+    pause: ReadPause,
+    load: LoadMeter,
     /// Sockets for the host's additional addresses and for floating IPs.
     extra_sockets: Vec<Socket>,
     connections: Connections,
@@ -446,10 +462,16 @@ impl Shard {
             if !self.handle_commands(now, engine) {
                 return Ok(());
             }
-            self.receive_datagrams(now, engine)?;
+            let count = self.receive_datagrams(now, engine)?;
             self.connections.handle_timeout(now, engine);
             self.flush(engine);
             self.dispatch_events(engine);
+            let read_at = self.pause.next_read(now, count, || engine.has_relays());
+            let (until, done) = (read_at.min(self.poll_at.unwrap_or(read_at)), Instant::now());
+            self.load.record(now, done);
+            if until > done {
+                std::thread::sleep(until - done);
+            }
         }
     }
 
@@ -563,7 +585,8 @@ impl Shard {
             .record_delay(now, late);
     }
 
-    fn receive_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<()> {
+    /// Returns the number of datagrams, apart from receiver reports.
+    fn receive_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<usize> {
         // Read every socket while the lease is expired, because a process stall may have made the
         // poll's readiness results stale.
         let reads_all = self.fenced.is_some();
@@ -580,14 +603,14 @@ impl Shard {
                 Err(error) => tracing::debug!(%error, "cannot read from an additional socket"),
             }
         }
-        taken += self.receive_reports(now, engine, reads_all)?;
+        let reports = self.receive_reports(now, engine, reads_all)?;
         taken += self.receive_from_socket(now, engine, None)?;
-        if taken == 0
+        if taken + reports == 0
             && let Some(fenced) = &mut self.fenced
         {
             fenced.mark_drained();
         }
-        Ok(())
+        Ok(taken)
     }
 
     fn receive_from_connections(&mut self, now: Instant, engine: &mut Engine) -> usize {

@@ -236,6 +236,10 @@ pub struct Metrics {
     pub requests_refused: Counters,
     /// Refused WebSocket upgrade requests, by HTTP status.
     pub upgrades_refused: Counters,
+    /// Client connections that this node has passed to another node.
+    pub connections_forwarded: IntCounter,
+    /// Load of the busiest media thread, in percent.
+    pub shard_load: IntGauge,
     /// Signal connections closed because the client did not read.
     pub slow_sockets: IntCounter,
     /// Sessions ended by an inbox overflow.
@@ -408,6 +412,14 @@ impl Metrics {
                 "flotilla_requests_refused_total",
                 "HTTP requests whose body was too large, too slow, or over the memory budget",
                 &["reason"],
+            )?,
+            connections_forwarded: make.counter(
+                "flotilla_connections_forwarded_total",
+                "Client connections passed to the node that serves their room",
+            )?,
+            shard_load: make.gauge(
+                "flotilla_shard_load_percent",
+                "Share of the time in which the busiest media thread works",
             )?,
             upgrades_refused: make.counters(
                 "flotilla_upgrades_refused_total",

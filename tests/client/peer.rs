@@ -12,6 +12,9 @@ use rtc::data_channel::RTCDataChannelInit;
 use rtc::ice::mdns::MulticastDnsMode;
 use rtc::media_stream::MediaStreamTrack;
 use rtc::peer_connection::configuration::RTCOfferOptions;
+use rtc::peer_connection::configuration::interceptor_registry::{
+    configure_nack, configure_rtcp_reports, configure_twcc_sender_only,
+};
 use rtc::peer_connection::transport::RTCDtlsRole;
 use rtc::rtp_transceiver::rtp_sender::{
     RTCPFeedback, RTCRtpCodec, RTCRtpCodecParameters, RTCRtpCodingParameters,
@@ -176,8 +179,7 @@ impl PeerConnectionEventHandler for Handler {
 
     async fn on_data_channel(&self, channel: Arc<dyn DataChannel>) {
         let label = channel.label().await.unwrap_or_default();
-        self.opened
-            .note(&label, u32::try_from(channel.id()).unwrap_or(0));
+        self.opened.note(&label, stream_id(&*channel, true));
         let reliable = label == "_reliable";
         let messages = self.messages.clone();
         let received = self.received.clone();
@@ -244,7 +246,11 @@ fn register_feedback(media: &mut MediaEngine) -> Result<()> {
     Ok(())
 }
 
-async fn connection(options: &Options, handler: Handler) -> Result<Arc<dyn PeerConnection>> {
+async fn connection(
+    options: &Options,
+    handler: Handler,
+    publishes: bool,
+) -> Result<Arc<dyn PeerConnection>> {
     let mut media = MediaEngine::default();
     for mime in ["audio/opus", "video/VP8"] {
         let (rtp_codec, kind, payload_type) = codec(mime);
@@ -256,6 +262,10 @@ async fn connection(options: &Options, handler: Handler) -> Result<Arc<dyn PeerC
     }
     let registry = match (options.feedback, &options.tap) {
         (true, None) => register_default_interceptors(Registry::new(), &mut media)?,
+        (true, Some(_)) if publishes && options.sends_transport_cc => {
+            let registry = configure_rtcp_reports(configure_nack(Registry::new(), &mut media));
+            configure_twcc_sender_only(registry, &mut media)?
+        }
         (true, Some(_)) => {
             register_feedback(&mut media)?;
             Registry::new()
@@ -313,8 +323,8 @@ impl Peers {
             connection_state,
             streams: streams.clone(),
         };
-        let subscriber = connection(options, handler(Some(up), subscribed)).await?;
-        let publisher = connection(options, handler(None, published)).await?;
+        let subscriber = connection(options, handler(Some(up), subscribed), false).await?;
+        let publisher = connection(options, handler(None, published), true).await?;
         let reliable = publisher.create_data_channel("_reliable", None).await?;
         let lossy = publisher
             .create_data_channel(
@@ -619,11 +629,17 @@ impl Channels {
             .into_iter()
             .map(|(label, channel)| proto::DataChannelInfo {
                 label: label.to_owned(),
-                id: u32::try_from(channel.id()).unwrap_or(0),
+                id: stream_id(&**channel, false),
                 target: proto::SignalTarget::Publisher as i32,
             })
             .collect()
     }
+}
+
+/// Returns the SCTP stream id of `channel`. webrtc 0.21 only tells the order in which channels opened.
+/// The DTLS client, which is this client, takes the even ids in that order (RFC 8832 §4).
+fn stream_id(channel: &dyn DataChannel, is_opened_by_server: bool) -> u32 {
+    2 * u32::try_from(channel.id()).unwrap_or(0) + u32::from(is_opened_by_server)
 }
 
 fn description(kind: &str, sdp: String, id: u32) -> proto::SessionDescription {

@@ -1,6 +1,7 @@
 //! The WebSocket of a test client: binary protobuf frames.
 
 use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, Result, bail};
 use futures_util::{SinkExt, StreamExt};
@@ -8,15 +9,64 @@ use livekit_protocol as proto;
 use prost::Message as _;
 use proto::signal_request::Message as Request;
 use proto::signal_response::Message as Response;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpSocket;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Error;
+use tokio_tungstenite::tungstenite::http::Uri;
 use tokio_tungstenite::tungstenite::protocol::Message;
-use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 
 use super::Options;
 
 /// An open signal connection.
-pub(super) struct Socket(WebSocketStream<MaybeTlsStream<TcpStream>>);
+pub(super) struct Socket(WebSocketStream<Box<dyn Io>>);
+
+trait Io: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Io for T {}
+
+/// Trusts the system's certificate authorities, or those of `SSL_CERT_FILE`.
+static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let config = ClientConfig::builder().with_root_certificates(roots);
+    Arc::new(config.with_no_client_auth()).into()
+});
+
+/// Where a server's URL leads.
+pub struct Server {
+    /// The host's address. IPv4 is preferred.
+    pub address: SocketAddr,
+    /// The name in the server's certificate, if the URL asks for TLS.
+    tls_name: Option<String>,
+}
+
+/// Parses a server's URL, and resolves its host.
+///
+/// # Errors
+/// The URL is malformed, or its host is unknown.
+pub async fn resolve(url: &str) -> Result<Server> {
+    let malformed = || format!("`{url}` is not a URL such as ws://host:7880 or wss://host");
+    let uri: Uri = url.parse().ok().with_context(malformed)?;
+    let (host, has_tls) = match (uri.host(), uri.scheme_str()) {
+        (Some(host), Some("ws" | "http")) => (host, false),
+        (Some(host), Some("wss" | "https")) => (host, true),
+        _ => bail!(malformed()),
+    };
+    let host = host.trim_matches(['[', ']']);
+    let port = uri.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
+    let found = tokio::net::lookup_host((host, port))
+        .await
+        .into_iter()
+        .flatten();
+    let address = found.min_by_key(SocketAddr::is_ipv6);
+    Ok(Server {
+        address: address.with_context(|| format!("the host of {url} is unknown"))?,
+        tls_name: has_tls.then(|| host.to_owned()),
+    })
+}
 
 /// Connects and reads the first message, which must be the join response.
 pub(super) async fn open(options: &Options) -> Result<(Socket, Box<proto::JoinResponse>)> {
@@ -43,16 +93,17 @@ pub(super) async fn reopen(
 }
 
 async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
-    let base = url.replacen("http", "ws", 1);
+    let base = url.trim_end_matches('/');
+    let base = (base.strip_prefix("http")).map_or(base.to_owned(), |rest| format!("ws{rest}"));
     let full = format!(
         "{base}/rtc?access_token={}&auto_subscribe={}&protocol=16&sdk=rust&version=1.0.0{more}",
         options.token,
         u8::from(options.auto_subscribe),
     );
-    let server: SocketAddr = url
-        .trim_start_matches("http://")
-        .parse()
-        .context("the URL of a node is an address and a port")?;
+    let Server {
+        address: server,
+        tls_name,
+    } = resolve(url).await?;
     let stream = match server {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -68,7 +119,11 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
         .await
         .context("the signal connection")?;
     stream.set_nodelay(true)?;
-    match tokio_tungstenite::client_async(&full, MaybeTlsStream::Plain(stream)).await {
+    let stream: Box<dyn Io> = match tls_name {
+        Some(name) => Box::new(TLS.connect(name.try_into()?, stream).await.context("TLS")?),
+        None => Box::new(stream),
+    };
+    match tokio_tungstenite::client_async(&full, stream).await {
         Ok((stream, _)) => Ok(Socket(stream)),
         Err(Error::Http(answer)) => {
             let body = answer.body().clone().unwrap_or_default();

@@ -8,6 +8,7 @@ mod failover;
 mod floating;
 mod leader_loss;
 mod media;
+mod placement;
 mod regions;
 mod shards;
 

@@ -13,6 +13,8 @@ mod idle;
 mod measure;
 mod network;
 #[expect(clippy::print_stdout, reason = "prints the results")]
+mod rooms;
+#[expect(clippy::print_stdout, reason = "prints the results")]
 mod runner;
 mod scenario;
 mod table;
@@ -35,6 +37,12 @@ struct Arguments {
         default_value = "video:250,audio:500,tcp:250,tls:250"
     )]
     scenes: Vec<Scenario>,
+    /// Rounds of voice calls and meetings with `flotilla-load`, before the scenarios. 0 skips them.
+    #[arg(long, default_value_t = 3)]
+    room_rounds: u32,
+    /// Measures only voice calls and meetings.
+    #[arg(long)]
+    rooms_only: bool,
     /// Video packets delivered per second, all subscribers together.
     #[arg(long, default_value_t = 40_000)]
     rate: usize,

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use flotilla_media::framing::Framing;
@@ -11,8 +11,8 @@ use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use testkit::client::{Client, Options, Sender, Tap};
-use testkit::token;
 use testkit::tunnel::Tunnel;
+use testkit::{synthetic, token};
 use tokio::time::MissedTickBehavior;
 
 use crate::Arguments;
@@ -144,7 +144,7 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
             let (client, took) = joined?;
             joins.push(took);
             let (running, latencies) = (running.clone(), latencies.clone());
-            tokio::spawn(receive(client, scenario, running, latencies));
+            tokio::spawn(receive(client, running, latencies));
         }
         all_receive(&running, wanted).await?;
         if wanted == few as u64 {
@@ -269,12 +269,11 @@ async fn publish(
         }
         let picture = (frame & 0x7fff) as u16;
         for part in 0..burst {
-            let mut payload = vec![0_u8; scenario.payload_len()];
+            let mut payload = synthetic::payload(scenario.payload_len());
             if matches!(scenario, Scenario::Video(..)) {
-                describe_vp8(&mut payload, picture, part == 0);
+                // Every frame is a key frame, so subscribers can start at once.
+                synthetic::describe_vp8(&mut payload, picture, part == 0, true);
             }
-            let end = payload.len() - 8;
-            payload[end..].copy_from_slice(&now_us().to_be_bytes());
             let timestamp = frame.wrapping_mul(ticks);
             sender
                 .write(timestamp, part == burst - 1, payload.into())
@@ -288,7 +287,6 @@ async fn publish(
 /// Counts a subscriber's active tracks and reports the latency of sampled packets.
 async fn receive(
     mut client: Client,
-    scenario: Scenario,
     running: Arc<AtomicU64>,
     latencies: tokio::sync::mpsc::Sender<u64>,
 ) {
@@ -297,34 +295,11 @@ async fn receive(
         if tracks.insert(packet.track) {
             running.fetch_add(1, Ordering::Relaxed);
         }
-        // Read the send time from the end of the payload, because servers rewrite the VP8
-        // descriptor at the start. Skip padding-only packets.
-        if packet.payload.len() >= scenario.payload_len() - 8
-            && let Some(sent) = packet.payload.last_chunk()
-        {
-            let _ = latencies.try_send(now_us().saturating_sub(u64::from_be_bytes(*sent)));
+        if let Some(age) = synthetic::age(&packet.payload) {
+            let _ = latencies.try_send(age.as_micros() as u64);
         }
     }
     running.fetch_sub(tracks.len() as u64, Ordering::Relaxed);
-}
-
-/// Writes a VP8 payload descriptor with a 15-bit picture id. Every frame is a key frame, so
-/// subscribers can start at once.
-fn describe_vp8(payload: &mut [u8], picture: u16, first: bool) {
-    payload[0] = if first { 0x90 } else { 0x80 };
-    payload[1] = 0x80;
-    payload[2..4].copy_from_slice(&(0x8000 | picture).to_be_bytes());
-    if first {
-        payload[4..14].copy_from_slice(&[0x10, 0, 0, 0x9d, 0x01, 0x2a, 0x80, 0x02, 0x68, 0x01]);
-    }
-}
-
-fn now_us() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| {
-            u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
-        })
 }
 
 /// Returns the CPU time of this process so far, in seconds.

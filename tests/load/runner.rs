@@ -33,12 +33,12 @@ pub(crate) const BEFORE: &str = "before";
 pub(crate) const LIVEKIT: &str = "livekit";
 
 /// A server process under measurement, killed on drop.
-struct Server {
-    process: Child,
+pub(crate) struct Server {
+    pub(crate) process: Child,
 }
 
 impl Server {
-    fn start(network: &Network, kind: &Kind) -> Result<Self> {
+    pub(crate) fn start(network: &Network, kind: &Kind) -> Result<Self> {
         let log = std::env::temp_dir().join(format!("bench-forward-{}.log", kind.name));
         let log = fs::File::create(log)?;
         let process = network
@@ -70,12 +70,12 @@ pub(crate) fn resident_bytes(process: u32) -> Result<u64> {
 }
 
 /// A server implementation to benchmark, with its binary and configuration.
-struct Kind {
-    name: &'static str,
-    binary: PathBuf,
-    arguments: Vec<String>,
+pub(crate) struct Kind {
+    pub(crate) name: &'static str,
+    pub(crate) binary: PathBuf,
+    pub(crate) arguments: Vec<String>,
     /// Folder of the server's TLS certificate.
-    certificate: PathBuf,
+    pub(crate) certificate: PathBuf,
 }
 
 /// Runs all scenarios and prints the table. Failures are reported after the table, so that other
@@ -85,6 +85,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         fs::metadata("/proc/self/ns/net").is_ok() && is_root(),
         "bench-forward needs root and network namespaces"
     );
+    if arguments.room_rounds > 0 {
+        crate::rooms::measure(arguments)?;
+    }
+    if arguments.rooms_only {
+        return Ok(());
+    }
     let folder = tempfile::tempdir()?;
     let mut table = Table::default();
     let mut failures = Vec::new();

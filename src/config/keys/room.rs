@@ -28,6 +28,12 @@ pub(super) const KEYS: &[Key] = &[
         "How long a room is kept after the last participant left.",
     ),
     node(
+        "room.colocate_up_to",
+        "number",
+        "16",
+        "A room stays on one node of a region up to this many participants, whichever nodes they connect to. Use one value on all nodes. 0: each client stays on its node.",
+    ),
+    node(
         "room.audience_after",
         "number",
         "500",

@@ -73,6 +73,12 @@ impl Engine {
         }
     }
 
+    /// Returns whether a track is relayed from or to another node.
+    #[must_use]
+    pub fn has_relays(&self) -> bool {
+        self.router.has_relays()
+    }
+
     /// Returns whether the caller must poll before it passes more input.
     #[must_use]
     pub fn is_backed_up(&self) -> bool {

@@ -538,6 +538,13 @@ impl Router {
         }
     }
 
+    /// Returns whether a track is relayed from or to another node.
+    #[must_use]
+    pub fn has_relays(&self) -> bool {
+        let mut tracks = self.tracks.iter();
+        tracks.any(|(_, track)| !track.outbound.is_empty() || track.inbound.is_some())
+    }
+
     /// Stops relaying a track to a node.
     pub fn stop_relay_to(&mut self, _now: Instant, track: &TrackSid, node: NodeId) {
         let Some(&key) = self.by_sid.get(track) else {

@@ -4,7 +4,6 @@
 //! A join is accepted or rejected before the WebSocket upgrade, because LiveKit's clients expect a
 //! rejection as an HTTP status with plain text.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -94,7 +93,7 @@ async fn validate(
     headers: &HeaderMap,
 ) -> Response {
     let checked = async {
-        let connect = check(shared, endpoint, query.clone(), headers)?;
+        let connect = check(shared, parse(shared, endpoint, query.as_deref(), headers)?)?;
         Ok::<_, HttpError>(shared.check_revocation(&connect.claims).await?)
     };
     match checked.await {
@@ -116,16 +115,17 @@ fn refuse(refusal: HttpError, query: Option<&str>, headers: &HeaderMap) -> Respo
     text(refusal.status, refusal.text)
 }
 
-fn check(
+/// Verifies a request's token and reads its parameters.
+pub(super) fn parse(
     shared: &Shared,
     endpoint: Endpoint,
-    query: Option<String>,
+    query: Option<&str>,
     headers: &HeaderMap,
 ) -> Result<Connect, HttpError> {
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let mut connect = connect(
         endpoint,
-        &target::query(query.as_deref(), headers),
+        &target::query(query, headers),
         text(header::AUTHORIZATION),
         &shared.sessions.config,
         UnixMillis(wall_clock_ms()),
@@ -134,6 +134,11 @@ fn check(
         &mut connect.parameters.client,
         text(header::USER_AGENT).unwrap_or_default(),
     );
+    Ok(connect)
+}
+
+/// Checks that the room exists, and that this node accepts the client.
+pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpError> {
     let room = room_of(&connect);
     let may_create = shared.sessions.config.auto_create || connect.claims.may_create_rooms();
     if !may_create && !shared.group.state().rooms.contains_key(&room) {
@@ -143,8 +148,7 @@ fn check(
         });
     }
     if connect.parameters.reconnect.is_some() {
-        // Accept a resume even on a draining or full node, because native clients try to resume
-        // only once.
+        // Accept a resume even on a draining node, because native clients try to resume only once.
         return Ok(connect);
     }
     if !shared.is_open() {
@@ -152,21 +156,13 @@ fn check(
             "this node or its region is out of service; connect to another node",
         ));
     }
-    // A token that a node refreshed marks a full reconnect or a room move. Some SDKs need a full
-    // reconnect for a takeover, so the load limits must not refuse it.
-    if shared.overloaded.load(Ordering::Relaxed) && connect.claims.rejoins.is_none() {
-        return Err(HttpError::unavailable(
-            "node has exceeded its configured limit",
-        ));
+    match shared.fullness(&connect) {
+        Some(reason) => Err(HttpError::unavailable(reason)),
+        None => Ok(connect),
     }
-    let limit = shared.config.participants_max as usize;
-    if limit > 0 && shared.sessions.hub.session_count() >= limit {
-        return Err(HttpError::unavailable("this node is full"));
-    }
-    Ok(connect)
 }
 
-fn room_of(connect: &Connect) -> RoomName {
+pub(super) fn room_of(connect: &Connect) -> RoomName {
     let video = connect.claims.video.as_ref();
     RoomName(video.map(|video| video.room.clone()).unwrap_or_default())
 }
@@ -271,7 +267,7 @@ async fn admit(
     query: Option<String>,
     headers: &HeaderMap,
 ) -> Result<Admission, HttpError> {
-    let connect = check(shared, endpoint, query, headers)?;
+    let connect = check(shared, parse(shared, endpoint, query.as_deref(), headers)?)?;
     let Some(reconnect) = &connect.parameters.reconnect else {
         shared.joins.take()?;
         let accepted = shared.sessions.join(connect).await?;

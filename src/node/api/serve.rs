@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::StatusCode;
+use axum::response::Response;
 use flotilla_net::tcp::stream::{Activity, Phase};
 use flotilla_net::tcp::{Port, PortMetrics};
 use hyper::body::Incoming;
@@ -19,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tonic::codegen::Service as _;
 
+use super::forward::Forwarded;
 use super::inflate::{Compression, Inflated};
 use super::target::{LongTarget, merge_slashes};
 
@@ -55,13 +57,9 @@ pub async fn serve_one(
     router: Router,
     header_timeout: Duration,
 ) {
-    let compression = Compression::default();
-    let stream = Inflated::new(LongTarget::new(stream), compression.clone());
     let of_requests = activity.clone();
-    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+    let connection = serve_http(stream, move |mut request| {
         let (mut router, activity) = (router.clone(), of_requests.clone());
-        merge_slashes(request.uri_mut());
-        request.extensions_mut().insert(compression.clone());
         request.extensions_mut().insert(activity.client.ip());
         async move {
             activity.enter(Phase::Request);
@@ -76,10 +74,6 @@ pub async fn serve_one(
             response
         }
     });
-    let connection = http1::Builder::new()
-        .max_buf_size(HEADERS_MAX)
-        .serve_connection(TokioIo::new(stream), service)
-        .with_upgrades();
     let reason = tokio::select! {
         ended = connection => match ended {
             Err(error) if error.is_parse_too_large() => "headers_too_large",
@@ -90,6 +84,36 @@ pub async fn serve_one(
     };
     let closed = &metrics.closed;
     closed.with_label_values(&[reason]).inc();
+}
+
+/// Serves a connection that another node forwards. That node enforces the limits and timeouts.
+pub(super) async fn serve_forwarded(stream: Box<dyn Io>, router: Router) {
+    let connection = serve_http(stream, move |mut request| {
+        request.extensions_mut().insert(Forwarded);
+        router.clone().call(request)
+    });
+    // An error means that the other node has closed the connection.
+    let _ = connection.await;
+}
+
+fn serve_http<F>(
+    stream: Box<dyn Io>,
+    respond: impl Fn(hyper::Request<Incoming>) -> F + Send + 'static,
+) -> impl Future<Output = hyper::Result<()>>
+where
+    F: Future<Output = Result<Response, Infallible>> + Send,
+{
+    let compression = Compression::default();
+    let stream = Inflated::new(LongTarget::new(stream), compression.clone());
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        merge_slashes(request.uri_mut());
+        request.extensions_mut().insert(compression.clone());
+        respond(request)
+    });
+    http1::Builder::new()
+        .max_buf_size(HEADERS_MAX)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades()
 }
 
 /// Resolves when the connection's header or idle timeout expires. Returns the metric label of that

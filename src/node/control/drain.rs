@@ -19,15 +19,18 @@ use crate::proposal::new_request;
 pub const MOVE_QUEUE_MAX: usize = 256;
 
 /// Plans participant moves while this node is draining, and sends them to `moves`. Runs until the
-/// task is dropped.
-pub async fn watch(mut plan: Plan, group: Group, hub: Hub, moves: mpsc::Sender<Vec<Rehome>>) {
+/// task is dropped. `drain_others` moves clients that the log does not list on this node.
+pub async fn watch(
+    mut plan: Plan,
+    group: Group,
+    drain_others: impl Fn(usize) -> usize,
+    moves: mpsc::Sender<Vec<Rehome>>,
+) {
     loop {
         tokio::time::sleep_until(next_aligned_tick(plan.period())).await;
         let state = group.state();
         let picked = plan.pick(Instant::now(), &state);
-        plan.pick_viewers(&state, |count| {
-            hub.with_rooms(|rooms, now| rooms.drain_viewers(now.instant, count))
-        });
+        plan.pick_viewers(&state, &drain_others);
         if !picked.is_empty() && moves.send(picked).await.is_err() {
             return;
         }

@@ -22,9 +22,9 @@ use super::proto::TunnelChunk;
 use super::proto::mesh_client::MeshClient;
 
 /// Maximum chunk size in bytes.
-const CHUNK_BYTES_MAX: usize = 16 * 1024;
+const CHUNK_BYTES_MAX: usize = 8 * 1024;
 /// Capacity, in chunks, of the channel that feeds the gRPC stream.
-const STREAM_QUEUE: usize = 16;
+pub(crate) const STREAM_QUEUE: usize = 16;
 /// Size in bytes of the buffer between a tunnel and the local code that uses it.
 const BUFFER: usize = 64 * 1024;
 /// Timeout for opening each hop of a tunnel.
@@ -57,44 +57,55 @@ impl Tunnel for MeshTunnel {
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
                 .map_err(|status| io::Error::other(status.message().to_owned()))?
                 .into_inner();
-            let (near, far) = tokio::io::duplex(BUFFER);
-            tokio::spawn(async move {
-                let (read, mut write) = tokio::io::split(far);
-                // Close both directions when either one ends. Tunnels do not need half-close.
-                tokio::select! {
-                    () = send(read, |chunk| send_chunk(&chunks, chunk)) => {}
-                    () = receive(incoming, &mut write) => {}
-                }
-            });
-            Ok(near)
+            Ok(byte_stream(incoming, chunks, |chunk| chunk))
         })
     }
 }
 
-async fn send_chunk(chunks: &mpsc::Sender<TunnelChunk>, chunk: TunnelChunk) -> bool {
-    chunks.send(chunk).await.is_ok()
+/// Turns both directions of a gRPC call into one byte stream. `wrap` makes a message of a chunk.
+pub(crate) fn byte_stream<T: Send + 'static>(
+    incoming: Streaming<TunnelChunk>,
+    outgoing: mpsc::Sender<T>,
+    wrap: fn(TunnelChunk) -> T,
+) -> DuplexStream {
+    let (near, far) = tokio::io::duplex(BUFFER);
+    tokio::spawn(bridge(far, incoming, outgoing, wrap));
+    near
 }
 
-async fn reply_chunk(
-    chunks: &mpsc::Sender<Result<TunnelChunk, Status>>,
-    chunk: TunnelChunk,
-) -> bool {
-    chunks.send(Ok(chunk)).await.is_ok()
+/// Copies between `local` and a gRPC call until `local` closes, or the call is gone.
+async fn bridge<T>(
+    local: impl AsyncRead + AsyncWrite,
+    incoming: Streaming<TunnelChunk>,
+    outgoing: mpsc::Sender<T>,
+    wrap: fn(TunnelChunk) -> T,
+) {
+    let (read, mut write) = tokio::io::split(local);
+    let receiving = async {
+        receive(incoming, &mut write).await;
+        let _ = write.shutdown().await;
+        // The last bytes of `local` may still be on their way.
+        tokio::time::sleep(OPEN_TIMEOUT).await;
+    };
+    tokio::select! {
+        () = send(read, &outgoing, wrap) => {}
+        () = receiving => {}
+    }
 }
 
 /// Reads bytes and sends them as chunks until either side closes.
-async fn send<R, T>(mut from: R, mut emit: impl FnMut(TunnelChunk) -> T)
-where
-    R: AsyncRead + Unpin,
-    T: Future<Output = bool>,
-{
+async fn send<T>(
+    mut from: impl AsyncRead + Unpin,
+    to: &mpsc::Sender<T>,
+    wrap: fn(TunnelChunk) -> T,
+) {
     let mut buffer = vec![0; CHUNK_BYTES_MAX];
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
         let chunk = TunnelChunk {
             node: 0,
             data: Bytes::copy_from_slice(&buffer[..len]),
         };
-        if !emit(chunk).await {
+        if to.send(wrap(chunk)).await.is_err() {
             return;
         }
     }
@@ -125,13 +136,9 @@ pub(super) async fn forward(
         .map_err(|_| Status::unavailable("the node does not answer"))?
         .map_err(|error| Status::unavailable(format!("the node cannot be reached: {error}")))?;
     let _ = stream.set_nodelay(true);
-    let (read, mut write) = stream.into_split();
     tokio::spawn(async move {
-        let _permit = permit;
-        tokio::select! {
-            () = send(read, |chunk| reply_chunk(&replies, chunk)) => {}
-            () = receive(chunks, &mut write) => {}
-        }
+        bridge(stream, chunks, replies, Ok).await;
+        drop(permit);
     });
     Ok(())
 }

@@ -27,6 +27,7 @@ pub(super) struct Api<'a> {
     pub(super) region: &'a Region,
     pub(super) admission: &'a Admission,
     pub(super) paths: &'a PathService,
+    pub(super) forwarding: &'a api::Forwarding,
 }
 
 impl Api<'_> {
@@ -48,6 +49,7 @@ impl Api<'_> {
             sessions: sessions.clone(),
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
+            forwarding: self.forwarding.clone(),
             takeovers: sessions.takeover.history.clone(),
             region_url: self.start.addresses.region_url.clone(),
             joins: api::JoinLimit::new(config.limit.joins_per_second),
@@ -61,6 +63,8 @@ impl Api<'_> {
         });
         let router = api::router(shared);
         early.set(router.clone());
+        self.forwarding
+            .serve(router.clone(), clients.handle().clone());
         let acceptor = Arc::new(Acceptor {
             router,
             shards: sessions.shards.handles().to_vec(),

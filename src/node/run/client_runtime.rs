@@ -37,7 +37,7 @@ impl ClientRuntime {
         tasks.spawn_on(part, self.handle());
     }
 
-    fn handle(&self) -> &Handle {
+    pub(super) fn handle(&self) -> &Handle {
         let runtime = self.0.as_ref();
         runtime.expect("it is there until it is dropped").handle()
     }

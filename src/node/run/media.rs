@@ -93,7 +93,13 @@ impl Media {
             engine.has_floating_ip = true;
             engine.checkpoint_interval = FLOATING_IP_CHECKPOINT_INTERVAL;
         }
-        let (shards, events) = Shards::start(sockets, &engine, &lease, &start.metrics)?;
+        let (shards, events) = Shards::start(
+            sockets,
+            &engine,
+            start.config.read_interval,
+            &lease,
+            &start.metrics,
+        )?;
         for (shard, socket) in secondary {
             shards.handles()[shard].offer(ShardCommand::Open(Box::new(socket)));
         }

@@ -24,12 +24,14 @@ use super::discovery::{Discovery, follow_seeds, resolve_seeds};
 use super::membership::Membership;
 use super::starting::LateRoutes;
 use super::{BootstrapMode, Restart, Start, Tasks, channels, halted, start_group};
+use crate::api::Forwarding;
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::enroll::Enrollment;
 use crate::mesh::proto::discovery_server::DiscoveryServer;
+use crate::mesh::proto::forwarding_server::ForwardingServer;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
@@ -53,6 +55,7 @@ pub(super) struct Member {
     pub(super) takeover: Arc<Takeover>,
     pub(super) audience: Audience,
     pub(super) paths: PathService,
+    pub(super) forwarding: Forwarding,
     pub(super) local_health: LocalHealth,
     pub(super) secrets: Secrets,
     pub(super) sealed_certificate: Vec<u8>,
@@ -173,7 +176,13 @@ impl Member {
         };
         let paths = PathService::new(id, mesh.clone());
         let audience = Audience::new(id, group.clone(), hub.clone(), metrics.clone());
-        let services = (service, paths.clone(), ViewerService(audience.clone()));
+        let forwarding = Forwarding::new(mesh.clone());
+        let services = (
+            service,
+            paths.clone(),
+            ViewerService(audience.clone()),
+            forwarding.clone(),
+        );
         routes.set(cluster_routes(remote, services));
         start.set_activity("it joins the Raft group");
         tokio::select! {
@@ -190,6 +199,7 @@ impl Member {
             takeover,
             audience,
             paths,
+            forwarding,
             local_health,
             secrets,
             sealed_certificate,
@@ -228,7 +238,7 @@ fn mark_obsolete(data: &mut DataDir, group: &Group, mismatch: Mismatch) -> anyho
 
 fn cluster_routes(
     remote: Remote,
-    (service, paths, viewers): (MeshService, PathService, ViewerService),
+    (service, paths, viewers, forwarding): (MeshService, PathService, ViewerService, Forwarding),
 ) -> Router {
     let groups = Groups::from(remote.group.clone());
     let regions = RegionsServer::new(RegionService::new(remote));
@@ -237,6 +247,7 @@ fn cluster_routes(
     let routes = routes.add_service(regions);
     let routes = routes.add_service(PathsServer::new(paths));
     let routes = routes.add_service(ViewersServer::new(viewers));
+    let routes = routes.add_service(ForwardingServer::new(forwarding));
     routes.into_axum_router()
 }
 

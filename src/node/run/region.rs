@@ -126,7 +126,7 @@ impl Region {
             overloaded,
         };
         region.watch_nodes(start, member, record, tasks);
-        region.watch_participants(start, tasks);
+        region.watch_participants(start, member, tasks);
         Ok(region)
     }
 
@@ -261,7 +261,7 @@ impl Region {
     }
 
     /// Starts the tasks that move participants or remove them.
-    fn watch_participants(&self, start: &Start, tasks: &mut Tasks) {
+    fn watch_participants(&self, start: &Start, member: &Member, tasks: &mut Tasks) {
         let (id, config, sessions) = (start.id, &start.config, &self.sessions);
         let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
         if let Some(floating) = &config.floating {
@@ -279,12 +279,19 @@ impl Region {
             tasks.spawn(infallible(floating_ip::watch(context)));
         }
         let (moves, move_queue) = mpsc::channel(drain::MOVE_QUEUE_MAX);
-        let plan =
+        let mut plan =
             flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
-        tasks.spawn(infallible(drain::watch(plan, group(), hub(), moves)));
+        plan.colocate_up_to = config.services.colocate_up_to;
+        let (viewers, forwarding) = (hub(), member.forwarding.clone());
+        let drain_others = move |count| {
+            let asked = viewers.with_rooms(|rooms, now| rooms.drain_viewers(now.instant, count));
+            asked + forwarding.drain(count - asked)
+        };
+        tasks.spawn(infallible(drain::watch(plan, group(), drain_others, moves)));
         tasks.spawn(infallible(drain::execute(id, group(), hub(), move_queue)));
         let (per_second, after) = (config.rebalance_per_second, config.rebalance_after);
-        let plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
+        let mut plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
+        plan.colocate_up_to = config.services.colocate_up_to;
         tasks.spawn(infallible(rebalance::watch(plan, group(), hub())));
         let timeout = sessions.config.resume_timeout;
         let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
@@ -361,6 +368,8 @@ async fn observe(
         metrics.services.observe(group.time(), &group.state());
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         let mut links = Vec::new();
+        let loads = shards.handles().iter().map(|shard| shard.load_percent());
+        metrics.shard_load.set(loads.max().unwrap_or(0).into());
         for shard in shards.handles() {
             if let Some(view) = shard.inspect().await {
                 for (_, path) in &view.paths {

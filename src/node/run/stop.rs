@@ -74,7 +74,8 @@ impl Node {
 
     /// Moves all participants to other nodes at the configured rate, if other nodes exist.
     async fn drain(&self) {
-        let is_empty = || drain::is_empty(&self.group.state(), self.id);
+        let is_empty =
+            || drain::is_empty(&self.group.state(), self.id) && self.forwarding.count() == 0;
         if is_empty() || self.is_alone() {
             return;
         }
@@ -91,9 +92,10 @@ impl Node {
             return;
         }
         // The drain moves sessions at a fixed rate, so the timeout grows with their number.
-        let moving = self.hub.session_count() as f64 / f64::from(self.config.drain_per_second);
+        let moving = (self.hub.session_count() + self.forwarding.count()) as f64
+            / f64::from(self.config.drain_per_second);
         let mut timeout = self.config.drain_notice + Duration::from_secs_f64(moving) + DRAIN_GRACE;
-        if self.hub.has_recent_takeovers(RESUME_SETTLE) {
+        if self.hub.has_recent_takeovers(RESUME_SETTLE) || self.forwarding.count() > 0 {
             timeout += RESUME_SETTLE;
         }
         // A client needs this long after a resume here, before it is asked again and has moved.

@@ -14,8 +14,14 @@ fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
     let config = EngineConfig::new(NodeId(1), BootId(1), [7; 32], certificate, vec![], [0; 32]);
     let socket = Socket::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a socket");
     let lease = Lease::new(Instant::now());
-    let (shards, events) =
-        Shards::start(vec![socket], &config, &lease, &metrics).expect("threads start");
+    let (shards, events) = Shards::start(
+        vec![socket],
+        &config,
+        std::time::Duration::ZERO,
+        &lease,
+        &metrics,
+    )
+    .expect("threads start");
     (shards, events, metrics)
 }
 

@@ -1,0 +1,179 @@
+//! Passes a client's HTTP request, and its WebSocket, to the node that serves the client.
+//!
+//! This node acts as a reverse proxy over a gRPC stream. The other node sees an ordinary HTTP
+//! connection, so sessions do not know the difference. If either node fails, the client resumes.
+//! See `docs/adr/2026-12-30-colocation.md`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::Response;
+use flotilla_model::id::NodeId;
+use flotilla_raft::Lane;
+use flotilla_signal::session::RESUME_SETTLE;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt as _;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use crate::mesh::Mesh;
+use crate::mesh::proto::TunnelChunk;
+use crate::mesh::proto::forwarding_client::ForwardingClient;
+use crate::mesh::proto::forwarding_server;
+use crate::mesh::tunnel::{STREAM_QUEUE, byte_stream};
+
+/// Timeout for opening a stream to a node. After it, the next node gets the client.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Timeout for the other node's response. A join waits for a commit, which may need an election.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for the client's last bytes, such as a `Leave`, after the other direction has ended.
+const LINGER: Duration = Duration::from_millis(250);
+
+/// Marks a request that another node has passed on. Such a request is not passed on again.
+#[derive(Clone, Copy)]
+pub(super) struct Forwarded;
+
+/// Both ends of forwarded connections. Cheap to clone.
+#[derive(Clone)]
+pub struct Forwarding {
+    mesh: Mesh,
+    /// The routes that serve other nodes' clients, and their runtime. Unset until this node has
+    /// started.
+    router: Arc<OnceLock<(Router, Handle)>>,
+    open: Arc<Mutex<OpenConnections>>,
+}
+
+/// The WebSockets that this node forwards, oldest first. Dropping a sender closes its connection.
+#[derive(Default)]
+struct OpenConnections {
+    by_number: BTreeMap<u64, (Instant, oneshot::Sender<()>)>,
+    next_number: u64,
+}
+
+impl Forwarding {
+    /// Creates the service, which is unavailable until [`Self::serve`].
+    #[must_use]
+    pub fn new(mesh: Mesh) -> Self {
+        Self {
+            mesh,
+            router: Arc::default(),
+            open: Arc::default(),
+        }
+    }
+
+    /// Lets other nodes pass their clients to `router`, which runs on `runtime`.
+    pub fn serve(&self, router: Router, runtime: Handle) {
+        self.router.get_or_init(|| (router, runtime));
+    }
+
+    fn open(&self) -> MutexGuard<'_, OpenConnections> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of WebSockets that this node forwards to others.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.open().by_number.len()
+    }
+
+    /// Closes up to `count` forwarded WebSockets, so that their clients resume through other nodes.
+    /// Their media is not affected. Returns how many it has closed.
+    pub fn drain(&self, count: usize) -> usize {
+        let connections = &mut self.open().by_number;
+        // An SDK that loses its connection right after a resume joins again.
+        let oldest = connections.values().take(count);
+        let due = oldest.take_while(|(since, _)| since.elapsed() > RESUME_SETTLE);
+        let due = due.count();
+        (0..due).for_each(|_| drop(connections.pop_first()));
+        due
+    }
+
+    /// Sends a copy of `request`, with `body`, to `node`. If that node accepts a WebSocket, this
+    /// node forwards it until either end closes.
+    pub(super) async fn send(
+        &self,
+        node: NodeId,
+        request: &mut http::request::Parts,
+        body: Body,
+    ) -> anyhow::Result<Response> {
+        let address = self.mesh.address(node).context("the node is unknown")?;
+        let mut client = ForwardingClient::new(self.mesh.channels().get(&address, Lane::Clients)?);
+        let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
+        let opening = timeout(OPEN_TIMEOUT, client.http(ReceiverStream::new(outgoing)));
+        let stream = byte_stream(opening.await??.into_inner(), chunks, |chunk| chunk);
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection.with_upgrades());
+        let mut copy = Request::new(body);
+        *copy.method_mut() = request.method.clone();
+        *copy.uri_mut() = request.uri.clone();
+        *copy.headers_mut() = request.headers.clone();
+        let mut response = timeout(RESPONSE_TIMEOUT, sender.send_request(copy)).await??;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let client = request.extensions.remove().context("no upgrade")?;
+            tokio::spawn(
+                self.clone()
+                    .relay(client, hyper::upgrade::on(&mut response)),
+            );
+        }
+        Ok(response.map(Body::new))
+    }
+
+    async fn relay(self, client: OnUpgrade, server: OnUpgrade) {
+        let (Ok(client), Ok(server)) = tokio::join!(client, server) else {
+            return;
+        };
+        let (close, closed) = oneshot::channel();
+        let number = {
+            let mut open = self.open();
+            open.next_number += 1;
+            let number = open.next_number;
+            open.by_number.insert(number, (Instant::now(), close));
+            number
+        };
+        let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
+        let (mut from_server, mut to_server) = tokio::io::split(TokioIo::new(server));
+        let requests = tokio::io::copy(&mut from_client, &mut to_server);
+        let responses = async {
+            tokio::select! {
+                _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
+                _ = closed => {}
+            }
+            let _ = timeout(LINGER, to_client.shutdown()).await;
+            tokio::time::sleep(LINGER).await;
+        };
+        tokio::select! {
+            _ = requests => {}
+            () = responses => {}
+        }
+        self.open().by_number.remove(&number);
+    }
+}
+
+#[tonic::async_trait]
+impl forwarding_server::Forwarding for Forwarding {
+    type HttpStream = ReceiverStream<Result<TunnelChunk, Status>>;
+
+    async fn http(
+        &self,
+        request: tonic::Request<Streaming<TunnelChunk>>,
+    ) -> Result<tonic::Response<Self::HttpStream>, Status> {
+        let starting = || Status::unavailable(super::health::STARTING);
+        let (router, clients) = self.router.get().ok_or_else(starting)?.clone();
+        let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
+        let _context = clients.enter();
+        let stream = byte_stream(request.into_inner(), chunks, Ok);
+        tokio::spawn(super::serve::serve_forwarded(Box::new(stream), router));
+        Ok(tonic::Response::new(ReceiverStream::new(outgoing)))
+    }
+}

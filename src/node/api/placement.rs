@@ -1,0 +1,149 @@
+//! Middleware of the signalling endpoints: finds the node that serves a client.
+//!
+//! The decision logic is in [`flotilla_control::placement`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::Response;
+use flotilla_control::placement::{Arrival, candidates};
+use flotilla_model::id::{Identity, RoomName};
+use flotilla_signal::connect::{Connect, Endpoint};
+use tracing::{debug, info};
+
+use super::forward::Forwarded;
+use super::{Shared, rtc, text};
+
+/// The status with which a node tells the forwarding node to try the next one (RFC 9110 §15.5.20).
+const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+
+pub(super) async fn place(
+    State(shared): State<Arc<Shared>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let is_v1 = parts.uri.path().starts_with("/rtc/v1");
+    let endpoint = if is_v1 { Endpoint::V1 } else { Endpoint::V0 };
+    // The endpoint itself refuses an invalid request.
+    if shared.group.state().nodes.len() > 1
+        && let Ok(connect) = rtc::parse(&shared, endpoint, parts.uri.query(), &parts.headers)
+        && let Some(response) = shared
+            .serve_elsewhere(&connect, &mut parts, Bytes::new())
+            .await
+    {
+        return response;
+    }
+    next.run(Request::from_parts(parts, body)).await
+}
+
+impl Shared {
+    /// Returns why this node accepts no further participant like `connect`.
+    pub(super) fn fullness(&self, connect: &Connect) -> Option<&'static str> {
+        let limit = self.config.participants_max as usize;
+        if connect.parameters.reconnect.is_some() {
+            // Accept a resume even on a full node, because native clients try to resume only once.
+            return None;
+        }
+        if limit > 0 && self.sessions.hub.session_count() >= limit {
+            return Some("this node is full");
+        }
+        // A token that a node refreshed marks a full reconnect or a room move. Some SDKs need a full
+        // reconnect for a takeover, so the load limits must not refuse it.
+        if connect.claims.rejoins.is_some() {
+            return None;
+        }
+        if self.overloaded.load(Ordering::Relaxed) {
+            return Some("node has exceeded its configured limit");
+        }
+        let (room, shards) = (rtc::room_of(connect), &self.sessions.shards);
+        let state = self.group.state();
+        let has_audience =
+            (state.rooms.get(&room)).is_some_and(|one| !one.audience_nodes().is_empty());
+        // Viewers get the least loaded shard, and other participants that of their room.
+        let loads = shards.handles().iter().map(|shard| shard.load_percent());
+        let least = loads.min().filter(|_| has_audience);
+        let load = least.unwrap_or_else(|| shards.of_room(&room).load_percent());
+        (1..=load)
+            .contains(&self.config.limit.shard_load_percent)
+            .then_some("this node is full: its media thread has no time left")
+    }
+
+    /// Offers a client to the nodes that should serve it. Returns `None` if this node must respond.
+    pub(super) async fn serve_elsewhere(
+        &self,
+        connect: &Connect,
+        request: &mut Parts,
+        body: Bytes,
+    ) -> Option<Response> {
+        let fullness = self.fullness(connect);
+        if request.extensions.get::<Forwarded>().is_some() {
+            let shards = &self.sessions.shards;
+            let can_serve = self.is_open()
+                && shards.lease().holds(Instant::now())
+                && !shards.relay_health().is_isolated();
+            let reason = fullness.or((!can_serve).then_some("this node is out of service"));
+            return reason.map(|reason| text(DECLINED.as_u16(), reason));
+        }
+        let (room, identity) = (
+            rtc::room_of(connect),
+            Identity::from(connect.claims.identity()),
+        );
+        let arrival = Arrival {
+            node: self.node,
+            room: &room,
+            resumes: connect.parameters.reconnect.as_ref().map(|_| &identity),
+        };
+        if arrival.resumes.is_none() && !self.is_open() {
+            return None;
+        }
+        // A viewer's record is on the node that it reaches, and a validation starts no session.
+        let colocates =
+            connect.claims.viewer.is_none() && !request.uri.path().ends_with("/validate");
+        let up_to = self.config.services.colocate_up_to * u32::from(colocates);
+        let is_reachable = |node| !self.mesh.is_unreachable(node);
+        let nodes = candidates(&self.group.state(), arrival, up_to, is_reachable);
+        for node in nodes.iter().copied() {
+            if node == self.node {
+                fullness?;
+                continue;
+            }
+            match self
+                .forwarding
+                .send(node, request, Body::from(body.clone()))
+                .await
+            {
+                Ok(response) if response.status() != DECLINED => {
+                    self.count_forwarded(arrival);
+                    return Some(response);
+                }
+                Ok(_) => debug!(%node, "the node declines the client"),
+                Err(error) => debug!(%node, %error, "cannot pass a client on"),
+            }
+        }
+        (fullness.is_some() && nodes.len() > 1).then(|| self.refuse_as_full(&room, &identity))
+    }
+
+    fn count_forwarded(&self, arrival: Arrival<'_>) {
+        self.metrics.connections_forwarded.inc();
+        if arrival.resumes.is_some() {
+            self.sessions.hub.count_resume();
+        }
+    }
+
+    fn refuse_as_full(&self, room: &RoomName, identity: &Identity) -> Response {
+        let reason = "the nodes of this region are full; try again later";
+        info!(%room, identity = identity.as_str(), status = 503, reason, "participant refused");
+        let refused = &self.metrics.upgrades_refused;
+        refused.with_label_values(&["503"]).inc();
+        let mut response = text(503, reason);
+        response.headers_mut().insert(header::RETRY_AFTER, 5.into());
+        response
+    }
+}

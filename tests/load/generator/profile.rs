@@ -1,0 +1,54 @@
+//! The profiles: the size of the rooms, and what their participants publish.
+
+use anyhow::{Result, bail};
+use serde::Serialize;
+
+use crate::Arguments;
+
+/// The load of one run.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Profile {
+    pub(crate) name: String,
+    pub(crate) rooms: u32,
+    /// Participants in each room.
+    pub(crate) size: u32,
+    /// How many participants of each room publish. The others may only subscribe.
+    pub(crate) publishers: u32,
+    /// Bitrate of each publisher's camera, or `None` for audio only.
+    pub(crate) video_kbps: Option<u32>,
+    /// Joins per second, or `None` for all at once.
+    pub(crate) join_rate: Option<u32>,
+}
+
+impl Profile {
+    pub(crate) fn of(arguments: &Arguments) -> Result<Self> {
+        let (rooms, size, is_broadcast, video_kbps, join_rate) = match arguments.profile.as_str() {
+            "voice" => (50, 2, false, None, Some(20)),
+            "meeting" => (4, 6, false, Some(800), Some(20)),
+            "livestream" => (1, 101, true, Some(1500), Some(20)),
+            "flash-crowd" => (1, 201, true, Some(500), None),
+            other => {
+                bail!("unknown profile `{other}`: use voice, meeting, livestream or flash-crowd")
+            }
+        };
+        let size = arguments.size.unwrap_or(size);
+        Ok(Self {
+            name: arguments.profile.clone(),
+            rooms: arguments.rooms.unwrap_or(rooms),
+            size,
+            publishers: if is_broadcast { 1 } else { size },
+            video_kbps: arguments.video_kbps.or(video_kbps),
+            join_rate: arguments.join_rate.or(join_rate),
+        })
+    }
+
+    pub(crate) const fn participants(&self) -> u64 {
+        self.rooms as u64 * self.size as u64
+    }
+
+    /// Returns the number of tracks that the participant with this `seat` of a room receives.
+    pub(crate) fn subscriptions(&self, seat: u32) -> usize {
+        let others = self.publishers - u32::from(seat < self.publishers);
+        others as usize * (1 + usize::from(self.video_kbps.is_some()))
+    }
+}

@@ -1,0 +1,156 @@
+//! Starts the participants, samples the counters each second, and prints the progress.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use testkit::client::Reading;
+use tokio::task::JoinSet;
+
+use crate::Arguments;
+use crate::participant::Load;
+use crate::profile::Profile;
+use crate::report::{Percentiles, Phase, Report, Sample};
+
+/// Seconds that the measurement waits after the last join, for every track to arrive.
+const SETTLE_SECONDS_MAX: u32 = 15;
+/// Seconds that it then waits for bandwidth estimates to rise.
+const WARM_UP_SECONDS: u32 = 2;
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The cumulative counters at one time.
+struct Counters {
+    at: Instant,
+    cpu: Duration,
+    sent: u64,
+    frames: u64,
+    late: u64,
+    received: Reading,
+}
+
+impl Counters {
+    fn read(load: &Load) -> Self {
+        Self {
+            at: Instant::now(),
+            cpu: testkit::process::cpu_time(std::process::id()).unwrap_or_default(),
+            sent: load.sent_packets.load(Ordering::Relaxed),
+            frames: load.sent_frames.load(Ordering::Relaxed),
+            late: load.late_frames.load(Ordering::Relaxed),
+            received: load.tap.read(),
+        }
+    }
+}
+
+struct Sampler {
+    load: Arc<Load>,
+    ticks: tokio::time::Interval,
+    previous: Counters,
+    samples: Vec<Sample>,
+    /// The latencies of the measurement.
+    latencies: Vec<Duration>,
+}
+
+impl Sampler {
+    /// Waits for the end of the current second, and records it.
+    async fn sample(&mut self, phase: Phase) {
+        self.ticks.tick().await;
+        let before = std::mem::replace(&mut self.previous, Counters::read(&self.load));
+        let (now, mut events) = (&self.previous, self.load.events());
+        let seconds = (now.at - before.at).as_secs_f64();
+        let mut latencies = std::mem::take(&mut events.latencies);
+        let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+        let sample = Sample {
+            second: self.samples.len() + 1,
+            phase,
+            connected: events.connected,
+            failed: events.errors.len(),
+            sent_per_second: (now.sent - before.sent) as f64 / seconds,
+            received_per_second: (now.received.packets - before.received.packets) as f64 / seconds,
+            lost_per_second: (now.received.missing - before.received.missing) as f64 / seconds,
+            received_mbps: (now.received.bytes - before.received.bytes) as f64 * 8e-6 / seconds,
+            latency_ms: Percentiles::of(&mut latencies),
+            generator_cpu_percent: 100.0 * now.cpu.saturating_sub(before.cpu).as_secs_f64()
+                / seconds
+                / cores,
+            late_frames_percent: 100.0 * (now.late - before.late) as f64
+                / (now.frames - before.frames).max(1) as f64,
+        };
+        drop(events);
+        println!("{sample}");
+        self.samples.push(sample);
+        if phase == Phase::Measuring {
+            self.latencies.append(&mut latencies);
+        }
+    }
+
+    async fn run(&mut self, seconds: u32) {
+        let (load, total) = (self.load.clone(), self.load.profile.participants());
+        let is_pending = |done: fn(&crate::participant::Events) -> u64| {
+            let events = load.events();
+            done(&events) + (events.errors.len() as u64) < total
+        };
+        while is_pending(|events| events.connected) {
+            self.sample(Phase::Joining).await;
+        }
+        for _ in (0..SETTLE_SECONDS_MAX).take_while(|_| is_pending(|events| events.complete)) {
+            self.sample(Phase::Joining).await;
+        }
+        for (phase, seconds) in [
+            (Phase::WarmUp, WARM_UP_SECONDS),
+            (Phase::Measuring, seconds),
+        ] {
+            for _ in 0..seconds {
+                self.sample(phase).await;
+            }
+        }
+    }
+}
+
+/// Starts each participant at its time. Ends when all have left.
+async fn start_participants(load: Arc<Load>) {
+    let (start, mut participants) = (tokio::time::Instant::now(), JoinSet::new());
+    for number in 0..load.profile.participants() {
+        if let Some(rate) = load.profile.join_rate {
+            let delay = Duration::from_secs_f64(number as f64 / f64::from(rate));
+            tokio::time::sleep_until(start + delay).await;
+        }
+        if *load.stop.borrow() {
+            break;
+        }
+        participants.spawn(load.clone().participate(number));
+    }
+    participants.join_all().await;
+}
+
+pub(crate) async fn run(arguments: &Arguments, profile: Profile) -> Result<Report> {
+    let load = Arc::new(Load::new(arguments, profile).await?);
+    load.probe().await?;
+    let Profile {
+        name, rooms, size, ..
+    } = &load.profile;
+    println!("{name}: {rooms} × {size} participants\n{}", Sample::HEAD);
+    let participants = tokio::spawn(start_participants(load.clone()));
+    let second = Duration::from_secs(1);
+    let mut sampler = Sampler {
+        load: load.clone(),
+        ticks: tokio::time::interval_at(tokio::time::Instant::now() + second, second),
+        previous: Counters::read(&load),
+        samples: Vec::new(),
+        latencies: Vec::new(),
+    };
+    (sampler.ticks).set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    tokio::select! {
+        () = sampler.run(arguments.seconds) => {}
+        _ = tokio::signal::ctrl_c() => println!("Interrupted."),
+    }
+    let report = Report::new(
+        &load.profile,
+        sampler.samples,
+        &mut sampler.latencies,
+        &mut load.events(),
+    );
+    load.stop.send_replace(true);
+    let _ = tokio::time::timeout(LEAVE_TIMEOUT, participants).await;
+    Ok(report)
+}
