@@ -22,6 +22,8 @@ const AGENT_JOB_EVENTS: [&str; 3] = ["agent_job_pending", "agent_job_started", "
 pub struct Services {
     /// Webhook settings.
     pub webhooks: Webhooks,
+    /// The URL that the Ingress API gives to encoders, if it is configured.
+    pub whip_base_url: Option<String>,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Whether clients may publish data tracks.
@@ -67,6 +69,13 @@ pub(crate) struct ServicesFile {
     webhook: Webhooks,
     room: RoomSection,
     limit: LimitSection,
+    ingress: IngressSection,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct IngressSection {
+    whip_base_url: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -153,6 +162,7 @@ impl Services {
         }
         Ok(Self {
             webhooks,
+            whip_base_url: file.ingress.whip_base_url.filter(|url| !url.is_empty()),
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,

@@ -181,6 +181,12 @@ pub enum Command {
         /// True to mute the track.
         muted: bool,
     },
+    /// Describes a track whose relay may not exist yet, so that the next SDP answer can include it.
+    /// A [`Self::Subscribe`] must follow.
+    DescribeTrack {
+        /// The track's record.
+        track: Box<Track>,
+    },
     /// Subscribes a peer connection to a local or relayed track. Triggers SDP negotiation.
     Subscribe {
         /// The subscriber's peer connection.

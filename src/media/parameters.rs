@@ -71,6 +71,8 @@ pub struct Feedback {
     pub nack: bool,
     /// Whether PLI (`nack pli`) is negotiated.
     pub pli: bool,
+    /// Whether the publisher probably sends key frames only at its own interval.
+    pub may_ignore_pli: bool,
     /// Whether TWCC feedback (`transport-cc`) is negotiated.
     pub twcc: bool,
     /// Whether REMB (`goog-remb`) is negotiated.

@@ -13,6 +13,7 @@ mod expire;
 mod fallback;
 mod forward;
 mod import;
+mod ingress;
 mod job;
 mod join;
 mod node;
@@ -79,6 +80,9 @@ pub struct State {
     /// Recent fallbacks to TCP or TURN/TLS. They outlive the participant and the room.
     #[cbor(n(8), tag(11))]
     fallbacks: Option<fallback::Fallbacks>,
+    /// The ingresses of all regions.
+    #[cbor(n(9), tag(14))]
+    ingresses: Option<ingress::Ingresses>,
     /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
@@ -243,7 +247,11 @@ impl State {
                 "the participant is forwarded: change it in its own room".to_owned(),
             ));
         }
+        if let Command::Join(join) = command {
+            self.check_ingress(join)?;
+        }
         match command {
+            Command::Ingress(command) => self.run_ingress(context, command),
             Command::UpdateDataTracks {
                 room,
                 identity,
@@ -441,6 +449,7 @@ impl State {
 
     /// Builds the derived indexes of a decoded state: deadlines and job assignments.
     pub(crate) fn build_indexes(&mut self) {
+        self.index_ingresses();
         for (name, room) in &self.rooms.clone() {
             self.deadlines
                 .change(Due::Room(name.clone()), None, room.close_at);

@@ -18,6 +18,7 @@ use crate::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
     TrackSid, UnixMillis, Version,
 };
+use crate::ingress::IngressCommand;
 use crate::media::CandidateProtocol;
 use crate::participant::{Client, KIND_STANDARD, LeaveReason, Participant, needs_seat};
 use crate::permission::{Permission, SubscriptionPermission};
@@ -555,6 +556,9 @@ pub enum Command {
         #[cbor(n(2), tag(13))]
         logged_max: Option<u32>,
     },
+    /// Creates, changes or deletes an ingress.
+    #[cbor(n(34), tag(14))]
+    Ingress(#[cbor(n(0), tag(14))] Box<IngressCommand>),
 }
 
 impl From<AgentCommand> for Command {
@@ -754,4 +758,8 @@ pub enum Rejection {
     #[error("the room admits further viewers only as audience")]
     #[cbor(n(15), tag(13))]
     AudienceOnly,
+    /// No such ingress.
+    #[error("ingress does not exist")]
+    #[cbor(n(16), tag(14))]
+    IngressNotFound,
 }

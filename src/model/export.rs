@@ -2,7 +2,7 @@
 //!
 //! A region exports its own nodes, status report and participants, but never another region's
 //! participants. It also exports the values that any region may write: region membership,
-//! tombstones, token revocations and room settings. The cross-region replication stream carries the
+//! tombstones, token revocations, ingresses and room settings. The cross-region replication stream carries the
 //! differences between successive states.
 
 use std::collections::BTreeSet;
@@ -15,8 +15,10 @@ use crate::agent::{Dispatch, Worker};
 use crate::cluster::Node;
 use crate::encoding::adapter;
 use crate::id::{
-    DispatchId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis, WorkerId,
+    DispatchId, Identity, IngressId, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis,
+    WorkerId,
 };
+use crate::ingress::Ingress;
 use crate::map::{Map, changes};
 use crate::participant::{FORWARDED_HOME, Participant};
 use crate::permission::Revocation;
@@ -58,6 +60,9 @@ pub enum Key {
     /// Key of the webhooks configured for a single room.
     #[n(9)]
     Webhooks(#[n(0)] RoomName),
+    /// Key of an ingress.
+    #[cbor(n(10), tag(14))]
+    Ingress(#[cbor(n(0), tag(14))] IngressId),
 }
 
 /// One item of state that a region replicates to the other regions.
@@ -99,6 +104,9 @@ pub enum Record {
     /// The webhooks configured for a single room.
     #[n(9)]
     Webhooks(#[n(0)] RoomName, #[n(1)] BTreeSet<Webhook>),
+    /// An ingress, whichever region has written it.
+    #[cbor(n(10), tag(14))]
+    Ingress(#[cbor(n(0), tag(14), with = "adapter")] Arc<Ingress>),
 }
 
 impl Record {
@@ -108,6 +116,7 @@ impl Record {
         match self {
             Self::Region(region, _) => Key::Region(region.clone()),
             Self::Report(_) => Key::Report,
+            Self::Ingress(ingress) => Key::Ingress(ingress.id.clone()),
             Self::Node(node) => Key::Node(node.id),
             Self::Tombstone(subject, _) => Key::Tombstone(subject.clone()),
             Self::Revocation(room, identity, _) => Key::Revocation(room.clone(), identity.clone()),
@@ -217,6 +226,9 @@ impl State {
                 ))
             },
         );
+        batch.add_changes(&before.ingresses(), &self.ingresses(), |_, ingress| {
+            Some(Record::Ingress(Arc::clone(ingress)))
+        });
         for (name, old, new) in changes(&before.rooms, &self.rooms) {
             batch.add(
                 old.map(|room| before.header(room)),

@@ -67,6 +67,10 @@ text_id!(
     JobId
 );
 text_id!(
+    /// Id of an ingress (`IN_…`).
+    IngressId
+);
+text_id!(
     /// Id of a published track (`TR_…`).
     TrackSid
 );

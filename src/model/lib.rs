@@ -18,6 +18,7 @@ pub mod export;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod id;
+pub mod ingress;
 pub mod limit;
 pub mod map;
 pub mod media;

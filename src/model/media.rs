@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
-use crate::track::Quality;
+use crate::track::{Kind, Quality};
 
 /// Data channels of LiveKit's protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -135,6 +135,30 @@ pub struct Quirks {
     /// The client receives data on its publisher connection. Its subscriber connection has only
     /// media sections, and gets no offer before the first subscription.
     pub publisher_is_primary: bool,
+    /// The client uses WHIP or WHEP, and cannot renegotiate.
+    pub has_no_signalling: bool,
+    /// The client learns from a DTLS alert that its session has ended.
+    pub needs_close_notify: bool,
+    /// The client decodes AV1 with spatial layers only with the dependency descriptor. It does not
+    /// offer that extension, but accepts it in the answer.
+    pub needs_dependency_descriptor: bool,
+}
+
+/// What a WHIP or WHEP offer says about one audio or video section.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OfferedSection {
+    /// Audio or video.
+    pub kind: Kind,
+    /// Whether the client publishes on the section. Otherwise it receives.
+    pub sends: bool,
+    /// The lower-case MIME types of the offered codecs that a node can forward.
+    pub mime_types: Vec<&'static str>,
+    /// The track id of `a=msid`, or nothing.
+    pub track_id: String,
+    /// The simulcast rids, in the offer's order.
+    pub rids: Vec<String>,
+    /// Whether the client sends stereo.
+    pub is_stereo: bool,
 }
 
 impl Quirks {

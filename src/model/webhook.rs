@@ -11,6 +11,7 @@ use minicbor::{Decode, Encode};
 use crate::agent::{AgentRequest, Job, JobPhase};
 use crate::encoding::adapter;
 use crate::id::{DispatchId, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
+use crate::ingress::Ingress;
 use crate::limit::{OUTBOX_BYTES_MAX, RECEIVERS_MAX};
 use crate::map::Map;
 use crate::participant::{LeaveReason, Participant};
@@ -117,6 +118,13 @@ pub enum Notice {
     /// An agent job is pending, has started or has ended.
     #[n(8)]
     Job(#[n(0)] Box<JobNotice>),
+    /// The publisher of an ingress has connected, or has left for a reason. The stream key is empty.
+    #[cbor(n(9), tag(14))]
+    Ingress(
+        #[cbor(n(0), tag(14))] Box<Ingress>,
+        #[cbor(n(1), tag(14), with = "adapter")] Arc<Participant>,
+        #[cbor(n(2), tag(14))] Option<LeaveReason>,
+    ),
 }
 
 impl Notice {
@@ -136,6 +144,8 @@ impl Notice {
                 "agent_job_pending"
             }
             Self::Job(_) => "agent_job_started",
+            Self::Ingress(.., None) => "ingress_started",
+            Self::Ingress(.., Some(_)) => "ingress_ended",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP port: signalling, server API, health check and demo page, on axum.
+//! The HTTP port: signalling, WHIP and WHEP, server API, health check and demo page, on axum.
 //!
 //! `run` serves it on the node's own port, and optionally on a port shared by a host's nodes.
 //! [`rtc`] passes upgrade requests to `signal` and `session`. [`twirp`] passes API calls to
@@ -48,6 +48,7 @@ mod serve;
 mod target;
 mod twirp;
 pub mod webhooks;
+mod whip;
 
 pub use body::{Bodies, discard};
 pub use forward::Forwarding;
@@ -145,7 +146,8 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .merge(rtc::routes().route_layer(from_fn_with_state(shared.clone(), placement::place)))
         .merge(regions::routes())
         .merge(twirp::routes())
-        .layer(cors)
+        .layer(cors.clone())
+        .merge(whip::routes(cors))
         // The demo API needs no token, so it stays outside the permissive CORS layer.
         .merge(demo::routes(&shared))
         .with_state(shared)

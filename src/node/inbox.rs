@@ -11,11 +11,13 @@ use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_model::room::Room;
 use flotilla_raft::Change;
+use flotilla_signal::connect::HttpError;
 use flotilla_signal::data::DataOut;
 use flotilla_signal::media::{self, Target};
 use flotilla_signal::proto::SignalRequest;
 use flotilla_signal::roster::Batch;
 use flotilla_signal::session::{Resuming, ViewerChange};
+use flotilla_signal::whip;
 use tokio::sync::{mpsc, oneshot};
 
 pub mod connection;
@@ -29,6 +31,9 @@ const INBOX_MAX: usize = 64 * 1024;
 const RESERVED: usize = INBOX_MAX / 4;
 /// Number of inbox slots that lossy messages may not use.
 const RESERVED_LOSSY: usize = INBOX_MAX / 2;
+
+/// Carries a session's response to the handler of a WHIP or WHEP request.
+pub type HttpResponder = oneshot::Sender<Result<whip::Response, HttpError>>;
 
 /// A message for a session.
 #[derive(Debug)]
@@ -81,6 +86,8 @@ pub enum Message {
         /// The decoded request.
         request: Box<SignalRequest>,
     },
+    /// A PATCH request of a WHIP or WHEP client.
+    Patch(Box<whip::Patch>, HttpResponder),
     /// The first signal connection is established.
     Connected(Connection),
     /// The client resumes on a new signal connection.
@@ -110,6 +117,8 @@ pub enum Message {
     LeaseExpired,
     /// The node has a valid lease again.
     LeaseRenewed,
+    /// The node begins to stop. Sessions that cannot move end now, while their leave can commit.
+    Stopping,
     /// The node is shutting down.
     Shutdown,
 }

@@ -188,6 +188,7 @@ pub fn command(
             stream,
             settings,
         },
+        Command::DescribeTrack { track } => engine::Command::DescribeTrack { track },
         Command::Unsubscribe { track } => engine::Command::Unsubscribe {
             peer: receiving,
             track,

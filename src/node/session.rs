@@ -18,6 +18,7 @@ use bytes::Bytes;
 use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
 use flotilla_model::State;
+use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
@@ -31,6 +32,7 @@ use flotilla_signal::session::{
     Claimed, Close, CommitError, Discards, Input, Joining, Output, Resuming, Session,
     resume_refusal,
 };
+use flotilla_signal::whip;
 use futures_util::FutureExt as _;
 use prost::Message as _;
 use rand::RngCore as _;
@@ -51,14 +53,14 @@ use crate::takeover::checkpoint::CheckpointSender;
 use crate::telemetry::{Metrics, protocol_label};
 
 mod commit;
+mod link;
 mod takeover;
 
 use crate::inbox::connection::Connection;
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use commit::{Commit, Role};
+use link::Link;
 
-/// Maximum time from accepting a join to completing the WebSocket upgrade.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that was told to resume may take to close its connection.
 const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of responses buffered before the WebSocket opens.
@@ -126,6 +128,26 @@ impl Sessions {
     /// # Errors
     /// Returns the HTTP status and text for refusing the upgrade request.
     pub async fn join(self: &Arc<Self>, connect: Connect) -> Result<Accepted, HttpError> {
+        let (inbox, ()) = self.start(connect, Link::Admitting).await?;
+        Ok(Accepted { inbox })
+    }
+
+    /// Starts the session of a WHIP or WHEP client. Returns once the SDP answer is ready.
+    ///
+    /// # Errors
+    /// Returns the HTTP status and text for refusing the request.
+    pub async fn join_http(
+        self: &Arc<Self>,
+        connect: Connect,
+    ) -> Result<whip::Response, HttpError> {
+        Ok(self.start(connect, Link::http).await?.1)
+    }
+
+    async fn start<T>(
+        self: &Arc<Self>,
+        connect: Connect,
+        link: fn(oneshot::Sender<Result<T, HttpError>>) -> Link,
+    ) -> Result<(Inbox, T), HttpError> {
         let (inbox, receiver) = Inbox::new();
         let (admission, admitted) = oneshot::channel();
         let mut seed = [0; 32];
@@ -146,9 +168,8 @@ impl Sessions {
             self.hub
                 .register(session.room(), session.sid(), session.identity(), &inbox);
         }
-        let mut task = self.task(session, single, inbox.clone());
-        task.admission = Some(admission);
-        task.spawn(receiver);
+        self.task(session, single, inbox.clone(), link(admission))
+            .spawn(receiver);
         let result = admitted
             .await
             .unwrap_or_else(|_| Err(HttpError::unavailable("the session ended unexpectedly")));
@@ -160,7 +181,7 @@ impl Sessions {
                 .with_label_values(&[protocol_label(protocol)])
                 .observe(started.elapsed().as_secs_f64() * 1000.0);
         }
-        result.map(|()| Accepted { inbox })
+        result.map(|response| (inbox, response))
     }
 
     /// Counts a command against the server API's write rate limit. Returns false if the limit is
@@ -182,7 +203,7 @@ impl Sessions {
         may_write
     }
 
-    fn task(self: &Arc<Self>, session: Session, single: bool, inbox: Inbox) -> Task {
+    fn task(self: &Arc<Self>, session: Session, single: bool, inbox: Inbox, link: Link) -> Task {
         Task {
             node: self.clone(),
             key: self.shards.new_session_key(),
@@ -191,11 +212,7 @@ impl Sessions {
             session,
             single,
             inbox,
-            connection: None,
-            newest: 0,
-            admission: None,
-            upgrade_deadline: None,
-            early: Vec::new(),
+            link,
             budget: WriteBudget::new(self.writes.session, Instant::now()),
             delayed: None,
             is_unsettled: false,
@@ -235,15 +252,7 @@ struct Task {
     viewer_shard: Option<Assignment>,
     single: bool,
     inbox: Inbox,
-    connection: Option<Connection>,
-    /// Id of the newest signal connection. It is kept after that connection closes, because a
-    /// `Leave` request may still arrive from it.
-    newest: u64,
-    /// Sends the join's result to the HTTP handler, once.
-    admission: Option<oneshot::Sender<Result<(), HttpError>>>,
-    /// Deadline for the WebSocket upgrade.
-    upgrade_deadline: Option<Instant>,
-    early: Vec<Bytes>,
+    link: Link,
     proposal: Option<Proposal>,
     /// The linearizable read in flight.
     read: Option<Read>,
@@ -298,7 +307,7 @@ impl Task {
         let outcome = AssertUnwindSafe(self.event_loop(&mut receiver))
             .catch_unwind()
             .await;
-        if outcome.is_ok() {
+        if outcome.is_ok() && self.can_be_taken_over() {
             self.start_proxy(&mut receiver).await;
         }
         node.hub.unregister(&room, &sid, &self.inbox);
@@ -359,7 +368,7 @@ impl Task {
             if let Some(reason) = self.ended {
                 return Some(reason);
             }
-            let wake = match (self.session.deadline(), self.upgrade_deadline) {
+            let wake = match (self.session.deadline(), self.link.deadline()) {
                 (Some(a), Some(b)) => Some(a.min(b)),
                 (a, b) => a.or(b),
             };
@@ -401,12 +410,20 @@ impl Task {
             }
             (self.receipt, self.share) = (None, None);
             self.count_discards();
+            if !self.can_be_taken_over() {
+                continue;
+            }
             if was_viewer && !self.session.is_viewer() {
                 self.begin_checkpoints().await;
             } else if self.session.take_snapshot_changed() && !self.session.is_viewer() {
                 self.checkpoint_session();
             }
         }
+    }
+
+    /// Whether standbys need checkpoints. A takeover needs signalling.
+    const fn can_be_taken_over(&self) -> bool {
+        !self.link.is_http()
     }
 
     fn count_discards(&mut self) {
@@ -426,9 +443,8 @@ impl Task {
 
     fn timeout(&mut self) {
         let now = Instant::now();
-        if self.upgrade_deadline.is_some_and(|by| by <= now) {
-            self.upgrade_deadline = None;
-            self.signal_closed(now);
+        if self.link.deadline().is_some_and(|by| by <= now) {
+            self.lose_connection(now);
         } else {
             self.session.handle(now, Input::Timeout);
         }
@@ -436,7 +452,7 @@ impl Task {
 
     fn handle_message(&mut self, message: Message) {
         let now = Instant::now();
-        if let Some(connection) = &self.connection {
+        if let Link::Open(connection) = &self.link {
             self.session.set_signal_activity(connection.activity());
         }
         match message {
@@ -477,28 +493,34 @@ impl Task {
                 request,
             } => {
                 let leaves = matches!(request.message, Some(RequestMessage::Leave(_)));
-                if connection == self.newest && (self.connection.is_some() || leaves) {
+                let is_current = match &self.link {
+                    Link::Open(current) => current.id() == connection,
+                    Link::Closed { last } => *last == connection && leaves,
+                    _ => false,
+                };
+                if is_current {
                     trace!(message = variant(&request.message), "from the client");
                     self.session.handle(now, Input::Request(request));
                 }
             }
+            Message::Patch(patch, responder) => {
+                if let Some(id) = self.link.add_request(responder) {
+                    self.session.handle(now, Input::Patch { id, patch: *patch });
+                }
+            }
             Message::Connected(connection) => {
-                self.upgrade_deadline = None;
-                let sent = self
-                    .early
-                    .drain(..)
-                    .all(|response| connection.send_encoded(response));
-                self.newest = connection.id();
-                self.connection = Some(connection);
-                if !sent {
+                let before = std::mem::replace(&mut self.link, Link::Open(connection.clone()));
+                if let Link::Upgrading { early, .. } = before
+                    && !early.into_iter().all(|one| connection.send_encoded(one))
+                {
                     self.lose_connection(now);
                 }
             }
             Message::Resume(resuming, connection) => self.resume(now, resuming, connection),
             Message::SignalClosed { connection } => {
-                let is_current = match &self.connection {
-                    Some(current) => current.id() == connection,
-                    None => connection == 0,
+                let is_current = match &self.link {
+                    Link::Open(current) => current.id() == connection,
+                    _ => connection == 0,
                 };
                 if is_current {
                     self.lose_connection(now);
@@ -511,9 +533,7 @@ impl Task {
                 // Ignore a takeover claim unless its epoch is newer than this session's epoch.
                 if self.session.epoch().is_none_or(|own| own < epoch) {
                     self.on_release = Some(gone);
-                    if let Some(connection) = self.connection.take() {
-                        connection.close();
-                    }
+                    self.link.close();
                     self.ended = Some(LeaveReason::Unknown);
                 }
             }
@@ -534,11 +554,20 @@ impl Task {
                 let room = room.as_ref();
                 self.session.handle(now, Input::Snapshot { room });
             }
+            // Rebalancing and an expired lease also ask clients to move. WHIP and WHEP clients cannot.
+            Message::Drain if self.link.is_http() && !self.is_draining() => {}
             Message::Drain => self.session.handle(now, Input::Drain),
             Message::LeaseExpired => self.session.handle(now, Input::LeaseExpired),
             Message::LeaseRenewed => self.session.handle(now, Input::LeaseRenewed),
-            Message::Shutdown => self.session.handle(now, Input::Shutdown),
+            Message::Stopping if !self.session.is_whip_publisher() => {}
+            Message::Stopping | Message::Shutdown => self.session.handle(now, Input::Shutdown),
         }
+    }
+
+    fn is_draining(&self) -> bool {
+        let state = self.node.group.state();
+        let own = state.nodes.get(&self.node.config.node);
+        own.is_some_and(|own| own.state == NodeState::Draining)
     }
 
     fn handle_event(&mut self, now: Instant, change: &Change, index: usize) {
@@ -574,11 +603,8 @@ impl Task {
             connection.close();
             return;
         }
-        self.upgrade_deadline = None;
-        self.newest = connection.id();
-        if let Some(old) = self.connection.replace(connection) {
-            old.close();
-        }
+        self.link.close();
+        self.link = Link::Open(connection);
         self.node.hub.count_resume();
         info!("participant resumed");
         self.pass_departures(now);
@@ -592,12 +618,9 @@ impl Task {
     }
 
     fn lose_connection(&mut self, now: Instant) {
-        self.connection = None;
-        self.upgrade_deadline = None;
-        self.signal_closed(now);
-    }
-
-    fn signal_closed(&mut self, now: Instant) {
+        if self.link.take_connection().is_none() && self.link.deadline().is_some() {
+            self.link = Link::Closed { last: 0 };
+        }
         self.session.handle(now, Input::SignalClosed);
         if !self.node.shards.lease().holds(now) {
             self.session.handle(now, Input::LeaseExpired);
@@ -629,18 +652,19 @@ impl Task {
                     }
                     self.node.hub.distribute(self.session.room(), data, pending);
                 }
-                Output::Refuse(refusal) => {
-                    if let Some(admission) = self.admission.take() {
-                        let _ = admission.send(Err(refusal));
+                Output::Http { id, result } => {
+                    if matches!(result, Ok(whip::Response::Created { .. })) {
+                        info!(is_viewer = self.session.is_viewer(), "participant joined");
                     }
+                    self.link.respond(id, result);
                 }
-                Output::Close(Close::Signal) => {
-                    if let Some(connection) = self.connection.take() {
-                        connection.close();
-                    }
+                Output::Refuse(refusal) if self.link.is_http() => {
+                    self.link.respond(0, Err(refusal))
                 }
+                Output::Refuse(refusal) => _ = self.link.admit(Err(refusal)),
+                Output::Close(Close::Signal) => self.link.close(),
                 Output::Close(Close::Graceful) => {
-                    if let Some(connection) = self.connection.take() {
+                    if let Some(connection) = self.link.take_connection() {
                         tokio::spawn(async move {
                             tokio::time::sleep(GRACEFUL_CLOSE_TIMEOUT).await;
                             connection.close();
@@ -648,9 +672,7 @@ impl Task {
                     }
                 }
                 Output::Close(Close::Session { reason }) => {
-                    if let Some(connection) = self.connection.take() {
-                        connection.close();
-                    }
+                    self.link.close();
                     self.ended = Some(reason);
                     return;
                 }
@@ -659,25 +681,28 @@ impl Task {
     }
 
     fn reply(&mut self, response: Bytes) {
-        if let Some(admission) = self.admission.take() {
-            // The first signalling response means that the join has committed, so notify the
-            // waiting HTTP handler. This fails if the client has disconnected.
-            if admission.send(Ok(())).is_err() {
-                self.inbox.deliver(Message::SignalClosed { connection: 0 });
-            } else {
+        // The first signalling response means that the join has committed.
+        match self.link.admit(Ok(())) {
+            Some(true) => {
                 info!(is_viewer = self.session.is_viewer(), "participant joined");
-                self.upgrade_deadline = Some(Instant::now() + UPGRADE_TIMEOUT);
+                self.link = Link::upgrading(Instant::now());
             }
+            Some(false) => self.inbox.deliver(Message::SignalClosed { connection: 0 }),
+            None => {}
         }
-        if let Some(connection) = &self.connection {
-            if !connection.send_encoded(response) {
-                let connection = connection.id();
-                debug!("the client does not read; cutting it off");
-                self.node.metrics.slow_sockets.inc();
-                self.inbox.deliver(Message::SignalClosed { connection });
+        match &mut self.link {
+            Link::Open(connection) => {
+                if !connection.send_encoded(response) {
+                    let connection = connection.id();
+                    debug!("the client does not read; cutting it off");
+                    self.node.metrics.slow_sockets.inc();
+                    self.inbox.deliver(Message::SignalClosed { connection });
+                }
             }
-        } else if self.upgrade_deadline.is_some() && self.early.len() < EARLY_RESPONSES_MAX {
-            self.early.push(response);
+            Link::Upgrading { early, .. } if early.len() < EARLY_RESPONSES_MAX => {
+                early.push(response);
+            }
+            _ => {}
         }
     }
 
@@ -739,7 +764,7 @@ impl Task {
 
     fn handle_committed(&mut self, request: RequestId, result: Result<Reply, CommitError>) {
         self.is_unsettled = matches!(result, Err(CommitError::Unavailable(_)));
-        if self.admission.is_some() {
+        if matches!(self.link, Link::Admitting(_)) {
             self.pass_roster();
         }
         self.session
@@ -792,7 +817,7 @@ impl Task {
 
     /// Tells the client to join again, and closes the signal connection.
     fn request_full_reconnect(&mut self) {
-        if let Some(connection) = self.connection.take() {
+        if let Some(connection) = self.link.take_connection() {
             let _ = connection.send(&resume_refusal());
             connection.close();
         }

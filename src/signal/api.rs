@@ -15,6 +15,7 @@ use crate::token::{Claims, VideoGrant};
 
 pub mod dispatch;
 mod error;
+pub mod ingress;
 pub(crate) mod json;
 pub mod room;
 pub mod rpc;
@@ -127,6 +128,8 @@ pub enum Call {
     Rpc(rpc::Rpc),
     /// A call of `AgentDispatchService`.
     Dispatch(dispatch::DispatchCall),
+    /// A call of the `Ingress` service.
+    Ingress(ingress::IngressCall),
 }
 
 /// Decodes a request and checks that its token permits it.
@@ -152,6 +155,10 @@ pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiEr
         "CreateDispatch" => dispatch::create(request, ids),
         "DeleteDispatch" => dispatch::delete(request),
         "ListDispatch" => dispatch::list(request),
+        "CreateIngress" => ingress::create(request, ids),
+        "UpdateIngress" => ingress::update(request),
+        "DeleteIngress" => ingress::delete(request),
+        "ListIngress" => ingress::list(request),
         other => Err(ApiError::new(
             Code::BadRoute,
             format!("no handler for method {other:?} of livekit.RoomService"),

@@ -9,7 +9,11 @@ use std::process::Command;
 /// The `livekit-protocol` version. A test in `api/json/tests.rs` checks that it equals the version
 /// in the workspace's `Cargo.toml`.
 const VERSION: &str = "0.8.2";
-const FILES: [&str; 2] = ["livekit_room.proto", "livekit_agent_dispatch.proto"];
+const FILES: [&str; 3] = [
+    "livekit_room.proto",
+    "livekit_agent_dispatch.proto",
+    "livekit_ingress.proto",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=build.rs");

@@ -23,6 +23,7 @@ use thiserror::Error;
 use crate::config::SessionConfig;
 use crate::room_config::RoomTemplate;
 use crate::token::{self, Claims, TokenError};
+use crate::whip::HttpClient;
 
 /// An HTTP error response to a WebSocket upgrade request.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -35,22 +36,25 @@ pub struct HttpError {
 }
 
 impl HttpError {
+    /// Creates an error with any status.
+    #[must_use]
+    pub fn new(status: u16, text: impl Into<String>) -> Self {
+        Self {
+            status,
+            text: text.into(),
+        }
+    }
+
     /// Creates a 400 error for a malformed request.
     #[must_use]
     pub fn bad_request(text: impl Into<String>) -> Self {
-        Self {
-            status: 400,
-            text: text.into(),
-        }
+        Self::new(400, text)
     }
 
     /// Creates a 503 error, after which clients may retry.
     #[must_use]
     pub fn unavailable(text: impl Into<String>) -> Self {
-        Self {
-            status: 503,
-            text: text.into(),
-        }
+        Self::new(503, text)
     }
 }
 
@@ -139,6 +143,8 @@ pub struct JoinParameters {
     /// The `SyncState` in which a resuming client reports its tracks, subscriptions and data
     /// channels.
     pub sync_state: Option<SyncState>,
+    /// Set for a WHIP or WHEP client, which has no signal connection.
+    pub http: Option<HttpClient>,
 }
 
 /// A parsed and authenticated WebSocket upgrade request.
@@ -179,15 +185,15 @@ pub fn connect(
     if let Some(name) = publish_name(&query) {
         become_publisher(&mut claims, name)?;
     }
-    if parameters.reconnect.is_none()
-        && let Err(unknown) = RoomTemplate::of_token(&claims, config)
-    {
-        return Err(HttpError {
-            status: 400,
-            text: unknown.to_string(),
-        });
+    if parameters.reconnect.is_none() {
+        check_preset(&claims, config)?;
     }
     Ok(Connect { claims, parameters })
+}
+
+pub(crate) fn check_preset(claims: &Claims, config: &SessionConfig) -> Result<(), HttpError> {
+    let template = RoomTemplate::of_token(claims, config).map(drop);
+    template.map_err(|unknown| HttpError::bad_request(unknown.to_string()))
 }
 
 /// Returns the `publish` query parameter, which requests a publish-only connection. It is ignored
@@ -219,7 +225,7 @@ fn become_publisher(claims: &mut Claims, name: &str) -> Result<(), HttpError> {
     Ok(())
 }
 
-fn check(
+pub(crate) fn check(
     claims: &Claims,
     parameters: &JoinParameters,
     config: &SessionConfig,
@@ -362,6 +368,7 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
             reason: request.reconnect_reason,
         }),
         sync_state: request.sync_state,
+        http: None,
     }
 }
 
@@ -452,10 +459,10 @@ fn sdk(text: &str) -> i32 {
 const PARAMETERS_MAX: usize = 64;
 
 /// A parsed query string. For a repeated name, the first value wins.
-struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    fn parse(query: &str) -> Result<Self, HttpError> {
+    pub(crate) fn parse(query: &str) -> Result<Self, HttpError> {
         let pairs: Option<Vec<_>> = query
             .split('&')
             .filter(|pair| !pair.is_empty())
@@ -470,7 +477,7 @@ impl Query {
             .ok_or_else(|| HttpError::bad_request("query is not percent-encoded UTF-8"))
     }
 
-    fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let (_, value) = self.0.iter().find(|(known, _)| known == name)?;
         Some(value)
     }

@@ -20,6 +20,7 @@ pub mod room_config;
 pub mod roster;
 pub mod session;
 pub mod token;
+pub mod whip;
 pub mod wire;
 
 pub use livekit_protocol as proto;

@@ -118,6 +118,11 @@ pub enum Command {
         /// Whether the track is muted.
         muted: bool,
     },
+    /// Describes the track of the next [`Self::Subscribe`], for a client that cannot renegotiate.
+    DescribeTrack {
+        /// The track's record.
+        track: Box<Track>,
+    },
     /// Starts forwarding a track to this client.
     Subscribe {
         /// The track to forward.

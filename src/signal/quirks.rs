@@ -62,6 +62,7 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
             .contains(&(Capability::CapPacketTrailer as i32)),
         needs_ice_checks: client.protocol < 6,
         publisher_is_primary: !client.single_peer_connection && client.protocol < 3,
+        ..Quirks::default()
     }
 }
 

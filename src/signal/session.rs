@@ -29,6 +29,7 @@ use crate::id_source::IdSource;
 use crate::media;
 use crate::roster::{Batch, Infos};
 use crate::token::Claims;
+use crate::whip;
 
 mod blobs;
 mod connection_quality;
@@ -45,6 +46,7 @@ mod offers;
 mod proposals;
 mod publish;
 mod request;
+mod resource;
 mod resume;
 mod stream_state;
 mod subscribe;
@@ -100,6 +102,13 @@ pub struct Resuming {
 pub enum Input<'a> {
     /// A signal request from the client.
     Request(Box<SignalRequest>),
+    /// A PATCH request of a WHIP or WHEP client. [`Output::Http`] answers it.
+    Patch {
+        /// A number above 0 that no earlier request had.
+        id: u32,
+        /// The request.
+        patch: whip::Patch,
+    },
     /// A change to the room's replicated state. Events must arrive in Raft log order, even during
     /// the join. Only those that a [`crate::roster::Roster`] withholds may be missing. The session
     /// ignores duplicates.
@@ -205,6 +214,13 @@ pub enum Output {
     Reply(Box<SignalResponse>),
     /// Like [`Self::Reply`], for a `SignalResponse` that is already encoded as protobuf.
     Encoded(Bytes),
+    /// Respond to a request of a WHIP or WHEP client. Such a client gets no other responses.
+    Http {
+        /// The id of the [`Input::Patch`], or 0 for the POST that started the session.
+        id: u32,
+        /// The response.
+        result: Result<whip::Response, HttpError>,
+    },
     /// Propose a command through Raft and respond with [`Input::Committed`]. One proposal is in
     /// flight at a time.
     Propose {
@@ -422,7 +438,10 @@ impl Session {
             live.start_pending_subscriptions(&mut self.core);
             live.blob_reads.send_next(&mut self.core);
             live.reconcile_data_tracks(&mut self.core);
-            let flow = live.handle_room_move(&mut self.core);
+            let flow = match live.check_playback() {
+                Flow::Stay => live.handle_room_move(&mut self.core),
+                ended => ended,
+            };
             self.transition(flow);
         }
         self.suspend_if_fenced();
@@ -503,6 +522,7 @@ impl Session {
     #[must_use]
     pub fn is_resumable_by(&self, claims: &Claims, reconnect: &Reconnect) -> bool {
         matches!(self.phase, Phase::Live(_) | Phase::Adopting(_))
+            && !self.core.quirks.has_no_signalling
             && !matches!(&self.phase, Phase::Live(live) if rejoin::is_replaced(claims, &live.me))
             && claims.identity() == self.core.identity.as_str()
             && claims.joinable_room(Some(self.core.room.as_str())).is_ok()

@@ -563,6 +563,7 @@ impl World {
                         .distribute(now, &room, data, Pending::default());
                     self.rooms_changed(id);
                 }
+                Output::Http { .. } => unreachable!("simulated clients have signal connections"),
                 Output::Refuse(refusal) => {
                     if let Some(connection) = task.admission.take() {
                         self.deny(id, client, connection, refusal.status);

@@ -305,7 +305,7 @@ impl Client {
                     let now = Instant::now().into_std();
                     self.session.handle(now, Input::Claimed(claimed));
                 }
-                Output::Read | Output::Data(_) | Output::Refuse(_) => {}
+                Output::Read | Output::Data(_) | Output::Refuse(_) | Output::Http { .. } => {}
                 Output::Close(Close::Signal | Close::Graceful) => self.connected = false,
                 Output::Close(Close::Session { .. }) => return true,
             }

@@ -108,7 +108,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.enable_warp",
             "audio",
             "video",
-            "ingress",
+            "ingress.rtmp_base_url",
             "sip",
             "metric",
             "trace",

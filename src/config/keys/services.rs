@@ -1,4 +1,4 @@
-//! Descriptions of the `webhook.*` configuration keys.
+//! Descriptions of the `webhook.*` and `ingress.*` configuration keys.
 
 use super::{Key, list, node};
 
@@ -57,4 +57,10 @@ pub(super) const KEYS: &[Key] = &[
         "none",
         "Without `include_events`: post all but these.",
     )),
+    node(
+        "ingress.whip_base_url",
+        "URL",
+        "`/w` at the host of the API request",
+        "The URL that the Ingress API gives to encoders. It must lead to `/w` on the nodes.",
+    ),
 ];

@@ -228,6 +228,7 @@ fn receive_section(mime: &str) -> ReceiveSection {
         feedback: Feedback {
             nack: true,
             pli: true,
+            may_ignore_pli: false,
             twcc: true,
             remb: true,
         },

@@ -89,6 +89,7 @@ impl Engine {
             } => {
                 self.subscribe(now, peer, track, stream, settings);
             }
+            Command::DescribeTrack { track } => self.tracks.expect(&track),
             Command::Unsubscribe { peer, track } => self.unsubscribe(now, peer, &track),
             Command::SetSettings {
                 peer,
@@ -166,11 +167,17 @@ impl Engine {
 
     /// Closes a peer connection without notifying the client. A notification would close the data
     /// channels of a client that is moving to another node. A leaving client closes its own side
-    /// anyway.
+    /// anyway. Only a client without signalling gets a DTLS `close_notify`.
     pub(crate) fn close_peer(&mut self, now: Instant, id: PeerId) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
         };
+        if peer.negotiation.quirks().needs_close_notify {
+            peer.transport.close(now, true);
+            while let Some((to, bytes)) = peer.transport.poll_transmit() {
+                self.transmits.push(to, &bytes);
+            }
+        }
         self.data += peer.transport.data_counts();
         peer.clear_addresses(id, &mut self.addresses);
         self.ufrags.retain(|_, owner| *owner != id);

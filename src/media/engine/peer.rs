@@ -137,7 +137,7 @@ impl Peer {
         let transport = transport_config(config, role, params.negotiated_channels, params.quirks);
         let is_restored = params.restore.is_some();
         let opens_channels = transport.channels != ChannelPlan::Client;
-        let (transport, mut negotiation) = match params.restore {
+        let (mut transport, mut negotiation) = match params.restore {
             None => {
                 let negotiation = Negotiation::new(now, role, config.limits, rng);
                 (Transport::new(&transport, rng), negotiation)
@@ -149,6 +149,9 @@ impl Peer {
             }
         };
         negotiation.set_quirks(params.quirks);
+        if params.quirks.has_no_signalling {
+            transport.accept_media_as_consent();
+        }
         Ok(Self {
             role,
             transport,

@@ -45,6 +45,16 @@ impl Tracks {
         entry.formats = formats(&track.codecs).unwrap_or(entry.formats);
     }
 
+    /// Registers a track before it is published or relayed here.
+    pub(super) fn expect(&mut self, track: &Track) {
+        if self
+            .get(&track.sid)
+            .is_none_or(|entry| entry.kind.is_none())
+        {
+            self.announce(track, None);
+        }
+    }
+
     /// Updates a track's codecs. Returns true if they changed.
     pub(super) fn describe(&mut self, track: &TrackSid, codecs: &[TrackCodec]) -> bool {
         match (self.map.get_mut(track), formats(codecs)) {

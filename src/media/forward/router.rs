@@ -157,6 +157,7 @@ impl Router {
             let track = &mut self.tracks[key];
             track.has_nack = negotiated.feedback.nack;
             track.has_pli = negotiated.feedback.pli;
+            track.may_ignore_pli = negotiated.feedback.may_ignore_pli;
             describe::record_section(track, peer, &negotiated, &mut self.events);
             let layers = describe::section_layers(track, &negotiated);
             known.push(Section::new(negotiated, key, layers));

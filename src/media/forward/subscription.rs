@@ -32,7 +32,7 @@ mod catch_up;
 mod takeover;
 mod temporal;
 
-use catch_up::CatchUp;
+pub use catch_up::CatchUp;
 use temporal::{Decision, TemporalFilter};
 
 /// Sentinel layer index meaning that no layer is selected.
@@ -127,6 +127,8 @@ pub struct Cold {
     /// Whether the client also receives another video track.
     pub has_other_video: bool,
     catch_up: Option<CatchUp>,
+    /// How often the subscription has started again from the cache.
+    repeats: u8,
     history: History,
     /// The RTP header template that is not in use. The two templates differ in whether they include
     /// the MID extension.
@@ -203,6 +205,7 @@ impl Subscription {
                 retransmissions: Retransmissions::default(),
                 has_resumed: false,
                 has_prefetched: false,
+                repeats: 0,
                 has_other_video: false,
                 catch_up: None,
                 history: History::default(),

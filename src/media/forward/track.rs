@@ -119,6 +119,8 @@ pub struct Outbound {
     pub bytes: u64,
     /// Retransmission rate limiter of each layer.
     pub retransmissions: [Retransmissions; 2 * LAYERS_MAX],
+    /// Set for each layer whose cached packets the downstream node gets instead of live ones.
+    pub catch_up: [Option<cache::RelayCatchUp>; 2 * LAYERS_MAX],
 }
 
 /// The receiving end of a relay, through which a track arrives from another node.
@@ -191,6 +193,8 @@ pub struct Track {
     pub has_nack: bool,
     /// Whether the source supports key frame requests.
     pub has_pli: bool,
+    /// Whether the source probably ignores them, by its offer or by the upstream node's report.
+    pub may_ignore_pli: bool,
     /// Accumulated traffic counters of layers, subscriptions and relays that have been removed.
     removed_traffic: Traffic,
 }
@@ -253,6 +257,7 @@ impl Track {
             wanted: DesiredQuality::INITIAL,
             has_nack: false,
             has_pli: false,
+            may_ignore_pli: false,
             removed_traffic: Traffic::default(),
         };
         track.set_kind(kind, REORDER_CLIENT);
@@ -427,7 +432,9 @@ impl Track {
         };
         let reference = self.reference;
         for outbound in &mut self.outbound {
-            if outbound.layers & 1 << layer != 0 {
+            let is_later =
+                outbound.catch_up[layer].is_some_and(|one| one.next <= accepted.sequence);
+            if outbound.layers & 1 << layer != 0 && !is_later {
                 outbound.send(
                     reference,
                     layer,
@@ -732,6 +739,7 @@ impl Outbound {
             packets: 0,
             bytes: 0,
             retransmissions: Default::default(),
+            catch_up: Default::default(),
         }
     }
 

@@ -13,6 +13,7 @@ mod flight;
 mod fuzz;
 mod message;
 mod passive;
+mod provider;
 mod record;
 mod snapshot;
 

@@ -371,6 +371,14 @@ impl IceAgent {
         connected.then_some(IceChange::Connected)
     }
 
+    /// Accepts other proof than a check that the client is still there, for `period`.
+    pub(super) fn extend_consent(&mut self, now: Instant, period: Duration) {
+        if matches!(self.state, IceState::Connected | IceState::Disconnected) {
+            self.state = IceState::Connected;
+            self.deadline = self.deadline.max(Some(now + period));
+        }
+    }
+
     fn record_remote(&mut self, from: Path) {
         if let Some(at) = self.remotes.iter().position(|remote| *remote == from) {
             // Move the address to the end, as the most recently used. Before nomination the order

@@ -513,7 +513,7 @@ impl Negotiation {
     pub fn receive_sections(&self) -> Vec<ReceiveSection> {
         self.sections
             .iter()
-            .filter_map(publish::receive_section)
+            .filter_map(|section| publish::receive_section(section, self.quirks))
             .collect()
     }
 

@@ -10,7 +10,7 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_model::media::Channel;
@@ -32,6 +32,9 @@ use crate::peer::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 use crate::peer::srtp::{SrtpReceiver, SrtpSender};
 use crate::prefetch::prefetch;
 use monitor::PathMonitor;
+
+/// How long received media replaces a connectivity check.
+const MEDIA_CONSENT: Duration = Duration::from_secs(2);
 
 /// Configuration of a [`Transport`].
 #[derive(Clone, Debug)]
@@ -147,6 +150,8 @@ pub struct Transport {
     /// True from a fallback during the handshake until the ICE restart. libwebrtc checks TCP pairs
     /// only after its UDP pair has been silent for 2.5 s.
     ignores_checks: bool,
+    /// If media replaces connectivity checks, the number of RTP packets at the last timeout.
+    media_consent: Option<u64>,
     monitor: Box<PathMonitor>,
     path_event: Option<PathEvent>,
 }
@@ -183,6 +188,7 @@ impl Transport {
             events: VecDeque::new(),
             protocol: CandidateProtocol::Udp,
             ignores_checks: false,
+            media_consent: None,
             monitor: Box::default(),
             path_event: None,
         }
@@ -388,6 +394,11 @@ impl Transport {
             .is_some_and(|path| path.kind.protocol() < self.protocol)
     }
 
+    /// Keeps the connection while authenticated RTP arrives. FFmpeg 8.0 sends no check after its first.
+    pub fn accept_media_as_consent(&mut self) {
+        self.media_consent = Some(0);
+    }
+
     /// Returns the protocol assigned to the client.
     #[must_use]
     pub const fn protocol(&self) -> CandidateProtocol {
@@ -553,6 +564,12 @@ impl Transport {
     /// Handles expired timers. Call it at [`Transport::deadline`]; earlier calls are harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.path_event = self.monitor.handle_timeout(now, self.dtls.is_connected());
+        let received = self.progress().received;
+        if let Some(before) = &mut self.media_consent
+            && std::mem::replace(before, received) != received
+        {
+            self.ice.extend_consent(now, MEDIA_CONSENT);
+        }
         if self.ice.handle_timeout(now) == Some(IceChange::Failed) {
             let direct = self.ice.remote().and_then(|path| path.kind.local());
             self.path_event = direct.map(|_| PathEvent::TimedOut);

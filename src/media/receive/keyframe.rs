@@ -12,14 +12,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(350);
 /// Minimum interval between key frame requests when a subscriber's video was interrupted. libwebrtc
 /// ignores a request within 300 ms of the previous request.
 const URGENT_INTERVAL: Duration = Duration::from_millis(320);
+/// A source that leaves this many requests in a row unanswered ignores them. That takes two seconds.
+const IGNORED_AFTER: u32 = 7;
 
 /// Throttle and retry state for the key frame requests of one simulcast layer.
 #[derive(Debug)]
 pub struct KeyFrameRequests {
     is_pending: bool,
     requested_at: Option<Instant>,
-    /// Whether a key frame has arrived since the last request.
-    is_answered: bool,
+    /// Number of requests since the last key frame.
+    unanswered: u32,
+    /// Whether the source ignores requests. `None` until that is known or assumed.
+    is_ignored: Option<bool>,
     /// Minimum interval between key frame requests, if the last request was answered. Higher layers
     /// use a longer interval, because their key frames cost more bandwidth.
     interval: Duration,
@@ -39,7 +43,8 @@ impl KeyFrameRequests {
         Self {
             is_pending: false,
             requested_at: None,
-            is_answered: true,
+            unanswered: 0,
+            is_ignored: None,
             interval,
             is_urgent: false,
             sent: 0,
@@ -78,7 +83,25 @@ impl KeyFrameRequests {
     /// Records the arrival of a key frame's first packet.
     pub fn arrived(&mut self) {
         self.is_pending = false;
-        self.is_answered = true;
+        if std::mem::take(&mut self.unanswered) == 1 {
+            self.is_ignored = Some(false);
+        }
+    }
+
+    /// Assumes that the source ignores requests, until it answers one at once.
+    pub fn assume_ignored(&mut self) {
+        self.is_ignored.get_or_insert(true);
+    }
+
+    /// Records what the upstream node knows of the source.
+    pub fn set_ignored(&mut self, is_ignored: bool) {
+        self.is_ignored = Some(is_ignored);
+    }
+
+    /// Returns whether the source sends key frames only at its own interval.
+    #[must_use]
+    pub fn is_ignored(&self) -> bool {
+        self.is_ignored == Some(true)
     }
 
     /// Returns the number of key frame requests sent so far.
@@ -93,7 +116,7 @@ impl KeyFrameRequests {
         if !self.is_pending {
             return None;
         }
-        let pause = match (self.is_answered, self.is_urgent) {
+        let pause = match (self.unanswered == 0, self.is_urgent) {
             (true, true) => URGENT_INTERVAL,
             (true, false) => self.interval,
             (false, _) => RETRY_INTERVAL,
@@ -109,7 +132,10 @@ impl KeyFrameRequests {
         let is_due = self.deadline(now).is_some_and(|at| at <= now);
         if is_due {
             self.requested_at = Some(now);
-            self.is_answered = false;
+            self.unanswered = self.unanswered.saturating_add(1);
+            if self.unanswered >= IGNORED_AFTER {
+                self.is_ignored = Some(true);
+            }
             self.is_urgent = false;
             self.sent += 1;
         }

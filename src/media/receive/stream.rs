@@ -34,6 +34,11 @@ pub const CACHE_AGE_MAX: Duration = Duration::from_secs(3);
 /// Maximum payload bytes since that key frame. They reach the subscriber faster than real time, so a
 /// higher value congests slow links.
 const CACHE_BYTES_MAX: u64 = 256 << 10;
+/// Maximum age of the cached key frame of a source that ignores key frame requests. x264 sends a key
+/// frame every 250 frames by default.
+const GOP_AGE_MAX: Duration = Duration::from_secs(12);
+/// Maximum ring capacity for such a source: ten seconds at 5.5 Mb/s, in 12 MB.
+const GOP_SLOTS_MAX: u64 = 8_192;
 /// Largest accepted forward jump in sequence numbers. A larger jump resets the stream's receive
 /// state.
 const JUMP_MAX: u64 = 4_096;
@@ -216,14 +221,17 @@ impl Stream {
     }
 
     /// Returns the first sequence number of the last key frame, if a new subscriber can start there
-    /// and it is younger than `age_max`.
+    /// and it is younger than `age_max`. If the source ignores requests, an older one is better than
+    /// none.
     #[must_use]
     pub fn cached_key_frame(&self, now: Instant, age_max: Duration) -> Option<u64> {
         let KeyFrame { start, at, bytes } = self.key_frame.filter(|_| !self.expects_gap)?;
         // The rest of the ring is for the packets that arrive while the subscriber catches up.
         let fits = (self.highest? - start) * 4 < self.ring.capacity() as u64 * 3;
         let is_small = self.counters.bytes - bytes <= CACHE_BYTES_MAX;
-        (fits && is_small && now < at + age_max).then_some(start)
+        let is_usable = is_small && now < at + age_max
+            || self.key_frames.is_ignored() && now < at + GOP_AGE_MAX;
+        (fits && is_usable).then_some(start)
     }
 
     /// Returns when the last key frame began to arrive.
@@ -465,7 +473,7 @@ impl Stream {
                 if sequence > highest + 1 && use_nack && !self.expects_gap {
                     self.nack.lost(now, highest + 1, sequence);
                 }
-                if self.expects_gap {
+                if self.expects_gap && sequence > highest + 1 {
                     self.key_frame = None;
                 }
                 self.highest = Some(sequence);
@@ -488,8 +496,24 @@ impl Stream {
             .wrapping_sub(arrival.timestamp)
     }
 
+    /// Grows the ring to hold the current group of pictures and the next second.
+    fn fit_group_of_pictures(&mut self, now: Instant) {
+        if let Some((KeyFrame { start, at, bytes }, highest)) = self.key_frame.zip(self.highest)
+            && now < at + GOP_AGE_MAX
+        {
+            let needed = (highest - start + u64::from(self.packets_per_second.max(512))) * 4 / 3;
+            // Tiny packets must not claim much more memory than they fill.
+            let earned = ((self.counters.bytes - bytes) / 256).max(SLOTS_MAX as u64);
+            self.ring
+                .grow(needed.min(earned).min(GOP_SLOTS_MAX) as usize, now);
+        }
+    }
+
     /// Updates the bitrate and grows the ring to fit the packet rate. Called by the router's timer.
     pub fn update_rates(&mut self, now: Instant) {
+        if self.key_frames.is_ignored() {
+            self.fit_group_of_pictures(now);
+        }
         self.meter.update(now);
         let Some(since) = self.metered_since else {
             return;

@@ -111,6 +111,8 @@ pub struct Status {
     pub live: u8,
     /// Whether the track is muted.
     pub is_muted: bool,
+    /// Whether the publisher ignores key frame requests.
+    pub ignores_pli: bool,
     /// The sender report timing of one layer, if included.
     pub clock: Option<Clock>,
     /// What the downstream node cannot measure itself.
@@ -311,6 +313,7 @@ fn parse_status(mut reader: Reader<'_>) -> Option<Status> {
         track,
         live,
         is_muted: flags & 1 != 0,
+        ignores_pli: flags & 8 != 0,
         clock,
     })
 }
@@ -403,7 +406,8 @@ pub fn write_status(buffer: &mut [u8], status: &Status) -> usize {
         status.live,
         flag(status.is_muted, 1)
             | flag(status.clock.is_some(), 2)
-            | flag(status.details.is_some(), 4),
+            | flag(status.details.is_some(), 4)
+            | flag(status.ignores_pli, 8),
     ]);
     if let Some(clock) = &status.clock {
         writer.put(&[clock.layer]);
@@ -595,6 +599,7 @@ mod tests {
                 track: TRACK,
                 live: 5,
                 is_muted: clock.is_none(),
+                ignores_pli: clock.is_some(),
                 details: clock.map(|_| Details {
                     rates: [[Rate {
                         bitrate: Bitrate(7_000),

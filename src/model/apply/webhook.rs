@@ -90,7 +90,9 @@ impl State {
             if let Event::Room { room, change, .. } = event
                 && let Some((_, notices)) = rooms.get_mut(room)
             {
-                notices.extend(self.notices(context, command, room, change));
+                let caused = self.notices(context, command, room, change);
+                let of_ingress = caused.iter().find_map(|one| self.ingress_notice(one));
+                notices.extend(caused.into_iter().chain(of_ingress));
             }
         }
         for (room, job) in &context.jobs {

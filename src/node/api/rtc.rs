@@ -108,8 +108,11 @@ fn refuse(refusal: HttpError, query: Option<&str>, headers: &HeaderMap) -> Respo
     let in_query = query
         .split('&')
         .find_map(|pair| pair.strip_prefix("access_token="));
-    let (room, identity) =
-        flotilla_signal::token::claimed_names(in_query.unwrap_or(super::bearer(headers)));
+    refuse_token(refusal, in_query.unwrap_or(super::bearer(headers)))
+}
+
+pub(super) fn refuse_token(refusal: HttpError, token: &str) -> Response {
+    let (room, identity) = flotilla_signal::token::claimed_names(token);
     let (status, reason) = (refusal.status, &refusal.text);
     tracing::info!(room, identity, status, reason, "participant refused");
     text(refusal.status, refusal.text)

@@ -14,7 +14,7 @@ use flotilla_model::id::{Identity, RequestId};
 use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
 use flotilla_signal::api::{
-    self, ApiError, ApiRequest, Call, Code, Format, Query, SendData, dispatch,
+    self, ApiError, ApiRequest, Call, Code, Format, Query, SendData, dispatch, ingress,
 };
 use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
@@ -27,7 +27,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
-use super::{Shared, bearer};
+use super::{Shared, bearer, whip};
 use crate::audience::service::{Silent, ViewerList};
 use crate::proposal::{commit_error, new_request};
 use crate::receipt::Pending;
@@ -92,6 +92,8 @@ async fn call(
 fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
     if dispatch::METHODS.contains(&method) {
         ("AgentDispatchService", dispatch::METHODS)
+    } else if ingress::METHODS.contains(&method) {
+        ("Ingress", ingress::METHODS)
     } else {
         ("RoomService", api::room::METHODS)
     }
@@ -192,6 +194,16 @@ async fn answer(
             }
             call.finish(&request, &before, &shared.group.state())
         }
+        Call::Ingress(call) => {
+            if let Some(command) = call.command.clone() {
+                check_rate(shared, &command)?;
+                propose(shared, id, command, needs_replication(shared, headers)?)
+                    .await
+                    .map_err(|error| ApiError::from(&error))?;
+            }
+            let url = whip::ingress_url(shared, headers);
+            call.finish(&request, &*read(shared).await?, &url)?
+        }
         Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
         Call::Read(query) => return Ok((format, run_query(shared, &query).await?)),
         Call::Send(send) => send_data(shared, &send).await?,
@@ -274,6 +286,11 @@ async fn admit(
     route: &str,
     headers: &HeaderMap,
 ) -> Result<(Format, Claims), ApiError> {
+    if let Some(name @ ("Egress" | "SIP")) = service.strip_prefix("livekit.") {
+        shared.verify(bearer(headers)).await?;
+        let text = format!("Flotilla has no {name} service");
+        return Err(ApiError::new(Code::Unavailable, text));
+    }
     if service.strip_prefix("livekit.") != Some(service_of(method).0) {
         return Err(ApiError::no_route(route));
     }
@@ -345,7 +362,7 @@ async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
     state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
 }
 
-async fn propose(
+pub(super) async fn propose(
     shared: &Shared,
     request: RequestId,
     command: Command,

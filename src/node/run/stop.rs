@@ -34,6 +34,7 @@ impl Node {
     pub async fn stop(mut self) {
         info!(node = %self.id, "stopping");
         self.open.store(false, Ordering::Relaxed);
+        self.hub.broadcast(|| Message::Stopping);
         self.drain().await;
         self.hand_over_remaining().await;
         let begun = Instant::now();

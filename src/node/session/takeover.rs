@@ -17,7 +17,7 @@ use flotilla_signal::media::{self, Channel, Target};
 use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
 use tracing::info;
 
-use super::{PendingClaim, Sessions, Task, UPGRADE_TIMEOUT};
+use super::{Link, PendingClaim, Sessions, Task};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::receipt::Pending;
@@ -129,11 +129,10 @@ impl Sessions {
         }
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
         let restored = self.takeover.adopt_restored(sid);
-        let mut task = self.task(session, single, inbox.clone());
+        let mut task = self.task(session, single, inbox.clone(), Link::upgrading(now));
         task.shard = self.shards.assign(task.session.room(), shard);
         task.key = restored.unwrap_or(task.key);
         task.former = (former, former_epoch);
-        task.upgrade_deadline = Some(now + UPGRADE_TIMEOUT);
         task.spawn(receiver);
         Some(inbox)
     }
@@ -162,9 +161,8 @@ impl Sessions {
         let (now, departures) = (Instant::now(), self.hub.departures(&name));
         let adopting = self.adopting(connect.clone(), participant);
         let session = Session::resume_viewer(now, adopting, room, viewers, departures);
-        let mut task = self.task(session, single, inbox.clone());
+        let mut task = self.task(session, single, inbox.clone(), Link::upgrading(now));
         task.shard = shard;
-        task.upgrade_deadline = Some(now + UPGRADE_TIMEOUT);
         task.spawn(receiver);
         Some(inbox)
     }
@@ -236,7 +234,7 @@ impl Task {
         snapshot: ConnectionSnapshot,
         credit: SendCredit,
     ) {
-        if self.session.is_viewer() {
+        if self.session.is_viewer() || !self.can_be_taken_over() {
             CheckpointSender::grant_to_viewer(&self.shard.handle, self.key.peer(target), credit);
         } else if let Some(epoch) = self.session.epoch() {
             let session = self.session_ref(epoch);

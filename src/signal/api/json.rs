@@ -57,6 +57,8 @@ describe! {
     UpdateSubscriptionsRequest UpdateSubscriptionsResponse SendDataRequest SendDataResponse
     PerformRpcRequest PerformRpcResponse AgentDispatch CreateAgentDispatchRequest
     DeleteAgentDispatchRequest ListAgentDispatchRequest ListAgentDispatchResponse WorkerMessage
+    IngressInfo CreateIngressRequest UpdateIngressRequest DeleteIngressRequest
+    ListIngressRequest ListIngressResponse
 }
 
 /// An error from decoding JSON into a message.

@@ -14,6 +14,7 @@ use flotilla_model::webhook::{Notice, QueuedEvent, Receiver, Webhook};
 use livekit_protocol as proto;
 use serde::Deserialize;
 
+use super::ingress;
 use crate::config::SessionConfig;
 use crate::id_source::format_sid;
 use crate::token::{self, Claims, TokenError};
@@ -92,6 +93,10 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
             event.participant = Some(convert::named_info(&identity, &sid));
             event.track = Some(convert::track_info(&track));
         }
+        Notice::Ingress(ingress, one, end) => {
+            let end = end.map(|reason| (queued.at, reason));
+            event.ingress_info = Some(ingress::event_info(&ingress, (&room.sid, &one), end));
+        }
         Notice::Job(of) => {
             event.job = Some(agent::job_info(
                 event.room.clone(),
@@ -115,9 +120,10 @@ pub fn name_and_id(queued: &QueuedEvent) -> Option<(String, String)> {
 fn event_id(room: &RoomSummary, notice: &Notice) -> String {
     let subject = match notice {
         Notice::RoomStarted | Notice::RoomDeleted | Notice::RoomExpired => 0,
-        Notice::Joined(one) | Notice::Left(one, _) | Notice::Aborted(one, _) => {
-            encoding::digest(&one.sid)
-        }
+        Notice::Joined(one)
+        | Notice::Left(one, _)
+        | Notice::Aborted(one, _)
+        | Notice::Ingress(_, one, _) => encoding::digest(&one.sid),
         Notice::Published(_, sid, track) | Notice::Unpublished(_, sid, track) => {
             encoding::digest(&(sid, &track.sid))
         }

@@ -159,8 +159,12 @@ impl Core {
         codecs
     }
 
+    fn can_reply(&self) -> bool {
+        self.connected && !self.quirks.has_no_signalling
+    }
+
     pub(super) fn reply(&mut self, message: Message) {
-        if self.connected && self.understands(&message) {
+        if self.can_reply() && self.understands(&message) {
             self.output(Output::Reply(Box::new(proto::SignalResponse {
                 message: Some(message),
             })));
@@ -168,7 +172,7 @@ impl Core {
     }
 
     pub(super) fn reply_encoded(&mut self, response: Bytes) {
-        if self.connected {
+        if self.can_reply() {
             self.output(Output::Encoded(response));
         }
     }

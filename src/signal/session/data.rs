@@ -234,7 +234,7 @@ impl Live {
 
     /// Filters a data message from the room and delivers it to the client in order.
     pub(super) fn handle_room_data(&mut self, core: &mut Core, message: &Arc<DataOut>) {
-        if message.from == core.sid || !message.is_for(&core.identity) {
+        if message.from == core.sid || !message.is_for(&core.identity) || self.resource.is_some() {
             return;
         }
         if message.content == content::METRICS && !self.me.permission.can_subscribe_metrics {

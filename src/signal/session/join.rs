@@ -48,6 +48,11 @@ impl Pending {
     ) -> Self {
         let client = convert::client(&parameters);
         core.set_client(&client, &parameters.client.device_model);
+        if let Some(http) = &parameters.http {
+            core.quirks.has_no_signalling = true;
+            core.quirks.needs_close_notify = !http.ends_by_consent;
+            core.quirks.needs_dependency_descriptor = client.browser == "Chrome";
+        }
         core.allows_pause = parameters.allow_pause.unwrap_or(core.config.allow_pause);
         if !parameters.metadata.is_empty() {
             core.claims.metadata.clone_from(&parameters.metadata);
@@ -154,6 +159,13 @@ impl Pending {
         let (room, me) = self.newest_of(room, me);
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
+        let offer = parameters.publisher_offer.as_ref();
+        if let Some((http, offer)) = parameters.http.as_ref().zip(offer)
+            && let Err(refusal) = live.open_resource(http, &offer.sdp)
+        {
+            core.output(Output::Refuse(refusal));
+            return Ok((live, Flow::Leave(LeaveReason::JoinFailure)));
+        }
         live.published.inherit(now, &live.me);
         // SDKs built on LiveKit's Rust SDK get trickled ICE candidates if they use one peer
         // connection. LiveKit's server does the same.
@@ -307,7 +319,9 @@ impl Live {
             quirks: core.quirks,
             restore: None,
         });
-        self.fallback.handle_join(core);
+        if self.resource.is_none() {
+            self.fallback.handle_join(core);
+        }
         for request in parameters.add_tracks {
             self.add_track(core, request);
         }

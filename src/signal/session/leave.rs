@@ -144,12 +144,21 @@ pub(super) fn force_reconnect(core: &mut Core, reason: LeaveReason) -> Flow {
 }
 
 impl Session {
-    /// Asks the client to resume, so that it moves to another node.
+    /// Asks the client to resume, so that it moves to another node. A WHEP player cannot, so it must
+    /// connect again. A WHIP publisher stays until the node stops, because few encoders reconnect.
     pub(super) fn handle_drain(&mut self, now: Instant) -> Flow {
-        if let Phase::Live(live) = &mut self.phase {
-            live.drain(&mut self.core, now);
+        match &mut self.phase {
+            Phase::Live(live) if live.is_player() => return Flow::Leave(LeaveReason::Migration),
+            Phase::Live(live) if live.resource.is_none() => live.drain(&mut self.core, now),
+            _ => {}
         }
         Flow::Stay
+    }
+
+    /// Whether the client publishes over WHIP. No other node can continue its session.
+    #[must_use]
+    pub fn is_whip_publisher(&self) -> bool {
+        matches!(&self.phase, Phase::Live(live) if live.resource.is_some() && !live.is_player())
     }
 
     pub(super) fn handle_lease_renewed(&mut self) -> Flow {

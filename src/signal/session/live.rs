@@ -21,6 +21,7 @@ use super::fallback::Fallback;
 use super::offers::Offers;
 use super::proposals::Purpose;
 use super::publish::Published;
+use super::resource::Resource;
 use super::stream_state::StreamStates;
 use super::subscribe::Subscribed;
 use super::takeover::reorder::ReorderBuffer;
@@ -92,6 +93,8 @@ pub(super) struct Live {
     pub(super) lacks_channels: bool,
     /// Whether to send the ICE candidates of the next SDP answer as separate trickle messages.
     pub(super) trickles: bool,
+    /// Set for a WHIP or WHEP client.
+    pub(super) resource: Option<Box<Resource>>,
 }
 
 impl Live {
@@ -116,6 +119,7 @@ impl Live {
             resume_by: None,
             media_closed: false,
             trickles: false,
+            resource: None,
             resumed_at: None,
             drain_at: None,
             suspended: false,
@@ -143,7 +147,13 @@ impl Live {
     pub(super) fn handle(&mut self, core: &mut Core, now: Instant, input: Input<'_>) -> Flow {
         match input {
             Input::Request(request) => self.handle_request(core, now, *request),
-            Input::Media(event) => self.handle_media(core, now, event),
+            Input::Patch { id, patch } => {
+                self.handle_patch(core, id, &patch);
+                Flow::Stay
+            }
+            Input::Media(event) => self
+                .handle_resource_event(core, now, &event)
+                .unwrap_or_else(|| self.handle_media(core, now, event)),
             Input::EarlyData(message) => {
                 let last = self.channels.last_received(&message.from);
                 if !core.peers_pending && message.sequence == last.saturating_add(1) {

@@ -258,7 +258,8 @@ impl Live {
     /// Reconciles the media engine's subscriptions for one publisher's tracks.
     pub(super) fn subscribe_to(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
         for track in publisher.tracks.values() {
-            let wanted = placement::is_subscribed(&self.me, publisher, track);
+            let wanted = placement::is_subscribed(&self.me, publisher, track)
+                && (self.resource.iter()).all(|resource| resource.played.contains(&track.sid));
             match (wanted, self.subscribed.sent.get(&track.sid)) {
                 (true, None) => self.subscribe(core, publisher, track),
                 (true, Some(_)) => self.adjust(core, track),
@@ -347,9 +348,17 @@ impl Live {
             name if is_synced && is_msid_token(name) => name,
             _ => track.sid.as_str(),
         };
+        let stream = if self.resource.is_some() {
+            let track = Box::new(track.clone());
+            core.media(media::Command::DescribeTrack { track });
+            // Players show one stream, which must have the audio and the video.
+            core.sid.to_string()
+        } else {
+            format!("{}|{name}", publisher.sid)
+        };
         core.media(media::Command::Subscribe {
             track: track.sid.clone(),
-            stream: format!("{}|{name}", publisher.sid),
+            stream,
             settings,
         });
     }

@@ -392,6 +392,7 @@ impl World {
             Output::Claim { epoch, replaced } => {
                 (client.claimed, client.replaced) = (Some(epoch), replaced)
             }
+            Output::Http { .. } => unreachable!("these clients have signal connections"),
             Output::Refuse(error) => client.refused = Some(error),
             Output::Close(close) => {
                 client.connected = false;

@@ -257,6 +257,7 @@ impl World {
                     track,
                     live: draw.byte(),
                     is_muted: draw.flag(),
+                    ignores_pli: draw.flag(),
                     details: None,
                     clock: draw.flag().then(|| Clock {
                         layer,

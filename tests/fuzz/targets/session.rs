@@ -501,7 +501,11 @@ impl World {
                 self.input(index, Input::Read(Ok(&state)));
             }
             Output::Close(Close::Session { .. }) => slot.closed = true,
-            Output::Claim { .. } | Output::Media(_) | Output::Refuse(_) | Output::Close(_) => {}
+            Output::Claim { .. }
+            | Output::Media(_)
+            | Output::Refuse(_)
+            | Output::Close(_)
+            | Output::Http { .. } => {}
         }
     }
 

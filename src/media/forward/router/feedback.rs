@@ -47,10 +47,10 @@ impl Router {
                     self.handle_report_blocks(arrived, peer, blocks)
                 }
                 Packet::Nack { media, pairs } => self.retransmit(now, peer, media, pairs, wire),
-                Packet::Pli { media } => self.handle_key_frame_request(peer, media),
+                Packet::Pli { media } => self.handle_key_frame_request(now, peer, media),
                 Packet::Fir(entries) => {
                     for media in entries {
-                        self.handle_key_frame_request(peer, media);
+                        self.handle_key_frame_request(now, peer, media);
                     }
                 }
                 Packet::Remb { bitrate_bps, .. } => {
@@ -127,19 +127,24 @@ impl Router {
         }
     }
 
-    fn handle_key_frame_request(&mut self, peer: PeerId, media: u32) {
+    fn handle_key_frame_request(&mut self, now: Instant, peer: PeerId, media: u32) {
         let Some(track) = self.sent_track(peer, media) else {
             return;
         };
-        let Some(subscription) = track.subscription_mut(peer) else {
+        let Ok(index) = track.find_subscription(peer) else {
             return;
         };
+        let subscription = &mut track.subscriptions[index];
         subscription.cold.plis += 1;
         let layer = usize::from(subscription.layer());
         if let Some(layer) = track.layers.get_mut(layer)
             && !track.is_muted
         {
-            layer.stream.key_frames.request();
+            if subscription.repeat_start(now, &layer.stream) {
+                track.is_catching_up = true;
+            } else {
+                layer.stream.key_frames.request();
+            }
             self.timers.run_soon();
         }
     }

@@ -13,6 +13,7 @@ use crate::discard::Discard;
 use crate::forward::rewrite::SharedPacket;
 use crate::forward::router::{Router, describe};
 use crate::forward::select::choose;
+use crate::forward::track::cache::RelayCatchUp;
 use crate::forward::track::{REORDER_RELAY, Track, media_head, quality_of};
 use crate::receive::nack::Origin;
 use crate::receive::report::SenderClock;
@@ -186,7 +187,12 @@ impl Router {
         outbound.qualities = qualities;
         for (index, layer) in track.layers.iter_mut().enumerate() {
             let is_asked = (want.key_frames | added) & layers & 1 << index != 0;
-            if is_asked && layer.stream.codec.has_key_frames() && !track.is_muted {
+            if added & 1 << index != 0 {
+                outbound.catch_up[index] = RelayCatchUp::begin(now, &layer.stream);
+            }
+            if outbound.catch_up[index].is_some() {
+                track.is_catching_up = true;
+            } else if is_asked && layer.stream.codec.has_key_frames() && !track.is_muted {
                 layer.stream.key_frames.request();
                 if want.key_frames & KEY_FRAME_URGENT != 0 {
                     layer.stream.key_frames.mark_urgent();
@@ -261,6 +267,7 @@ impl Router {
             .map_or_else(Default::default, |link| link.rtt());
         let track = &mut self.tracks[key];
         track.set_muted(now, status.is_muted);
+        track.may_ignore_pli = status.ignores_pli;
         if let Some(inbound) = &mut track.inbound
             && inbound.live.replace(status.live) != Some(status.live)
         {

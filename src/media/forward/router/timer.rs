@@ -14,6 +14,7 @@ use crate::event::Event;
 use crate::forward::numbering::Numbering;
 use crate::forward::quality::loss_points;
 use crate::forward::router::Router;
+use crate::forward::track::FanOutContext;
 use crate::forward::track::cache::PACING_INTERVAL;
 use crate::forward::track::{Layer, RELAY_TIMEOUT, Track};
 use crate::receive::nack::MISSING_MAX;
@@ -188,6 +189,11 @@ impl Router {
             }
             let layers = track.layers.iter_mut().map(|layer| &mut layer.stream);
             for stream in layers.chain(track.svc.iter_mut().map(|svc| &mut svc.source)) {
+                if track.inbound.is_some() {
+                    stream.key_frames.set_ignored(track.may_ignore_pli);
+                } else if track.may_ignore_pli {
+                    stream.key_frames.assume_ignored();
+                }
                 stream.update_rates(now);
             }
             track.select(now);
@@ -210,8 +216,16 @@ impl Router {
             .iter_mut()
             .filter(|(_, track)| track.is_catching_up)
         {
+            let is_relay_behind = track.relay_cached(&mut FanOutContext {
+                now,
+                started_at: self.started_at,
+                links: &mut self.links,
+                wire,
+                events: &mut self.events,
+            });
             let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
-            track.is_catching_up = track.send_cached(now, self.started_at, wire, &mut self.events);
+            track.is_catching_up =
+                track.send_cached(now, self.started_at, wire, &mut self.events) || is_relay_behind;
             if track.is_catching_up {
                 self.timers.cache = Some(now + PACING_INTERVAL);
             }
@@ -448,6 +462,8 @@ impl Router {
                     track: track.reference,
                     live,
                     is_muted,
+                    ignores_pli: (track.layers.iter())
+                        .any(|one| one.stream.key_frames.is_ignored()),
                     clock: None,
                     details: Some(Details {
                         rates: std::array::from_fn(|index| {

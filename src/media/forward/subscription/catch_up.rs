@@ -1,25 +1,62 @@
 //! Sends a new subscriber the cached packets since the last key frame, paced by their arrival times.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Subscription;
 use crate::forward::rewrite::SharedPacket;
+use crate::receive::ring::StoredPacket;
 use crate::receive::stream::Stream;
 use crate::wire::RtpSink;
 
 /// How much faster than real time the cached packets are sent. Chromium then plays live without a
 /// lasting delay. A higher value fills the queue of a slow link.
 const SPEED: u32 = 4;
+/// The time after a subscription's start in which a PLI repeats that start. An earlier PLI may have
+/// left before the key frame arrived.
+const REPEAT_WINDOW: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(3);
+/// Maximum number of such repetitions.
+const REPEATS_MAX: u8 = 2;
 
-/// The start of a subscriber's catch-up.
+/// The start of a catch-up.
 #[derive(Clone, Copy)]
-pub(super) struct CatchUp {
+pub struct CatchUp {
     began: Instant,
     /// When the key frame arrived.
     first_arrived: Instant,
 }
 
+impl CatchUp {
+    /// Starts at the packet `first`.
+    #[must_use]
+    pub const fn new(now: Instant, first: &StoredPacket) -> Self {
+        Self {
+            began: now,
+            first_arrived: first.arrived,
+        }
+    }
+
+    /// Returns the arrival time up to which packets are due.
+    #[must_use]
+    pub fn until(&self, now: Instant) -> Instant {
+        self.first_arrived + now.saturating_duration_since(self.began) * SPEED
+    }
+}
+
 impl Subscription {
+    /// Answers a PLI from the cache, if the client has only just started and the source ignores PLIs.
+    /// A client drops a key frame that arrives before it has applied the SDP. Returns whether it did.
+    pub fn repeat_start(&mut self, now: Instant, stream: &Stream) -> bool {
+        let Some(start) = stream.cached_key_frame(now, Duration::ZERO) else {
+            return false;
+        };
+        let began = (self.cold.catch_up.map(|one| one.began)).max(stream.key_frame_at());
+        let is_due = self.segment.first == start
+            && self.cold.repeats < REPEATS_MAX
+            && began.is_some_and(|at| REPEAT_WINDOW.contains(&now.saturating_duration_since(at)));
+        self.cold.repeats += u8::from(is_due);
+        is_due && self.begin_catch_up(now, self.layer(), stream, start)
+    }
+
     /// Whether the subscriber gets cached packets instead of live ones.
     #[inline]
     #[must_use]
@@ -47,10 +84,7 @@ impl Subscription {
             return false;
         };
         self.is_catching_up = true;
-        self.cold.catch_up = Some(CatchUp {
-            began: now,
-            first_arrived: first.arrived,
-        });
+        self.cold.catch_up = Some(CatchUp::new(now, &first));
         true
     }
 
@@ -71,7 +105,7 @@ impl Subscription {
             self.pause();
             return false;
         };
-        let until = catch_up.first_arrived + now.saturating_duration_since(catch_up.began) * SPEED;
+        let until = catch_up.until(now);
         let mut is_first = false;
         // A missing packet is skipped here, and forwarded as a late one when it arrives.
         let cached = (self.next..=highest)

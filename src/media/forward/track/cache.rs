@@ -2,20 +2,76 @@
 //!
 //! The cache is the layer's packet ring, which holds the packets since that key frame. A subscriber
 //! gets them with their own timestamps, faster than real time, until it has caught up.
+//!
+//! If the publisher ignores PLIs, a new relay starts in the same way.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::{Layer, Track};
+use super::{FanOutContext, Layer, Track};
 use crate::event::Event;
+use crate::forward::rewrite::SharedPacket;
 use crate::forward::select::LAYERS_MAX;
-use crate::forward::subscription::Subscription;
+use crate::forward::subscription::{CatchUp, Subscription};
+use crate::receive::stream::Stream;
 use crate::wire::Wire;
 
 /// Interval between the bursts to a subscriber that catches up.
 pub const PACING_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The progress of a relay that has started at a cached key frame.
+#[derive(Clone, Copy)]
+pub struct RelayCatchUp {
+    pace: CatchUp,
+    generation: u32,
+    /// The sequence number to send next.
+    pub(super) next: u64,
+}
+
+impl RelayCatchUp {
+    /// Starts at the stream's last key frame, if its source would not send a new one.
+    #[must_use]
+    pub fn begin(now: Instant, stream: &Stream) -> Option<Self> {
+        let start = stream.cached_key_frame(now, Duration::ZERO)?;
+        Some(Self {
+            pace: CatchUp::new(now, stream.ring.find(start)?),
+            generation: stream.generation,
+            next: start,
+        })
+    }
+}
+
 impl Track {
+    /// Relays the cached packets that are due. Returns whether a relay is still behind.
+    pub fn relay_cached<W: Wire>(&mut self, context: &mut FanOutContext<'_, W>) -> bool {
+        let mut is_any_behind = false;
+        for outbound in &mut self.outbound {
+            for (index, Layer { stream, .. }) in self.layers.iter().enumerate() {
+                let is_valid = |one: &RelayCatchUp| {
+                    one.generation == stream.generation && outbound.layers & 1 << index != 0
+                };
+                let catch_up = outbound.catch_up[index].take().filter(is_valid);
+                let Some((catch_up, highest)) = catch_up.zip(stream.highest()) else {
+                    continue;
+                };
+                let (until, started_at) = (catch_up.pace.until(context.now), context.started_at);
+                let oldest = highest.saturating_sub(stream.ring.capacity() as u64);
+                let cached = (catch_up.next.max(oldest)..=highest)
+                    .filter_map(|one| SharedPacket::find(&stream.ring, one, started_at));
+                for packet in cached {
+                    if packet.stored.arrived > until || context.wire.is_full() {
+                        let next = packet.stored.sequence;
+                        outbound.catch_up[index] = Some(RelayCatchUp { next, ..catch_up });
+                        is_any_behind = true;
+                        break;
+                    }
+                    outbound.send(self.reference, index, stream, &packet, false, context);
+                }
+            }
+        }
+        is_any_behind
+    }
+
     /// Sends the cached packets that are due to the subscribers that catch up. Returns whether any
     /// of them is still behind.
     pub fn send_cached<W: Wire>(

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest;
-use rtc_crypto::providers::AwsLcRsProvider;
 use rtc_crypto::{RTCCryptoProvider, SignatureScheme};
 use rtc_dtls::config::{ConfigBuilder, ExtendedMasterSecretType, HandshakeConfig};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::RSAPublicKey;
 
 use super::SRTP_PROFILES;
+use super::provider::provider;
 
 pub(super) const INVALID_CERTIFICATE: &str = "the client sent no valid DTLS certificate";
 
@@ -118,7 +118,7 @@ impl Certificate {
     /// # Errors
     /// [`CertificateError::Generate`].
     pub fn generate() -> Result<Self, CertificateError> {
-        let provider: Arc<dyn RTCCryptoProvider> = Arc::new(AwsLcRsProvider::new());
+        let provider = provider();
         let names = vec!["flotilla".to_owned()];
         let inner = rtc_dtls::crypto::Certificate::generate_self_signed_with_alg(
             names,
@@ -152,7 +152,7 @@ impl Certificate {
             "-----BEGIN PRIVATE_KEY-----{key}-----END PRIVATE_KEY-----\n\
              -----BEGIN CERTIFICATE-----{certificate}-----END CERTIFICATE-----\n"
         );
-        let provider: Arc<dyn RTCCryptoProvider> = Arc::new(AwsLcRsProvider::new());
+        let provider = provider();
         let inner = rtc_dtls::crypto::Certificate::from_pem(&text, provider.crypto())
             .map_err(|error| CertificateError::Pem(error.to_string()))?;
         // Check that the key matches the certificate, whose DER encoding must contain the raw

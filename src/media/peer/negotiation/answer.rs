@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use flotilla_model::media::OfferedSection;
 use flotilla_model::track::Kind;
 use rand::Rng;
 
@@ -11,6 +12,8 @@ use super::{
     SectionRequest, Slot, offer, remote,
 };
 use crate::id::PeerRole;
+use crate::peer::sdp::codec::Format;
+use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::write::{Body, MediaBody, Outgoing, OutgoingSection, Source, write};
 use crate::peer::sdp::{self, Description, Direction, Media, Parsed, Setup, codec, extension};
 
@@ -48,6 +51,39 @@ impl Offer {
     /// Returns the client's transport parameters.
     pub fn remote(&self) -> &Remote {
         &self.remote
+    }
+
+    /// Returns the audio and video sections that send or receive.
+    #[must_use]
+    pub fn sections(&self) -> Vec<OfferedSection> {
+        let summary = |section: &sdp::Section| {
+            let is_used = !section.is_rejected() && section.direction != Direction::Inactive;
+            let kind = section.media.kind().filter(|_| is_used)?;
+            let mut codecs = codec::accept(section, kind);
+            codecs.retain(|_| MEDIA_PROTOCOLS.contains(&section.protocol.as_str()));
+            let opus = codec::select(&codecs, Format::Opus);
+            // FFmpeg always sends stereo, and declares neither that nor a header extension.
+            let is_stereo = opus.is_some_and(|opus| {
+                let declared = codec::parameter(&opus.fmtp, "sprop-stereo");
+                declared.map_or(section.extensions.is_empty(), |value| value == "1")
+            });
+            Some(OfferedSection {
+                kind,
+                sends: section.direction.sends(),
+                mime_types: codecs.iter().map(|codec| codec.format.mime()).collect(),
+                track_id: section
+                    .msid
+                    .clone()
+                    .map_or(String::new(), |msid| msid.track),
+                rids: section.rids.iter().take(LAYERS_MAX).cloned().collect(),
+                is_stereo,
+            })
+        };
+        self.description
+            .sections
+            .iter()
+            .filter_map(summary)
+            .collect()
     }
 
     pub(super) fn into_description(self) -> Description {
@@ -129,6 +165,9 @@ impl Negotiation {
         if self.role == PeerRole::Single {
             self.assign(rng);
         }
+        if self.quirks.needs_dependency_descriptor {
+            self.add_dependency_descriptor();
+        }
         self.version += 1;
         let written = self.describe(local, local.setup);
         self.commit_slots();
@@ -139,6 +178,22 @@ impl Negotiation {
             self.schedule_negotiation(now);
         }
         written
+    }
+
+    /// Adds the dependency descriptor to the sections that carry AV1 to the client, although the
+    /// offer lacks it. That is outside RFC 8285.
+    fn add_dependency_descriptor(&mut self) {
+        // A bundle has one id per extension. Chromium's offers leave only the two-byte ids free.
+        const ID: u8 = 200;
+        for index in 0..self.sections.len() {
+            let subscription = self.subscription_on(&self.sections[index]);
+            let is_av1 = subscription.is_some_and(|sub| sub.format == Some(Format::Av1));
+            let extensions = &mut self.sections[index].extensions;
+            let has_it = (extensions.iter()).any(|(one, _)| *one == Extension::Dependencies);
+            if is_av1 && self.allows_mixed && !has_it {
+                extensions.push((Extension::Dependencies, ID));
+            }
+        }
     }
 
     /// Updates all media sections from the client's SDP offer.

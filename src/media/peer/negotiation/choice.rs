@@ -161,6 +161,12 @@ impl Negotiation {
         }
     }
 
+    /// Returns the workarounds that this client needs.
+    #[must_use]
+    pub const fn quirks(&self) -> Quirks {
+        self.quirks
+    }
+
     /// Sets the workarounds that this client needs. They take effect in the next SDP offer or
     /// answer.
     pub fn set_quirks(&mut self, quirks: Quirks) {
@@ -277,7 +283,7 @@ impl Negotiation {
     }
 
     /// Returns the subscription that is sent on a section, if any.
-    fn subscription_on(&self, section: &Section) -> Option<&Subscription> {
+    pub(super) fn subscription_on(&self, section: &Section) -> Option<&Subscription> {
         let Slot::Bound(assignment) = &section.slot else {
             return None;
         };

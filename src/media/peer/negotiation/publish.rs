@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::TrackSid;
+use flotilla_model::media::Quirks;
 use flotilla_model::track::{Kind, Layer, Quality, Track, TrackCodec, is_scalable};
 use flotilla_model::unit::Size;
 
@@ -387,7 +388,7 @@ impl Negotiation {
                 continue;
             };
             let ready = since.max(receive.since) + BIND_BY_KIND_DELAY;
-            if ready <= now {
+            if ready <= now || self.quirks.has_no_signalling {
                 if let Some(publication) = self.published.get_mut(&track) {
                     publication.mark_bound(codec);
                 }
@@ -658,7 +659,7 @@ fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Laye
 
 /// Returns the parameters that the RTP router needs to receive on a media section, or `None` if it
 /// carries no published track.
-pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
+pub(super) fn receive_section(section: &Section, quirks: Quirks) -> Option<ReceiveSection> {
     let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
     let binding = receive.binding.as_ref()?;
     let kind = section.media.kind()?;
@@ -666,15 +667,19 @@ pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
     if binding.codec > usize::from(kind == Kind::Video) {
         return None;
     }
-    let feedback = section
-        .codecs
-        .iter()
-        .fold(Feedback::default(), |sum, codec| Feedback {
-            nack: sum.nack || codec.feedback.nack,
-            pli: sum.pli || codec.feedback.pli || codec.feedback.fir,
-            twcc: sum.twcc || codec.feedback.transport_cc,
-            remb: sum.remb || codec.feedback.remb,
-        });
+    // Encoders such as OBS offer PLI and ignore it. Unlike WebRTC stacks, they lack transport-cc.
+    let has_twcc = extension_ids(&section.extensions).twcc.is_some();
+    let assumed = Feedback {
+        may_ignore_pli: quirks.has_no_signalling && !has_twcc,
+        ..Feedback::default()
+    };
+    let feedback = section.codecs.iter().fold(assumed, |sum, codec| Feedback {
+        nack: sum.nack || codec.feedback.nack,
+        pli: sum.pli || codec.feedback.pli || codec.feedback.fir,
+        twcc: sum.twcc || codec.feedback.transport_cc,
+        remb: sum.remb || codec.feedback.remb,
+        ..sum
+    });
     let codecs = section.codecs.iter().map(|codec| ReceiveCodec {
         pt: codec.pt,
         rtx_pt: codec.rtx_pt,

@@ -218,7 +218,8 @@ impl Accepted {
 pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
     let mut accepted = Vec::new();
     for codec in &section.codecs {
-        let Some(format) = Format::of(codec, kind) else {
+        let assumed = || assumed_format(section, codec, kind);
+        let Some(format) = Format::of(codec, kind).or_else(assumed) else {
             continue;
         };
         let rtx = section.codecs.iter().find(|rtx| {
@@ -248,6 +249,22 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
             || red::block_type(&codec.fmtp).is_some_and(|pt| opus.contains(&pt))
     });
     accepted
+}
+
+/// Returns the format that a receiver means although it omits a parameter. GStreamer 1.28 omits the
+/// channels of Opus and the packetization mode of H.264.
+fn assumed_format(section: &Section, codec: &Codec, kind: Kind) -> Option<Format> {
+    let mut namesakes = (section.codecs.iter()).filter(|other| other.name == codec.name);
+    if section.direction.sends() || namesakes.any(|other| Format::of(other, kind).is_some()) {
+        return None;
+    }
+    // An explicit mode comes first, and so takes precedence.
+    let completed = Codec {
+        channels: 2,
+        fmtp: format!("{};packetization-mode=1", codec.fmtp),
+        ..codec.clone()
+    };
+    Format::of(&completed, kind)
 }
 
 /// Returns the codecs that the engine offers to a subscriber for this media kind.
@@ -407,6 +424,10 @@ fn h264(fmtp: &str) -> Option<Format> {
     let Some(id) = parameter(fmtp, "profile-level-id") else {
         return Some(Format::H264(Profile::Baseline));
     };
+    // FFmpeg 8.0 writes the constraint flags of Constrained Baseline with three digits.
+    if id.len() == 7 && id.starts_with("42") {
+        return Some(Format::H264(Profile::ConstrainedBaseline));
+    }
     let bits = u32::from_str_radix(id, 16).ok().filter(|_| id.len() == 6)?;
     let (profile, constraints) = (bits >> 16, (bits >> 8) & 0xff);
     Some(Format::H264(match profile {

@@ -343,6 +343,39 @@ fn another_h264_profile_is_selected_if_the_sdp_lacks_the_requested_profile() {
 }
 
 #[test]
+fn incomplete_codec_parameters_are_accepted_only_from_receivers() {
+    let h264 = "a=rtpmap:96 H264/90000\n";
+    let mode = |mode| format!("a=rtpmap:97 H264/90000\na=fmtp:97 packetization-mode={mode}\n");
+    let ffmpeg = format!("{h264}a=fmtp:96 packetization-mode=1;profile-level-id=422000c\n");
+    for (kind, direction, codecs, expected) in [
+        (
+            Kind::Audio,
+            "recvonly",
+            "a=rtpmap:96 OPUS/48000\n",
+            &[96][..],
+        ),
+        (Kind::Audio, "sendonly", "a=rtpmap:96 OPUS/48000\n", &[]),
+        (Kind::Video, "recvonly", h264, &[96]),
+        (Kind::Video, "sendonly", h264, &[]),
+        (Kind::Video, "recvonly", &mode(0), &[]),
+        (
+            Kind::Video,
+            "recvonly",
+            &format!("{h264}{}", mode(1)),
+            &[97],
+        ),
+        (Kind::Video, "sendonly", &ffmpeg, &[96]),
+    ] {
+        let media = Media::from(kind);
+        let head = format!("m={} 9 UDP/TLS/RTP/SAVPF 96 97\na=mid:0", media.as_str());
+        let offer = with(&format!("{head}\na={direction}\n{codecs}")).expect("valid");
+        let accepted = codec::accept(&offer.sections[0], kind);
+        let found: Vec<_> = accepted.iter().map(|codec| codec.pt).collect();
+        assert_eq!(found, expected, "{direction} {codecs}");
+    }
+}
+
+#[test]
 fn serialized_sdp_round_trips_through_the_parser() {
     let codecs = codec::offer(Kind::Video);
     let sections = vec![

@@ -430,6 +430,24 @@ fn ice_restart_recovers_from_an_ice_timeout() {
 }
 
 #[test]
+fn media_replaces_consent_checks_only_if_that_is_enabled() {
+    for is_enabled in [false, true] {
+        let mut call = Call::connected(ChannelPlan::Client);
+        call.client.checks = false;
+        if is_enabled {
+            call.server.accept_media_as_consent();
+        }
+        for index in 1..40 {
+            let receiver = call.server.receiver().expect("connected");
+            receiver.set_index(7, index);
+            call.run(Duration::from_secs(1), |_| false);
+        }
+        assert_eq!(call.failure().is_none(), is_enabled);
+        assert!(call.run(Duration::from_secs(10), |call| call.failure().is_some()));
+    }
+}
+
+#[test]
 fn idle_peer_connection_schedules_no_wakeup_before_ice_consent_expires() {
     let mut call = Call::connected(ChannelPlan::Server);
     call.run(Duration::from_secs(9), |_| false);

@@ -20,6 +20,7 @@ fn of_rejection(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::RoomNotFound
         | Rejection::DispatchNotFound
+        | Rejection::IngressNotFound
         | Rejection::ParticipantNotFound
         | Rejection::TrackNotFound
         | Rejection::RegionNotFound(_)

@@ -79,3 +79,44 @@ fn steady_arrivals_cause_few_plis() {
         assert!(world.subscriber(peer).assert_decodable().len() > 25);
     }
 }
+
+/// An encoder on node 0 that ignores PLIs and sends a key frame every 8.25 s, `running_ms` later.
+fn encoder(nodes: usize, is_known: bool, running_ms: u64) -> World {
+    let (mut world, mut publisher) = (World::new(nodes, 64), Publisher::single(1, "TR_v"));
+    (publisher.key_frame_interval, publisher.is_realistic) = (Some(250), true);
+    publisher.section.feedback.may_ignore_pli = is_known;
+    world.publish(0, publisher);
+    world.run_ms(running_ms);
+    world
+}
+
+/// Subscribes, and asserts that the picture appears at once and is live after four seconds.
+fn assert_starts_at_once(world: &mut World, peer: u64, running_ms: u64) {
+    let subscribed_at = world.now;
+    subscribe(world, peer);
+    let info = world.publisher_mut(1).info.clone();
+    (1..world.nodes.len()).for_each(|node| world.route(&info, 0, node, 1));
+    world.run_ms(4_000);
+    let late = world.subscriber(peer);
+    assert!(late.arrived[0].0 < subscribed_at + Duration::from_millis(200));
+    assert_eq!((late.gaps(), late.repeated), (0, 0));
+    let newest = late.assert_decodable().pop().expect("a frame");
+    assert!(u64::from(newest.captured_ms) > running_ms + 3_800);
+}
+
+#[test]
+fn late_subscribers_of_an_encoder_start_at_its_last_key_frame_on_any_node() {
+    for nodes in [1, 2] {
+        let mut world = encoder(nodes, true, 3_500);
+        assert_starts_at_once(&mut world, 2, 3_500);
+        assert_starts_at_once(&mut world, 3, 7_500);
+    }
+}
+
+#[test]
+fn node_learns_that_a_publisher_ignores_plis() {
+    let mut world = encoder(1, false, 4_000);
+    subscribe(&mut world, 2);
+    world.run_ms(11_000);
+    assert_starts_at_once(&mut world, 3, 15_000);
+}

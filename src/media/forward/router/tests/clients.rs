@@ -80,6 +80,8 @@ pub(super) struct Publisher {
     before: Option<(Vec<u8>, u32)>,
     /// Whether to send real bitrates, large key frames and three temporal layers.
     pub(super) is_realistic: bool,
+    /// If set, the publisher ignores PLIs, and sends a key frame at this interval in frames.
+    pub(super) key_frame_interval: Option<u32>,
 }
 
 pub(super) fn track_info(sid: &str, kind: Kind) -> TrackInfo {
@@ -174,6 +176,7 @@ impl Publisher {
                 feedback: Feedback {
                     nack: true,
                     pli: true,
+                    may_ignore_pli: false,
                     twcc: true,
                     remb: true,
                 },
@@ -196,6 +199,7 @@ impl Publisher {
             padding: 0,
             before: None,
             is_realistic: false,
+            key_frame_interval: None,
         }
     }
 
@@ -242,7 +246,8 @@ impl Publisher {
         let frame = self.frame;
         let kind = self.info.kind;
         let encoding = &mut self.encodings[index];
-        let is_key = std::mem::take(&mut encoding.needs_key_frame) || kind == Kind::Audio;
+        let is_asked = std::mem::take(&mut encoding.needs_key_frame) || kind == Kind::Audio;
+        let is_key = (self.key_frame_interval).map_or(is_asked, |frames| frame % frames == 1);
         encoding.picture = (encoding.picture + 1) & 0x7fff;
         let is_realistic = self.is_realistic;
         // The descriptor's last byte: the temporal layer and the layer sync bit.

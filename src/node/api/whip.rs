@@ -1,0 +1,377 @@
+//! The endpoints for WHIP (RFC 9725) and WHEP: `/whip/v1`, `/whep/v1`, and `/w` for ingresses.
+//!
+//! A POST starts a session on the room's node. Any node takes a later PATCH to the session, and
+//! commits a DELETE itself. A path may contain a stream key, so it is never logged.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use flotilla_media::id::PeerRole;
+use flotilla_media::peer::negotiation::{Limits, Negotiation};
+use flotilla_model::command::Command;
+use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
+use flotilla_model::participant::LeaveReason;
+use flotilla_signal::api::ingress::{is_stream_key, with_key};
+use flotilla_signal::connect::{Connect, HttpError};
+use flotilla_signal::proto::IceServer;
+use flotilla_signal::session::CommitError;
+use flotilla_signal::whip::{self, Caller, Offer, Parameters, Patch};
+use serde::Deserialize;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tower_http::cors::CorsLayer;
+
+use super::body::BodyError;
+use super::forward::Forwarded;
+use super::{ELECTION_WAIT_MAX, Shared, bearer, discard, rtc, text, twirp};
+use crate::inbox::Message;
+use crate::proposal::new_request;
+
+const SDP: &str = "application/sdp";
+const FRAGMENT: &str = "application/trickle-ice-sdpfrag";
+/// Maximum size of an offer or fragment. A browser's offer has about 7 kB.
+const BODY_BYTES_MAX: usize = 128 << 10;
+/// Timeout for a session's response to a PATCH.
+const PATCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The variable segments of a path.
+#[derive(Deserialize)]
+struct Segments {
+    key: Option<String>,
+    resource: Option<String>,
+}
+
+pub(super) fn routes(cors: CorsLayer) -> Router<Arc<Shared>> {
+    let no_content = || get(async || StatusCode::NO_CONTENT);
+    let mut router = Router::new();
+    for path in ["/whip/v1", "/whep/v1", "/w", "/w/{key}"] {
+        router = router.route(path, no_content().post(handle));
+    }
+    for path in ["/whip/v1", "/whep/v1", "/w/{key}"] {
+        let methods = no_content().patch(handle).delete(handle);
+        router = router.route(&format!("{path}/{{resource}}"), methods);
+    }
+    router.layer(cors).layer(from_fn(announce_media_type))
+}
+
+/// Adds `Accept-Post` to the response to OPTIONS (RFC 9725 §4.2).
+async fn announce_media_type(request: Request, next: Next) -> Response {
+    let is_options = request.method() == Method::OPTIONS;
+    let mut response = next.run(request).await;
+    if is_options {
+        let name = HeaderName::from_static("accept-post");
+        (response.headers_mut()).insert(name, HeaderValue::from_static(SDP));
+    }
+    response
+}
+
+/// Returns the URL that the Ingress API gives to encoders. `headers` are those of the API request.
+pub(super) fn ingress_url(shared: &Shared, headers: &HeaderMap) -> String {
+    if let Some(url) = &shared.config.services.whip_base_url {
+        return url.clone();
+    }
+    let own = shared.region_url.replacen("ws", "http", 1);
+    let (own_scheme, own_host) = own.split_once("://").unwrap_or(("http", &own));
+    let scheme = value(headers, "x-forwarded-proto").unwrap_or(own_scheme);
+    format!(
+        "{scheme}://{}/w",
+        value(headers, "host").unwrap_or(own_host)
+    )
+}
+
+async fn handle(
+    State(shared): State<Arc<Shared>>,
+    Path(segments): Path<Segments>,
+    request: Request,
+) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let parameters = match Parameters::parse(parts.uri.query().unwrap_or_default()) {
+        Ok(parameters) => parameters,
+        Err(error) => return text(error.status, error.text),
+    };
+    let in_header = Some(bearer(&parts.headers)).filter(|token| !token.is_empty());
+    let credential = (segments.key.as_deref().or(in_header)).or(parameters.token.as_deref());
+    let credential = credential.unwrap_or_default().to_owned();
+    let respond = async {
+        let caller = match authenticate(&shared, &credential).await {
+            Ok(caller) => caller,
+            Err(error) => {
+                discard(body);
+                return Err(error);
+            }
+        };
+        match segments.resource {
+            None => create(&shared, caller, parameters, &mut parts, body).await,
+            Some(resource) if parts.method == Method::DELETE => {
+                delete(&shared, Target::of(&caller, &resource)).await
+            }
+            Some(resource) => {
+                patch(&shared, Target::of(&caller, &resource), &mut parts, body).await
+            }
+        }
+    };
+    match respond.await {
+        Ok(response) => response,
+        Err(error) if parts.method == Method::POST => rtc::refuse_token(error, &credential),
+        Err(error) => text(error.status, error.text),
+    }
+}
+
+async fn authenticate(shared: &Shared, credential: &str) -> Result<Caller, HttpError> {
+    let now = shared.group.time();
+    if credential.is_empty() || credential.contains('.') {
+        let caller = Caller::of_token(credential, &shared.sessions.config, now)?;
+        caller.claims.check_revocation(&shared.group.state())?;
+        return Ok(caller);
+    }
+    if is_stream_key(credential) {
+        // Without a quorum, this node's own state decides.
+        let _ = timeout(ELECTION_WAIT_MAX, shared.group.read()).await;
+    }
+    let ingress = with_key(&shared.group.state(), credential).cloned();
+    Caller::of_ingress(
+        ingress.ok_or_else(|| HttpError::new(401, "unknown stream key"))?,
+        now,
+    )
+}
+
+async fn create(
+    shared: &Shared,
+    caller: Caller,
+    parameters: Parameters,
+    parts: &mut Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let given = read(shared, &parts.headers, SDP, body).await?;
+    let path = parts.uri.path().to_owned();
+    let sdp = match path.as_str() {
+        "/whep/v1" => whip::receive_only(&given),
+        _ => given.clone(),
+    };
+    // Check the offer before the join, which would replace a participant with this identity.
+    let negotiation = Negotiation::new(
+        Instant::now(),
+        PeerRole::Single,
+        Limits::default(),
+        &mut rand::rng(),
+    );
+    let checked = negotiation.read_offer(&sdp);
+    let checked =
+        checked.map_err(|why| HttpError::bad_request(format!("malformed offer: {why}")))?;
+    let offer = Offer {
+        sdp,
+        sections: checked.sections(),
+        publisher: parameters.publisher,
+        user_agent: value(&parts.headers, "user-agent").unwrap_or_default(),
+    };
+    let connect = caller.join(offer, &shared.sessions.config)?;
+    check_playback(shared, &connect).await?;
+    if let Some(response) = shared
+        .serve_elsewhere(&connect, parts, Bytes::from(given))
+        .await
+    {
+        return Ok(response);
+    }
+    let connect = rtc::check(shared, connect)?;
+    shared.joins.take()?;
+    // `/w/RESOURCE` would look like a stream key.
+    let base = if path == "/w" { "/whip/v1" } else { &path };
+    let query = parameters
+        .token
+        .map(|token| format!("?access_token={token}"));
+    let location = |resource: &str| format!("{base}/{resource}{}", query.unwrap_or_default());
+    Ok(write(shared.sessions.join_http(connect).await?, location))
+}
+
+/// Refuses a player that has nothing to play, before it joins and creates a room.
+async fn check_playback(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
+    let check = || {
+        let state = shared.group.state();
+        let room = state.rooms.get(&rtc::room_of(connect)).map(Arc::as_ref);
+        (connect.parameters.http.iter())
+            .try_for_each(|http| http.choose_tracks(room, |_, _| true).map(drop))
+    };
+    if check().is_ok() {
+        return Ok(());
+    }
+    // This node may not have applied the stream's start yet.
+    let _ = timeout(ELECTION_WAIT_MAX, shared.group.read()).await;
+    check()
+}
+
+/// The session that a request is for.
+struct Target {
+    room: RoomName,
+    identity: Identity,
+    sid: ParticipantSid,
+    /// The node of a viewer, which the log does not know.
+    node: Option<NodeId>,
+}
+
+impl Target {
+    fn of(caller: &Caller, resource: &str) -> Self {
+        let (sid, node) = resource.split_once('-').unwrap_or((resource, ""));
+        let video = caller.claims.video.as_ref();
+        Self {
+            room: video.map_or("", |video| &video.room).into(),
+            identity: caller.claims.identity().into(),
+            sid: format!("{sid:.64}").into(),
+            node: node.parse().ok().map(NodeId),
+        }
+    }
+}
+
+fn unknown_session() -> HttpError {
+    HttpError::new(404, "this session does not exist; start one with POST")
+}
+
+async fn delete(shared: &Shared, target: Target) -> Result<Response, HttpError> {
+    let leave = Command::Leave {
+        room: target.room,
+        identity: target.identity,
+        sid: Some(target.sid),
+        reason: LeaveReason::ClientInitiated,
+        revoke_before: None,
+        epoch: None,
+    };
+    match twirp::propose(shared, new_request(), leave, false).await {
+        Ok(_) => Ok(StatusCode::OK.into_response()),
+        Err(CommitError::Rejected(_)) => Err(unknown_session()),
+        Err(CommitError::Unavailable(why)) => Err(HttpError::unavailable(why)),
+    }
+}
+
+async fn patch(
+    shared: &Shared,
+    target: Target,
+    parts: &mut Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let fragment = read(shared, &parts.headers, FRAGMENT, body).await?;
+    let Some(if_match) = value(&parts.headers, "if-match").map(str::to_owned) else {
+        let text = "If-Match is missing: send the ETag, or * to restart ICE";
+        return Err(HttpError::new(428, text));
+    };
+    let hub = &shared.sessions.hub;
+    if let Some(inbox) = hub.find(&target.room, &target.identity, Some(&target.sid)) {
+        let (responder, response) = oneshot::channel();
+        inbox.deliver(Message::Patch(
+            Box::new(Patch { if_match, fragment }),
+            responder,
+        ));
+        return match timeout(PATCH_TIMEOUT, response).await {
+            Ok(Ok(response)) => Ok(write(response?, str::to_owned)),
+            Ok(Err(_)) => Err(unknown_session()),
+            Err(_) => Err(HttpError::unavailable("the session does not respond")),
+        };
+    }
+    let home = || {
+        let state = shared.group.state();
+        let participant = state
+            .rooms
+            .get(&target.room)?
+            .participants
+            .get(&target.identity)?;
+        (participant.sid == target.sid).then_some(participant.home)
+    };
+    if target.node.or_else(home).is_none() {
+        // This node may not have applied the join yet.
+        let _ = timeout(PATCH_TIMEOUT, shared.sessions.remote.read()).await;
+    }
+    let is_forwarded = parts.extensions.get::<Forwarded>().is_some();
+    let node = (target.node.or_else(home)).filter(|node| *node != shared.node && !is_forwarded);
+    let node = node.filter(|node| shared.mesh.address(*node).is_some());
+    let node = node.ok_or_else(unknown_session)?;
+    let response = shared.forwarding.send(node, parts, fragment.into()).await;
+    response.map_err(|_| HttpError::unavailable("the session's node does not respond"))
+}
+
+async fn read(
+    shared: &Shared,
+    headers: &HeaderMap,
+    media_type: &str,
+    body: Body,
+) -> Result<String, HttpError> {
+    let given = value(headers, "content-type").unwrap_or_default();
+    let given = given.split(';').next().unwrap_or_default().trim();
+    if !given.eq_ignore_ascii_case(media_type) {
+        discard(body);
+        return Err(HttpError::new(
+            415,
+            format!("Content-Type must be {media_type}"),
+        ));
+    }
+    let too_large = || {
+        HttpError::new(
+            413,
+            format!("the body is larger than {BODY_BYTES_MAX} bytes"),
+        )
+    };
+    let (bytes, _memory) = shared
+        .bodies
+        .read(body)
+        .await
+        .map_err(|error| match error {
+            BodyError::TooLarge(_) => too_large(),
+            BodyError::NoMemory => HttpError::unavailable(error.to_string()),
+            BodyError::TooSlow | BodyError::Broken => HttpError::bad_request(error.to_string()),
+        })?;
+    if bytes.len() > BODY_BYTES_MAX {
+        return Err(too_large());
+    }
+    String::from_utf8(bytes).map_err(|_| HttpError::bad_request("the body is not UTF-8"))
+}
+
+/// Builds the HTTP response. `location` returns the URL of a resource.
+fn write(response: whip::Response, location: impl FnOnce(&str) -> String) -> Response {
+    match response {
+        whip::Response::Trickled => StatusCode::NO_CONTENT.into_response(),
+        whip::Response::Restarted { fragment, etag } => {
+            let headers = [(header::CONTENT_TYPE, FRAGMENT), (header::ETAG, &etag)];
+            (headers, fragment).into_response()
+        }
+        whip::Response::Created {
+            resource,
+            answer,
+            etag,
+            ice_servers,
+        } => {
+            let headers = [
+                (header::CONTENT_TYPE, SDP),
+                (header::ETAG, &etag),
+                (header::LOCATION, &location(&resource)),
+            ];
+            let mut response = (StatusCode::CREATED, headers, answer).into_response();
+            for link in ice_servers.iter().flat_map(links) {
+                response.headers_mut().append(header::LINK, link);
+            }
+            response
+        }
+    }
+}
+
+/// Returns the `Link` headers of a STUN or TURN server (RFC 9725 §4.6).
+fn links(server: &IceServer) -> impl Iterator<Item = HeaderValue> {
+    let login = match (&server.username, &server.credential) {
+        (username, _) if username.is_empty() => String::new(),
+        (username, credential) => format!("; username={username:?}; credential={credential:?}"),
+    };
+    let link = move |url| {
+        format!("<{url}>; rel=\"ice-server\"{login}")
+            .try_into()
+            .ok()
+    };
+    server.urls.iter().filter_map(link)
+}
+
+fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}

@@ -1,0 +1,302 @@
+//! LiveKit's `Ingress` service, for WHIP without transcoding. The nodes take the streams themselves.
+
+use std::sync::Arc;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use flotilla_model::State;
+use flotilla_model::command::{Command, Rejection};
+use flotilla_model::encoding::digest;
+use flotilla_model::id::{IngressId, RoomSid, UnixMillis};
+use flotilla_model::ingress::{Ingress, IngressCommand, IngressSettings, StreamKey};
+use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
+use flotilla_model::track::Kind;
+use livekit_protocol as proto;
+use proto::ingress_state::Status;
+
+use super::{ApiError, ApiRequest, Call, Code, check_size};
+use crate::agent::nanos;
+use crate::convert;
+use crate::id_source::{IdSource, format_sid};
+
+/// The method names of the `Ingress` service.
+pub const METHODS: &[&str] = &[
+    "CreateIngress",
+    "UpdateIngress",
+    "ListIngress",
+    "DeleteIngress",
+];
+const ID_PREFIX: &str = "IN_";
+/// A stream key is the id's 12 letters and 24 random ones, which are 120 bits.
+const KEY_LEN: usize = 36;
+const SECRET_LEN: usize = 24;
+
+/// A decoded request of the `Ingress` service.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct IngressCall {
+    /// The ingress. An empty id selects all.
+    id: IngressId,
+    /// The room whose ingresses to list. An empty name selects all.
+    room: String,
+    /// The command to propose, or `None` for `ListIngress`.
+    pub command: Option<Command>,
+}
+
+/// Returns whether a credential has the form of a stream key. An access token is longer.
+#[must_use]
+pub fn is_stream_key(credential: &str) -> bool {
+    credential.len() == KEY_LEN && credential.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// Returns the ingress that has this stream key.
+#[must_use]
+pub fn with_key<'a>(state: &'a State, key: &str) -> Option<&'a Arc<Ingress>> {
+    let id = format!("{ID_PREFIX}{}", key.get(..KEY_LEN - SECRET_LEN)?);
+    let ingress = state.ingress(&id.into())?;
+    let equal = verify_slices_are_equal(ingress.stream_key.0.as_bytes(), key.as_bytes());
+    equal.is_ok().then_some(ingress)
+}
+
+pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+    request.require(|grant| grant.ingress_admin)?;
+    let body: proto::CreateIngressRequest = request.read()?;
+    if body.input_type != proto::IngressInput::WhipInput as i32 {
+        let text = "Flotilla has only WHIP ingress: set input_type to WHIP_INPUT";
+        return Err(ApiError::new(Code::Unavailable, text));
+    }
+    if body.participant_identity.is_empty() {
+        let text = "an ingress needs a participant_identity";
+        return Err(ApiError::new(Code::InvalidArgument, text));
+    }
+    let given = proto::UpdateIngressRequest {
+        name: body.name,
+        room_name: body.room_name,
+        participant_identity: body.participant_identity,
+        participant_name: body.participant_name,
+        participant_metadata: body.participant_metadata,
+        enable_transcoding: body.enable_transcoding,
+        audio: body.audio,
+        video: body.video,
+        enabled: body.enabled,
+        ..Default::default()
+    };
+    // A retried request gets the same id, and so creates no second ingress.
+    let letters = format_sid(
+        "",
+        digest(&request.request_id.unwrap_or_else(|| ids.request())),
+    );
+    // The generator has a random seed for this request alone, and the hash hides its output.
+    let secret = [(); 2].map(|()| format_sid("", digest(&ids.request())));
+    let key = StreamKey(format!("{letters}{}", secret.concat()));
+    let id = IngressId(format!("{ID_PREFIX}{letters}"));
+    let command = IngressCommand::Create(id.clone(), key, settings(request, given)?);
+    Ok(propose(id, command))
+}
+
+pub(super) fn update(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+    request.require(|grant| grant.ingress_admin)?;
+    let body: proto::UpdateIngressRequest = request.read()?;
+    let id = IngressId(body.ingress_id.clone());
+    let command = IngressCommand::Update(id.clone(), settings(request, body)?);
+    Ok(propose(id, command))
+}
+
+pub(super) fn delete(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+    request.require(|grant| grant.ingress_admin)?;
+    let id = IngressId(request.read::<proto::DeleteIngressRequest>()?.ingress_id);
+    Ok(propose(id.clone(), IngressCommand::Delete(id)))
+}
+
+pub(super) fn list(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+    request.require(|grant| grant.ingress_admin)?;
+    let body: proto::ListIngressRequest = request.read()?;
+    Ok(Call::Ingress(IngressCall {
+        id: body.ingress_id.into(),
+        room: body.room_name,
+        command: None,
+    }))
+}
+
+fn propose(id: IngressId, command: IngressCommand) -> Call {
+    Call::Ingress(IngressCall {
+        id,
+        room: String::new(),
+        command: Some(Command::Ingress(Box::new(command))),
+    })
+}
+
+fn settings(
+    request: &ApiRequest<'_>,
+    given: proto::UpdateIngressRequest,
+) -> Result<IngressSettings, ApiError> {
+    if given.enable_transcoding == Some(true) {
+        let text = "Flotilla does not transcode: leave enable_transcoding unset";
+        return Err(ApiError::new(Code::Unavailable, text));
+    }
+    if (given.audio.iter()).any(|audio| audio.encoding_options.is_some())
+        || (given.video.iter()).any(|video| video.encoding_options.is_some())
+    {
+        let text = "encoding options and presets need transcoding: leave them unset";
+        return Err(ApiError::new(Code::InvalidArgument, text));
+    }
+    let limits = &request.config.limits;
+    for (what, text, limit) in [
+        (
+            "ingress id length",
+            &given.ingress_id,
+            limits.name_bytes_max,
+        ),
+        (
+            "room name length",
+            &given.room_name,
+            limits.room_name_bytes_max,
+        ),
+        (
+            "identity length",
+            &given.participant_identity,
+            limits.identity_bytes_max,
+        ),
+        (
+            "name length",
+            &given.participant_name,
+            limits.name_bytes_max,
+        ),
+        (
+            "metadata size",
+            &given.participant_metadata,
+            limits.metadata_bytes_max,
+        ),
+    ] {
+        check_size(what, text.len(), limit)?;
+    }
+    Ok(IngressSettings {
+        name: given.name,
+        room: given.room_name.into(),
+        identity: given.participant_identity.into(),
+        participant_name: given.participant_name,
+        participant_metadata: given.participant_metadata,
+        audio: (given.audio).map(|track| (track.name, convert::source(track.source))),
+        video: (given.video).map(|track| (track.name, convert::source(track.source))),
+        is_enabled: given.enabled,
+    })
+}
+
+impl IngressCall {
+    /// Encodes the response from the state after the command. `url` is where encoders connect.
+    ///
+    /// # Errors
+    /// Returns `not_found` if `ListIngress` names an unknown ingress.
+    pub fn finish(
+        &self,
+        request: &ApiRequest<'_>,
+        state: &State,
+        url: &str,
+    ) -> Result<Vec<u8>, ApiError> {
+        let info = |ingress: &Arc<Ingress>| {
+            let active = state.publisher_of(ingress);
+            proto::IngressInfo {
+                url: url.to_owned(),
+                ..info(ingress, active.map(|(room, one)| state_of(&room.sid, one)))
+            }
+        };
+        let named = state.ingress(&self.id);
+        let not_found = || ApiError::rejected(&Rejection::IngressNotFound);
+        if self.command.is_some() {
+            return Ok(request.format.write(&info(named.ok_or_else(not_found)?)));
+        }
+        let items = if self.id.as_str().is_empty() {
+            let all = state.ingresses();
+            let in_room = |one: &Ingress| self.room.is_empty() || one.settings.room.0 == self.room;
+            let listed = all.values().filter(|one| !one.is_deleted && in_room(one));
+            listed.map(info).collect()
+        } else {
+            vec![info(
+                named.filter(|one| !one.is_deleted).ok_or_else(not_found)?,
+            )]
+        };
+        Ok(request.format.write(&proto::ListIngressResponse {
+            items,
+            next_page_token: None,
+        }))
+    }
+}
+
+/// Returns the `ingress_info` of a webhook event. `end` is set for `ingress_ended`.
+pub(super) fn event_info(
+    ingress: &Ingress,
+    (room, publisher): (&RoomSid, &Participant),
+    end: Option<(UnixMillis, LeaveReason)>,
+) -> proto::IngressInfo {
+    let mut state = state_of(room, publisher);
+    if let Some((at, reason)) = end {
+        (state.ended_at, state.updated_at) = (nanos(at), nanos(at));
+        state.set_status(Status::EndpointInactive);
+        if !reason.is_client_initiated() && reason != LeaveReason::ParticipantRemoved {
+            state.error = format!("the stream ended with reason {reason:?}");
+        }
+    }
+    info(ingress, Some(state))
+}
+
+#[expect(deprecated, reason = "older backends read `bypass_transcoding`")]
+fn info(ingress: &Ingress, state: Option<proto::IngressState>) -> proto::IngressInfo {
+    let settings = ingress.settings.clone();
+    proto::IngressInfo {
+        ingress_id: ingress.id.to_string(),
+        name: settings.name,
+        stream_key: ingress.stream_key.0.clone(),
+        url: String::new(),
+        input_type: proto::IngressInput::WhipInput as i32,
+        bypass_transcoding: true,
+        enable_transcoding: Some(false),
+        audio: settings
+            .audio
+            .map(|(name, source)| proto::IngressAudioOptions {
+                name,
+                source: source as i32,
+                encoding_options: None,
+            }),
+        video: settings
+            .video
+            .map(|(name, source)| proto::IngressVideoOptions {
+                name,
+                source: source as i32,
+                encoding_options: None,
+            }),
+        room_name: settings.room.0,
+        participant_identity: settings.identity.0,
+        participant_name: settings.participant_name,
+        participant_metadata: settings.participant_metadata,
+        reusable: true,
+        state: Some(state.unwrap_or_default()),
+        enabled: settings.is_enabled,
+    }
+}
+
+fn state_of(room: &RoomSid, publisher: &Participant) -> proto::IngressState {
+    let mime_of = |kind| {
+        let track = publisher.tracks.values().find(|track| track.kind == kind)?;
+        Some(track.codecs.first()?.mime_type().to_owned())
+    };
+    proto::IngressState {
+        status: match publisher.state {
+            ParticipantState::Active => Status::EndpointPublishing as i32,
+            _ => Status::EndpointBuffering as i32,
+        },
+        video: mime_of(Kind::Video).map(|mime_type| proto::InputVideoState {
+            mime_type,
+            ..Default::default()
+        }),
+        audio: mime_of(Kind::Audio).map(|mime_type| proto::InputAudioState {
+            mime_type,
+            ..Default::default()
+        }),
+        room_id: room.to_string(),
+        started_at: nanos(publisher.joined_at),
+        updated_at: nanos(publisher.joined_at),
+        resource_id: publisher.sid.to_string(),
+        tracks: (publisher.tracks.values())
+            .map(|track| convert::track_info(track))
+            .collect(),
+        ..Default::default()
+    }
+}

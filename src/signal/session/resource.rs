@@ -1,0 +1,201 @@
+//! The part of a session that serves a WHIP or WHEP client, which has no signal connection.
+//!
+//! Such a client gets one SDP answer. Afterwards it can only restart ICE (RFC 9725 §4.3), so its
+//! tracks are fixed and no other node can take it over. See `docs/adr/2026-12-30-whip.md`.
+
+use std::time::Instant;
+
+use flotilla_model::id::TrackSid;
+use flotilla_model::participant::LeaveReason;
+use flotilla_model::placement::is_subscribed;
+
+use super::Output;
+use super::core::{Core, Flow};
+use super::live::Live;
+use super::negotiate::REJOIN_GRACE;
+use crate::connect::HttpError;
+use crate::media::Event;
+use crate::whip::{HttpClient, Patch, Response, offer_description};
+
+const UFRAG: &str = "a=ice-ufrag:";
+const PWD: &str = "a=ice-pwd:";
+/// The lines of an SDP answer that the response to an ICE restart repeats.
+const FRAGMENT_LINES: [&str; 8] = [
+    "a=ice-lite",
+    "a=group:",
+    "m=",
+    "a=mid:",
+    UFRAG,
+    PWD,
+    "a=candidate:",
+    "a=end-of-candidates",
+];
+
+/// The state behind the URL of a WHIP or WHEP session.
+#[derive(Debug)]
+pub(super) struct Resource {
+    /// The offer of the POST. An ICE restart repeats it with other credentials.
+    offer: String,
+    /// The ufrags of the current ICE session. The node's ufrag is the entity tag.
+    own_ufrag: String,
+    client_ufrag: String,
+    /// The request whose offer the media engine has, and the client's ufrag in it.
+    negotiating: (u32, String),
+    /// The tracks that have a section.
+    pub(super) played: Vec<TrackSid>,
+}
+
+impl Live {
+    /// Chooses the tracks to play. Call it before the session subscribes.
+    pub(super) fn open_resource(
+        &mut self,
+        http: &HttpClient,
+        offer: &str,
+    ) -> Result<(), HttpError> {
+        let played = http.choose_tracks(Some(&self.room), |publisher, track| {
+            is_subscribed(&self.me, publisher, track)
+        })?;
+        self.resource = Some(Box::new(Resource {
+            offer: offer.to_owned(),
+            own_ufrag: String::new(),
+            client_ufrag: String::new(),
+            negotiating: (0, value(offer, UFRAG).unwrap_or_default().to_owned()),
+            played: played.iter().map(|track| track.sid.clone()).collect(),
+        }));
+        Ok(())
+    }
+
+    pub(super) fn handle_patch(&mut self, core: &mut Core, id: u32, patch: &Patch) {
+        let Some(resource) = &mut self.resource else {
+            return;
+        };
+        let result = match resource.restart_offer(id, patch) {
+            Ok(Some(sdp)) => return self.handle_offer(core, offer_description(id, sdp)),
+            // An ICE-lite agent learns the client's addresses from its checks.
+            Ok(None) => Ok(Response::Trickled),
+            Err(error) => Err(error),
+        };
+        core.output(Output::Http { id, result });
+    }
+
+    /// Handles the media events that mean something else without signalling. Returns `None` for others.
+    pub(super) fn handle_resource_event(
+        &mut self,
+        core: &mut Core,
+        now: Instant,
+        event: &Event,
+    ) -> Option<Flow> {
+        let resource = self.resource.as_mut()?;
+        match event {
+            &Event::Answer { id, ref sdp, .. } => {
+                resource.client_ufrag.clone_from(&resource.negotiating.1);
+                resource.own_ufrag = value(sdp, UFRAG).unwrap_or_default().to_owned();
+                let etag = format!("\"{}\"", resource.own_ufrag);
+                let result = Ok(match id {
+                    0 => Response::Created {
+                        resource: match core.is_viewer {
+                            true => format!("{}-{}", core.sid, core.config.node.0),
+                            false => core.sid.to_string(),
+                        },
+                        answer: sdp.clone(),
+                        etag,
+                        ice_servers: self.fallback.ice_servers(core),
+                    },
+                    _ => Response::Restarted {
+                        fragment: fragment_of(sdp),
+                        etag,
+                    },
+                });
+                self.resume_by = None;
+                core.output(Output::Http { id, result });
+            }
+            Event::DescriptionRefused { reason, .. } => {
+                let (id, result) = (resource.negotiating.0, Err(HttpError::bad_request(reason)));
+                core.output(Output::Http { id, result });
+                // A failed ICE restart leaves the session as it is (RFC 9725 §4.3.3).
+                if id == 0 {
+                    return Some(Flow::Leave(LeaveReason::JoinFailure));
+                }
+            }
+            // Wait for the client's DELETE, which would otherwise get 404.
+            Event::Closed { .. } => {
+                self.leave_reason = LeaveReason::ClientInitiated;
+                self.wait_for_resume(now + REJOIN_GRACE);
+            }
+            // Wait for an ICE restart.
+            Event::Failed { reason, .. } => {
+                tracing::info!(room = %core.room, participant = %core.sid, reason, "media failed");
+                self.leave_reason = LeaveReason::MediaFailure;
+                self.wait_for_resume(now + core.config.media_failed_timeout);
+            }
+            Event::Restarted => return Some(Flow::Leave(LeaveReason::MediaFailure)),
+            // The client could not follow a fallback to TCP.
+            Event::Path(..) => {}
+            _ => return None,
+        }
+        Some(Flow::Stay)
+    }
+
+    /// Whether this is a WHEP client: it has no signalling, and publishes nothing.
+    pub(super) fn is_player(&self) -> bool {
+        self.resource.is_some() && !self.me.permission.can_publish
+    }
+
+    /// Ends a player's session when one of its tracks has ended. The player can then connect again.
+    pub(super) fn check_playback(&self) -> Flow {
+        let mut played = self.resource.iter().flat_map(|resource| &resource.played);
+        if self.is_player() && played.any(|track| !self.subscribed.contains(track)) {
+            return Flow::Leave(LeaveReason::ParticipantRemoved);
+        }
+        Flow::Stay
+    }
+}
+
+impl Resource {
+    /// Returns the offer that restarts ICE, or `None` if the request only adds candidates.
+    fn restart_offer(&mut self, id: u32, patch: &Patch) -> Result<Option<String>, HttpError> {
+        let tag = patch.if_match.trim().trim_matches('"');
+        if tag != "*" && tag != self.own_ufrag {
+            let text = "If-Match is not the ETag of the current ICE session";
+            return Err(HttpError::new(412, text));
+        }
+        let is_sdp = |line: &str| line.is_empty() || line.as_bytes().get(1) == Some(&b'=');
+        if patch.fragment.is_empty() || !patch.fragment.lines().all(is_sdp) {
+            return Err(HttpError::bad_request("the body is not an SDP fragment"));
+        }
+        let ufrag = value(&patch.fragment, UFRAG);
+        let Some(ufrag) = ufrag.filter(|ufrag| *ufrag != self.client_ufrag) else {
+            return Ok(None);
+        };
+        let Some(pwd) = value(&patch.fragment, PWD).filter(|_| tag == "*") else {
+            let text = "a new ice-ufrag restarts ICE, which needs an ice-pwd and `If-Match: *`";
+            return Err(HttpError::bad_request(text));
+        };
+        self.negotiating = (id, ufrag.to_owned());
+        let line = |line: &str| match line {
+            _ if line.starts_with(UFRAG) => format!("{UFRAG}{ufrag:.300}\r\n"),
+            _ if line.starts_with(PWD) => format!("{PWD}{pwd:.300}\r\n"),
+            _ => format!("{line}\r\n"),
+        };
+        Ok(Some(self.offer.lines().map(line).collect()))
+    }
+}
+
+/// Returns the rest of the first line that starts with `prefix`.
+fn value<'a>(sdp: &'a str, prefix: &str) -> Option<&'a str> {
+    sdp.lines().find_map(|line| line.strip_prefix(prefix))
+}
+
+/// Returns the ICE lines of an answer, up to the end of its candidates.
+fn fragment_of(answer: &str) -> String {
+    let mut fragment = String::new();
+    for line in answer.split_inclusive('\n') {
+        if FRAGMENT_LINES.iter().any(|start| line.starts_with(start)) {
+            fragment.push_str(line);
+        }
+        if line.starts_with("a=end-of-candidates") {
+            break;
+        }
+    }
+    fragment
+}
