@@ -242,6 +242,15 @@ impl Client {
         !self.driver.is_finished()
     }
 
+    /// Waits for the end of the session, and returns its cause.
+    pub async fn into_error(self) -> anyhow::Error {
+        match self.driver.await {
+            Ok(Ok(())) => anyhow::anyhow!("the server closed the connection"),
+            Ok(Err(error)) => error,
+            Err(error) => error.into(),
+        }
+    }
+
     /// Returns the number of successful resumes.
     #[must_use]
     pub fn resumes(&self) -> u32 {
@@ -413,7 +422,7 @@ impl Driver {
                     outcome => Step::sent(outcome),
                 }
             }
-            Some(publish) = self.publishes.recv() => {
+            Some(publish) = self.publishes.recv(), if !self.peers.is_offering => {
                 let request = publish.request.clone();
                 self.waiting.insert(request.cid.clone(), publish);
                 Step::sent(self.socket.send(Request::AddTrack(request)).await)

@@ -209,6 +209,9 @@ pub enum Event {
         /// The highest SRTP indices that are safe to send once this takeover checkpoint is stored.
         /// Pass them back in [`Command::GrantCredit`](crate::command::Command::GrantCredit).
         credit: SendCredit,
+        /// Whether a standby that has the earlier checkpoints can do without this one. Only the
+        /// receive indices have advanced, and not by much.
+        is_routine: bool,
     },
     /// The first packet of a relayed track arrived from another node. Reported for the admin
     /// interface.

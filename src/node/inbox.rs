@@ -99,7 +99,16 @@ pub enum Message {
     },
     /// A snapshot of one of the session's peer connections, to send to the standbys as a takeover
     /// checkpoint.
-    Checkpoint(Target, Box<ConnectionSnapshot>, SendCredit),
+    Checkpoint {
+        /// The peer connection.
+        target: Target,
+        /// Its state.
+        snapshot: Box<ConnectionSnapshot>,
+        /// The SRTP indices that it may use once the checkpoint is stored.
+        credit: SendCredit,
+        /// Whether only a new standby needs it.
+        is_routine: bool,
+    },
     /// Another node serves the participant as of the given epoch. The session ends at once and
     /// confirms through the oneshot sender.
     Release(Epoch, oneshot::Sender<()>),

@@ -526,9 +526,13 @@ impl Task {
                     self.lose_connection(now);
                 }
             }
-            Message::Checkpoint(target, snapshot, credit) => {
-                self.checkpoint_connection(target, *snapshot, credit)
-            }
+            Message::Checkpoint { is_routine, .. } if is_routine && self.has_synced_standbys() => {}
+            Message::Checkpoint {
+                target,
+                snapshot,
+                credit,
+                ..
+            } => self.checkpoint_connection(target, *snapshot, credit),
             Message::Release(epoch, gone) => {
                 // Ignore a takeover claim unless its epoch is newer than this session's epoch.
                 if self.session.epoch().is_none_or(|own| own < epoch) {

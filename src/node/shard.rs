@@ -722,9 +722,15 @@ impl Shard {
                     peer,
                     snapshot,
                     credit,
+                    is_routine,
                 } => {
                     if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
-                        inbox.offer(Message::Checkpoint(peers::target(peer), snapshot, credit));
+                        inbox.offer(Message::Checkpoint {
+                            target: peers::target(peer),
+                            snapshot,
+                            credit,
+                            is_routine,
+                        });
                     }
                 }
                 Event::Data {

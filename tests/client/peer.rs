@@ -46,6 +46,8 @@ pub(super) struct Peers {
     subscriber: Arc<dyn PeerConnection>,
     pub(super) channels: Channels,
     offers: u32,
+    /// Whether an offer awaits its answer.
+    pub(super) is_offering: bool,
     /// Receive statistics for building RTCP feedback. Set only for load test clients, which count
     /// packets at the socket.
     streams: Option<Arc<Streams>>,
@@ -364,6 +366,7 @@ impl Peers {
             subscriber,
             channels,
             offers: 0,
+            is_offering: false,
             streams: streams.filter(|_| options.feedback),
             pending_candidates: [Some(vec![]), Some(vec![])],
             fingerprints: [None, None],
@@ -437,6 +440,7 @@ impl Peers {
     /// Applies the server's SDP answer.
     pub(super) async fn answered(&mut self, answer: &proto::SessionDescription) -> Result<()> {
         self.note_certificate(proto::SignalTarget::Publisher, &answer.sdp)?;
+        self.is_offering = false;
         let remote = RTCSessionDescription::answer(answer.sdp.clone())?;
         self.publisher
             .set_remote_description(remote)
@@ -553,6 +557,7 @@ impl Peers {
         let offer = self.publisher.create_offer(options).await?;
         self.publisher.set_local_description(offer.clone()).await?;
         self.offers += 1;
+        self.is_offering = true;
         Ok(description("offer", offer.sdp, self.offers))
     }
 

@@ -85,6 +85,8 @@ pub(crate) struct Checkpoint {
     /// The time of the last takeover checkpoint, and the connection's traffic counters at that
     /// time.
     pub(crate) made: Option<(Instant, Progress)>,
+    /// The traffic counters at the last checkpoint that was not routine.
+    pub(crate) sent: Option<Progress>,
     pub(crate) due: Option<Instant>,
     /// Whether to emit the next takeover checkpoint even if the connection has had no traffic.
     pub(crate) is_urgent: bool,

@@ -121,6 +121,17 @@ pub struct Progress {
     sent: u64,
 }
 
+impl Progress {
+    /// Whether only a few RTP packets have arrived since `before`. A new home finds their indices
+    /// from any index within 2¹⁵ packets (RFC 3711 §3.3.1).
+    #[must_use]
+    pub fn is_close_to(self, before: Self) -> bool {
+        const PACKETS_MAX: u64 = 1024;
+        let received = before.received;
+        Self { received, ..self } == before && self.received.wrapping_sub(received) < PACKETS_MAX
+    }
+}
+
 /// One peer connection's transport.
 ///
 /// Only the fields that every outgoing packet needs are stored inline, and the rest is boxed.

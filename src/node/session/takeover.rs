@@ -228,6 +228,11 @@ impl Task {
         }
     }
 
+    pub(super) fn has_synced_standbys(&self) -> bool {
+        let epoch = self.session.epoch();
+        epoch.is_some_and(|epoch| self.checkpoints.is_synced(&self.session_ref(epoch)))
+    }
+
     pub(super) fn checkpoint_connection(
         &mut self,
         target: Target,

@@ -42,6 +42,15 @@ impl CheckpointSender {
         }
     }
 
+    /// Whether each of the participant's present standbys was sent its last checkpoint.
+    pub(crate) fn is_synced(&self, session: &SessionRef) -> bool {
+        let state = self.takeover.group.state();
+        let process = |standby| (standby, state.node(standby).map(|node| node.boot));
+        session.participant(&state).is_some_and(|participant| {
+            (state.standbys(participant)).all(|standby| self.synced.contains(&process(standby)))
+        })
+    }
+
     pub(crate) fn send_connection(
         &mut self,
         session: &SessionRef,

@@ -161,7 +161,12 @@ impl Takeover {
                         .adopted(&session.sid, session.epoch, Mode::FloatingIp);
                     self.history.first_packet(&session.sid, session.epoch);
                 }
-                Message::Checkpoint(target, snapshot, credit) => {
+                Message::Checkpoint {
+                    target,
+                    snapshot,
+                    credit,
+                    ..
+                } => {
                     checkpoints.send_connection(&session, target, *snapshot, credit);
                 }
                 _ => {}

@@ -158,14 +158,18 @@ impl Load {
             senders.spawn(self.clone().send_video(camera, kbps));
         }
         self.events().connected += 1;
-        let received = self.receive(&mut client, seat, begun).await;
+        self.receive(&mut client, seat, begun).await;
         self.events().connected -= 1;
         senders.abort_all();
+        if !client.is_connected() {
+            return Err(client.into_error().await);
+        }
         client.leave().await;
-        received
+        Ok(())
     }
 
-    async fn receive(&self, client: &mut Client, seat: u32, begun: Instant) -> Result<()> {
+    /// Records packets until the run or the session ends.
+    async fn receive(&self, client: &mut Client, seat: u32, begun: Instant) {
         let (mut tracks, expected) = (HashSet::new(), self.profile.subscriptions(seat));
         let (mut stop, mut check) = (
             self.stop.subscribe(),
@@ -175,11 +179,8 @@ impl Load {
         loop {
             let packet = tokio::select! {
                 Some(packet) = client.packets.recv() => packet,
-                _ = stop.wait_for(|stop| *stop) => return Ok(()),
-                _ = check.tick() => {
-                    anyhow::ensure!(client.is_connected(), "the server closed the connection");
-                    continue;
-                }
+                _ = stop.wait_for(|stop| *stop) => return,
+                _ = check.tick() => if client.is_connected() { continue } else { return },
             };
             let mut events = self.events();
             events.latencies.extend(synthetic::age(&packet.payload));

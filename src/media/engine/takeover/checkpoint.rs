@@ -20,18 +20,21 @@ const INTERVAL_MIN: Duration = Duration::from_millis(50);
 impl Engine {
     /// Emits a takeover checkpoint now, if the peer connection is established.
     pub(crate) fn checkpoint(&mut self, now: Instant, id: PeerId) {
-        self.checkpoint_before(now, self.next_checkpoint(now), id);
+        self.checkpoint_before(now, self.next_checkpoint(now), id, false);
     }
 
     /// Emits a takeover checkpoint and schedules the following checkpoint for `next`.
-    fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId) {
+    fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId, is_routine: bool) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
         let Some(transport) = peer.transport.export() else {
             return;
         };
-        peer.checkpoint.bandwidth = self.router.bandwidth(now, id);
+        if !is_routine {
+            peer.checkpoint.bandwidth = self.router.bandwidth(now, id);
+            peer.checkpoint.sent = Some(peer.transport.progress());
+        }
         let transport = transport.with_bandwidth(peer.checkpoint.bandwidth);
         let (mut path, mut descriptions) = (None, None);
         let mut credit = SendCredit::default();
@@ -62,6 +65,7 @@ impl Engine {
             peer: id,
             snapshot,
             credit,
+            is_routine,
         });
     }
 
@@ -107,10 +111,13 @@ impl Engine {
         let is_known = peer.checkpoint.made.is_some_and(|(_, at)| at == progress);
         let stored = peer.checkpoint.bandwidth;
         let is_outdated = |newer| stored.is_none_or(|stored| stored.is_outdated_by(&newer));
-        let is_known = is_known && !self.router.bandwidth(now, id).is_some_and(is_outdated);
-        if std::mem::take(&mut peer.checkpoint.is_urgent) || !is_known {
+        let is_needed = std::mem::take(&mut peer.checkpoint.is_urgent)
+            || self.router.bandwidth(now, id).is_some_and(is_outdated);
+        if is_needed || !is_known {
+            let is_close = (peer.checkpoint.sent).is_some_and(|sent| progress.is_close_to(sent));
+            let is_routine = is_close && !is_needed && !self.config.has_floating_ip;
             peer.checkpoint.due = None;
-            self.checkpoint_before(now, next, id);
+            self.checkpoint_before(now, next, id, is_routine);
         } else {
             peer.checkpoint.due = Some(next);
         }

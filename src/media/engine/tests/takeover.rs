@@ -694,6 +694,22 @@ fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle(
 }
 
 #[test]
+fn standbys_need_one_checkpoint_per_thousand_packets() {
+    let mut call = Call::new(Protocol::V1);
+    call.play(0..100);
+    let alice = peer(call.alice);
+    let needed = |world: &World| {
+        world.count_events(
+            |e| matches!(e, Event::Checkpoint { peer, is_routine: false, .. } if *peer == alice),
+        )
+    };
+    let before = needed(&call.world);
+    // Four streams send 200 packets a second, for 13 seconds.
+    call.play(100..750);
+    assert_eq!(needed(&call.world) - before, 2);
+}
+
+#[test]
 fn media_thread_rarely_needs_a_timer_wakeup_while_rtp_packets_keep_arriving() {
     let mut call = Call::new(Protocol::V1);
     call.play(0..100);
