@@ -138,6 +138,11 @@ bench-join: need-root livekit-suite-build setup build ## measure the time to fir
 	mkdir -p artifacts
 	$(VENV)/bin/python tests/interop/python/join_latency.py $(TARGET)/livekit-server --rtt $(or $(RTT),100) 2>artifacts/bench-join.log
 
+bench-late-viewer: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## measure a late viewer's first picture from FFmpeg beside LiveKit
+	tests/setup.sh sdks
+	mkdir -p artifacts
+	$(VENV)/bin/python tests/interop/python/late_viewer.py $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) 2>artifacts/bench-late-viewer.log
+
 quality: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure picture and sound on bad links beside LiveKit (ONLY=pattern, SERVERS=flotilla, ROUNDS=1)
 	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
 		tests/quality/run.mjs

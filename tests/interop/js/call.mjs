@@ -37,13 +37,13 @@ after(async () => {
   server?.close();
 });
 
-async function token(room, identity) {
+export async function token(room, identity) {
   const made = new AccessToken('devkey', 'secret', { identity });
   made.addGrant({ roomJoin: true, room });
   return made.toJwt();
 }
 
-async function openChromium(identity) {
+export async function openChromium(identity) {
   const page = await browser.newPage();
   page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
   await page.goto(`http://127.0.0.1:${server.address().port}/`);
