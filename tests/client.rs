@@ -194,6 +194,7 @@ impl Client {
             requests: request_out,
             publishes: publish_out,
             waiting: HashMap::new(),
+            offered: Vec::new(),
             ping: tokio::time::interval(ping_every),
         }));
         let client = Self {
@@ -342,6 +343,8 @@ struct Driver {
     requests: mpsc::Receiver<Request>,
     publishes: mpsc::Receiver<Publish>,
     waiting: HashMap<String, Publish>,
+    /// Publications that await the SDP answer. As in browsers, media starts only after it.
+    offered: Vec<(Publish, proto::TrackInfo, Sender)>,
     ping: tokio::time::Interval,
     offers: bool,
     options: Options,
@@ -470,7 +473,12 @@ impl Driver {
                 self.options.token.clone_from(token);
                 self.token.send_replace(token.clone());
             }
-            Response::Answer(answer) => self.peers.answered(answer).await?,
+            Response::Answer(answer) => {
+                self.peers.answered(answer).await?;
+                for (publish, track, sender) in self.offered.drain(..) {
+                    let _ = publish.done.send(Ok((track, sender)));
+                }
+            }
             Response::Trickle(trickle) => self.peers.trickled(trickle).await?,
             Response::TrackPublished(published) => {
                 if let Some(waiting) = self.waiting.remove(&published.cid) {
@@ -481,7 +489,7 @@ impl Driver {
                         Ok((sender, offer)) => {
                             self.peers.note_published(published.clone());
                             self.socket.send(Request::Offer(offer)).await?;
-                            let _ = waiting.done.send(Ok((track, sender)));
+                            self.offered.push((waiting, track, sender));
                         }
                         Err(failure) => drop(waiting.done.send(Err(failure))),
                     }

@@ -23,7 +23,7 @@ const PROTOCOL: i32 = 17;
 /// Maximum number of audio and video sections in an offer.
 const SECTIONS_MAX: usize = 16;
 
-/// Who sends a request.
+/// The sender of a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The claims of its token, or those that its stream key stands for.

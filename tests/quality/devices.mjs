@@ -3,9 +3,9 @@
 /**
  * The picture's width for each codec, and a bitrate that only a publisher at full quality exceeds.
  * The picture is a narrow strip of 720p, because that needs little CPU time to encode.
- * Chromium encodes three spatial layers of VP9 only if the picture is 960 pixels wide.
+ * Chromium encodes three spatial layers of VP9 only if the picture is 960 pixels wide. It reports the bitrate of the lowest.
  */
-export const CODECS = { vp8: { width: 128, fullBps: 1.4e6 }, vp9: { width: 960, fullBps: 1.1e6 } };
+export const CODECS = { vp8: { width: 128, fullBps: 1.4e6 }, vp9: { width: 960, fullBps: 1.15e5 } };
 
 const HEIGHT = 720;
 const FRAMES = 31;

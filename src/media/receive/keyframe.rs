@@ -22,6 +22,8 @@ pub struct KeyFrameRequests {
     requested_at: Option<Instant>,
     /// Number of requests since the last key frame.
     unanswered: u32,
+    /// Whether any key frame has arrived.
+    has_arrived: bool,
     /// Whether the source ignores requests. `None` until that is known or assumed.
     is_ignored: Option<bool>,
     /// Minimum interval between key frame requests, if the last request was answered. Higher layers
@@ -44,6 +46,7 @@ impl KeyFrameRequests {
             is_pending: false,
             requested_at: None,
             unanswered: 0,
+            has_arrived: false,
             is_ignored: None,
             interval,
             is_urgent: false,
@@ -83,7 +86,9 @@ impl KeyFrameRequests {
     /// Records the arrival of a key frame's first packet.
     pub fn arrived(&mut self) {
         self.is_pending = false;
-        if std::mem::take(&mut self.unanswered) == 1 {
+        // A stream begins with a key frame, whether or not one was requested.
+        let is_later = std::mem::replace(&mut self.has_arrived, true);
+        if std::mem::take(&mut self.unanswered) == 1 && is_later {
             self.is_ignored = Some(false);
         }
     }

@@ -664,7 +664,13 @@ fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle(
     let ssrcs: BTreeSet<u32> = snapshot.received().iter().map(|(ssrc, _)| *ssrc).collect();
     let expected = BTreeSet::from([JS_AUDIO_SSRC, 0x1000, 0x1001, 0x1002]);
     assert_eq!(ssrcs, expected);
-    call.play(4..254);
+    let needed = |world: &World| {
+        world.count_events(|e| matches!(e, Event::Checkpoint { is_routine, .. } if !is_routine))
+    };
+    call.play(4..54);
+    let at_first = needed(&call.world);
+    call.play(54..254);
+    assert_eq!(needed(&call.world), at_first, "standbys need none of them");
     let moved = count(&call.world, alice) - heard;
     assert!((4..=8).contains(&moved), "{moved} in five seconds");
     assert!(count(&call.world, bob) > 0);
@@ -691,22 +697,6 @@ fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle(
         before + 1,
         "there is nothing to export"
     );
-}
-
-#[test]
-fn standbys_need_one_checkpoint_per_thousand_packets() {
-    let mut call = Call::new(Protocol::V1);
-    call.play(0..100);
-    let alice = peer(call.alice);
-    let needed = |world: &World| {
-        world.count_events(
-            |e| matches!(e, Event::Checkpoint { peer, is_routine: false, .. } if *peer == alice),
-        )
-    };
-    let before = needed(&call.world);
-    // Four streams send 200 packets a second, for 13 seconds.
-    call.play(100..750);
-    assert_eq!(needed(&call.world) - before, 2);
 }
 
 #[test]

@@ -120,3 +120,18 @@ fn node_learns_that_a_publisher_ignores_plis() {
     world.run_ms(11_000);
     assert_starts_at_once(&mut world, 3, 15_000);
 }
+
+#[test]
+fn early_plis_repeat_the_first_key_frame_of_an_encoder_twice() {
+    for nodes in [1, 2] {
+        let mut world = encoder(nodes, true, 0);
+        let mut subscriber = Subscriber::new(2, "TR_v", Kind::Video, true);
+        subscriber.pli_every = Some(Duration::from_millis(200));
+        world.subscribe(nodes - 1, subscriber);
+        let info = world.publisher_mut(1).info.clone();
+        (1..nodes).for_each(|node| world.route(&info, 0, node, 1));
+        world.run_ms(5_000);
+        let frames = world.subscriber(2).frames();
+        assert_eq!(frames.iter().filter(|frame| frame.number == 1).count(), 3);
+    }
+}
