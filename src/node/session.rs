@@ -172,7 +172,7 @@ impl Sessions {
             .spawn(receiver);
         let result = admitted
             .await
-            .unwrap_or_else(|_| Err(HttpError::unavailable("the session ended unexpectedly")));
+            .unwrap_or_else(|_| Err(HttpError::unavailable("the session ended during the join; another client with this identity may have replaced it")));
         let state = if result.is_ok() { "success" } else { "failure" };
         self.metrics.joins.with_label_values(&[state]).inc();
         if result.is_ok() {

@@ -177,7 +177,9 @@ impl Caller {
     /// Returns 403 for a missing permission, and 422 for a section that the node cannot serve.
     pub fn join(mut self, offer: Offer<'_>, config: &SessionConfig) -> Result<Connect, HttpError> {
         if !(1..=SECTIONS_MAX).contains(&offer.sections.len()) {
-            let text = format!("the offer must have 1 to {SECTIONS_MAX} audio or video sections");
+            let text = format!(
+                "the offer needs 1 to {SECTIONS_MAX} audio or video sections: sendonly for WHIP, recvonly for WHEP"
+            );
             return Err(HttpError::new(422, text));
         }
         let (sending, sections): (Vec<_>, Vec<_>) =
@@ -291,7 +293,7 @@ impl HttpClient {
         let mut tracks: Vec<_> = (room.into_iter().flat_map(Room::tracks))
             .filter(|(one, track)| is_named(one) && track.announced && is_allowed(one, track))
             // A WHIP publisher is active only after all its tracks are announced.
-            .filter(|(one, _)| one.state == ParticipantState::Active)
+            .filter(|(one, _)| one.state == ParticipantState::Active && !one.permission.hidden)
             .collect();
         tracks.sort_by_key(|(one, track)| {
             let has_video = one.tracks.values().any(|track| track.kind == Kind::Video);
@@ -312,7 +314,11 @@ impl HttpClient {
             chosen.push(track);
         }
         if chosen.is_empty() && !self.sections.is_empty() {
-            return Err(HttpError::new(404, "the room has no stream to play"));
+            let text = match self.publisher {
+                Some(_) => "that participant has no stream to play",
+                None => "the offer only receives, and the room has no stream to play",
+            };
+            return Err(HttpError::new(404, text));
         }
         Ok(chosen)
     }

@@ -136,5 +136,8 @@ async fn full_node_passes_joins_on_until_the_region_is_full() -> Result<()> {
     let expected = "503 Service Unavailable: the nodes of this region are full; try again later";
     ensure!(refusal.to_string() == expected, "{refusal}");
     ensure!(clients.iter().all(Client::is_connected));
+    join(&cluster, 2, "anna")
+        .await
+        .context("replaces her session")?;
     Ok(())
 }

@@ -51,6 +51,12 @@ impl Shared {
             // Accept a resume even on a full node, because native clients try to resume only once.
             return None;
         }
+        let (room, shards) = (rtc::room_of(connect), &self.sessions.shards);
+        let identity = Identity::from(connect.claims.identity());
+        // A client that replaces its own session adds no load.
+        if self.sessions.hub.find(&room, &identity, None).is_some() {
+            return None;
+        }
         if limit > 0 && self.sessions.hub.session_count() >= limit {
             return Some("this node is full");
         }
@@ -62,7 +68,6 @@ impl Shared {
         if self.overloaded.load(Ordering::Relaxed) {
             return Some("node has exceeded its configured limit");
         }
-        let (room, shards) = (rtc::room_of(connect), &self.sessions.shards);
         let state = self.group.state();
         let has_audience =
             (state.rooms.get(&room)).is_some_and(|one| !one.audience_nodes().is_empty());

@@ -53,7 +53,9 @@ pub(super) fn routes(cors: CorsLayer) -> Router<Arc<Shared>> {
     let no_content = || get(async || StatusCode::NO_CONTENT);
     let mut router = Router::new();
     for path in ["/whip/v1", "/whep/v1", "/w", "/w/{key}"] {
-        router = router.route(path, no_content().post(handle));
+        for path in [path, &format!("{path}/")] {
+            router = router.route(path, no_content().post(handle));
+        }
     }
     for path in ["/whip/v1", "/whep/v1", "/w/{key}"] {
         let methods = no_content().patch(handle).delete(handle);
@@ -151,7 +153,7 @@ async fn create(
     body: Body,
 ) -> Result<Response, HttpError> {
     let given = read(shared, &parts.headers, SDP, body).await?;
-    let path = parts.uri.path().to_owned();
+    let path = parts.uri.path().trim_end_matches('/').to_owned();
     let sdp = match path.as_str() {
         "/whep/v1" => whip::receive_only(&given),
         _ => given.clone(),
@@ -191,11 +193,17 @@ async fn create(
     Ok(write(shared.sessions.join_http(connect).await?, location))
 }
 
-/// Refuses a player that has nothing to play, before it joins and creates a room.
+/// Refuses a player before it joins, which could create a room or replace a publisher.
 async fn check_playback(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
     let check = || {
         let state = shared.group.state();
         let room = state.rooms.get(&rtc::room_of(connect)).map(Arc::as_ref);
+        let own = Identity::from(connect.claims.identity());
+        let present = room.and_then(|room| room.participants.get(&own));
+        if connect.parameters.add_tracks.is_empty() && present.is_some_and(|one| one.has_tracks()) {
+            let text = "this identity publishes, and a player would replace it; use another token";
+            return Err(HttpError::new(409, text));
+        }
         (connect.parameters.http.iter())
             .try_for_each(|http| http.choose_tracks(room, |_, _| true).map(drop))
     };

@@ -145,6 +145,7 @@ fn settings(
             &given.ingress_id,
             limits.name_bytes_max,
         ),
+        ("name length", &given.name, limits.name_bytes_max),
         (
             "room name length",
             &given.room_name,
@@ -156,7 +157,7 @@ fn settings(
             limits.identity_bytes_max,
         ),
         (
-            "name length",
+            "participant name length",
             &given.participant_name,
             limits.name_bytes_max,
         ),

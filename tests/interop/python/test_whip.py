@@ -160,6 +160,20 @@ def test_bad_whip_requests_get_their_status_and_disturb_nobody(cluster, room):
     asyncio.run(scenario())
 
 
+def test_player_gets_no_hidden_publisher_and_replaces_no_publisher(cluster, room):
+    async def scenario():
+        url = f"{cluster.url(1)}/whep/v1"
+        async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, "camera", hidden=True)):
+            async with asyncio.timeout(TIMEOUT):
+                while (await participants(cluster.url(1), room))["camera"].state != api.ParticipantInfo.ACTIVE:
+                    await asyncio.sleep(0.05)
+            assert (await send("POST", url, token(room, "player"), PLAYER)).status == 404
+            assert (await send("POST", url, token(room, "camera"), PLAYER)).status == 409
+            assert list(await participants(cluster.url(1), room)) == ["camera"]
+
+    asyncio.run(scenario())
+
+
 def test_player_chooses_a_publisher_and_may_send_its_token_in_the_query(cluster, room):
     async def scenario():
         url, jwt = f"{cluster.url(2)}/whep/v1", token(room, "player")

@@ -64,7 +64,16 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
+    let arguments = match Arguments::try_parse() {
+        Ok(arguments) => arguments,
+        // clap's own status, 2, means here that the server does not deliver.
+        Err(error) if error.use_stderr() => {
+            eprint!("{error}");
+            return ExitCode::FAILURE;
+        }
+        Err(help) => help.exit(),
+    };
+    match run(&arguments) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("flotilla-load: {error:#}");

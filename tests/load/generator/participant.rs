@@ -120,10 +120,12 @@ impl Load {
                     client.leave().await;
                     continue;
                 }
-                Err(error) => format!("{error:#}").replace('\n', " "),
+                Err(error) => describe(&error),
             };
             let remedy = if error.starts_with("401") {
                 "check --api-key and --api-secret"
+            } else if error.starts_with("503") {
+                "wait until the server accepts participants"
             } else if error.contains("subscriber connection") {
                 "check that the server's UDP port is open"
             } else {
@@ -140,7 +142,7 @@ impl Load {
         let (room, seat) = (number / size, (number % size) as u32);
         let options = self.options(number, &room.to_string(), seat < self.profile.publishers);
         if let Err(error) = self.attend(options, seat).await {
-            self.events().errors.push(format!("{error:#}"));
+            self.events().errors.push(describe(&error));
         }
     }
 
@@ -180,7 +182,13 @@ impl Load {
             let packet = tokio::select! {
                 Some(packet) = client.packets.recv() => packet,
                 _ = stop.wait_for(|stop| *stop) => return,
-                _ = check.tick() => if client.is_connected() { continue } else { return },
+                _ = check.tick() => {
+                    if client.is_connected() {
+                        continue;
+                    }
+                    self.events().complete -= u64::from(tracks.len() >= expected);
+                    return;
+                }
             };
             let mut events = self.events();
             events.latencies.extend(synthetic::age(&packet.payload));
@@ -242,4 +250,18 @@ impl Load {
         }
         Ok(())
     }
+}
+
+/// Returns an error's causes in one line. Some libraries repeat a cause in their own message.
+fn describe(error: &anyhow::Error) -> String {
+    let mut text = String::new();
+    for cause in error
+        .chain()
+        .map(|cause| cause.to_string().replace('\n', " "))
+    {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text.trim_matches([':', ' ']).to_owned()
 }

@@ -48,7 +48,7 @@ impl Percentiles {
 impl fmt::Display for Percentiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.p99 == 0.0 {
-            return f.pad("none");
+            return f.pad("- / -");
         }
         f.pad(&format!("{:.1} / {:.1}", self.p50, self.p99))
     }
@@ -136,14 +136,16 @@ impl Report {
     ) -> Self {
         let mean = |of: fn(&Sample) -> f64| {
             let measured = || samples.iter().filter(|one| one.phase == Phase::Measuring);
-            measured().map(of).sum::<f64>() / measured().count().max(1) as f64
+            measured().map(of).fold(0.0, |sum, one| sum + one) / measured().count().max(1) as f64
         };
         let received = mean(|one| one.received_per_second);
         let expected = mean(|one| one.sent_per_second) * f64::from(profile.size - 1);
         // Padding and retransmissions count as received, so gaps limit the figure too.
         let without_gaps =
             received / (received + mean(|one| one.lost_per_second).max(0.0)).max(1.0);
-        let delivered_percent = 100.0 * without_gaps.min(received / expected.max(1.0));
+        // A participant that has failed sends nothing, so `expected` misses its packets.
+        let present = mean(|one| one.connected as f64) / profile.participants() as f64;
+        let delivered_percent = 100.0 * without_gaps.min(present * received / expected.max(1.0));
         let generator_cpu_percent = mean(|one| one.generator_cpu_percent);
         let late_frames_percent = mean(|one| one.late_frames_percent);
         let mut errors = BTreeMap::new();
@@ -153,7 +155,6 @@ impl Report {
         let is_served = errors.is_empty() && events.complete == profile.participants();
         Self {
             outcome: Outcome::of(
-                expected > 0.0 || !errors.is_empty(),
                 generator_cpu_percent > CPU_PERCENT_MAX || late_frames_percent > LATE_PERCENT_MAX,
                 is_served && delivered_percent >= DELIVERED_PERCENT_MIN,
             ),
@@ -209,15 +210,20 @@ impl Report {
 }
 
 impl Outcome {
-    const fn of(has_measured: bool, is_saturated: bool, is_delivered: bool) -> Self {
-        let (name, text, exit_status) = match (has_measured, is_saturated, is_delivered) {
-            (false, ..) => ("interrupted", "The run ended before its measurement.", 1),
-            (_, true, _) => (
+    pub(crate) const INTERRUPTED: Self = Self {
+        name: "interrupted",
+        text: "The run was interrupted. These figures cover only what was measured until then.",
+        exit_status: 1,
+    };
+
+    const fn of(is_saturated: bool, is_delivered: bool) -> Self {
+        let (name, text, exit_status) = match (is_saturated, is_delivered) {
+            (true, _) => (
                 "generator_saturated",
                 "The load generator is the bottleneck, so these figures do not describe the server. Use less load, or more machines.",
                 3,
             ),
-            (_, _, true) => ("delivered", "The server delivers this load.", 0),
+            (_, true) => ("delivered", "The server delivers this load.", 0),
             _ => (
                 "not_delivered",
                 "The server or the network does not deliver this load.",
@@ -278,7 +284,7 @@ mod tests {
         );
         assert_eq!(outcome(|one, _| one.lost_per_second = 5.0), "not_delivered");
         assert_eq!(outcome(|_, events| events.complete = 1), "not_delivered");
-        assert_eq!(outcome(|one, _| one.phase = Phase::Joining), "interrupted");
+        assert_eq!(outcome(|one, _| one.connected = 1), "not_delivered");
         let is_late = |one: &mut Sample, _: &mut Events| {
             (one.late_frames_percent, one.received_per_second) = (10.0, 50.0);
         };

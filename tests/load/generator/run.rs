@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use testkit::client::Reading;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::Arguments;
 use crate::participant::Load;
 use crate::profile::Profile;
-use crate::report::{Percentiles, Phase, Report, Sample};
+use crate::report::{Outcome, Percentiles, Phase, Report, Sample};
 
 /// Seconds that the measurement waits after the last join, for every track to arrive.
 const SETTLE_SECONDS_MAX: u32 = 15;
@@ -140,16 +141,21 @@ pub(crate) async fn run(arguments: &Arguments, profile: Profile) -> Result<Repor
         latencies: Vec::new(),
     };
     (sampler.ticks).set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    tokio::select! {
-        () = sampler.run(arguments.seconds) => {}
-        _ = tokio::signal::ctrl_c() => println!("Interrupted."),
-    }
-    let report = Report::new(
+    let mut terminate = signal(SignalKind::terminate())?;
+    let is_complete = tokio::select! {
+        () = sampler.run(arguments.seconds) => true,
+        _ = tokio::signal::ctrl_c() => false,
+        _ = terminate.recv() => false,
+    };
+    let mut report = Report::new(
         &load.profile,
         sampler.samples,
         &mut sampler.latencies,
         &mut load.events(),
     );
+    if !is_complete {
+        report.outcome = Outcome::INTERRUPTED;
+    }
     load.stop.send_replace(true);
     let _ = tokio::time::timeout(LEAVE_TIMEOUT, participants).await;
     Ok(report)

@@ -665,7 +665,10 @@ fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle(
     let expected = BTreeSet::from([JS_AUDIO_SSRC, 0x1000, 0x1001, 0x1002]);
     assert_eq!(ssrcs, expected);
     let needed = |world: &World| {
-        world.count_events(|e| matches!(e, Event::Checkpoint { is_routine, .. } if !is_routine))
+        let id = peer(alice);
+        world.count_events(
+            |e| matches!(e, Event::Checkpoint { peer, is_routine: false, .. } if *peer == id),
+        )
     };
     call.play(4..54);
     let at_first = needed(&call.world);

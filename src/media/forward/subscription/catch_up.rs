@@ -11,10 +11,10 @@ use crate::wire::RtpSink;
 /// How much faster than real time the cached packets are sent. Chromium then plays live without a
 /// lasting delay. A higher value fills the queue of a slow link.
 const SPEED: u32 = 4;
-/// The time after a subscription's start in which a PLI repeats that start. An earlier PLI may have
-/// left before the key frame arrived.
+/// The time after a key frame was sent in which a PLI repeats it. An earlier PLI may have left before
+/// the key frame arrived.
 const REPEAT_WINDOW: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(3);
-/// Maximum number of such repetitions.
+/// Maximum number of such repetitions per subscription.
 const REPEATS_MAX: u8 = 2;
 
 /// The start of a catch-up.
@@ -43,15 +43,14 @@ impl CatchUp {
 }
 
 impl Subscription {
-    /// Answers a PLI from the cache, if the client has only just started and the source ignores PLIs.
+    /// Answers a PLI from the cache, if the source ignores PLIs and the key frame was sent recently.
     /// A client drops a key frame that arrives before it has applied the SDP. Returns whether it did.
     pub fn repeat_start(&mut self, now: Instant, stream: &Stream) -> bool {
         let Some(start) = stream.cached_key_frame(now, Duration::ZERO) else {
             return false;
         };
         let began = (self.cold.catch_up.map(|one| one.began)).max(stream.key_frame_at());
-        let is_due = self.segment.first == start
-            && self.cold.repeats < REPEATS_MAX
+        let is_due = self.cold.repeats < REPEATS_MAX
             && began.is_some_and(|at| REPEAT_WINDOW.contains(&now.saturating_duration_since(at)));
         self.cold.repeats += u8::from(is_due);
         is_due && self.begin_catch_up(now, self.layer(), stream, start)
