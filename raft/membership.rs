@@ -68,7 +68,19 @@ impl Group {
             let Some(target) = targets.pop_front() else {
                 break;
             };
-            match core.join_via(&target).await? {
+            let outcome = match core.join_via(&target).await {
+                // The seed may be the node at fault, so the other seeds decide.
+                Err(
+                    error @ (JoinError::WrongSecret { .. }
+                    | JoinError::OtherCluster { .. }
+                    | JoinError::ClockSkew { .. }),
+                ) if !targets.is_empty() => {
+                    last = error.to_string();
+                    continue;
+                }
+                outcome => outcome?,
+            };
+            match outcome {
                 ChangeOutcome::Done => return self.await_membership(deadline).await,
                 ChangeOutcome::NotLeader => last = format!("{target} named another leader"),
                 ChangeOutcome::Refused(reason) => return Err(JoinError::Refused(reason)),

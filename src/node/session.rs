@@ -696,7 +696,8 @@ impl Task {
         }
         match &mut self.link {
             Link::Open(connection) => {
-                if !connection.send_encoded(response) {
+                let is_queued = connection.send_encoded(response);
+                if !is_queued {
                     let connection = connection.id();
                     debug!("the client does not read; cutting it off");
                     self.node.metrics.slow_sockets.inc();

@@ -104,11 +104,21 @@ impl RoomTemplate {
     }
 
     /// Applies the defaults, and returns the parameters for creating the room.
+    ///
+    /// Either bound of the playout delay replaces both default bounds, as in LiveKit.
     pub fn room(&self, name: RoomName, config: &SessionConfig, ids: &mut IdSource) -> CreateRoom {
+        let mut options = self.options.or(&config.room_defaults);
+        let delay = (
+            self.options.min_playout_delay_ms,
+            self.options.max_playout_delay_ms,
+        );
+        if delay != (0, 0) {
+            (options.min_playout_delay_ms, options.max_playout_delay_ms) = delay;
+        }
         CreateRoom {
             name,
             sid: ids.room(),
-            options: self.options.or(&config.room_defaults),
+            options,
             metadata: self.metadata.clone(),
         }
     }
@@ -122,4 +132,32 @@ pub(crate) fn agent_request(dispatch: proto::RoomAgentDispatch) -> Arc<AgentRequ
         metadata: dispatch.metadata,
         attributes: dispatch.attributes.into_iter().collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::testing;
+
+    #[test]
+    fn either_bound_of_the_playout_delay_replaces_both_default_bounds() {
+        let mut config = testing::config();
+        config.room_defaults.min_playout_delay_ms = 500;
+        config.room_defaults.max_playout_delay_ms = 2_000;
+        let delay = |min_playout_delay, max_playout_delay| {
+            let template = RoomTemplate::from(proto::CreateRoomRequest {
+                min_playout_delay,
+                max_playout_delay,
+                ..proto::CreateRoomRequest::default()
+            });
+            let room = template.room("a".into(), &config, &mut IdSource::new([0; 32]));
+            (
+                room.options.min_playout_delay_ms,
+                room.options.max_playout_delay_ms,
+            )
+        };
+        assert_eq!(delay(0, 0), (500, 2_000));
+        assert_eq!(delay(0, 100), (0, 100));
+        assert_eq!(delay(3_000, 0), (3_000, 0));
+    }
 }

@@ -23,7 +23,7 @@ pub(super) enum ClusterCommand {
     /// Write the region's state to a new file. The configured node must be running.
     Backup(recovery::FileArgs),
     /// Make this stopped node the only voter of its region, with the state of a backup.
-    Restore(recovery::FileArgs),
+    Restore(recovery::RestoreArgs),
     /// Make this stopped node the only voter of its region, after the other voters have lost their
     /// data.
     Recover(ConfigArgs),

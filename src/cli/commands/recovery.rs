@@ -23,6 +23,15 @@ pub(super) struct FileArgs {
     file: PathBuf,
 }
 
+#[derive(Args)]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    backup: FileArgs,
+    /// Restore a backup that was taken with an unknown cluster secret.
+    #[arg(long)]
+    accept_other_secret: bool,
+}
+
 pub(super) fn backup(args: &FileArgs) -> anyhow::Result<()> {
     let (config, path) = (args.config.load(&[])?, args.file.display());
     ensure!(!args.file.exists(), "{path} exists: choose a new name");
@@ -55,12 +64,17 @@ fn write_durably(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     File::open(absolute.parent().unwrap_or(&absolute))?.sync_all()
 }
 
-pub(super) fn restore(args: &FileArgs) -> anyhow::Result<()> {
+pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
+    let (args, accepts_other_secret) = (&args.backup, args.accept_other_secret);
     let (config, path) = (args.config.load(&[])?, args.file.display());
     telemetry::start_logging("warn", false)?;
     let bytes = fs::read(&args.file).with_context(|| format!("cannot read {path}"))?;
     let backup = Backup::decode(&bytes).with_context(|| format!("cannot restore {path}"))?;
-    let restored = runtime()?.block_on(flotilla_node::run::restore(&config, backup))?;
+    let restored = runtime()?.block_on(flotilla_node::run::restore(
+        &config,
+        backup,
+        accepts_other_secret,
+    ))?;
     let lost = format!(
         "Lost: every change since the backup was taken, {} ago, token revocations included.\n\
          Rooms that were deleted since then are back, and webhooks may be sent again.",

@@ -11,6 +11,7 @@ use flotilla_model::cluster::Formats;
 use flotilla_model::id::{BootId, NodeId, Region};
 use flotilla_raft::{Channels, Lane};
 use thiserror::Error;
+use tonic::{Code, Status};
 
 use super::proto::mesh_client::MeshClient;
 use super::proto::{EnrollReply, EnrollRequest};
@@ -106,6 +107,24 @@ pub enum Refusal {
         "settings that must be equal on all nodes differ from this cluster's: set {0}, as on the other nodes"
     )]
     Settings(String),
+}
+
+impl From<Refusal> for Status {
+    /// `PermissionDenied` is a decision of the cluster. `FailedPrecondition` is a difference between
+    /// two nodes, of which either may be at fault.
+    fn from(refusal: Refusal) -> Self {
+        let code = match refusal {
+            Refusal::Duplicate { .. } | Refusal::OtherRegion { .. } | Refusal::TooOld { .. } => {
+                Code::PermissionDenied
+            }
+            Refusal::MeshVersion { .. }
+            | Refusal::OtherName { .. }
+            | Refusal::OtherCluster { .. }
+            | Refusal::Clock { .. }
+            | Refusal::Settings(_) => Code::FailedPrecondition,
+        };
+        Self::new(code, refusal.to_string())
+    }
 }
 
 /// Validates enrollment requests from other nodes.
@@ -274,7 +293,7 @@ pub enum EnrollError {
         /// Each seed that was tried, with its error.
         tried: String,
     },
-    /// A seed rejected the enrollment.
+    /// The cluster's replicated state excludes this node, so every seed would refuse it.
     #[error("{seed}: {reason}")]
     Refused {
         /// Address of the seed.
@@ -282,11 +301,13 @@ pub enum EnrollError {
         /// The seed's error message.
         reason: String,
     },
-    /// The certificate in the response cannot be decrypted.
-    #[error("{seed} has another cluster secret: give all nodes the same cluster.secret")]
-    Sealed {
+    /// A seed has another secret, cluster, clock, build or settings. Either node may be at fault.
+    #[error("{seed}: {reason}")]
+    Incompatible {
         /// Address of the seed.
         seed: String,
+        /// The difference, and its remedy.
+        reason: String,
     },
 }
 
@@ -305,71 +326,73 @@ pub struct Enrolled {
     pub region: String,
 }
 
-/// Enrolls with the first seed that responds.
+/// Enrolls with the first seed that accepts the request.
 ///
 /// # Errors
-/// Fails if that seed rejects the request, or if no seed responds.
+/// Fails if the cluster refuses the node, or if each seed is incompatible or does not respond.
 pub async fn enroll(
     channels: &Channels,
     secrets: &Secrets,
     seeds: &[String],
     request: &EnrollRequest,
 ) -> Result<Enrolled, EnrollError> {
-    let mut tried = Vec::new();
+    let (mut silent, mut incompatible) = (Vec::new(), None);
     for seed in seeds {
-        let channel = match channels.get(seed, Lane::Mesh) {
-            Ok(channel) => channel,
-            Err(error) => {
-                tried.push(error.to_string());
-                continue;
+        match enroll_at_seed(channels, secrets, seed, request.clone()).await {
+            Err(EnrollError::Unreachable { tried }) => silent.push(tried),
+            Err(error @ EnrollError::Incompatible { .. }) => {
+                incompatible = incompatible.or(Some(error))
             }
-        };
-        let mut request = request.clone();
-        request.wall_clock_ms = wall_clock_ms();
-        let mut client = MeshClient::new(channel);
-        match tokio::time::timeout(RESPONSE_TIMEOUT, client.enroll(request)).await {
-            Err(_) => tried.push(format!("{seed}: no answer")),
-            Ok(Err(status)) if unreachable(&status) => {
-                tried.push(format!("{seed}: {}", status.message()));
-            }
-            Ok(Err(status)) => {
-                return Err(EnrollError::Refused {
-                    seed: seed.clone(),
-                    reason: status.message().to_owned(),
-                });
-            }
-            Ok(Ok(reply)) => {
-                let reply = reply.into_inner();
-                if let Err(refusal) = check_mesh_version(VERSION.into(), reply.mesh_version) {
-                    let (seed, reason) = (seed.clone(), refusal.to_string());
-                    return Err(EnrollError::Refused { seed, reason });
-                }
-                let certificate = secrets
-                    .open(secret::CERTIFICATE, &[], &reply.sealed_certificate)
-                    .ok_or_else(|| EnrollError::Sealed { seed: seed.clone() })?;
-                return Ok(Enrolled {
-                    cluster_id: reply.cluster_id,
-                    certificate,
-                    members: reply.members,
-                    seed: seed.clone(),
-                    region: reply.region,
-                });
-            }
+            result => return result,
         }
     }
-    Err(EnrollError::Unreachable {
-        tried: tried.join(", "),
-    })
+    Err(incompatible.unwrap_or_else(|| EnrollError::Unreachable {
+        tried: silent.join(", "),
+    }))
 }
 
-fn unreachable(status: &tonic::Status) -> bool {
-    matches!(
-        status.code(),
-        tonic::Code::Unavailable
-            | tonic::Code::Unknown
-            | tonic::Code::Cancelled
-            | tonic::Code::DeadlineExceeded
-    )
+async fn enroll_at_seed(
+    channels: &Channels,
+    secrets: &Secrets,
+    seed: &str,
+    mut request: EnrollRequest,
+) -> Result<Enrolled, EnrollError> {
+    let unreachable = |tried| EnrollError::Unreachable { tried };
+    let incompatible = |reason: &str| EnrollError::Incompatible {
+        seed: seed.to_owned(),
+        reason: reason.to_owned(),
+    };
+    let channel = channels.get(seed, Lane::Mesh);
+    let mut client = MeshClient::new(channel.map_err(|error| unreachable(error.to_string()))?);
+    request.wall_clock_ms = wall_clock_ms();
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.enroll(request)).await;
+    let reply = response
+        .map_err(|_| unreachable(format!("{seed}: no answer")))?
+        .map_err(|status| match status.code() {
+            Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => {
+                unreachable(format!("{seed}: {}", status.message()))
+            }
+            Code::PermissionDenied => EnrollError::Refused {
+                seed: seed.to_owned(),
+                reason: status.message().to_owned(),
+            },
+            _ => incompatible(status.message()),
+        })?
+        .into_inner();
+    check_mesh_version(VERSION.into(), reply.mesh_version)
+        .map_err(|refusal| incompatible(&refusal.to_string()))?;
+    let certificate = secrets
+        .open(secret::CERTIFICATE, &[], &reply.sealed_certificate)
+        .ok_or_else(|| {
+            incompatible("wrong cluster secret: give all nodes the same cluster.secret")
+        })?;
+    Ok(Enrolled {
+        cluster_id: reply.cluster_id,
+        certificate,
+        members: reply.members,
+        seed: seed.to_owned(),
+        region: reply.region,
+    })
 }
 
 #[cfg(test)]

@@ -288,7 +288,7 @@ impl Mesh for MeshService {
             Ok(reply) => Ok(Response::new(reply)),
             Err(refusal) => {
                 warn!(peer = node, %refusal, "refused a node that asked to join; its own log has the remedy");
-                Err(Status::failed_precondition(refusal.to_string()))
+                Err(refusal.into())
             }
         }
     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::anyhow;
 use flotilla_config::Config;
 use flotilla_control::bootstrap::Announcement;
 use flotilla_model::encoding::digest;
@@ -71,7 +71,7 @@ pub(super) async fn resolve_seeds(seeds: &[String]) -> Vec<String> {
 /// Asks each address of the seeds for its announcement, which is `None` if it does not answer.
 ///
 /// # Errors
-/// A seed has another cluster name or secret.
+/// A seed has another cluster name or secret, and no other seed has a cluster for this node.
 pub(super) async fn ask_seeds(
     config: &Config,
     channels: &Channels,
@@ -79,16 +79,17 @@ pub(super) async fn ask_seeds(
     let ask = async |seed: String| {
         let cluster = config.cluster.name.clone();
         let Ok(mut client) = channels.get(&seed, Lane::Mesh).map(DiscoveryClient::new) else {
-            return Ok((seed, None));
+            return (seed, Ok(None));
         };
         let reply = match timeout(TIMEOUT, client.announce(AnnounceRequest { cluster })).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status))
                 if [Code::Unauthenticated, Code::FailedPrecondition].contains(&status.code()) =>
             {
-                bail!("seed {seed} refuses this node: {}", status.message())
+                let refusal = anyhow!("seed {seed} refuses this node: {}", status.message());
+                return (seed, Err(refusal));
             }
-            _ => return Ok((seed, None)),
+            _ => return (seed, Ok(None)),
         };
         let announcement = Announcement {
             node: NodeId(reply.node),
@@ -97,13 +98,18 @@ pub(super) async fn ask_seeds(
             has_cluster: reply.has_cluster,
             found: reply.found.into_iter().map(NodeId).collect(),
         };
-        Ok((seed, Some(announcement)))
+        (seed, Ok(Some(announcement)))
     };
     let seeds = resolve_seeds(&config.seeds).await;
-    join_all(seeds.into_iter().map(ask))
-        .await
-        .into_iter()
-        .collect()
+    let replies = join_all(seeds.into_iter().map(ask)).await;
+    let has_cluster = replies
+        .iter()
+        .any(|(_, reply)| matches!(reply, Ok(Some(one)) if one.has_cluster));
+    let checked = replies.into_iter().map(|(seed, reply)| match reply {
+        Err(_) if has_cluster => Ok((seed, None)),
+        reply => Ok((seed, reply?)),
+    });
+    checked.collect()
 }
 
 /// Tells the Raft group where the seeds are, while this node has no leader or a new address.
@@ -154,7 +160,7 @@ impl discovery_server::Discovery for Discovery {
         let (here, requested) = (self.cluster.clone(), request.into_inner().cluster);
         if here != requested {
             let refusal = Refusal::OtherName { here, requested };
-            return Err(Status::failed_precondition(refusal.to_string()));
+            return Err(refusal.into());
         }
         let (own, has_cluster) = (self.own().clone(), self.group.is_initialized());
         if own.has_cluster && !has_cluster {

@@ -4,7 +4,7 @@
 use std::slice;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use flotilla_config::Config;
 use flotilla_control::bootstrap::{Obstacle, Step};
 use flotilla_media::peer::dtls::Certificate;
@@ -13,7 +13,7 @@ use flotilla_raft::{Channels, Group};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::discovery::{Discovery, ask_seeds, resolve_seeds};
 use super::{BootstrapMode, SEED_RETRY_DELAY, SEED_TIMEOUT};
@@ -271,20 +271,27 @@ pub(super) async fn enroll_with_retry(
     }
 }
 
-/// Waits until one node accepts or refuses the enrollment, and returns that response. Returns a
-/// connection error only if no node is reachable.
+/// Waits until one member accepts the enrollment, or the cluster refuses it.
+///
+/// An incompatible member may itself be at fault. That is an error only for most of the members;
+/// fewer count as unreachable.
 async fn first_response<T>(
-    requests: FuturesUnordered<impl Future<Output = anyhow::Result<T>>>,
+    mut requests: FuturesUnordered<impl Future<Output = anyhow::Result<T>>>,
 ) -> anyhow::Result<T> {
-    let mut requests = requests;
-    let mut unreachable = None;
+    let (mut tolerated, mut failures) = (requests.len() / 2, Vec::new());
     while let Some(answer) = requests.next().await {
-        match answer {
-            Err(error) if !is_refusal(&error) => unreachable = Some(error),
-            answer => return answer,
+        match answer.as_ref().map_err(anyhow::Error::downcast_ref) {
+            Err(Some(EnrollError::Unreachable { tried })) => failures.push(tried.clone()),
+            Err(Some(error @ EnrollError::Incompatible { .. })) if tolerated > 0 => {
+                warn!(%error, "a member is incompatible with this node; asking the others");
+                tolerated -= 1;
+                failures.push(error.to_string());
+            }
+            _ => return answer,
         }
     }
-    Err(unreachable.unwrap_or_else(|| anyhow!("no node to contact")))
+    let tried = failures.join(", ");
+    Err(EnrollError::Unreachable { tried }.into())
 }
 
 fn is_refusal(error: &anyhow::Error) -> bool {
@@ -378,5 +385,23 @@ mod tests {
         assert_eq!(refused, Err("there: too old".to_owned()));
         let all_unreachable = first(vec![unreachable(), unreachable()]).await;
         assert!(all_unreachable.is_err_and(|text| text.contains("there: refused")));
+    }
+
+    #[tokio::test]
+    async fn restarting_member_fails_only_if_most_other_members_are_incompatible() {
+        let wrong = || {
+            let (seed, reason) = ("there".to_owned(), "wrong secret".to_owned());
+            responds(Err(EnrollError::Incompatible { seed, reason }.into()))
+        };
+        let fails = async |requests: Vec<PendingResponse>| {
+            let answer = first_response(requests.into_iter().collect()).await;
+            answer.is_err_and(|error| is_refusal(&error))
+        };
+        assert_eq!(first(vec![wrong(), responds(Ok(3))]).await, Ok(3));
+        assert!(!fails(vec![wrong(), unreachable()]).await);
+        assert!(!fails(vec![wrong(), wrong(), unreachable(), unreachable()]).await);
+        assert!(fails(vec![wrong()]).await);
+        assert!(fails(vec![wrong(), wrong()]).await);
+        assert!(fails(vec![silent(), wrong(), wrong(), wrong()]).await);
     }
 }

@@ -108,9 +108,16 @@ pub async fn recover(config: &Config) -> anyhow::Result<Recovered> {
 
 /// Makes this node the only voter, with the state of `backup`.
 ///
+/// Without a log in the data directory, only the cluster secret shows whose backup it is.
+/// `accepts_other_secret` omits that check.
+///
 /// # Errors
 /// The node runs, the backup is of another cluster or region, or the region has a majority.
-pub async fn restore(config: &Config, backup: Backup) -> anyhow::Result<Recovered> {
+pub async fn restore(
+    config: &Config,
+    backup: Backup,
+    accepts_other_secret: bool,
+) -> anyhow::Result<Recovered> {
     let Backup {
         source,
         taken_at_ms,
@@ -126,6 +133,7 @@ pub async fn restore(config: &Config, backup: Backup) -> anyhow::Result<Recovere
         );
     }
     let mut node = Offline::open(config).await?;
+    let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
     // A damaged log is a reason to restore.
     if let Ok(Some(own)) = node.read().await? {
         let (own, found) = (own.origin.cluster, &image.origin.cluster);
@@ -134,9 +142,14 @@ pub async fn restore(config: &Config, backup: Backup) -> anyhow::Result<Recovere
             "the backup is of another cluster ({found}) than this data directory ({own}): \
              use another backup, or an empty cluster.data_dir"
         );
+    } else {
+        ensure!(
+            certificate.is_some() || accepts_other_secret,
+            "the backup has another cluster secret, so it may be of another cluster. If the secret has changed, \
+             add the old one to cluster.previous_secrets. If it is lost, add --accept-other-secret"
+        );
     }
     let mut restored = node.replace(image, taken_at_ms, false).await?;
-    let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
     match certificate.and_then(|pem| String::from_utf8(pem).ok()) {
         Some(pem) => node.data.set_certificate(&pem)?,
         None => restored.lacks_certificate = node.data.certificate()?.is_none(),

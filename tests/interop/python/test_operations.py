@@ -63,7 +63,8 @@ def form(hosts):
 
 
 def wait_for_voters(hosts):
-    hosts[0].wait_for_status(0, f"healthy: {len(hosts)} nodes, of which {min(len(hosts), 3)} vote")
+    nodes = f"{len(hosts)} nodes, of which {min(len(hosts), 3)} vote" if len(hosts) > 1 else "1 node, which votes"
+    hosts[0].wait_for_status(0, f"healthy: {nodes}")
 
 
 def create_room(host, name):
@@ -181,7 +182,7 @@ def test_bad_file_fails_the_start_and_the_check(host, settings, parts):
 
 def test_relays_use_the_advertised_address_behind_a_nat_without_hairpinning(cloud, hosts):
     for host in hosts:
-        configure(host, {"rtc": {"node_ip": host.public}}, advertise=f"{host.ip}:7890")
+        configure(host, {"rtc": {"node_ip": host.public}, "room": {"colocate_up_to": 0}}, advertise=f"{host.ip}:7890")
     cloud.open_ports(tcp="7880", udp="7882")
     form(hosts)
 
@@ -362,6 +363,25 @@ def test_own_certificates_replace_those_from_the_secret(cloud, hosts):
     other = cloud.add_host()
     configure(other)
     assert_refused(other, ["start"], "wrong cluster secret or certificate")
+
+
+def test_one_node_with_a_wrong_secret_stops_no_other_node(cloud, hosts):
+    form(hosts)
+    wrong, *good = hosts
+    for host in hosts:
+        host.kill()
+    configure(wrong, secret="a secret that the others do not have")
+    wrong.log.unlink()
+    wrong.start(["start"])
+    wrong.wait_for_line("admin port is open")
+
+    start(good)
+    new = cloud.add_host()
+    configure(new)
+    start([new])
+
+    assert_one_cluster([*good, new])
+    assert wrong.process.poll() is None
 
 
 def voters(host):

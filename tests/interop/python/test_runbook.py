@@ -206,6 +206,10 @@ def test_bad_backups_are_refused(machines):
         ("/var/tmp/whole", "leads a majority"),
     ]:
         assert_refused(machines, "n1", f"cluster restore {file}", message)
+    into_empty = "cluster restore /var/tmp/foreign --data-dir /var/tmp/empty"
+    assert_refused(machines, "n1", into_empty, "may be of another cluster")
+    # The flag omits only the comparison of secrets. The running nodes still object.
+    assert_refused(machines, "n1", f"{into_empty} --accept-other-secret", "is in cluster")
 
     machines.run("n1", "systemctl start flotilla")
 

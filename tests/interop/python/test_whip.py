@@ -109,7 +109,7 @@ def test_offers_in_the_shapes_of_ffmpeg_and_gstreamer_are_accepted(cluster, room
 
 
 def test_bad_whip_requests_get_their_status_and_disturb_nobody(cluster, room):
-    whip, whep, jwt = "/whip/v1", "/whep/v1", token(room, "ffmpeg")
+    whip, whep, jwt, player = "/whip/v1", "/whep/v1", token(room, "ffmpeg"), token(room, "player")
     theora = ["m=video 9 UDP/TLS/RTP/SAVPF 96", "a=rtpmap:96 theora/90000"]
     vp8 = ["m=video 9 UDP/TLS/RTP/SAVPF 96", "a=rtpmap:96 VP8/90000"]
 
@@ -137,13 +137,13 @@ def test_bad_whip_requests_get_their_status_and_disturb_nobody(cluster, room):
                 "PATCH by another identity": (404, "PATCH", own, token(room, "anna"), RESTART, any_tag),
                 "DELETE in an unknown room": (404, "DELETE", own, token(f"no-{room}", "ffmpeg"), None, {}),
                 "unknown room": (404, "POST", whep, token(f"no-{room}", "player"), PLAYER, {}),
-                "publisher without tracks": (404, "POST", f"{whep}?participant=anna", jwt, PLAYER, {}),
+                "publisher without tracks": (404, "POST", f"{whep}?participant=anna", player, PLAYER, {}),
                 "stale ETag": (412, "PATCH", own, jwt, TRICKLE, {"If_Match": '"stale"'}),
                 "oversized offer": (413, "POST", whip, jwt, offer() + 30_000 * "a=x\r\n", {}),
                 "offer as JSON": (415, "POST", whip, jwt, offer(), {"content_type": "application/json"}),
                 "fragment as SDP": (415, "PATCH", own, jwt, TRICKLE, {"content_type": "application/sdp", **any_tag}),
                 "unsupported codec": (422, "POST", whip, jwt, offer(OPUS, theora), {}),
-                "player without the codec": (422, "POST", whep, jwt, offer(vp8, direction="recvonly"), {}),
+                "player without the codec": (422, "POST", whep, player, offer(vp8, direction="recvonly"), {}),
                 "no If-Match": (428, "PATCH", own, jwt, TRICKLE, {}),
             }
             wrong = {}

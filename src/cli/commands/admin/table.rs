@@ -72,6 +72,7 @@ pub(super) fn status(view: &StatusView) -> String {
     let position = view.status.position.unwrap_or_default();
     let voters = group.members.iter().filter(|member| member.voter).count();
     let summary = match view.status.problems.join("; ") {
+        none if none.is_empty() && group.members.len() == 1 => "1 node, which votes".to_owned(),
         none if none.is_empty() => format!("{} nodes, of which {voters} vote", group.members.len()),
         problems => problems.replace(char::is_control, " "),
     };

@@ -253,11 +253,12 @@ impl Negotiation {
         let mut codecs = kind
             .map(|kind| codec::accept(&offered, kind))
             .unwrap_or_default();
-        // SDKs offer spare receiving sections of both kinds. If a whole kind is disabled, these stay
+        // SDKs offer spare receiving sections of both kinds. One without an enabled codec stays
         // inactive, because rejecting the first section would change the BUNDLE transport.
-        let formats = self.limits.formats;
-        if offered.direction.sends() || kind.is_some_and(|kind| formats.can_send(kind, None)) {
-            formats.restrict(&mut codecs);
+        let mut enabled = codecs.clone();
+        self.limits.formats.restrict(&mut enabled);
+        if offered.direction.sends() || !enabled.is_empty() {
+            codecs = enabled;
         }
         if offered.direction.sends() {
             codecs.retain(|codec| self.quirks.may_publish(codec.format.mime()));

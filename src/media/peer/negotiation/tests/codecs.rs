@@ -482,6 +482,21 @@ fn answer_omits_disabled_codecs_and_profiles() {
 }
 
 #[test]
+fn subscriber_without_any_enabled_codec_is_told_that_the_codec_is_unsupported() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.negotiation.limits.formats = codec::FormatSet::EMPTY
+        .with("audio/opus", "")
+        .with("video/H264", "");
+    subscribe_h264(&mut fixture, "TR_V1");
+
+    let (answer, written) = fixture.offer(&captures::JS_V1_JOIN.replace("H264/", "X/"));
+
+    assert!(!answer.sections.iter().any(sdp::Section::is_rejected));
+    assert!(written.mid_to_track.is_empty());
+    assert_eq!(fixture.due(), Some(Due::CodecUnsupported("TR_V1".into())));
+}
+
+#[test]
 fn answer_rejects_only_the_publishing_section_of_a_disabled_media_kind() {
     let mut fixture = Fixture::new(PeerRole::Single);
     fixture.negotiation.limits.formats = codec::FormatSet::EMPTY.with("audio/opus", "");
