@@ -366,13 +366,13 @@ const KEYS: &[Key] = &[
         "limit.num_tracks",
         "number",
         "0",
-        "Published plus subscribed tracks at which this node refuses new participants with 503. Reconnects are exempt. 0 or less: no limit.",
+        "Published plus subscribed tracks at which this node is full. Other nodes get new participants, or they get 503. Reconnects are exempt. 0 or less: no limit.",
     ),
     node(
         "limit.bytes_per_sec",
         "bytes per second",
         "0",
-        "Received plus sent media, averaged over 10 s, at which this node refuses new participants with 503. Reconnects are exempt. 0 or less: no limit.",
+        "Received plus sent media, averaged over 10 s, at which this node is full. Other nodes get new participants, or they get 503. Reconnects are exempt. 0 or less: no limit.",
     ),
     node(
         "limit.shard_load_percent",
@@ -420,7 +420,7 @@ const KEYS: &[Key] = &[
         "limit.num_participants",
         "number",
         "0 (no limit)",
-        "Maximum number of participants on this node; more are refused with 503.",
+        "Participants at which this node is full. Other nodes get new participants, or they get 503.",
     ),
     node(
         "limit.max_connections",

@@ -10,7 +10,7 @@ import { tmpdir } from 'node:os';
 import { createInterface } from 'node:readline';
 import { fileURLToPath } from 'node:url';
 
-import { camera, microphone } from '../../quality/devices.mjs';
+import { CODECS, camera, microphone } from '../../quality/devices.mjs';
 import { launch } from './chromium.mjs';
 
 const SDK = new URL('node_modules/livekit-client/dist/livekit-client.umd.js', import.meta.url);
@@ -61,7 +61,7 @@ async function publish() {
 }
 
 const folder = await mkdtemp(`${tmpdir()}/flotilla-camera-`);
-await writeFile(`${folder}/camera.y4m`, camera());
+await writeFile(`${folder}/camera.y4m`, camera(CODECS.vp8.width));
 await writeFile(`${folder}/microphone.wav`, microphone());
 const browser = await launch([
   `--use-file-for-fake-video-capture=${folder}/camera.y4m`,

@@ -71,7 +71,9 @@ class Agent:
         def found():
             failed = [event for event in self.events if event["name"].endswith("_failed")]
             assert not failed, (self.identity, failed)
-            return next((e for e in self.events if e["name"] == name and e["at"] >= since), None)
+            event = next((e for e in self.events if e["name"] == name and e["at"] >= since), None)
+            assert event or not self.reader.done(), f"the process of {self.identity} ended before the event {name}"
+            return event
 
         return await until(found, 60, f"{name} of {self.identity}")
 

@@ -67,6 +67,19 @@ async def admits(cluster, room, expected):
         await asyncio.sleep(0.1)
 
 
+async def places_elsewhere(cluster, room, expected):
+    """Waits until node 1 passes a new participant to another node, or until it serves that participant itself."""
+    deadline = time.monotonic() + 30
+    while True:
+        async with together(Client(cluster.url(1), room, "late"), auto_subscribe=False):
+            listed = (await asyncio.to_thread(cluster.admin, "participants", room))["participants"]
+        home = next(int(one["home"]) for one in listed if one["identity"] == "late")
+        if (home != 1) == expected:
+            return
+        assert time.monotonic() < deadline, f"node {home} serves the new participant"
+        await asyncio.sleep(0.3)
+
+
 def test_chromium_obeys_enabled_codecs_and_the_video_subscription_limit(cluster):
     run("limits.test.mjs", 240, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
@@ -128,9 +141,7 @@ def test_limits_hold_after_a_takeover_by_a_node_at_its_track_limit(room):
             first = await zoe.publish_tone(440)
             await until(lambda: mover.hears("zoe", 440), 30, "the first track arrives")
             await anna.publish_tone(660)
-            await admits(cluster, room, (503, "node has exceeded its configured limit"))
-            with pytest.raises(rtc.ConnectError, match="503"):
-                await Client(cluster.url(1), room, "late").connect()
+            await places_elsewhere(cluster, room, True)
 
             balancer.add(cluster.node(1).port)
             cluster.node(3).kill()
@@ -145,7 +156,7 @@ def test_limits_hold_after_a_takeover_by_a_node_at_its_track_limit(room):
             published = anna.room.remote_participants["mover"].track_publications
             await until(lambda: published, 30, "a track is published at the new home")
             assert [track.mime_type for track in published.values()] == ["audio/opus"]
-        await admits(cluster, room, (200, "success"))
+        await places_elsewhere(cluster, room, False)
 
     with Cluster.running(settings=SETTINGS | {"limit": SETTINGS["limit"] | {"num_tracks": 2}}) as cluster:
         asyncio.run(scenario(cluster))
@@ -158,6 +169,8 @@ def test_node_at_its_byte_limit_refuses_only_new_participants(room):
             refreshed = (await response(socket, "refresh_token")).refresh_token
             await anna.publish_tone(440)
             await admits(cluster, room, (503, "node has exceeded its configured limit"))
+            with pytest.raises(rtc.ConnectError, match="503"):
+                await Client(cluster.url(1), room, "late").connect()
             await response(await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={refreshed}"), "join")
 
     with Cluster.running(nodes=1, settings={"limit": {"bytes_per_sec": 500}}) as cluster:
