@@ -10,7 +10,7 @@ use flotilla_model::encoding::decode_entry;
 use flotilla_model::id::NodeId;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
-use openraft::raft::{AppendEntriesRequest, AppendError};
+use openraft::raft::{AppendEntriesRequest, AppendError, SnapshotResponse};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,6 +21,7 @@ use crate::envelope;
 use crate::forward::AppendOutcome;
 use crate::group::{Core, Group};
 use crate::groups::Groups;
+use crate::machine::Raft;
 use crate::proposer::{BATCH_BYTES, BATCH_COMMANDS_MAX, COMMAND_MAX, append};
 use crate::proto;
 use crate::proto::append_response::Result as AppendResult;
@@ -30,7 +31,7 @@ use crate::proto::propose_response::Outcome;
 use crate::proto::snapshot_chunk::Part;
 use crate::reader::confirmed_index;
 use crate::stop::stopped;
-use crate::types::{Batch, Snapshot, TypeConfig};
+use crate::types::{Batch, Snapshot, TypeConfig, Vote};
 
 /// Maximum number of in-flight forwarded batches per follower. Further batches wait in the stream.
 const FORWARDED_MAX: usize = 16;
@@ -38,6 +39,32 @@ const FORWARDED_MAX: usize = 16;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes preallocated for an incoming Raft snapshot.
 const SNAPSHOT_RESERVE: usize = 64 << 20;
+
+/// Installs the leader's Raft snapshot. A crash meanwhile loses no entry before the snapshot's last index.
+///
+/// If the log conflicts at that index, openraft 0.10.2 truncates it to the commit index before the
+/// snapshot is durable. After a restart, that index can precede membership changes that this node has
+/// acknowledged. An empty `AppendEntries` request first removes only the entries from the conflict on (Raft §5.3).
+async fn install(
+    raft: &Raft,
+    vote: Vote,
+    snapshot: Snapshot,
+) -> Result<SnapshotResponse<TypeConfig>, Status> {
+    let consistency_check = AppendEntriesRequest {
+        vote,
+        prev_log_id: snapshot.meta.last_log_id,
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    // A conflict is the usual result. The installation itself refuses an outdated vote.
+    let _result = raft
+        .append_entries(consistency_check)
+        .await
+        .map_err(fatal)?;
+    raft.install_full_snapshot(vote, snapshot)
+        .await
+        .map_err(fatal)
+}
 
 /// The gRPC service for all Raft groups of this node.
 #[derive(Clone)]
@@ -141,8 +168,8 @@ impl Consensus for Service {
             meta,
             snapshot: data.freeze(),
         };
-        let installed = core.raft.install_full_snapshot(vote, snapshot).await;
-        Ok(Response::new(installed.map_err(fatal)?.into()))
+        let installed = install(&core.raft, vote, snapshot).await?;
+        Ok(Response::new(installed.into()))
     }
 
     async fn propose(
@@ -343,5 +370,52 @@ impl Membership for Service {
         let change = change.ok_or_else(|| Status::invalid_argument("empty change request"))?;
         let done = core.change(change).await;
         Ok(Response::new(core.respond(done)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry as _;
+    use openraft::vote::RaftLeaderId as _;
+
+    use super::*;
+    use crate::types::{Entry, LeaderId, LogId, SnapshotMeta, StoredMembership};
+    use crate::{Channels, GroupConfig, Tls};
+
+    #[tokio::test]
+    async fn interrupted_snapshot_installation_keeps_the_entries_before_the_conflict() {
+        let folder = tempfile::tempdir().unwrap();
+        let config = GroupConfig::new(NodeId(1), "127.0.0.1:1", folder.path().to_owned());
+        let channels = Channels::new(Tls::from_secrets("a secret of the tests", &[]));
+        let start = || Group::start(config.clone(), channels.clone());
+        let leader = NodeId(2);
+        let id = |term, index| LogId::new(LeaderId::new(term, leader), index);
+
+        let follower = start().await.unwrap();
+        let ten_entries = AppendEntriesRequest {
+            vote: Vote::new_committed(1, leader),
+            prev_log_id: None,
+            entries: (0..10)
+                .map(|index| Entry::new_blank(id(1, index)))
+                .collect(),
+            leader_commit: Some(id(1, 2)),
+        };
+        let raft = &follower.core.raft;
+        assert!(raft.append_entries(ten_entries).await.unwrap().is_ok());
+
+        // The state machine refuses empty data, so the group stops before the snapshot is durable.
+        let snapshot = Snapshot {
+            meta: SnapshotMeta {
+                last_log_id: Some(id(2, 8)),
+                last_membership: StoredMembership::default(),
+            },
+            snapshot: Bytes::new(),
+        };
+        let installed = install(raft, Vote::new_committed(2, leader), snapshot).await;
+        assert!(installed.is_err());
+        follower.shutdown().await;
+        drop(follower);
+
+        assert_eq!(start().await.unwrap().status().last_log, Some(7));
     }
 }
