@@ -201,6 +201,7 @@ impl Image {
     /// image's generation to the highest one that they report.
     ///
     /// `is_survivor` says that the image is this node's own log, and not a backup.
+    /// Returns the other voters that did not answer.
     ///
     /// # Errors
     /// The group still works, or a better way to recover it exists.
@@ -210,7 +211,7 @@ impl Image {
         channels: &Channels,
         mut seeds: Vec<String>,
         is_survivor: bool,
-    ) -> Result<(), Objection> {
+    ) -> Result<Vec<NodeId>, Objection> {
         let origin = &mut self.origin;
         seeds.extend(origin.members.values().map(|one| one.address.clone()));
         let answers = inspect(config, channels, seeds).await;
@@ -243,7 +244,13 @@ impl Image {
             }
             origin.generation = origin.generation.max(peer.generation);
         }
-        Ok(())
+        let answered = answers.iter().filter_map(|(_, one)| one.as_ref().ok());
+        let heard = answered.map(|peer| NodeId(peer.node)).chain([config.node]);
+        Ok(origin
+            .voters
+            .difference(&heard.collect())
+            .copied()
+            .collect())
     }
 
     /// Creates a data directory at `config.data`, in which `config.node` is the only member of a

@@ -750,8 +750,10 @@ fn deserialize_tree<T: DeserializeOwned + Default>(root: Value) -> Result<T, Con
     if root.is_null() {
         return Ok(T::default());
     }
-    serde_path_to_error::deserialize(root)
-        .map_err(|error| ConfigError::value(&error.path().to_string(), error.inner().to_string()))
+    serde_path_to_error::deserialize(root).map_err(|error| {
+        let reason = value::requirement(error.inner().to_string());
+        ConfigError::value(&error.path().to_string(), reason)
+    })
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {

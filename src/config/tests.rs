@@ -88,7 +88,16 @@ fn unknown_key_error_suggests_a_similar_key() {
 #[test]
 fn invalid_value_is_reported_with_its_config_key() {
     for (text, part) in [
-        ("port: many\n", "`port`"),
+        (
+            "port: many\n",
+            "`port`: must be a whole number from 0 to 65535",
+        ),
+        ("development: 3\n", "`development`: must be true or false"),
+        (
+            "cluster:\n  previous_secrets: 3\n",
+            "secrets`: must be a list",
+        ),
+        ("room:\n  enabled_codecs: [vp8]\n", "must be a map of keys"),
         ("rtc:\n  shards: 0\n", "`rtc.shards`"),
         ("rtc:\n  udp_port: 70000\n", "`rtc.udp_port`"),
         (

@@ -6,6 +6,27 @@ use std::time::Duration;
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
+/// Rewrites serde's error about a wrong type or range as “must be …”, without Rust's type names.
+/// The result omits the value, which may be a secret. Other errors stay as they are.
+pub(crate) fn requirement(error: String) -> String {
+    let mismatch = error.strip_prefix("invalid ");
+    let Some((_, expected)) = mismatch.and_then(|text| text.rsplit_once(", expected ")) else {
+        return error;
+    };
+    let expected = match expected {
+        "u16" => "a whole number from 0 to 65535",
+        "u32" => "a whole number from 0 to 4294967295",
+        "u64" | "usize" => "a whole number, 0 or more",
+        "i32" => "a whole number",
+        "f64" => "a number",
+        "a boolean" => "true or false",
+        "a sequence" => "a list",
+        other if other.starts_with("struct ") => "a map of keys",
+        other => other,
+    };
+    format!("must be {expected}")
+}
+
 /// A duration in Go syntax: `50ms`, `1.5s`, `2m`, `1h30m`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Period(pub(crate) Duration);

@@ -14,13 +14,13 @@ async fn verify(cluster: &Cluster, id: u64) -> Result<(), Mismatch> {
 }
 
 /// Reads the log of a stopped node, and asks the others whether it may replace the group.
-async fn check(cluster: &Cluster, id: u64) -> Result<Image, Objection> {
+async fn check(cluster: &Cluster, id: u64) -> Result<(Image, Vec<NodeId>), Objection> {
     let config = cluster.config(id, "unused:1");
     let read = Image::read(&config).await.expect("readable");
     let mut image = read.expect("in a cluster");
     let channels = Channels::new(cluster.tls.clone());
-    image.check(&config, &channels, Vec::new(), true).await?;
-    Ok(image)
+    let silent_voters = image.check(&config, &channels, Vec::new(), true).await?;
+    Ok((image, silent_voters))
 }
 
 #[tokio::test]
@@ -82,7 +82,8 @@ async fn recovered_survivor_keeps_its_rooms_and_supersedes_the_former_majority()
     cluster.stop(3).await;
     assert_eq!(check(&cluster, 1).await.err(), Some(Objection::Majority));
     cluster.stop(2).await;
-    let image = check(&cluster, 1).await.expect("no objection");
+    let (image, silent_voters) = check(&cluster, 1).await.expect("no objection");
+    assert_eq!(silent_voters, [NodeId(2), NodeId(3)]);
     std::fs::remove_dir_all(cluster.data(1)).expect("removed");
     let config = cluster.config(1, &address);
     image.install(&config).await.expect("written");

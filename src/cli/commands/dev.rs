@@ -33,14 +33,18 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         setting("admin.bind", loopback_at(7891)?),
         setting("demo.enabled", true),
     ];
-    let mut config = args.config.load(&defaults)?;
+    let load = || {
+        let mut config = args.config.load(&defaults)?;
+        if config.keys.is_empty() {
+            config.keys.push(flotilla_config::ApiKey {
+                key: DEV_KEY.into(),
+                secret: DEV_SECRET.into(),
+            });
+        }
+        anyhow::Ok(config)
+    };
+    let config = load()?;
     let temporary = Some(temporary).filter(|folder| folder.path == config.data_dir);
-    if config.keys.is_empty() {
-        config.keys.push(flotilla_config::ApiKey {
-            key: DEV_KEY.into(),
-            secret: DEV_SECRET.into(),
-        });
-    }
     telemetry::start_logging(&config.log_level, config.log_json)?;
     telemetry::warn_of_ignored_keys(&config);
     let key = &config.keys[0];
@@ -55,7 +59,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         config.admin_bind,
         port = config.port,
     ));
-    let ended = super::serve(config, BootstrapMode::IfNew, || args.config.load(&defaults));
+    let ended = super::serve(config, BootstrapMode::IfNew, load);
     drop(temporary);
     ended
 }

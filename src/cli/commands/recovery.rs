@@ -104,6 +104,17 @@ fn report(config: &Config, recovered: &Recovered, lost: &str) {
         config.region,
         rooms(recovered.rooms),
     ));
+    if !recovered.silent_voters.is_empty() {
+        let ids: Vec<_> = recovered
+            .silent_voters
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        print(&format!(
+            "Former voters that did not answer: {}. If they still run, stop them now, because their further changes will be lost.\n",
+            ids.join(", ")
+        ));
+    }
     if let Some(path) = &recovered.set_aside {
         print(&format!(
             "The previous log is kept in {}.\n",
