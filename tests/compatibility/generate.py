@@ -41,6 +41,7 @@ OTHER_CLIENTS = {
     "test_node_sdk_exchanges_media_and_data": "Node",
     "test_config_sets_room_*": "Python",
     "test_config_*": "",
+    "test_livekit_file_for_a_vm_*": "Python",
     "test_livekit_*": "",
     "test_agent_dispatch_tolerates_*": "",
 }
