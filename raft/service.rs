@@ -384,14 +384,14 @@ mod tests {
 
     #[tokio::test]
     async fn interrupted_snapshot_installation_keeps_the_entries_before_the_conflict() {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let config = GroupConfig::new(NodeId(1), "127.0.0.1:1", folder.path().to_owned());
         let channels = Channels::new(Tls::from_secrets("a secret of the tests", &[]));
         let start = || Group::start(config.clone(), channels.clone());
         let leader = NodeId(2);
         let id = |term, index| LogId::new(LeaderId::new(term, leader), index);
 
-        let follower = start().await.unwrap();
+        let follower = start().await.expect("starts");
         let ten_entries = AppendEntriesRequest {
             vote: Vote::new_committed(1, leader),
             prev_log_id: None,
@@ -401,7 +401,8 @@ mod tests {
             leader_commit: Some(id(1, 2)),
         };
         let raft = &follower.core.raft;
-        assert!(raft.append_entries(ten_entries).await.unwrap().is_ok());
+        let appended = raft.append_entries(ten_entries).await;
+        assert!(appended.expect("runs").is_ok());
 
         // The state machine refuses empty data, so the group stops before the snapshot is durable.
         let snapshot = Snapshot {
@@ -416,6 +417,7 @@ mod tests {
         follower.shutdown().await;
         drop(follower);
 
-        assert_eq!(start().await.unwrap().status().last_log, Some(7));
+        let restarted = start().await.expect("starts");
+        assert_eq!(restarted.status().last_log, Some(7));
     }
 }
