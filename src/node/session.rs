@@ -170,9 +170,10 @@ impl Sessions {
         }
         self.task(session, single, inbox.clone(), link(admission))
             .spawn(receiver);
+        let ended = "the session ended during the join; another client with this identity may have replaced it";
         let result = admitted
             .await
-            .unwrap_or_else(|_| Err(HttpError::unavailable("the session ended during the join; another client with this identity may have replaced it")));
+            .unwrap_or_else(|_| Err(HttpError::unavailable(ended)));
         let state = if result.is_ok() { "success" } else { "failure" };
         self.metrics.joins.with_label_values(&[state]).inc();
         if result.is_ok() {
@@ -526,7 +527,9 @@ impl Task {
                     self.lose_connection(now);
                 }
             }
-            Message::Checkpoint { is_routine, .. } if is_routine && self.has_synced_standbys() => {}
+            Message::Checkpoint {
+                is_routine: true, ..
+            } if self.has_synced_standbys() => {}
             Message::Checkpoint {
                 target,
                 snapshot,

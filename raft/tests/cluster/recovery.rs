@@ -19,8 +19,8 @@ async fn check(cluster: &Cluster, id: u64) -> Result<(Image, Vec<NodeId>), Objec
     let read = Image::read(&config).await.expect("readable");
     let mut image = read.expect("in a cluster");
     let channels = Channels::new(cluster.tls.clone());
-    let silent_voters = image.check(&config, &channels, Vec::new(), true).await?;
-    Ok((image, silent_voters))
+    let unreachable_voters = image.check(&config, &channels, Vec::new(), true).await?;
+    Ok((image, unreachable_voters))
 }
 
 #[tokio::test]
@@ -82,8 +82,8 @@ async fn recovered_survivor_keeps_its_rooms_and_supersedes_the_former_majority()
     cluster.stop(3).await;
     assert_eq!(check(&cluster, 1).await.err(), Some(Objection::Majority));
     cluster.stop(2).await;
-    let (image, silent_voters) = check(&cluster, 1).await.expect("no objection");
-    assert_eq!(silent_voters, [NodeId(2), NodeId(3)]);
+    let (image, unreachable_voters) = check(&cluster, 1).await.expect("no objection");
+    assert_eq!(unreachable_voters, [NodeId(2), NodeId(3)]);
     std::fs::remove_dir_all(cluster.data(1)).expect("removed");
     let config = cluster.config(1, &address);
     image.install(&config).await.expect("written");

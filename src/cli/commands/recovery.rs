@@ -104,9 +104,9 @@ fn report(config: &Config, recovered: &Recovered, lost: &str) {
         config.region,
         rooms(recovered.rooms),
     ));
-    if !recovered.silent_voters.is_empty() {
+    if !recovered.unreachable_voters.is_empty() {
         let ids: Vec<_> = recovered
-            .silent_voters
+            .unreachable_voters
             .iter()
             .map(ToString::to_string)
             .collect();

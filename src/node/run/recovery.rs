@@ -24,7 +24,7 @@ pub struct Recovered {
     /// Time since the survivor's last change, or since the backup was taken.
     pub age: Duration,
     /// The former voters that did not answer. If they still run, they may have a majority.
-    pub silent_voters: Vec<NodeId>,
+    pub unreachable_voters: Vec<NodeId>,
     /// Where the node's previous log is kept, if it had one.
     pub set_aside: Option<PathBuf>,
     /// Whether the backup's DTLS certificate was sealed with an unknown secret.
@@ -74,7 +74,7 @@ impl<'a> Offline<'a> {
     ) -> anyhow::Result<Recovered> {
         let channels = channels(self.config, &self.secrets)?;
         let seeds = resolve_seeds(&self.data.seeds_with(&self.config.seeds)).await;
-        let silent_voters = image
+        let unreachable_voters = image
             .check(&self.group, &channels, seeds, is_survivor)
             .await?;
         let staged = GroupConfig {
@@ -86,7 +86,7 @@ impl<'a> Offline<'a> {
         Ok(Recovered {
             rooms: image.state.rooms.len(),
             age: Duration::from_millis(wall_clock_ms().saturating_sub(at_ms)),
-            silent_voters,
+            unreachable_voters,
             set_aside: self.data.activate_staged_raft()?,
             lacks_certificate: false,
         })

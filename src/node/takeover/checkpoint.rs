@@ -34,6 +34,11 @@ pub(crate) struct CheckpointSender {
     synced: Vec<(NodeId, Option<BootId>)>,
 }
 
+/// Identifies a standby's process. A standby that restarts has lost its checkpoints.
+fn process(state: &State, standby: NodeId) -> (NodeId, Option<BootId>) {
+    (standby, state.node(standby).map(|node| node.boot))
+}
+
 impl CheckpointSender {
     pub(crate) const fn new(takeover: Arc<Takeover>) -> Self {
         Self {
@@ -45,9 +50,9 @@ impl CheckpointSender {
     /// Whether each of the participant's present standbys was sent its last checkpoint.
     pub(crate) fn is_synced(&self, session: &SessionRef) -> bool {
         let state = self.takeover.group.state();
-        let process = |standby| (standby, state.node(standby).map(|node| node.boot));
         session.participant(&state).is_some_and(|participant| {
-            (state.standbys(participant)).all(|standby| self.synced.contains(&process(standby)))
+            (state.standbys(participant))
+                .all(|standby| self.synced.contains(&process(&state, standby)))
         })
     }
 
@@ -164,7 +169,7 @@ impl CheckpointSender {
             .standbys(participant)
             .filter(|node| !successors.contains(node));
         for standby in successors.iter().copied().chain(others) {
-            let process = (standby, state.node(standby).map(|node| node.boot));
+            let process = process(state, standby);
             let full = (!synced.contains(&process)).then(|| store.checkpoint(&session.sid));
             let mut parts = full
                 .flatten()

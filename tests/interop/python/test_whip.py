@@ -19,13 +19,13 @@ PLAYER = offer(direction="recvonly")
 
 
 @contextlib.asynccontextmanager
-async def stream(cluster, room, identity, **options):
+async def stream(cluster, room, identity, kill=False, **grants):
     """Publishes with FFmpeg through node 1. Yields the sids of its tracks, once players can get them."""
 
     async def state():
         return (await participants(cluster.url(1), room))[identity].state
 
-    async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, identity), **options):
+    async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, identity, **grants), kill=kill):
         await until_equal(state, api.ParticipantInfo.ACTIVE, f"the state of {identity}")
         yield {track.sid for track in (await participants(cluster.url(1), room))[identity].tracks}
 
@@ -163,10 +163,7 @@ def test_bad_whip_requests_get_their_status_and_disturb_nobody(cluster, room):
 def test_player_gets_no_hidden_publisher_and_replaces_no_publisher(cluster, room):
     async def scenario():
         url = f"{cluster.url(1)}/whep/v1"
-        async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, "camera", hidden=True)):
-            async with asyncio.timeout(TIMEOUT):
-                while (await participants(cluster.url(1), room))["camera"].state != api.ParticipantInfo.ACTIVE:
-                    await asyncio.sleep(0.05)
+        async with stream(cluster, room, "camera", hidden=True):
             assert (await send("POST", url, token(room, "player"), PLAYER)).status == 404
             assert (await send("POST", url, token(room, "camera"), PLAYER)).status == 409
             assert list(await participants(cluster.url(1), room)) == ["camera"]

@@ -140,7 +140,7 @@ impl Router {
         if let Some(layer) = track.layers.get_mut(layer)
             && !track.is_muted
         {
-            if subscription.repeat_start(now, &layer.stream) {
+            if subscription.repeat_key_frame(now, &layer.stream) {
                 track.is_catching_up = true;
             } else {
                 layer.stream.key_frames.request();

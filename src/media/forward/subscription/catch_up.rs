@@ -45,7 +45,7 @@ impl CatchUp {
 impl Subscription {
     /// Answers a PLI from the cache, if the source ignores PLIs and the key frame was sent recently.
     /// A client drops a key frame that arrives before it has applied the SDP. Returns whether it did.
-    pub fn repeat_start(&mut self, now: Instant, stream: &Stream) -> bool {
+    pub fn repeat_key_frame(&mut self, now: Instant, stream: &Stream) -> bool {
         let Some(start) = stream.cached_key_frame(now, Duration::ZERO) else {
             return false;
         };
