@@ -9,10 +9,11 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use flotilla_model::limit::NODES_MAX;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
@@ -23,13 +24,13 @@ use tokio::net::TcpListener;
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::Notify;
 use tonic::codegen::{Service, http::Uri};
-use tonic::service::Routes;
-use tonic::transport::server::{Connected, TcpIncoming};
+use tonic::service::{InterceptorLayer, Routes};
+use tonic::transport::server::{Connected, TcpIncoming, TlsConnectInfo};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
 
 pub use crate::connector::Tunnel;
 use crate::connector::{CONNECT_TIMEOUT, Connector, RouteTable};
-use crate::tls::{PeerChannel, Tls};
+use crate::tls::{PeerChannel, Tls, check_caller};
 
 /// Idle time before an HTTP/2 ping. Lower values detect dead nodes sooner but add idle traffic. The
 /// value is just above one second, so a connection with one heartbeat per second never needs a
@@ -37,16 +38,10 @@ use crate::tls::{PeerChannel, Tls};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1100);
 /// Timeout for the acknowledgement of an HTTP/2 ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum number of pooled channels. The limit is needed because channels are never evicted, even
-/// those to wrong addresses.
-const PEERS_MAX: usize = 4096;
 /// HTTP/2 receive window per stream, in bytes. A batch of log entries or snapshot chunks fits
 /// without a window update.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Receive window of a forwarded client, in bytes. Clients that do not read cannot fill the
-/// connection's window, because that has room for all streams.
-const CLIENT_WINDOW: u32 = 64 << 10;
 /// Maximum number of concurrent RPCs per connection.
 const STREAMS_MAX: u32 = 4096;
 /// Timeout for a TLS handshake. It allows a lost packet between distant regions.
@@ -80,9 +75,6 @@ pub enum ChannelError {
     /// Certificates do not parse.
     #[error("invalid cluster certificates: {0}")]
     Tls(String),
-    /// The pool has reached its maximum number of channels.
-    #[error("more than {PEERS_MAX} peer addresses")]
-    Full,
 }
 
 /// A bidirectional byte stream.
@@ -165,8 +157,35 @@ struct Shared {
     runtime: Option<Handle>,
     /// The channels by peer address and lane. All tasks share the map and lock it only for a
     /// lookup.
-    pool: Mutex<HashMap<(String, Lane), PeerChannel>>,
+    pool: Mutex<Pool>,
     routes: RouteTable,
+}
+
+/// The channels of up to [`NODES_MAX`] addresses. A full pool evicts the least recently used address.
+#[derive(Default)]
+struct Pool {
+    peers: HashMap<String, Peer>,
+    lookups: u64,
+}
+
+#[derive(Default)]
+struct Peer {
+    channels: HashMap<Lane, PeerChannel>,
+    /// The value of [`Pool::lookups`] at the last lookup of this address.
+    used_at: u64,
+}
+
+impl Pool {
+    fn channels_of(&mut self, address: &str) -> &mut HashMap<Lane, PeerChannel> {
+        if self.peers.len() >= NODES_MAX && !self.peers.contains_key(address) {
+            let oldest = self.peers.values().map(|peer| peer.used_at).min();
+            self.peers.retain(|_, peer| Some(peer.used_at) != oldest);
+        }
+        self.lookups += 1;
+        let peer = self.peers.entry(address.to_owned()).or_default();
+        peer.used_at = self.lookups;
+        &mut peer.channels
+    }
 }
 
 enum Transport {
@@ -200,24 +219,12 @@ impl Channels {
 
     /// Returns the channel to `address` (`host:port`). It connects on the first RPC.
     pub fn get(&self, address: &str, lane: Lane) -> Result<PeerChannel, ChannelError> {
-        let key = (address.to_owned(), lane);
-        let mut pool = self
-            .shared
-            .pool
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(channel) = pool.get(&key) {
+        let mut pool = self.pool();
+        let channels = pool.channels_of(address);
+        if let Some(channel) = channels.get(&lane) {
             return Ok(channel.clone());
         }
-        if pool.len() >= PEERS_MAX {
-            return Err(ChannelError::Full);
-        }
-        let mut endpoint = self.endpoint(address)?;
-        if lane == Lane::Clients {
-            endpoint = endpoint
-                .initial_stream_window_size(CLIENT_WINDOW)
-                .initial_connection_window_size(CLIENT_WINDOW * STREAMS_MAX);
-        }
+        let endpoint = self.endpoint(address)?;
         let _context = self.enter();
         let channel = match &self.shared.transport {
             Transport::Custom(dialer) => (endpoint.connect_timeout(CONNECT_TIMEOUT))
@@ -229,8 +236,22 @@ impl Channels {
             }),
         };
         let channel = PeerChannel(channel);
-        pool.insert(key, channel.clone());
+        channels.insert(lane, channel.clone());
         Ok(channel)
+    }
+
+    /// Removes the channels and the detour of a former node. Each connection closes with its last user.
+    pub fn evict(&self, address: &str) {
+        self.pool().peers.remove(address);
+        self.set_detour(address, None);
+        self.shared.routes.evict_unused();
+    }
+
+    fn pool(&self) -> MutexGuard<'_, Pool> {
+        self.shared
+            .pool
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Routes connections to `address` through `tunnel`, or directly for `None`. Changing this
@@ -340,8 +361,18 @@ impl Channels {
     {
         let stopping = Arc::new(Notify::new());
         let signal = Arc::clone(&stopping);
+        let name = self.tls().map(|tls| Arc::<str>::from(&*tls.name));
+        let authorize = move |request: tonic::Request<()>| {
+            if let Some(name) = &name {
+                let connection = request.extensions().get::<TlsConnectInfo<C::ConnectInfo>>();
+                let chain = connection.and_then(TlsConnectInfo::peer_certs);
+                check_caller(&chain.unwrap_or_default(), name)?;
+            }
+            Ok(request)
+        };
         let serving = self
             .server()?
+            .layer(InterceptorLayer::new(authorize))
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, async move {
                 stop.await;
@@ -379,7 +410,20 @@ mod tests {
             channels.get("127.0.0.1:1", Lane::Consensus).expect("valid");
             channels.get("127.0.0.1:1", Lane::Bulk).expect("valid");
         }
-        assert_eq!(channels.shared.pool.lock().expect("not poisoned").len(), 2);
+        assert_eq!(channels.pool().channels_of("127.0.0.1:1").len(), 2);
+        channels.evict("127.0.0.1:1");
+        assert!(channels.pool().peers.is_empty());
+    }
+
+    #[test]
+    fn full_pool_evicts_the_least_recently_used_address() {
+        let mut pool = Pool::default();
+        for port in 0..NODES_MAX {
+            pool.channels_of("busy:1");
+            pool.channels_of(&format!("node:{port}"));
+        }
+        assert_eq!(pool.peers.len(), NODES_MAX);
+        assert!(pool.peers.contains_key("busy:1") && !pool.peers.contains_key("node:0"));
     }
 
     #[tokio::test]

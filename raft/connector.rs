@@ -55,6 +55,12 @@ impl RouteTable {
         }
     }
 
+    /// Removes the addresses that have neither a tunnel nor a connection.
+    pub(crate) fn evict_unused(&self) {
+        self.lock()
+            .retain(|_, route| route.tunnel.is_some() || !route.changes.is_closed());
+    }
+
     fn lookup(&self, address: &str) -> (Option<Arc<dyn Tunnel>>, watch::Receiver<()>) {
         let mut routes = self.lock();
         let route = Self::route(&mut routes, address);

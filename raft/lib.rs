@@ -52,7 +52,7 @@ pub use group::Group;
 pub use groups::Groups;
 pub use recovery::{Image, ImageOrigin, Objection};
 pub use status::{MemberStatus, Position, Role, StateHash, Status};
-pub use tls::{PeerChannel, Tls};
+pub use tls::{PeerChannel, RootKey, Tls};
 pub use types::Member;
 pub use verify::Mismatch;
 #[cfg(feature = "fuzzing")]

@@ -11,6 +11,8 @@ use aws_lc_rs::pbkdf2;
 use futures_util::TryFutureExt as _;
 use futures_util::future::MapErr;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
@@ -40,12 +42,40 @@ pub struct Tls {
     pub name: String,
 }
 
+/// A cluster secret after key stretching. All keys derive from it, so none allows faster guesses.
+#[derive(Clone)]
+pub struct RootKey(pub [u8; 32]);
+
+impl RootKey {
+    /// Stretches `secret`, which takes tens of milliseconds.
+    #[must_use]
+    pub fn stretch(secret: &str) -> Self {
+        let mut key = [0; 32];
+        let salt = b"flotilla cluster authority 1";
+        pbkdf2::derive(
+            pbkdf2::PBKDF2_HMAC_SHA256,
+            ROUNDS,
+            salt,
+            secret.as_bytes(),
+            &mut key,
+        );
+        Self(key)
+    }
+}
+
 impl Tls {
-    /// Derives a certificate from `secret`. The node also accepts peers with one of `others`.
+    /// Like [`Self::from_keys`], for secrets that are not stretched yet.
     #[must_use]
     pub fn from_secrets(secret: &str, others: &[String]) -> Self {
+        let others: Vec<_> = others.iter().map(|one| RootKey::stretch(one)).collect();
+        Self::from_keys(&RootKey::stretch(secret), &others)
+    }
+
+    /// Derives a certificate from `root`. The node also accepts peers with one of `others`.
+    #[must_use]
+    pub fn from_keys(root: &RootKey, others: &[RootKey]) -> Self {
         let derive = || {
-            let own = authority(secret)?;
+            let own = authority(root)?;
             let key = KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
             let certificate = CertificateParams::new([NAME.to_owned()])?.signed_by(&key, &own)?;
             let mut trusted = own.pem();
@@ -64,16 +94,27 @@ impl Tls {
 }
 
 /// Derives a certificate authority. It is valid from 1975 to 4096, so TLS depends on no clock.
-fn authority(secret: &str) -> Result<CertifiedIssuer<'static, KeyPair>, rcgen::Error> {
-    let (mut seed, salt) = ([0; 32], b"flotilla cluster authority 1");
-    let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
-    pbkdf2::derive(algorithm, ROUNDS, salt, secret.as_bytes(), &mut seed);
-    let key = KeyPair::try_from([&ED25519_PREFIX[..], &seed].concat())?;
+fn authority(root: &RootKey) -> Result<CertifiedIssuer<'static, KeyPair>, rcgen::Error> {
+    let key = KeyPair::try_from([&ED25519_PREFIX[..], &root.0].concat())?;
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     let name = &mut params.distinguished_name;
     name.push(DnType::CommonName, "Flotilla cluster authority");
     CertifiedIssuer::self_signed(params, key)
+}
+
+/// Checks that a caller's verified certificate `chain` is for `name`. An operator's authority may
+/// also sign certificates of other services, which the TLS handshake accepts.
+pub(crate) fn check_caller(chain: &[CertificateDer<'_>], name: &str) -> Result<(), Status> {
+    let verify = || {
+        let certificate = ParsedCertificate::try_from(chain.first()?).ok()?;
+        rustls::client::verify_server_name(&certificate, &ServerName::try_from(name).ok()?).ok()
+    };
+    verify().ok_or_else(|| {
+        Status::unauthenticated(format!(
+            "the caller's certificate lacks the name `{name}` of cluster.tls.domain"
+        ))
+    })
 }
 
 /// A channel to a peer, for use with generated gRPC clients. An RPC fails with `Unauthenticated` if

@@ -7,7 +7,8 @@ mkdir -p "$1"
 folder=$(cd "$1" && pwd)
 cd "$(dirname "$0")/.."
 
-oldest=$(git log -1 --format=%H -- src/model/fixtures)
+# Nodes with different versions of the protocol between nodes refuse each other.
+oldest=$(git log -1 --format=%H -G'^pub const VERSION' -- src/node/mesh.rs)
 commit=${2:-$(git describe --tags --abbrev=0 HEAD^ 2>/dev/null || echo "$oldest")}
 wanted=$(git rev-parse --verify "$commit^{commit}")
 if ! git merge-base --is-ancestor "$oldest" "$wanted"; then

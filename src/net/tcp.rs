@@ -39,6 +39,9 @@ const LINGERING_MAX: usize = 64;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle timeout of a gRPC connection. Both ends send keepalive pings far more often.
 const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of gRPC connections that have not authenticated. The others grow with the number
+/// of nodes, up to the port's quota.
+const UNAUTHENTICATED_MAX: usize = 1024;
 /// File descriptors reserved for storage, media, outgoing connections and closing connections.
 const RESERVED: usize = 512;
 
@@ -76,7 +79,7 @@ impl PortQuotas {
     #[must_use]
     pub fn of(descriptors: usize, http_max: usize) -> Self {
         let (cluster, admin, metrics) = (
-            (descriptors / 8).min(1024),
+            descriptors / 8,
             (descriptors / 32).min(256),
             (descriptors / 32).min(64),
         );
@@ -209,9 +212,10 @@ impl Port {
                 connections,
                 // Limit each host to half the connections, so that one host cannot lock out the
                 // others.
-                per_address: connections.div_ceil(2),
+                per_address: connections.min(UNAUTHENTICATED_MAX).div_ceil(2),
                 proxies: Vec::new(),
-            }),
+            })
+            .with_idle_max(UNAUTHENTICATED_MAX),
             config,
             memory: Budget::new(0),
             refusals: None,
@@ -361,6 +365,10 @@ mod tests {
             );
         }
         assert_eq!(PortQuotas::of(20_000, 7).http, 7);
+        assert!(
+            PortQuotas::of(1 << 16, 0).cluster >= 6 * 1000,
+            "a thousand nodes"
+        );
         assert!(PortQuotas::of(20_000, 0).http > 10_000);
     }
 

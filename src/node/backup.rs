@@ -1,7 +1,7 @@
 //! The file format of `flotilla cluster backup`.
 //!
 //! ```text
-//! flotilla-backup 1\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
+//! flotilla-backup 2\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
 //! ```
 
 use base64::Engine as _;
@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 const MAGIC: &[u8] = b"flotilla-backup ";
-const FORMAT: &[u8] = b"1";
+const FORMAT: &[u8] = b"2";
 
 /// What a backup records of the node's configuration.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

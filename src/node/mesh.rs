@@ -49,7 +49,7 @@ pub use proto::frame::Body;
 
 /// The version of the inter-node protocols: gRPC messages, encrypted payloads and relay packets.
 /// Nodes of different versions reject each other. A new optional field needs no new version.
-pub const VERSION: u8 = 9;
+pub const VERSION: u8 = 10;
 
 /// The newest Raft log format and inter-node protocol versions that this build supports.
 pub const FORMATS: Formats = Formats {
@@ -253,7 +253,7 @@ impl Mesh {
         links.retain(|node, link| {
             let keep = nodes.get(node).or(remote.get(node)) == Some(&link.address);
             if !keep {
-                self.shared.channels.set_detour(&link.address, None);
+                self.shared.channels.evict(&link.address);
                 lock(&self.shared.health).remove(node);
                 self.liveness_of(*node).remove(*node);
             }

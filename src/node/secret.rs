@@ -5,7 +5,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hkdf;
 use flotilla_config::Config;
 use flotilla_media::relay::keys::RelaySecrets;
-use flotilla_raft::Tls;
+use flotilla_raft::{RootKey, Tls};
 
 /// The purpose of the key that seals the cluster's DTLS certificate.
 pub const CERTIFICATE: &str = "certificate hand-over";
@@ -13,14 +13,14 @@ pub const CERTIFICATE: &str = "certificate hand-over";
 /// The secret with which this node encrypts, and the further ones that it accepts.
 #[derive(Clone)]
 pub struct Secrets {
-    current: String,
-    previous: Vec<String>,
+    current: RootKey,
+    previous: Vec<RootKey>,
 }
 
 impl From<&str> for Secrets {
     fn from(secret: &str) -> Self {
         Self {
-            current: secret.to_owned(),
+            current: RootKey::stretch(secret),
             previous: Vec::new(),
         }
     }
@@ -41,21 +41,23 @@ impl Secrets {
                  `flotilla generate-keys` prints a good one"
             ),
         };
-        let previous = config.previous_secrets.iter().map(|one| one.0.clone());
-        let previous = previous.collect();
-        Ok(Self { current, previous })
+        let previous = config.previous_secrets.iter();
+        Ok(Self {
+            current: RootKey::stretch(&current),
+            previous: previous.map(|one| RootKey::stretch(&one.0)).collect(),
+        })
     }
 
     /// Derives the certificates for TLS between nodes.
     #[must_use]
     pub fn tls(&self) -> Tls {
-        Tls::from_secrets(&self.current, &self.previous)
+        Tls::from_keys(&self.current, &self.previous)
     }
 
     /// Derives the secrets of the media relays.
     #[must_use]
     pub fn relays(&self) -> RelaySecrets {
-        let derive = |secret: &String| derive(secret, "media relays");
+        let derive = |secret: &RootKey| derive(secret, "media relays");
         RelaySecrets {
             current: derive(&self.current),
             previous: self.previous.iter().map(derive).collect(),
@@ -89,17 +91,17 @@ impl Secrets {
     }
 }
 
-fn derive(secret: &str, purpose: &str) -> [u8; 32] {
+fn derive(secret: &RootKey, purpose: &str) -> [u8; 32] {
     let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"flotilla");
     let mut key = [0; 32];
-    salt.extract(secret.as_bytes())
+    salt.extract(&secret.0)
         .expand(&[purpose.as_bytes()], hkdf::HKDF_SHA256)
         .and_then(|expanded| expanded.fill(&mut key))
         .expect("the length is the hash's own");
     key
 }
 
-fn key(secret: &str, purpose: &str) -> RandomizedNonceKey {
+fn key(secret: &RootKey, purpose: &str) -> RandomizedNonceKey {
     RandomizedNonceKey::new(&AES_256_GCM, &derive(secret, purpose))
         .expect("the key has the algorithm's length")
 }
@@ -113,7 +115,7 @@ mod tests {
         let mut sealed = Secrets::from("old").seal("purpose", b"sid", b"text".into());
         let mut changing = Secrets::from("new");
         assert_eq!(changing.open("purpose", b"sid", &sealed), None);
-        changing.previous.push("old".into());
+        changing.previous.push(RootKey::stretch("old"));
         let opened = changing.open("purpose", b"sid", &sealed);
         assert_eq!(opened.as_deref(), Some(&b"text"[..]));
         assert_eq!(changing.open("other", b"sid", &sealed), None);
@@ -121,5 +123,14 @@ mod tests {
         assert_eq!(changing.open("purpose", b"sid", &sealed[..5]), None);
         sealed[NONCE_LEN] ^= 1;
         assert_eq!(changing.open("purpose", b"sid", &sealed), None);
+    }
+
+    /// The expected bytes are from Python's `hashlib.pbkdf2_hmac` and `hmac`.
+    #[test]
+    fn keys_derive_from_the_stretched_secret() {
+        assert_eq!(
+            Secrets::from("old").relays().current[..8],
+            [43, 102, 104, 155, 182, 143, 15, 146]
+        );
     }
 }

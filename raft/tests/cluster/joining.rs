@@ -338,3 +338,33 @@ async fn mutual_tls_admits_only_trusted_certificates() {
         cluster.kill(4);
     }
 }
+
+#[tokio::test]
+async fn certificate_of_the_same_authority_needs_the_name_of_the_cluster() {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key"));
+    let authority = authority.expect("signed");
+    let issue = |name: &str| {
+        let key = KeyPair::generate().expect("a key");
+        let params = CertificateParams::new([name.to_owned()]).expect("a name");
+        Tls {
+            authority: authority.pem(),
+            certificate: params.signed_by(&key, &authority).expect("signed").pem(),
+            key: key.serialize_pem(),
+            name: "flotilla".to_owned(),
+        }
+    };
+    let mut cluster = Cluster::new(|_| {});
+    cluster.tls = issue("flotilla");
+    cluster.grow(2).await;
+    cluster.tls = issue("printer");
+    cluster.start(3).await;
+    let joined = cluster.nodes[&3]
+        .join(&[cluster.nodes[&1].address.clone()])
+        .await;
+    let error = joined.expect_err("refused").to_string();
+    assert!(error.contains("cluster.tls.domain"), "{error}");
+    assert_eq!(cluster.nodes[&1].group.status().members.len(), 2);
+}

@@ -50,6 +50,7 @@ impl Refusal {
 #[derive(Clone, Debug)]
 pub struct ConnectionLimiter {
     limits: Arc<ConnectionLimits>,
+    idle_max: usize,
     /// Connection counts and eviction queue, shared by the port and its connections. Locked briefly
     /// when a connection or request starts or ends.
     state: Arc<Mutex<State>>,
@@ -84,8 +85,16 @@ impl ConnectionLimiter {
     pub fn new(limits: ConnectionLimits) -> Self {
         Self {
             limits: Arc::new(limits),
+            idle_max: usize::MAX,
             state: Arc::default(),
         }
+    }
+
+    /// Also evicts the longest idle connection if a new one would make more than `count` idle.
+    #[must_use]
+    pub const fn with_idle_max(mut self, count: usize) -> Self {
+        self.idle_max = count;
+        self
     }
 
     /// Acquires a permit for a new connection, which starts as idle.
@@ -104,7 +113,7 @@ impl ConnectionLimiter {
                 state.evict(oldest);
             }
         }
-        if state.open >= self.limits.connections {
+        if state.open >= self.limits.connections || state.idle.len() >= self.idle_max {
             let oldest = state.idle.keys().next().copied();
             let may_evict = state.open < self.limits.connections + EVICTING_MAX;
             let oldest = oldest.filter(|_| may_evict).ok_or(Refusal::Full)?;
@@ -336,5 +345,18 @@ mod tests {
         assert_eq!(held.len(), 1 + EVICTING_MAX);
         held.clear();
         assert_eq!(limiter.open(), 0);
+    }
+
+    #[test]
+    fn limit_of_idle_connections_does_not_count_active_ones() {
+        let limiter = limiter(100, 0).with_idle_max(2);
+        let open = || acquire(&limiter, "10.0.0.1").expect("free");
+        let active: Vec<_> = (0..50)
+            .map(|_| open())
+            .inspect(Permit::mark_active)
+            .collect();
+        let idle = [open(), open(), open()];
+        assert_eq!(idle.each_ref().map(is_evicted), [true, false, false]);
+        assert!(!active.iter().any(is_evicted));
     }
 }

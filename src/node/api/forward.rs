@@ -30,7 +30,7 @@ use crate::mesh::Mesh;
 use crate::mesh::proto::TunnelChunk;
 use crate::mesh::proto::forwarding_client::ForwardingClient;
 use crate::mesh::proto::forwarding_server;
-use crate::mesh::tunnel::{STREAM_QUEUE, byte_stream};
+use crate::mesh::tunnel::{CLIENT_WINDOW, STREAM_QUEUE, byte_stream};
 
 /// Timeout for opening a stream to a node. After it, the next node gets the client.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -110,7 +110,12 @@ impl Forwarding {
         let mut client = ForwardingClient::new(self.mesh.channels().get(&address, Lane::Clients)?);
         let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
         let opening = timeout(OPEN_TIMEOUT, client.http(ReceiverStream::new(outgoing)));
-        let stream = byte_stream(opening.await??.into_inner(), chunks, |chunk| chunk);
+        let stream = byte_stream(
+            opening.await??.into_inner(),
+            chunks,
+            |chunk| chunk,
+            CLIENT_WINDOW,
+        );
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection.with_upgrades());
@@ -172,7 +177,7 @@ impl forwarding_server::Forwarding for Forwarding {
         let (router, clients) = self.router.get().ok_or_else(starting)?.clone();
         let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
         let _context = clients.enter();
-        let stream = byte_stream(request.into_inner(), chunks, Ok);
+        let stream = byte_stream(request.into_inner(), chunks, Ok, CLIENT_WINDOW);
         tokio::spawn(super::serve::serve_forwarded(Box::new(stream), router));
         Ok(tonic::Response::new(ReceiverStream::new(outgoing)))
     }
