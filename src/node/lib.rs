@@ -14,6 +14,7 @@ pub mod budget;
 pub mod clock;
 pub mod control;
 pub mod data_dir;
+pub mod executor;
 pub mod hub;
 pub mod inbox;
 pub mod mesh;

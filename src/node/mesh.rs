@@ -20,6 +20,7 @@ use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
 use queue::{Queue, Queued};
 
+mod call;
 mod claims;
 mod convert;
 pub mod enroll;
@@ -31,6 +32,7 @@ mod service;
 mod ticker;
 pub(crate) mod tunnel;
 
+pub use call::{Replies, Unreachable};
 pub use ping::{LocalHealth, SharedLiveness};
 pub use service::{Claims, MeshService, ServiceConfig, crash};
 pub use ticker::Ticker;

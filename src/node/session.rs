@@ -42,6 +42,7 @@ use tracing::{Instrument as _, debug, error, info, trace, warn};
 use crate::audience::Audience;
 use crate::budget::{self, WriteBudget, WriteRates};
 use crate::clock::{sleep_until, wall_clock_ms};
+use crate::executor::Executor;
 use crate::hub::Hub;
 use crate::peers::{self, SessionKey, Transports};
 use crate::proposal::new_request;
@@ -82,6 +83,8 @@ pub struct Sessions {
     pub takeover: Arc<Takeover>,
     /// Admits and changes viewers.
     pub audience: Audience,
+    /// Changes and reads rooms for the services.
+    pub executor: Executor,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     writes: WriteRates,
@@ -106,11 +109,13 @@ impl Sessions {
         (takeover, audience): (Arc<Takeover>, Audience),
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
+        let remote = Remote {
+            group: group.clone(),
+            mesh: hub.mesh().clone(),
+        };
         Arc::new(Self {
-            remote: Remote {
-                group: group.clone(),
-                mesh: hub.mesh().clone(),
-            },
+            executor: Executor::new(remote.clone(), audience.clone()),
+            remote,
             config,
             group,
             hub,

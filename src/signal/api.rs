@@ -115,9 +115,7 @@ pub enum Call {
     Propose {
         /// The command to propose.
         command: Command,
-        /// A second command to propose, regardless of the first command's result.
-        after: Option<Command>,
-        /// Encodes the response from the first command's result.
+        /// Encodes the response from the command's result.
         answer: Responder,
     },
     /// Performs a linearizable read. [`Query::run`] encodes the response.

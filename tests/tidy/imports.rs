@@ -13,6 +13,7 @@ const NODE: &[&str] = &[
     "control",
     "session",
     "takeover",
+    "executor",
     "audience",
     "regions",
     "hub",

@@ -25,6 +25,7 @@ use tracing::info;
 use self::auth::TokenInterceptor;
 use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
+use crate::audience::Audience;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
 use crate::shard::RelayHealth;
@@ -89,6 +90,8 @@ pub struct AdminContext {
     pub mesh: Mesh,
     /// Knows the numbers of viewers.
     pub hub: Hub,
+    /// Reaches the viewers of all nodes.
+    pub audience: Audience,
     /// Callback that collects the statistics of each shard's media engine.
     pub media: MediaStats,
     /// Queries any node for the ICE candidate pairs that its participants use.

@@ -106,16 +106,17 @@ impl Forwarding {
         request: &mut http::request::Parts,
         body: Body,
     ) -> anyhow::Result<Response> {
-        let address = self.mesh.address(node).context("the node is unknown")?;
-        let mut client = ForwardingClient::new(self.mesh.channels().get(&address, Lane::Clients)?);
         let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
-        let opening = timeout(OPEN_TIMEOUT, client.http(ReceiverStream::new(outgoing)));
-        let stream = byte_stream(
-            opening.await??.into_inner(),
-            chunks,
-            |chunk| chunk,
-            CLIENT_WINDOW,
-        );
+        let open = async |channel| {
+            ForwardingClient::new(channel)
+                .http(ReceiverStream::new(outgoing))
+                .await
+        };
+        let incoming = self
+            .mesh
+            .call(node, Lane::Clients, OPEN_TIMEOUT, open)
+            .await?;
+        let stream = byte_stream(incoming, chunks, |chunk| chunk, CLIENT_WINDOW);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection.with_upgrades());

@@ -18,7 +18,6 @@ use flotilla_signal::api::{
 };
 use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::proto::ParticipantInfo;
 use flotilla_signal::session::CommitError;
 use flotilla_signal::token::Claims;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -28,8 +27,10 @@ use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
 use super::{Shared, bearer, whip};
-use crate::audience::service::{Silent, ViewerList};
-use crate::proposal::{commit_error, new_request};
+use crate::audience::service::ViewerList;
+use crate::executor::Durability;
+use crate::mesh::Unreachable;
+use crate::proposal::new_request;
 use crate::receipt::Pending;
 use crate::telemetry::{known_label, status_label};
 
@@ -148,28 +149,10 @@ async fn answer(
         api::parse(&request, &mut IdSource::new(seed)).map_err(|error| error.with_route(&route))?;
     let id = request_id.unwrap_or_else(new_request);
     let body = match call {
-        Call::Propose {
-            command,
-            after,
-            answer,
-        } => {
-            check_rate(shared, &command)?;
-            let needs_replication = needs_replication(shared, headers)?;
-            // `after` is an optional second command that revokes tokens. Wait for cross-region
-            // replication only after the last command, so that a failed wait cannot skip the
-            // revocation.
-            let mut result =
-                propose(shared, id, command, needs_replication && after.is_none()).await;
-            if let Some(after) = after.filter(|_| !is_unavailable(&result)) {
-                #[cfg(feature = "planted-bugs")]
-                let after = without_revocation(after);
-                let after = propose(shared, second_request_id(id), after, needs_replication).await;
-                // Report the second command's failure, so that the caller retries until both
-                // commands have committed.
-                if is_unavailable(&after) {
-                    result = after;
-                }
-            }
+        Call::Propose { command, answer } => {
+            #[cfg(feature = "planted-bugs")]
+            let command = without_revocation(command);
+            let result = execute(shared, headers, id, command).await?;
             let body = answer.finish(result.as_ref())?;
             let visible = timeout(
                 MOVE_TIMEOUT,
@@ -187,18 +170,16 @@ async fn answer(
         Call::Dispatch(call) => {
             let before = read(shared).await?;
             if let Some(command) = call.command.clone() {
-                check_rate(shared, &command)?;
-                propose(shared, id, command, needs_replication(shared, headers)?)
-                    .await
+                execute(shared, headers, id, command)
+                    .await?
                     .map_err(|error| ApiError::from(&error))?;
             }
             call.finish(&request, &before, &shared.group.state())
         }
         Call::Ingress(call) => {
             if let Some(command) = call.command.clone() {
-                check_rate(shared, &command)?;
-                propose(shared, id, command, needs_replication(shared, headers)?)
-                    .await
+                execute(shared, headers, id, command)
+                    .await?
                     .map_err(|error| ApiError::from(&error))?;
             }
             let url = whip::ingress_url(shared, headers);
@@ -223,7 +204,7 @@ async fn run_query(shared: &Shared, query: &Query) -> Result<Body, ApiError> {
             return Ok(list_participants(shared, query, Arc::clone(room), viewers));
         }
         Some((room, (_, Some(identity)))) if !room.participants.contains_key(identity) => {
-            if let Some(viewer) = find_viewer(shared, room, identity).await? {
+            if let Some(viewer) = shared.sessions.executor.find(room, identity).await? {
                 return Ok(query.write_viewer(&viewer).into());
             }
         }
@@ -252,7 +233,7 @@ fn list_participants(shared: &Shared, query: &Query, room: Arc<Room>, viewers: V
     let parts = Some((logged.chain(viewers), query.list_writer()));
     Body::from_stream(stream::try_unfold(parts, |parts| async {
         let Some((mut parts, mut writer)) = parts else {
-            return Ok::<_, Silent>(None);
+            return Ok::<_, Unreachable>(None);
         };
         Ok(Some(match parts.try_next().await? {
             Some(part) => (writer.write(part), Some((parts, writer))),
@@ -261,21 +242,9 @@ fn list_participants(shared: &Shared, query: &Query, room: Arc<Room>, viewers: V
     }))
 }
 
-async fn find_viewer(
-    shared: &Shared,
-    room: &Room,
-    identity: &Identity,
-) -> Result<Option<ParticipantInfo>, Silent> {
-    let found = shared
-        .sessions
-        .audience
-        .find(room, std::slice::from_ref(identity), Vec::new());
-    Ok(found.await?.pop())
-}
-
-impl From<Silent> for ApiError {
-    fn from(silent: Silent) -> Self {
-        Self::new(Code::Unavailable, silent.to_string())
+impl From<Unreachable> for ApiError {
+    fn from(error: Unreachable) -> Self {
+        Self::new(Code::Unavailable, error.to_string())
     }
 }
 
@@ -332,88 +301,40 @@ fn request_id(headers: &HeaderMap, claims: &Claims, method: &str) -> Option<Requ
     Some(RequestId(u128::from_be_bytes(*id)))
 }
 
-/// Whether the durability header requires the change to be replicated to a second region.
-fn needs_replication(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiError> {
+/// Reads the durability header.
+fn durability(shared: &Shared, headers: &HeaderMap) -> Result<Durability, ApiError> {
     let refuse = |code, why| Err(ApiError::new(code, format!("{DURABILITY}: {why}")));
     match headers.get(DURABILITY) {
-        None => Ok(false),
+        None => Ok(Durability::OneRegion),
         Some(value) if value != "two-regions" => {
             refuse(Code::InvalidArgument, "the only value is two-regions")
         }
         Some(_) if shared.group.state().regions.own.is_none() => {
             refuse(Code::FailedPrecondition, "this cluster has only one region")
         }
-        Some(_) => Ok(true),
+        Some(_) => Ok(Durability::TwoRegions),
     }
-}
-
-/// Derives a second request id, for API calls that propose two Raft commands.
-const fn second_request_id(request: RequestId) -> RequestId {
-    RequestId(request.0 ^ 1)
-}
-
-fn is_unavailable(result: &Result<Reply, CommitError>) -> bool {
-    matches!(result, Err(CommitError::Unavailable(_)))
 }
 
 /// Returns the state after a linearizable read.
 async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
-    let state = shared.sessions.remote.read().await;
+    let state = shared.sessions.executor.read().await;
     state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
 }
 
-pub(super) async fn propose(
+/// Executes a command. The outer error refuses the request, and the inner one is the command's.
+async fn execute(
     shared: &Shared,
+    headers: &HeaderMap,
     request: RequestId,
     command: Command,
-    needs_replication: bool,
-) -> Result<Reply, CommitError> {
-    if let Some(result) = change_viewer(shared, request, &command).await {
-        return result;
-    }
-    match shared.sessions.remote.propose(request, command).await {
-        Ok((_, false)) if needs_replication => Err(CommitError::Unavailable(
-            "the change is made, but no second region has confirmed it".to_owned(),
-        )),
-        Ok((reply, _)) => Ok(reply),
-        Err(error) => Err(commit_error(error)),
-    }
-}
-
-/// Applies a command to the viewer that it names. Returns `None` if the command belongs in the log:
-/// no node has such a viewer, or the command revokes tokens.
-async fn change_viewer(
-    shared: &Shared,
-    request: RequestId,
-    command: &Command,
-) -> Option<Result<Reply, CommitError>> {
-    let revokes = matches!(
-        command,
-        Command::Leave {
-            revoke_before: Some(_),
-            ..
-        }
-    );
-    let (name, identity) = command.participant().filter(|_| !revokes)?;
-    let lacks = |state: &flotilla_model::State| {
-        let room = state.rooms.get(name);
-        room.filter(|room| !room.participants.contains_key(identity))
-            .cloned()
-    };
-    lacks(&shared.group.state())?;
-    // Without a quorum, this node's copy of the audience nodes is the best there is.
-    let state = shared
+) -> Result<Result<Reply, CommitError>, ApiError> {
+    check_rate(shared, &command)?;
+    let result = shared
         .sessions
-        .remote
-        .read()
-        .await
-        .unwrap_or_else(|_| shared.group.state());
-    let room = lacks(&state)?;
-    shared
-        .sessions
-        .audience
-        .change_anywhere(&room, request, command)
-        .await
+        .executor
+        .execute(request, command, durability(shared, headers)?);
+    Ok(result.await.map_err(CommitError::from))
 }
 
 async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {
@@ -461,7 +382,7 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
     if is_viewer {
         let room = state.rooms.get(&rpc.room);
         let viewer = match room {
-            Some(room) => find_viewer(shared, room, &rpc.callee).await?,
+            Some(room) => shared.sessions.executor.find(room, &rpc.callee).await?,
             None => None,
         };
         viewer.ok_or_else(|| ApiError::rejected(&Rejection::ParticipantNotFound))?;

@@ -31,7 +31,8 @@ use tower_http::cors::CorsLayer;
 
 use super::body::BodyError;
 use super::forward::Forwarded;
-use super::{ELECTION_WAIT_MAX, Shared, bearer, discard, rtc, text, twirp};
+use super::{ELECTION_WAIT_MAX, Shared, bearer, discard, rtc, text};
+use crate::executor::Durability;
 use crate::inbox::Message;
 use crate::proposal::new_request;
 
@@ -250,7 +251,11 @@ async fn delete(shared: &Shared, target: Target) -> Result<Response, HttpError> 
         revoke_before: None,
         epoch: None,
     };
-    match twirp::propose(shared, new_request(), leave, false).await {
+    let left = shared
+        .sessions
+        .executor
+        .execute(new_request(), leave, Durability::OneRegion);
+    match left.await.map_err(CommitError::from) {
         Ok(_) => Ok(StatusCode::OK.into_response()),
         Err(CommitError::Rejected(_)) => Err(unknown_session()),
         Err(CommitError::Unavailable(why)) => Err(HttpError::unavailable(why)),

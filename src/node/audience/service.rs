@@ -17,12 +17,12 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
-use thiserror::Error;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::Audience;
 use crate::hub::rooms::Released;
+use crate::mesh::Unreachable;
 use crate::mesh::proto::viewers_client::ViewersClient;
 use crate::mesh::proto::viewers_server::Viewers;
 use crate::mesh::proto::{
@@ -42,32 +42,26 @@ const PART_VIEWERS: usize = 64;
 /// Maximum size of a reply, in bytes: a part whose viewers have the largest possible metadata.
 const REPLY_BYTES_MAX: usize = PART_VIEWERS * (3 << 19);
 
-/// An audience node has not responded, so the answer would be incomplete.
-#[derive(Clone, Copy, Debug, Error)]
-#[error("node {0} serves viewers of this room but does not respond; try again")]
-pub struct Silent(pub NodeId);
-
 /// The viewers of a room, in parts.
-pub type ViewerList = BoxStream<'static, Result<Vec<ParticipantInfo>, Silent>>;
+pub type ViewerList = BoxStream<'static, Result<Vec<ParticipantInfo>, Unreachable>>;
 
 impl Audience {
-    fn client(&self, id: NodeId) -> Option<ViewersClient<PeerChannel>> {
-        let (state, mesh) = (self.group.state(), self.hub.mesh());
-        let node = state
-            .node(id)
-            .filter(|node| !node.state.is_lost() && !mesh.is_unreachable(id))?;
-        let channel = mesh
-            .channels()
-            .get(&node.cluster_address, Lane::Mesh)
-            .ok()?;
-        Some(ViewersClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
+    async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+        rpc: impl FnOnce(ViewersClient<PeerChannel>) -> F,
+    ) -> Result<T, Unreachable> {
+        let rpc =
+            |channel| rpc(ViewersClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX));
+        self.hub.mesh().call(node, Lane::Mesh, timeout, rpc).await
     }
 
     /// Lists all viewers of a room, one node after the other.
     ///
     /// # Errors
     /// Fails at once if a node does not start its list.
-    pub async fn list(&self, room: &Room) -> Result<ViewerList, Silent> {
+    pub async fn list(&self, room: &Room) -> Result<ViewerList, Unreachable> {
         let request = ListViewersRequest {
             room: room.name.0.clone(),
             ..ListViewersRequest::default()
@@ -87,7 +81,7 @@ impl Audience {
         room: &Room,
         identities: &[Identity],
         sids: Vec<String>,
-    ) -> Result<Vec<ParticipantInfo>, Silent> {
+    ) -> Result<Vec<ParticipantInfo>, Unreachable> {
         let wanted = identities.len() + sids.len();
         let request = ListViewersRequest {
             room: room.name.0.clone(),
@@ -118,17 +112,18 @@ impl Audience {
         &self,
         node: NodeId,
         request: ListViewersRequest,
-    ) -> Result<ViewerList, Silent> {
+    ) -> Result<ViewerList, Unreachable> {
         if node == self.node {
             return Ok(self.list_local(request).map(Ok).boxed());
         }
-        let mut client = self.client(node).ok_or(Silent(node))?;
-        let Ok(Ok(parts)) = timeout(LIST_TIMEOUT, client.list(request)).await else {
-            return Err(Silent(node));
-        };
-        let parts = stream::try_unfold(parts.into_inner(), move |mut parts| async move {
+        let parts = self
+            .call(node, LIST_TIMEOUT, |mut client| async move {
+                client.list(request).await
+            })
+            .await?;
+        let parts = stream::try_unfold(parts, move |mut parts| async move {
             let Ok(Ok(part)) = timeout(LIST_TIMEOUT, parts.message()).await else {
-                return Err(Silent(node));
+                return Err(Unreachable(node));
             };
             let decode = |part: ListViewersReply| {
                 let viewers = part.viewers.into_iter();
@@ -208,15 +203,14 @@ impl Audience {
         node: NodeId,
         request: ChangeViewerRequest,
     ) -> Option<Result<Reply, CommitError>> {
-        let call = async {
-            let reply = timeout(CHANGE_TIMEOUT, self.client(node)?.change(request)).await;
-            reply.ok()?.ok()
-        };
-        let silent = || Err(CommitError::Unavailable(Silent(node).to_string()));
-        let Some(reply) = call.await else {
+        let call = self.call(node, CHANGE_TIMEOUT, |mut client| async move {
+            client.change(request).await
+        });
+        let silent = || Err(CommitError::Unavailable(Unreachable(node).to_string()));
+        let Ok(reply) = call.await else {
             return Some(silent());
         };
-        let result = Some(reply.into_inner().result).filter(|result| !result.is_empty())?;
+        let result = Some(reply.result).filter(|result| !result.is_empty())?;
         Some(decode_reply(&result).map_or_else(|_| silent(), |result| Ok(result?)))
     }
 
@@ -233,8 +227,13 @@ impl Audience {
             sid: sid.0.clone(),
             issued_at: issued_at.0,
         };
-        let reply = timeout(RELEASE_TIMEOUT, self.client(node)?.release(request)).await;
-        let reply = reply.ok()?.ok()?.into_inner();
+        if self.group.state().node(node)?.state.is_lost() {
+            return None;
+        }
+        let call = self.call(node, RELEASE_TIMEOUT, |mut client| async move {
+            client.release(request).await
+        });
+        let reply = call.await.ok()?;
         Some(match minicbor::decode(&reply.viewer) {
             Ok(viewer) => Released::Viewer(Arc::new(viewer)),
             Err(_) if reply.is_forgotten => Released::Forgotten,

@@ -142,6 +142,7 @@ pub(super) fn serve_admin(
         group: member.group.clone(),
         mesh: member.mesh.clone(),
         hub: member.hub.clone(),
+        audience: member.audience.clone(),
         paths: member.paths.clone(),
         media: media_stats(shards),
         takeovers: member.takeover.history.clone(),

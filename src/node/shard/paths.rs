@@ -10,20 +10,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_config::TurnConfig;
-use flotilla_model::State;
-use flotilla_model::cluster::Node;
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
-use flotilla_raft::{Group, Lane, PeerChannel};
+use flotilla_raft::{Group, Lane};
 use futures_util::future::join_all;
 use tokio::sync::watch;
-use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use crate::mesh::Mesh;
 use crate::mesh::proto::paths_client::PathsClient;
 use crate::mesh::proto::paths_server::Paths;
 use crate::mesh::proto::{AddressesReply, AddressesRequest, InUseReply, InUseRequest, PathInUse};
+use crate::mesh::{Mesh, Replies};
 use crate::shard::ShardHandle;
 
 /// RPC timeout. Also the interval for polling the cluster's list of nodes.
@@ -73,45 +70,29 @@ impl PathService {
             .ok_or_else(|| Status::unavailable("this node is starting"))
     }
 
-    fn client(&self, node: &Node) -> Option<PathsClient<PeerChannel>> {
-        if node.state.is_lost() || self.mesh.is_unreachable(node.id) {
-            return None;
-        }
-        self.mesh
-            .channels()
-            .get(&node.cluster_address, Lane::Mesh)
-            .ok()
-            .map(PathsClient::new)
-    }
-
-    /// Queries each home for its participants' ICE candidate pairs. Skips nodes that do not
-    /// respond.
-    pub async fn paths_of(
-        &self,
-        state: &State,
-        sids: BTreeMap<NodeId, Vec<String>>,
-    ) -> Vec<PathInUse> {
-        let requests = sids.into_iter().map(async |(home, sids)| {
-            let request = Request::new(InUseRequest { sids });
-            if home == self.node {
-                return self.in_use(request).await.ok();
+    /// Queries each home for the ICE candidate pairs of the participants with these sids.
+    pub async fn paths_of(&self, mut sids: BTreeMap<NodeId, Vec<String>>) -> Replies<InUseReply> {
+        let own = sids.remove(&self.node);
+        let ask = |home, channel| {
+            let sids = sids[&home].clone();
+            async {
+                PathsClient::new(channel)
+                    .in_use(InUseRequest { sids })
+                    .await
             }
-            timeout(RPC_TIMEOUT, self.client(state.node(home)?)?.in_use(request))
-                .await
-                .ok()?
-                .ok()
-        });
-        let replies = join_all(requests).await.into_iter().flatten();
-        replies.flat_map(|reply| reply.into_inner().paths).collect()
-    }
-
-    async fn addresses_of(&self, node: Arc<Node>) -> Option<(Arc<Node>, AddressesReply)> {
-        let reply = timeout(
-            RPC_TIMEOUT,
-            self.client(&node)?.addresses(AddressesRequest {}),
-        )
-        .await;
-        Some((node, reply.ok()?.ok()?.into_inner()))
+        };
+        let homes = sids.keys().copied().collect();
+        let mut replies = self
+            .mesh
+            .call_each(homes, Lane::Mesh, RPC_TIMEOUT, ask)
+            .await;
+        if let Some(sids) = own {
+            match self.in_use(Request::new(InUseRequest { sids })).await {
+                Ok(reply) => replies.answered.push((self.node, reply.into_inner())),
+                Err(_) => replies.unreachable.push(self.node),
+            }
+        }
+        replies
     }
 
     /// Keeps `addresses` in sync with all nodes' media addresses, until the task is dropped.
@@ -122,7 +103,7 @@ impl PathService {
         addresses: watch::Sender<MediaAddresses>,
     ) -> anyhow::Result<()> {
         let (own, shards) = self.media()?;
-        let mut known: BTreeMap<NodeId, (Arc<Node>, AddressesReply)> = BTreeMap::new();
+        let mut known: BTreeMap<NodeId, (BootId, AddressesReply)> = BTreeMap::new();
         let mut ticker = aligned_interval(RPC_TIMEOUT);
         loop {
             let state = group.state();
@@ -150,20 +131,32 @@ impl PathService {
                 }
             }
             addresses.send_replace(all);
-            let mut requests = Vec::new();
-            for node in state.all_nodes().filter(|node| node.id != self.node) {
-                if known
-                    .get(&node.id)
-                    .is_none_or(|(cached, _)| cached.boot != node.boot)
-                {
-                    requests.push(self.addresses_of(node.clone()));
-                }
-            }
-            let replies: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
-            if replies.is_empty() {
+            let unknown: BTreeMap<_, _> = state
+                .all_nodes()
+                .filter(|node| node.id != self.node && !node.state.is_lost())
+                .filter(|node| {
+                    known
+                        .get(&node.id)
+                        .is_none_or(|(boot, _)| *boot != node.boot)
+                })
+                .map(|node| (node.id, node.boot))
+                .collect();
+            let ask = |_, channel| async {
+                PathsClient::new(channel)
+                    .addresses(AddressesRequest {})
+                    .await
+            };
+            let nodes = unknown.keys().copied().collect();
+            let replies = self
+                .mesh
+                .call_each(nodes, Lane::Mesh, RPC_TIMEOUT, ask)
+                .await;
+            if replies.answered.is_empty() {
                 ticker.tick().await;
             }
-            known.extend(replies.into_iter().map(|one| (one.0.id, one)));
+            for (node, reply) in replies.answered {
+                known.insert(node, (unknown[&node], reply));
+            }
         }
     }
 }

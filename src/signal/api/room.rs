@@ -145,7 +145,6 @@ impl ApiRequest<'_> {
         let format = self.format;
         Call::Propose {
             command,
-            after: None,
             answer: Responder {
                 format,
                 region: self.config.region.clone(),
@@ -287,24 +286,15 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
         Ok(millis @ 100_000_000_000..) => Some(millis.min(request.now.0) / 1000),
         Ok(seconds) => Some(seconds),
     };
-    let leave = |revoke_before| Command::Leave {
-        room: room.clone(),
-        identity: identity.clone(),
+    let leave = Command::Leave {
+        room,
+        identity,
         sid: None,
         reason: LeaveReason::ParticipantRemoved,
-        revoke_before,
+        revoke_before: seconds.map(|seconds| UnixMillis(seconds.saturating_mul(1000))),
         epoch: None,
     };
-    let format = request.format;
-    Ok(Call::Propose {
-        command: leave(None),
-        after: seconds.map(|seconds| leave(Some(UnixMillis(seconds.saturating_mul(1000))))),
-        answer: Responder {
-            format,
-            region: request.config.region.clone(),
-            kind: ResponseKind::RemoveParticipant,
-        },
-    })
+    Ok(request.propose(leave, ResponseKind::RemoveParticipant))
 }
 
 pub(super) fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, ApiError> {

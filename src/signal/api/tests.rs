@@ -62,15 +62,8 @@ fn run(
         applied.result.map_err(CommitError::Rejected)
     };
     let bytes = match call(method, &body)? {
-        Call::Propose {
-            command,
-            after,
-            answer,
-        } => {
+        Call::Propose { command, answer } => {
             let result = apply(world, command);
-            if let Some(after) = after {
-                let _ = apply(world, after);
-            }
             answer.finish(result.as_ref())?
         }
         Call::Read(query) => query.run(&world.state)?,
@@ -156,7 +149,7 @@ fn room_service_lists_updates_mutes_and_removes_participants() {
     assert!(world.room().participants.is_empty());
     assert!(world.state.revocations.is_empty());
     let revoke = json!({"room": "room", "identity": "alice", "revokeTokenTs": WALL.0 / 1000});
-    run(&mut world, "RemoveParticipant", revoke).expect_err("absent, but revoked");
+    run(&mut world, "RemoveParticipant", revoke).expect("the log revokes for an absent identity");
     let (room, alice) = (RoomName::from("room"), Identity::from("alice"));
     assert!(
         world
@@ -164,7 +157,8 @@ fn room_service_lists_updates_mutes_and_removes_participants() {
             .is_revoked(&room, [&alice], UnixMillis(WALL.0 - 1000))
     );
     let in_millis = json!({"room": "room", "identity": "alice", "revokeTokenTs": WALL.0});
-    run(&mut world, "RemoveParticipant", in_millis).expect_err("absent, but revoked");
+    run(&mut world, "RemoveParticipant", in_millis)
+        .expect("the log revokes for an absent identity");
     assert!(!world.state.is_revoked(&room, [&alice], WALL));
     let gone = run(&mut world, "RemoveParticipant", target).expect_err("gone");
     assert_eq!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_control::drain;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{Identity, NodeId, RequestId, RoomName, UnixMillis};
+use flotilla_model::id::{Identity, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::{Member, Position, ProposeError, Status as GroupView};
 use tonic::Status;
@@ -14,6 +14,8 @@ use tracing::info;
 use super::read::log_id;
 use super::service::{AdminService, required};
 use super::{error, proto};
+use crate::executor::{Durability, ExecuteError, Executor};
+use crate::proposal::new_request;
 use crate::regions::Remote;
 
 /// Timeout for building a Raft snapshot.
@@ -145,8 +147,7 @@ impl AdminService {
     }
 
     async fn set_state(&self, node: NodeId, state: NodeState) -> Result<(), Status> {
-        let changed = self.propose(Command::SetNodeState { node, state }).await;
-        changed.map_err(|error| error::of_proposal(&error))?;
+        self.execute(Command::SetNodeState { node, state }).await?;
         Ok(())
     }
 
@@ -172,10 +173,10 @@ impl AdminService {
             let removed = group.remove_node(node).await;
             removed.map_err(|error| error::of_change(&error))?;
         }
-        let was_registered = match self.propose(Command::RemoveNode { node }).await {
+        let was_registered = match self.execute(Command::RemoveNode { node }).await {
             Ok(_) => true,
-            Err(ProposeError::Rejected(Rejection::NodeNotFound)) => false,
-            Err(error) => return Err(error::of_proposal(&error)),
+            Err(ExecuteError::Proposal(ProposeError::Rejected(Rejection::NodeNotFound))) => false,
+            Err(error) => return Err(error.into()),
         };
         if !was_member && !was_registered {
             return Err(Status::not_found(format!("node {node} does not exist")));
@@ -193,10 +194,9 @@ impl AdminService {
         request: proto::CloseRoomRequest,
     ) -> Result<proto::CloseRoomResponse, Status> {
         let room = RoomName::from(required("room", &request.room)?);
-        let closed = self
-            .propose(Command::DeleteRoom { room: room.clone() })
-            .await;
-        let reply = closed.map_err(|error| error::of_proposal(&error))?;
+        let reply = self
+            .execute(Command::DeleteRoom { room: room.clone() })
+            .await?;
         info!(%room, "room closed by an operator");
         Ok(proto::CloseRoomResponse {
             position: self.position_now(),
@@ -218,12 +218,17 @@ impl AdminService {
             revoke_before: request.revoke_tokens.then(|| self.next_second()),
             epoch: None,
         };
-        let removed = self.propose(leave).await;
-        let reply = removed.map_err(|error| error::of_proposal(&error))?;
+        let room_version = match self.execute(leave).await {
+            Err(error) if error.is_not_found() && request.revoke_tokens => {
+                let state = self.context.group.state();
+                state.rooms.get(&room).map_or(0, |room| room.version.0)
+            }
+            removed => removed?.version.0,
+        };
         info!(%room, "participant removed by an operator");
         Ok(proto::RemoveParticipantResponse {
             position: self.position_now(),
-            room_version: reply.version.0,
+            room_version,
         })
     }
 
@@ -240,9 +245,11 @@ impl AdminService {
         }
     }
 
-    pub(super) async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
-        let request = RequestId(rand::random());
-        Ok(self.remote().propose(request, command).await?.0)
+    pub(super) async fn execute(&self, command: Command) -> Result<Reply, ExecuteError> {
+        let executor = Executor::new(self.remote(), self.context.audience.clone());
+        executor
+            .execute(new_request(), command, Durability::OneRegion)
+            .await
     }
 }
 

@@ -4,6 +4,17 @@ use flotilla_model::command::Rejection;
 use flotilla_raft::{ChangeError, FeedError, Lagged, ProposeError, ReadError};
 use tonic::{Code, Status};
 
+use crate::executor::ExecuteError;
+
+impl From<ExecuteError> for Status {
+    fn from(error: ExecuteError) -> Self {
+        match error {
+            ExecuteError::Proposal(error) => of_proposal(&error),
+            ExecuteError::Unconfirmed(text) => Self::unavailable(text),
+        }
+    }
+}
+
 pub(super) fn of_proposal(error: &ProposeError) -> Status {
     let code = match error {
         ProposeError::Rejected(rejection) => of_rejection(rejection),

@@ -73,8 +73,15 @@ impl Port {
             Channels::new(Tls::from_secrets("secret", &[])),
             metrics.clone(),
         );
+        let hub = crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics.clone());
         let context = AdminContext {
-            hub: crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics),
+            audience: crate::audience::Audience::new(
+                NodeId(1),
+                group.clone(),
+                hub.clone(),
+                metrics,
+            ),
+            hub,
             is_starting: Default::default(),
             backup_source: Default::default(),
             relay_health: Default::default(),

@@ -123,9 +123,13 @@ impl AdminService {
                 .or_default()
                 .push(one.sid.clone());
         }
-        for PathInUse { sid, kind, address } in
-            self.context.paths.paths_of(&applied.state, sids).await
-        {
+        sids.remove(&flotilla_model::participant::FORWARDED_HOME);
+        let replies = self.context.paths.paths_of(sids).await;
+        let paths = replies
+            .answered
+            .into_iter()
+            .flat_map(|(_, reply)| reply.paths);
+        for PathInUse { sid, kind, address } in paths {
             if let Some(owner) = participants.iter_mut().find(|one| one.sid == sid) {
                 owner.paths.push(proto::MediaPath { kind, address });
             }
@@ -135,6 +139,7 @@ impl AdminService {
             room_version: room.version.0,
             participants,
             next_page_token,
+            unreachable_nodes: replies.unreachable.iter().map(|node| node.0).collect(),
         })
     }
 

@@ -7,7 +7,7 @@ use tonic::Status;
 use tracing::info;
 
 use super::service::{AdminService, required};
-use super::{error, proto};
+use super::proto;
 
 impl AdminService {
     pub(super) async fn regions(
@@ -85,9 +85,7 @@ impl AdminService {
             term,
             status,
         };
-        self.propose(command.into())
-            .await
-            .map_err(|error| error::of_proposal(&error))?;
+        self.execute(command.into()).await?;
         info!(%region, status = status.name(), "an operator changed a region's status");
         Ok(proto::SetRegionStatusResponse {
             position: self.position_now(),

@@ -11,7 +11,7 @@ use url::Url;
 
 use super::page::Pager;
 use super::service::AdminService;
-use super::{error, proto};
+use super::proto;
 
 /// Maximum number of events that one log entry resends.
 const BATCH_MAX: usize = 1000;
@@ -70,9 +70,7 @@ impl AdminService {
         numbers.sort_by_key(|number| events[number].1.at);
         for batch in numbers.chunks(BATCH_MAX) {
             let command = Command::Webhook(WebhookCommand::Resend(batch.to_vec()));
-            self.propose(command)
-                .await
-                .map_err(|error| error::of_proposal(&error))?;
+            self.execute(command).await?;
         }
         let state = self.context.group.state();
         let left = state

@@ -1,0 +1,198 @@
+//! The one way in which a service changes or reads a room.
+//!
+//! The server API, WHIP and the admin service call [`Executor`]. It takes a command to the viewer's
+//! node, to the participant's region, or to this region's log.
+
+use std::sync::Arc;
+
+use flotilla_model::State;
+use flotilla_model::command::{Command, Rejection, Reply};
+use flotilla_model::id::{Identity, RequestId};
+use flotilla_model::room::Room;
+use flotilla_raft::{ProposeError, ReadError};
+use flotilla_signal::proto::ParticipantInfo;
+use flotilla_signal::session::CommitError;
+use thiserror::Error;
+
+use crate::audience::Audience;
+use crate::mesh::Unreachable;
+use crate::proposal::commit_error;
+use crate::regions::Remote;
+
+/// Where a change must be stored before its caller gets the reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Durability {
+    /// On a majority of one region's voters.
+    OneRegion,
+    /// Also in a second region.
+    TwoRegions,
+}
+
+/// Why a command has not taken effect, or may not have.
+#[derive(Debug, Error)]
+pub enum ExecuteError {
+    /// The command was rejected, or the log did not confirm it.
+    #[error(transparent)]
+    Proposal(#[from] ProposeError),
+    /// An audience node or a second region has not confirmed the command.
+    #[error("{0}")]
+    Unconfirmed(String),
+}
+
+impl ExecuteError {
+    /// Whether the command's room or participant does not exist.
+    #[must_use]
+    pub const fn is_not_found(&self) -> bool {
+        matches!(
+            self,
+            Self::Proposal(ProposeError::Rejected(
+                Rejection::RoomNotFound | Rejection::ParticipantNotFound
+            ))
+        )
+    }
+}
+
+impl From<CommitError> for ExecuteError {
+    fn from(error: CommitError) -> Self {
+        match error {
+            CommitError::Rejected(rejection) => Self::Proposal(rejection.into()),
+            CommitError::Unavailable(text) => Self::Unconfirmed(text),
+        }
+    }
+}
+
+impl From<ExecuteError> for CommitError {
+    fn from(error: ExecuteError) -> Self {
+        match error {
+            ExecuteError::Proposal(error) => commit_error(error),
+            ExecuteError::Unconfirmed(text) => Self::Unavailable(text),
+        }
+    }
+}
+
+/// Executes commands wherever their subject is. Cheap to clone.
+#[derive(Clone)]
+pub struct Executor {
+    remote: Remote,
+    audience: Audience,
+}
+
+impl Executor {
+    /// Creates a node's executor.
+    #[must_use]
+    pub const fn new(remote: Remote, audience: Audience) -> Self {
+        Self { remote, audience }
+    }
+
+    /// Returns the state after a linearizable read, with the changes of the reachable regions.
+    ///
+    /// # Errors
+    /// The region has no quorum.
+    pub async fn read(&self) -> Result<Arc<State>, ReadError> {
+        self.remote.read().await
+    }
+
+    /// Asks the audience nodes of `room` for the viewer with this identity.
+    ///
+    /// # Errors
+    /// No node has reported the viewer, and one has not answered.
+    pub async fn find(
+        &self,
+        room: &Room,
+        identity: &Identity,
+    ) -> Result<Option<ParticipantInfo>, Unreachable> {
+        let identities = std::slice::from_ref(identity);
+        Ok(self
+            .audience
+            .find(room, identities, Vec::new())
+            .await?
+            .pop())
+    }
+
+    /// Executes `command`. The log applies a repeated `request` once.
+    ///
+    /// # Errors
+    /// See [`ExecuteError`]. The removal of an absent participant fails, but still revokes its tokens.
+    pub async fn execute(
+        &self,
+        request: RequestId,
+        command: Command,
+        durability: Durability,
+    ) -> Result<Reply, ExecuteError> {
+        if !matches!(command, Command::Leave { sid: None, .. }) {
+            return self.change(request, command, durability).await;
+        }
+        // A caller that gives up must not interrupt a removal between its steps.
+        let removal = tokio::spawn(self.clone().remove(request, command, durability));
+        removal
+            .await
+            .unwrap_or_else(|error| Err(ExecuteError::Unconfirmed(error.to_string())))
+    }
+
+    /// Ends an identity's session, and then commits what must hold even if no node has found it.
+    async fn remove(
+        self,
+        request: RequestId,
+        leave: Command,
+        durability: Durability,
+    ) -> Result<Reply, ExecuteError> {
+        let mut end = leave.clone();
+        if let Command::Leave { revoke_before, .. } = &mut end {
+            *revoke_before = None;
+        }
+        let revokes = end != leave;
+        let ended = self.change(request, end, durability).await;
+        if matches!(&ended, Err(error @ ExecuteError::Proposal(_)) if !error.is_not_found()) {
+            return ended;
+        }
+        if revokes {
+            self.propose(RequestId(request.0 ^ 1), leave, durability)
+                .await?;
+        }
+        ended
+    }
+
+    async fn change(
+        &self,
+        request: RequestId,
+        command: Command,
+        durability: Durability,
+    ) -> Result<Reply, ExecuteError> {
+        match self.change_viewer(request, &command).await {
+            Some(result) => Ok(result?),
+            None => self.propose(request, command, durability).await,
+        }
+    }
+
+    /// Applies a command to the viewer that it names. Returns `None` if no node has such a viewer.
+    async fn change_viewer(
+        &self,
+        request: RequestId,
+        command: &Command,
+    ) -> Option<Result<Reply, CommitError>> {
+        let (name, identity) = command.participant()?;
+        let group = &self.remote.group;
+        let is_logged = |room: &Arc<Room>| room.participants.contains_key(identity);
+        if group.state().rooms.get(name).is_none_or(is_logged) {
+            return None;
+        }
+        // Without a quorum, this node's copy of the audience nodes is the best there is.
+        let state = self.read().await.unwrap_or_else(|_| group.state());
+        let room = state.rooms.get(name).filter(|room| !is_logged(room))?;
+        self.audience.change_anywhere(room, request, command).await
+    }
+
+    async fn propose(
+        &self,
+        request: RequestId,
+        command: Command,
+        durability: Durability,
+    ) -> Result<Reply, ExecuteError> {
+        let (reply, is_in_two_regions) = self.remote.propose(request, command).await?;
+        if durability == Durability::TwoRegions && !is_in_two_regions {
+            let text = "the change is made, but no second region has confirmed it";
+            return Err(ExecuteError::Unconfirmed(text.to_owned()));
+        }
+        Ok(reply)
+    }
+}
