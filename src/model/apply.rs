@@ -220,6 +220,17 @@ impl State {
         self.version_for(&Command::Noop) >= 13
     }
 
+    /// Whether all nodes of all regions read this encoding version. An older command may set a newer
+    /// field only then.
+    fn all_read(&self, version: u8) -> bool {
+        self.all_nodes().all(|node| node.formats.log >= version)
+    }
+
+    /// Returns the value of [`Participant::access_changed_at`] for a change by this command.
+    fn access_change(&self, context: &Context<'_>) -> Option<UnixMillis> {
+        self.all_read(15).then_some(context.at)
+    }
+
     /// Whether a token for `room`, issued at `issued_at`, is revoked for one of `identities`.
     #[must_use]
     pub fn is_revoked<'a>(
@@ -393,6 +404,11 @@ impl State {
                 viewer,
                 logged_max,
             } => self.promote(context, room, viewer, *logged_max),
+            Command::RemoveViewer {
+                room,
+                identity,
+                joined_until,
+            } => self.remove_viewer(context, room, identity, *joined_until),
             Command::Rehome { moves } => self.rehome(context, moves),
             Command::Expire => Ok(self.expire(context)),
             Command::Noop => Ok(done(Version(0))),

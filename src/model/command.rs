@@ -559,6 +559,20 @@ pub enum Command {
     /// Creates, changes or deletes an ingress.
     #[cbor(n(34), tag(14))]
     Ingress(#[cbor(n(0), tag(14))] Box<IngressCommand>),
+    /// Records a viewer's removal, so that it holds if the viewer's node is silent or dies later. Also
+    /// removes the identity's publish-only participants.
+    #[cbor(n(35), tag(15))]
+    RemoveViewer {
+        /// The viewer's room.
+        #[cbor(n(0), tag(15))]
+        room: RoomName,
+        /// The viewer's identity.
+        #[cbor(n(1), tag(15))]
+        identity: Identity,
+        /// The removal applies to sessions that joined at or before this time.
+        #[cbor(n(2), tag(15))]
+        joined_until: UnixMillis,
+    },
 }
 
 impl From<AgentCommand> for Command {

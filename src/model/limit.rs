@@ -63,6 +63,8 @@ pub const ACTIVATION_MS: u64 = 60_000;
 /// How long a token revocation is stored. A token that outlives its revocation becomes valid again,
 /// but 30 days far exceeds usual token lifetimes.
 pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+/// How long a viewer's removal is kept, in milliseconds: the lifetime of the token with which it resumes.
+pub const VIEWER_REMOVAL_MS: u64 = 10 * 60 * 1000;
 
 /// Maximum number of regions. Each region imports from all others.
 pub const REGIONS_MAX: usize = 32;

@@ -236,6 +236,9 @@ pub struct Settings {
     /// The room's playout delay. A change applies from the next SDP change of the track on.
     #[n(8)]
     pub playout_delay: Option<PlayoutDelay>,
+    /// The subscriber gets no video that reached the publisher's node before this time.
+    #[cbor(skip)]
+    pub not_before: Option<std::time::Instant>,
 }
 
 impl Default for Settings {
@@ -250,6 +253,7 @@ impl Default for Settings {
             never_pauses: false,
             backup_quality: None,
             playout_delay: None,
+            not_before: None,
         }
     }
 }

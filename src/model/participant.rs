@@ -190,6 +190,10 @@ pub struct Participant {
     /// `OWNER#NAME`. The owner's removal and revocations apply to this participant too.
     #[cbor(n(29), tag(12))]
     pub owner: Option<Identity>,
+    /// When the participant last gained `can_subscribe`, changed who may receive its tracks, or was
+    /// forwarded. No subscription by it or to it starts with older video.
+    #[cbor(n(30), tag(15))]
+    pub access_changed_at: Option<UnixMillis>,
 }
 
 /// The region that serves a participant, and the reconnection state of its client.
@@ -270,11 +274,11 @@ impl Participant {
         !self.tracks.is_empty() || !self.data_tracks.is_empty()
     }
 
-    /// Whether the audience sees the participant: it may publish, has a track or is no ordinary
-    /// client.
+    /// Whether the audience sees the participant: it may publish or is no ordinary client. Only
+    /// its token and the server API decide that.
     #[must_use]
     pub fn is_on_stage(&self) -> bool {
-        self.kind != KIND_STANDARD || self.permission.is_for_stage() || self.has_tracks()
+        self.kind != KIND_STANDARD || self.permission.is_for_stage()
     }
 
     /// Whether the participant records the room, according to its kind or its permission.

@@ -95,4 +95,8 @@ pub struct Revocation {
     /// When the revocation is dropped.
     #[n(1)]
     pub until: UnixMillis,
+    /// Viewers that joined at or before this time were removed, and may not resume. Their tokens can
+    /// still join.
+    #[cbor(n(2), tag(15))]
+    pub viewers_until: Option<UnixMillis>,
 }

@@ -5,8 +5,9 @@
 //! `docs/audience.md`.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use flotilla_control::liveness::lease::Lease;
 use flotilla_model::command::{Command, Join, Rejection, Reply};
 use flotilla_model::id::{NodeId, ParticipantSid, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
@@ -16,12 +17,12 @@ use flotilla_raft::interval::aligned_interval;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::session::{CommitError, viewer_of_token};
 use flotilla_signal::token::ViewerClaim;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tracing::{debug, info};
 
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::hub::Hub;
-use crate::hub::rooms::{Refusal, Released};
+use crate::hub::rooms::{Refusal, Released, Seat};
 use crate::proposal::{commit_error, new_request};
 use crate::telemetry::Metrics;
 
@@ -31,9 +32,14 @@ pub mod service;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the node checks for rooms without local viewers.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of logged participants up to which a change of name, metadata or attributes promotes a
-/// viewer.
-const PROMOTED_BY_UPDATE_MAX: u32 = 1000;
+/// Number of logged participants from which only a grant, a move or a forward promotes a viewer.
+const PROMOTED_MAX: u32 = 1000;
+/// Timeout for confirming a majority. It is longer than an election, and shorter than the native SDKs'
+/// 5 s resume timeout.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of joins to full rooms for which other nodes are asked at once. Further ones are
+/// refused.
+const SEARCHES_MAX: usize = 64;
 
 /// A node's access to viewers. Cheap to clone.
 #[derive(Clone)]
@@ -45,6 +51,7 @@ pub struct Audience {
     /// Held while this node enters or leaves a room's audience nodes, so that a flash crowd causes
     /// one proposal.
     membership: Arc<Mutex<()>>,
+    searches: Arc<Semaphore>,
 }
 
 impl Audience {
@@ -57,12 +64,80 @@ impl Audience {
             hub,
             metrics,
             membership: Arc::default(),
+            searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
         }
+    }
+
+    /// Finds the seat for a join, counting the viewers of all nodes.
+    ///
+    /// # Errors
+    /// The room is full, and no node has a viewer that the join would replace.
+    pub async fn find_seat(&self, join: &Join) -> Result<Seat, Rejection> {
+        if !self.hub.with_rooms(|rooms, _| rooms.is_full_for(join)) {
+            return Ok(Seat::Free);
+        }
+        if let Ok(_permit) = self.searches.try_acquire()
+            && let Some(room) = self.group.state().rooms.get(&join.room)
+            && let Ok(found) = self
+                .find(room, std::slice::from_ref(&join.identity), Vec::new())
+                .await
+            && !found.is_empty()
+        {
+            return Ok(Seat::Replaced);
+        }
+        Err(Rejection::RoomFull)
+    }
+
+    /// Frees the seat of a lost node's viewer that joins again, because its SDK cannot resume.
+    pub fn handle_rejoin(&self, connect: &Connect) {
+        let claims = &connect.claims;
+        let Some((claim, video)) = claims.viewer.as_ref().zip(claims.video.as_ref()) else {
+            return;
+        };
+        let former = NodeId(claim.node);
+        let is_silent = self.hub.mesh().is_unreachable(former);
+        self.hub.with_rooms(|rooms, now| {
+            if is_silent || rooms.was_reset(former, UnixMillis(claim.issued_at_ms)) {
+                rooms.claim_seat(
+                    now.instant,
+                    &video.room.as_str().into(),
+                    &claims.identity().into(),
+                    former,
+                );
+            }
+        });
+    }
+
+    /// Waits until the hub knows every acknowledged removal and revocation, and this node holds its
+    /// `lease`. A viewer writes nothing to the log, so call this before its join or resume.
+    ///
+    /// # Errors
+    /// This node reaches no majority.
+    pub async fn confirm_majority(&self, lease: &Lease) -> Result<(), CommitError> {
+        let confirm = async {
+            let revision = self.group.read().await.ok()?.revision;
+            let is_current = || {
+                lease.holds(Instant::now())
+                    && self.hub.with_rooms(|rooms, _| rooms.revision() >= revision)
+            };
+            wait_until(MAJORITY_TIMEOUT, is_current).await.then_some(())
+        };
+        let confirmed = tokio::time::timeout(MAJORITY_TIMEOUT, confirm).await;
+        let text = "this node reaches no majority of its region; try another node";
+        confirmed
+            .ok()
+            .flatten()
+            .ok_or_else(|| CommitError::Unavailable(text.to_owned()))
     }
 
     /// Admits a registered session as a viewer on `shard`. Returns `None` if the join belongs in the
     /// log after all, because the room has closed or the log has its identity.
-    pub async fn admit(&self, join: &Join, shard: u16) -> Option<Result<Reply, CommitError>> {
+    pub async fn admit(
+        &self,
+        join: &Join,
+        shard: u16,
+        seat: Seat,
+    ) -> Option<Result<Reply, CommitError>> {
         match self.enter(&join.room).await {
             Err(CommitError::Rejected(Rejection::RoomNotFound)) => return None,
             Err(error) => return Some(Err(error)),
@@ -70,7 +145,7 @@ impl Audience {
         }
         match self
             .hub
-            .with_rooms(|rooms, now| rooms.admit_viewer(now, join, shard))
+            .with_rooms(|rooms, now| rooms.admit_viewer(now, join, shard, seat))
         {
             Ok(reply) => Some(Ok(reply)),
             Err(Refusal::Rejected(rejection)) => Some(Err(rejection.into())),
@@ -160,10 +235,16 @@ impl Audience {
         if let Some(viewer) = self.local(room, sid) {
             let is_promoted = match command.promotion(&viewer) {
                 Promotion::None => Ok(false),
-                Promotion::IfSpace => {
-                    self.promote(room, &viewer, Some(PROMOTED_BY_UPDATE_MAX))
-                        .await
-                }
+                Promotion::IfSpace => self.promote(room, &viewer, Some(PROMOTED_MAX)).await,
+                Promotion::Requested => match self.promote(room, &viewer, Some(PROMOTED_MAX)).await
+                {
+                    Ok(false) => {
+                        let text =
+                            "this room is too large for a viewer's data tracks and data blobs";
+                        Err(Rejection::LimitExceeded(text.to_owned()).into())
+                    }
+                    result => result,
+                },
                 Promotion::Required => self.promote(room, &viewer, None).await,
             };
             match is_promoted {
@@ -236,8 +317,12 @@ impl Audience {
         connect: &Connect,
         claim: &ViewerClaim,
         age_max: Duration,
+        lease: &Lease,
     ) -> Option<Participant> {
-        let found = self.find_resuming(room, connect, claim, age_max).await;
+        let found = match self.confirm_majority(lease).await {
+            Ok(()) => self.find_resuming(room, connect, claim, age_max).await,
+            Err(_) => Err("unavailable"),
+        };
         let outcome = found
             .as_ref()
             .map_or_else(|cause| *cause, |(_, source)| source);
@@ -286,6 +371,11 @@ impl Audience {
             self.hub
                 .with_rooms(|rooms, now| rooms.is_token_stale(now, former, issued_at))
         };
+        let claim_seat = || {
+            self.hub.with_rooms(|rooms, now| {
+                rooms.claim_seat(now.instant, room, &of_token.identity, former)
+            })
+        };
         match released {
             Some(Released::Viewer(viewer)) if viewer.identity == of_token.identity => {
                 let home = self.node;
@@ -299,6 +389,7 @@ impl Audience {
             }
             Some(Released::Viewer(_) | Released::Left) => Err("has_left"),
             _ if age > age_max || is_stale() => Err("stale_token"),
+            _ if !claim_seat() => Err("room_full"),
             Some(Released::Forgotten) | None => Ok((of_token, "from_token")),
         }
     }

@@ -6,12 +6,13 @@
 use std::sync::Arc;
 
 use flotilla_model::State;
-use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{Identity, RequestId};
+use flotilla_model::command::{Command, Outcome, Rejection, Reply};
+use flotilla_model::id::{Identity, RequestId, UnixMillis};
 use flotilla_model::room::Room;
 use flotilla_raft::{ProposeError, ReadError};
 use flotilla_signal::proto::ParticipantInfo;
 use flotilla_signal::session::CommitError;
+use futures_util::future::join_all;
 use thiserror::Error;
 
 use crate::audience::Audience;
@@ -141,15 +142,25 @@ impl Executor {
             *revoke_before = None;
         }
         let revokes = end != leave;
+        let before = self.remote.group.state();
+        let began_at = self.remote.group.time();
         let ended = self.change(request, end, durability).await;
         if matches!(&ended, Err(error @ ExecuteError::Proposal(_)) if !error.is_not_found()) {
             return ended;
         }
-        if revokes {
-            self.propose(RequestId(request.0 ^ 1), leave, durability)
-                .await?;
-        }
-        ended
+        let record = removal_record(&before, &leave, ended.as_ref().ok(), began_at);
+        // `Remote` uses bits 1 and 2 of a request id for its attempts.
+        let steps = [(1, revokes.then_some(leave)), (8, record)];
+        let proposals = steps.into_iter().filter_map(|(bit, command)| {
+            Some(self.propose(RequestId(request.0 ^ bit), command?, durability))
+        });
+        let mut errors = join_all(proposals)
+            .await
+            .into_iter()
+            .filter_map(Result::err);
+        errors
+            .find(|error| !error.is_not_found())
+            .map_or(ended, Err)
     }
 
     async fn change(
@@ -195,4 +206,29 @@ impl Executor {
         }
         Ok(reply)
     }
+}
+
+/// Returns the command that keeps a removed viewer from resuming, unless `leave` cannot be for one.
+/// `before` is the state at `began_at`, and `reply` is the answer to `leave`.
+fn removal_record(
+    before: &State,
+    leave: &Command,
+    reply: Option<&Reply>,
+    began_at: UnixMillis,
+) -> Option<Command> {
+    let (name, identity) = leave.participant()?;
+    let room = before.rooms.get(name)?;
+    let outcome = reply.map(|reply| &reply.outcome);
+    let joined_until = match (outcome, room.participants.get(identity)) {
+        (Some(Outcome::Participant(viewer)), _) => viewer.joined_at,
+        // A promoted viewer has a shard until it moves, and may still hold a viewer's token.
+        (_, Some(one)) if one.presence.shard.is_some() || one.presence.moves > 0 => one.joined_at,
+        (_, Some(_)) if room.audience_nodes().is_empty() => return None,
+        _ => began_at,
+    };
+    Some(Command::RemoveViewer {
+        room: name.clone(),
+        identity: identity.clone(),
+        joined_until,
+    })
 }

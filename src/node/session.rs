@@ -160,6 +160,7 @@ impl Sessions {
         let single = connect.parameters.single_peer_connection;
         let protocol = connect.parameters.client.protocol;
         let started = Instant::now();
+        self.audience.handle_rejoin(&connect);
         let former = self.register_rejoin(&connect, &inbox);
         let is_registered = former.is_some();
         let joining = Joining {

@@ -211,6 +211,13 @@ pub struct Claims {
     /// The session of a viewer. Only tokens that a node refreshed for a viewer have this claim.
     #[serde(rename = "flotillaViewer", skip_serializing_if = "Option::is_none")]
     pub viewer: Option<ViewerClaim>,
+    /// When the server API let the holder subscribe in this room, in Unix milliseconds. A new session
+    /// with this token starts with no older video. Only tokens refreshed by a node have this claim.
+    #[serde(
+        rename = "flotillaPermittedAt",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub permitted_at_ms: Option<u64>,
 }
 
 /// The state from which any node can continue a viewer's session, beside the token's other claims.

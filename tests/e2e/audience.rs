@@ -133,6 +133,7 @@ async fn only_the_token_of_a_present_viewer_resumes_its_session() -> Result<()> 
     ensure!(!resume(&removed).await?, "the viewer was removed");
 
     cluster.node(3).kill()?;
+    ensure!(!resume(&removed).await?, "the removal outlasts the node");
     let first_token = token::join(ROOM, "viewer-3-0", &json!({ "canPublish": false }));
     ensure!(
         !resume(&(first_token, stays.1.clone())).await?,
@@ -152,5 +153,19 @@ async fn only_the_token_of_a_present_viewer_resumes_its_session() -> Result<()> 
     let identity = json!({ "room": ROOM, "identity": "viewer-3-0" });
     let found = call(&cluster.nodes[0].url, "GetParticipant", ROOM, &identity)?;
     ensure!(found["sid"] == stays.1, "{found}");
+    cluster.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_service_removes_a_viewer_on_another_node() -> Result<()> {
+    let cluster = Cluster::start_at(&vec![NodeSpec::here(); 2], &settings(1))?;
+    let _host = host(&cluster).await?;
+    let _viewer = viewer(&cluster, 2, "viewer".to_owned()).await?;
+    cluster.admin_of(1, &["remove-participant", ROOM, "viewer"])?;
+    let identity = json!({ "room": ROOM, "identity": "viewer" });
+    refused(
+        call(&cluster.nodes[1].url, "GetParticipant", ROOM, &identity),
+        "not_found",
+    )?;
     cluster.stop()
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
+use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::id::NodeId;
 use flotilla_model::placement::mix;
 use flotilla_model::room::Room;
@@ -19,6 +20,10 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// A node's chat rate counts for this long after its report.
 const RATE_LIFETIME: Duration = Duration::from_millis(2500);
 
+/// How long after a node's loss its viewers keep their seats, and may resume with their tokens. It
+/// ends well before the standby posts their departure.
+pub const RESERVATION: Duration = Duration::from_secs(45);
+
 /// What one node reports about one room.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
@@ -28,6 +33,8 @@ pub struct Report {
     pub broadcasts: u32,
     /// The joins and resumes since the last report.
     pub arrivals: Vec<Arrival>,
+    /// For each viewer that has returned from a lost or silent node since the last report, that node.
+    pub returned_from: Vec<NodeId>,
 }
 
 /// The counts and chat rates of one room, as one node knows them.
@@ -41,6 +48,8 @@ pub struct Reports {
     sent_at: Option<Instant>,
     /// The last report of each other node, without its arrivals.
     received: BTreeMap<NodeId, (Instant, Report)>,
+    /// The seats of the viewers that lost nodes had.
+    reserved: BTreeMap<NodeId, Reservation>,
     /// The sums over `received`, as of the last tick or report.
     others: Totals,
     /// Broadcasts that reached the audience in this interval.
@@ -49,6 +58,14 @@ pub struct Reports {
     has_changed: bool,
     /// Number of random draws so far.
     draws: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Reservation {
+    seats: u32,
+    until: Instant,
+    /// Whether the node is only in an unreachable region, and may still have these viewers.
+    is_provisional: bool,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -82,6 +99,7 @@ impl Reports {
             sent: Report::default(),
             sent_at: None,
             received: BTreeMap::new(),
+            reserved: BTreeMap::new(),
             others: Totals::default(),
             admitted: 0,
             has_changed: false,
@@ -123,6 +141,71 @@ impl Reports {
         self.others.viewers.saturating_add(self.own.total())
     }
 
+    /// Returns the seats that viewers occupy, with those kept for the viewers of lost nodes.
+    #[must_use]
+    pub fn seats(&self) -> u32 {
+        let reserved = self.reserved.values().map(|one| one.seats);
+        reserved.fold(self.viewers(), u32::saturating_add)
+    }
+
+    /// Keeps the seats of the viewers that `node` has lost for [`RESERVATION`]. For this node itself,
+    /// call it before the viewers are removed.
+    pub fn reserve(&mut self, now: Instant, state: &State, node: NodeId) {
+        let reported = self
+            .received
+            .remove(&node)
+            .map_or(0, |(_, report)| report.total());
+        self.others.viewers = self.others.viewers.saturating_sub(reported);
+        let seats = if node == self.node {
+            self.own.total()
+        } else {
+            reported
+        };
+        let record = state.node(node);
+        // A node that stops has sent its viewers away, perhaps after its last report.
+        let stopped = NodeState::Lost {
+            cause: LossCause::Stopped,
+        };
+        if seats > 0 && record.is_none_or(|record| record.state != stopped) {
+            let is_provisional =
+                record.is_some_and(|record| state.regions.is_unreachable(&record.region));
+            self.reserved.insert(
+                node,
+                Reservation {
+                    seats,
+                    until: now + RESERVATION,
+                    is_provisional,
+                },
+            );
+        }
+    }
+
+    /// Frees a seat of the lost or silent node `former` for one of its viewers, which returns here.
+    /// Returns false if that node has none left.
+    pub fn claim_seat(&mut self, former: NodeId) -> bool {
+        let is_freed = self.free_seat(former);
+        self.own.returned_from.extend(is_freed.then_some(former));
+        is_freed
+    }
+
+    /// Like [`Self::claim_seat`], for an entry of another node's [`Report::returned_from`].
+    pub fn free_seat(&mut self, former: NodeId) -> bool {
+        if let Some(reservation) = self.reserved.get_mut(&former) {
+            let had_seat = reservation.seats > 0;
+            reservation.seats -= u32::from(had_seat);
+            return had_seat;
+        }
+        // A viewer can return before its node is declared lost.
+        let reports = self.received.get_mut(&former).into_iter();
+        let mut shards = reports.flat_map(|(_, report)| &mut report.viewers);
+        let Some(count) = shards.find(|count| **count > 0) else {
+            return false;
+        };
+        *count -= 1;
+        self.others.viewers = self.others.viewers.saturating_sub(1);
+        true
+    }
+
     /// Returns each node's number of viewers, by shard.
     pub fn by_node(&self) -> impl Iterator<Item = (NodeId, &[u32])> {
         let others = self.received.iter();
@@ -135,8 +218,10 @@ impl Reports {
         let report = Report {
             viewers: viewers.to_vec(),
             broadcasts,
-            arrivals: Vec::new(),
+            ..Report::default()
         };
+        self.reserved
+            .retain(|node, one| *node != from || !one.is_provisional);
         let added = report.total();
         let replaced = self.received.insert(from, (now, report));
         let removed = replaced.map_or(0, |(_, report)| report.total());
@@ -148,14 +233,20 @@ impl Reports {
     /// unreachable. A recent report stays while its node serves, because it may have overtaken the
     /// node's entry in the log.
     pub fn retain(&mut self, now: Instant, state: &State, room: &Room) {
+        self.reserved.retain(|_, one| now < one.until);
+        let lost = self.received.iter().filter(|(node, (at, _))| {
+            state.node(**node).is_none_or(|node| {
+                node.state.is_lost()
+                    || *at + RATE_LIFETIME <= now && state.regions.is_unreachable(&node.region)
+            })
+        });
+        for node in lost.map(|(node, _)| *node).collect::<Vec<_>>() {
+            self.reserve(now, state, node);
+        }
         self.others = Totals::default();
         self.received.retain(|node, (at, report)| {
             let is_recent = now < *at + RATE_LIFETIME;
-            let stays = state.node(*node).is_some_and(|node| {
-                let is_listed = || room.audience_nodes().contains(&node.id);
-                !node.state.is_lost()
-                    && (is_recent || is_listed() && !state.regions.is_unreachable(&node.region))
-            });
+            let stays = is_recent || room.audience_nodes().contains(node);
             let Totals {
                 viewers,
                 broadcasts,
@@ -176,6 +267,7 @@ impl Reports {
             viewers: self.own.viewers.clone(),
             broadcasts: std::mem::take(&mut self.own.broadcasts),
             arrivals: std::mem::take(&mut self.own.arrivals),
+            returned_from: std::mem::take(&mut self.own.returned_from),
         };
         let is_old = self.sent_at.is_none_or(|at| at + REPEAT_INTERVAL <= now);
         if report == self.sent && report.broadcasts == 0 && !(is_old && report.total() > 0) {
@@ -189,7 +281,7 @@ impl Reports {
     /// Whether there is nothing to report or to count.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.received.is_empty() && self.sent.total() == 0 && self.own.total() == 0
+        self.received.is_empty() && self.sent.total() == 0 && self.seats() == 0
     }
 
     /// Counts a broadcast from a client outside the stage, and returns whether it reaches the

@@ -612,7 +612,7 @@ impl Subscription {
     }
 
     /// Makes `layer` the current one from sequence number `start` on. Returns that packet, or `None`
-    /// if the ring lacks it.
+    /// if the subscription may not start there.
     fn begin_segment(
         &mut self,
         layer: u8,
@@ -620,7 +620,7 @@ impl Subscription {
         before: Option<&Stream>,
         start: u64,
     ) -> Option<StoredPacket> {
-        let first = *stream.ring.find(start)?;
+        let first = *self.first_packet(stream, start)?;
         let has_sent = self.has_begun();
         if self.layer != NO_LAYER {
             self.close_segment();

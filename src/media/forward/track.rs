@@ -648,6 +648,9 @@ fn forward_to_subscriber<'p>(
             && subscription.target == number
             && subscription.is_active()
             && subscription.accepts(packet.stored.codec)
+            && subscription
+                .first_packet(&layers[usize::from(number)].stream, start)
+                .is_some()
         {
             let before = subscription
                 .last_layer()

@@ -14,9 +14,10 @@ use super::{Context, State, done};
 use crate::command::{Command, Join, Rejection, Reply};
 use crate::data_track::DataTrackChange;
 use crate::event::RoomEvent;
-use crate::id::{Epoch, NodeId, Region, RoomName, UnixMillis};
+use crate::id::{Epoch, Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{Participant, ParticipantState};
+use crate::permission::Revocation;
 use crate::room::Room;
 
 impl State {
@@ -95,9 +96,46 @@ impl State {
             return Err(Rejection::TokenRevoked);
         }
         let at = at.max(self.room(&join.room)?.created_at);
+        // A removal must not apply to a later session, whatever the clocks say.
+        let at = at.above(self.viewers_removed_until(&join.room, &join.identity));
         let mut viewer = participant(join, at, Epoch(0));
         viewer.client.fallback = self.fallback_for(join, at);
         Ok(viewer)
+    }
+
+    /// Whether the viewer was removed from `room`, or its token was revoked.
+    #[must_use]
+    pub fn has_removed(&self, room: &RoomName, viewer: &Participant) -> bool {
+        self.is_revoked(room, viewer.identities(), viewer.token_issued_at)
+            || Some(viewer.joined_at) <= self.viewers_removed_until(room, &viewer.identity)
+    }
+
+    fn viewers_removed_until(&self, room: &RoomName, identity: &Identity) -> Option<UnixMillis> {
+        self.revocations
+            .get(&(room.clone(), identity.clone()))?
+            .viewers_until
+    }
+
+    pub(super) fn remove_viewer(
+        &mut self,
+        context: &mut Context<'_>,
+        room: &RoomName,
+        identity: &Identity,
+        joined_until: UnixMillis,
+    ) -> Result<Reply, Rejection> {
+        limit::check_name("bytes of an identity", identity.as_str())?;
+        if self.room(room)?.owned_by(identity).next().is_some() {
+            let mut edit = self.edit(room, context.at);
+            edit.remove_owned(identity);
+            edit.finish(context);
+        }
+        let removal = Revocation {
+            before: UnixMillis(0),
+            until: context.at.after(limit::VIEWER_REMOVAL_MS),
+            viewers_until: Some(joined_until),
+        };
+        self.revoke(room, identity, removal);
+        Ok(done(self.room(room)?.version))
     }
 
     /// Adds a viewer to the log, with its sid and its state.
@@ -120,7 +158,7 @@ impl State {
             let text = "a viewer has no tracks and is not forwarded";
             return Err(Rejection::NotPermitted(text.to_owned()));
         }
-        if self.is_revoked(name, viewer.identities(), viewer.token_issued_at) {
+        if self.has_removed(name, viewer) {
             return Err(Rejection::TokenRevoked);
         }
         self.check_home(viewer.home)?;
@@ -159,7 +197,9 @@ pub enum Promotion {
     None,
     /// Other participants should see the change, unless the log has too many participants.
     IfSpace,
-    /// The change has no meaning outside the log.
+    /// The client's own request needs the log, and fails if the log has too many participants.
+    Requested,
+    /// The server API's change has no meaning outside the log.
     Required,
 }
 
@@ -177,9 +217,8 @@ impl Command {
                 change: DataTrackChange::Publish(..),
                 ..
             }
-            | Self::StoreDataBlob { .. }
-            | Self::MoveParticipant { .. }
-            | Self::ForwardParticipant { .. } => Promotion::Required,
+            | Self::StoreDataBlob { .. } => Promotion::Requested,
+            Self::MoveParticipant { .. } | Self::ForwardParticipant { .. } => Promotion::Required,
             _ => Promotion::None,
         }
     }

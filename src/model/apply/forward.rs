@@ -63,7 +63,11 @@ impl State {
             self.open_destination(context, (room, &participant), destination)?;
             forwards.insert(destination.name.clone(), sid.clone());
         }
-        Ok(self.update_and_notify(context, (room, identity), |one| one.forwards = forwards))
+        let changed_at = self.access_change(context);
+        Ok(self.update_and_notify(context, (room, identity), |one| {
+            one.forwards = forwards;
+            one.access_changed_at = changed_at;
+        }))
     }
 
     /// Changes fields that other participants do not see, and notifies the participant's own session.

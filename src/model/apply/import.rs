@@ -279,7 +279,9 @@ impl State {
         revocation: Revocation,
     ) -> bool {
         let is_change = match self.revocations.get(&(room.clone(), identity.clone())) {
-            Some(known) => known.before < revocation.before,
+            Some(known) => {
+                known.before < revocation.before || known.viewers_until < revocation.viewers_until
+            }
             None if self.revocations.len() < limit::REVOCATIONS_MAX => true,
             None => self
                 .revocations

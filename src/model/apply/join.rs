@@ -77,6 +77,7 @@ impl State {
             job: before.job.clone(),
             moves_to: before.moves_to.clone(),
             forwards: before.forwards.clone(),
+            access_changed_at: before.access_changed_at,
             ..participant(join, context.at, before.epoch)
         };
         after
@@ -227,6 +228,7 @@ pub(super) fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Particip
         forwards: BTreeMap::new(),
         forwarded_from: None,
         owner: join.owner.clone(),
+        access_changed_at: None,
     }
 }
 

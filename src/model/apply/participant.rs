@@ -96,7 +96,15 @@ impl State {
         };
         if let Some(before) = leave.revoke_before {
             let until = context.at.after(limit::REVOCATION_MS);
-            self.revoke(room, identity, Revocation { before, until });
+            self.revoke(
+                room,
+                identity,
+                Revocation {
+                    before,
+                    until,
+                    viewers_until: None,
+                },
+            );
         }
         Ok(done(version))
     }
@@ -116,6 +124,9 @@ impl State {
         if after == **before {
             return Ok(participant_reply(present.version, before));
         }
+        if after.permission.can_subscribe && !before.permission.can_subscribe {
+            after.access_changed_at = self.access_change(context);
+        }
         let before = Arc::clone(before);
         let mut edit = self.edit(room, context.at);
         for track in no_longer_allowed(&before, &after.permission) {
@@ -127,6 +138,7 @@ impl State {
             participant.metadata = after.metadata;
             participant.attributes = after.attributes;
             participant.permission = after.permission;
+            participant.access_changed_at = after.access_changed_at;
             if !participant.permission.can_publish_data {
                 participant.data_tracks.clear();
             }
@@ -184,17 +196,23 @@ impl State {
     }
 
     pub(super) fn revoke(&mut self, room: &RoomName, identity: &Identity, revocation: Revocation) {
-        let Revocation { before, until } = revocation;
         let key = (room.clone(), identity.clone());
         let earlier = self.revocations.get(&key).copied();
         if earlier.is_none() && self.revocations.len() >= limit::REVOCATIONS_MAX {
             self.end_first_revocation();
         }
-        let before = earlier.map_or(before, |earlier| earlier.before.max(before));
+        let merged = earlier.map_or(revocation, |earlier| Revocation {
+            before: earlier.before.max(revocation.before),
+            until: earlier.until.max(revocation.until),
+            viewers_until: earlier.viewers_until.max(revocation.viewers_until),
+        });
         let due = Due::Revocation(room.clone(), identity.clone());
-        self.deadlines
-            .change(due, earlier.map(|earlier| earlier.until), Some(until));
-        self.revocations.insert(key, Revocation { before, until });
+        self.deadlines.change(
+            due,
+            earlier.map(|earlier| earlier.until),
+            Some(merged.until),
+        );
+        self.revocations.insert(key, merged);
     }
 
     fn end_first_revocation(&mut self) {

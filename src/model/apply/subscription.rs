@@ -55,9 +55,11 @@ impl State {
             return Ok(participant_reply(present.version, before));
         }
         let before = Arc::clone(before);
+        let changed_at = self.access_change(context);
         let mut edit = self.edit(room, context.at);
         let after = edit.participant_unversioned(identity, |participant| {
             participant.subscription_permission = permission.clone();
+            participant.access_changed_at = changed_at;
         });
         for change in permission_changes(edit.room, &before, &after) {
             edit.push(change);

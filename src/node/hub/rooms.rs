@@ -36,7 +36,7 @@ mod sources;
 
 pub use audience::chat::Limited;
 use audience::{Audience, Audiences};
-pub use audience::{ChangeLock, Now, Refusal, Released};
+pub use audience::{ChangeLock, Now, Refusal, Released, Seat};
 use backpressure::{PausedBy, RemoteSender};
 use convert::from_proto;
 pub(super) use convert::to_proto;
@@ -310,6 +310,12 @@ impl Rooms {
         self.tick_audiences(now);
     }
 
+    /// Returns the revision of the last change that the sessions have been sent.
+    #[must_use]
+    pub const fn revision(&self) -> Revision {
+        self.revision
+    }
+
     /// Returns the number of rooms with local state.
     #[must_use]
     pub fn count(&self) -> usize {
@@ -489,7 +495,7 @@ impl Rooms {
             let (name, event) = match event {
                 Event::Room { room, change, .. } => (room, change),
                 Event::NodeChanged(node) | Event::NodeRemoved(node) => {
-                    self.record_reset(wall, *node, before);
+                    self.record_reset(clocks, *node, before);
                     self.replay_for_failed_node(now, *node, before);
                     continue;
                 }
@@ -611,7 +617,7 @@ impl Rooms {
         let before = std::mem::replace(&mut self.state, Arc::clone(&state));
         self.former_homes.handle_gap(now, &before, &state);
         for node in before.all_nodes() {
-            self.record_reset(wall, node.id, &before);
+            self.record_reset(Now { instant: now, wall }, node.id, &before);
         }
         self.restart_audiences(Now { instant: now, wall }, &before);
         for (name, local) in &mut self.rooms {

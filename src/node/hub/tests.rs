@@ -18,6 +18,7 @@ use super::*;
 use crate::inbox::InboxReceiver;
 use crate::mesh::{Body, LocalNode};
 
+mod audience;
 mod backpressure;
 mod joins;
 mod replay_requests;

@@ -63,9 +63,7 @@ impl Commit {
     /// machine decides, because this node's state may be behind.
     async fn join(&self, mut join: Box<Join>) -> Result<Reply, CommitError> {
         let (node, state) = (&self.node, self.node.group.state());
-        if node.hub.with_rooms(|rooms, _| rooms.is_full_for(&join)) {
-            return Err(Rejection::RoomFull.into());
-        }
+        let seat = node.audience.find_seat(&join).await?;
         let mut request = self.request;
         if let Role::MayBeViewer(shard) = self.role
             && state.supports_audience()
@@ -80,7 +78,8 @@ impl Commit {
                     result => return result,
                 }
             }
-            if let Some(result) = node.audience.admit(&join, shard).await {
+            node.audience.confirm_majority(node.shards.lease()).await?;
+            if let Some(result) = node.audience.admit(&join, shard, seat).await {
                 return result;
             }
         }

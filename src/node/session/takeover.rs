@@ -145,7 +145,7 @@ impl Sessions {
         let age_max = self.config.refresh_interval + RESUME_WINDOW;
         let mut viewer = self
             .audience
-            .take_over(&name, connect, claim, age_max)
+            .take_over(&name, connect, claim, age_max, self.shards.lease())
             .await?;
         let shard = self.shards.assign_viewer(&name);
         viewer.presence.shard = Some(shard.handle.index as u16);

@@ -234,8 +234,15 @@ impl Live {
             }
         }
         if me.wants_all_data {
+            // A viewer must ask for each data track from outside the stage.
+            let is_on_stage = |identity| {
+                room.participants
+                    .get(identity)
+                    .is_some_and(|one| one.is_on_stage())
+            };
             let unknown = self
                 .data_tracks_of_others()
+                .filter(|(publisher, _)| !core.is_viewer || is_on_stage(*publisher))
                 .filter(|(_, sid)| !subscriptions.contains_key(sid));
             let mut new: BTreeMap<_, _> = unknown
                 .map(|(publisher, sid)| (sid.clone(), (publisher.clone(), true)))

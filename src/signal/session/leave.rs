@@ -223,6 +223,7 @@ impl Live {
             room_preset: String::new(),
             rejoins: Some(0),
             viewer: None,
+            permitted_at_ms: Some(core.wall(core.now).0),
             ..core.claims.clone()
         };
         claims.attributes.remove(JOB_ATTRIBUTE);

@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use flotilla_model::command::Command;
 use flotilla_model::id::{ParticipantSid, TrackSid};
@@ -81,6 +82,9 @@ pub(super) struct TrackSettings {
     #[cbor(n(4), default)]
     priority: u8,
 }
+
+/// How far this node's clock may be ahead of the clock that has dated a permission, in milliseconds.
+const CLOCK_SKEW_MS: u64 = 1000;
 
 /// Size threshold for the map of per-track settings. At this size, the session evicts the settings
 /// of tracks that are no longer published.
@@ -333,7 +337,10 @@ impl Live {
         // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
         // before its media arrives.
         self.ensure_sent(core, publisher);
-        let settings = self.subscribed.settings(core, track, self.playout_delay());
+        let settings = Settings {
+            not_before: self.permitted_since(core, publisher, track),
+            ..self.subscribed.settings(core, track, self.playout_delay())
+        };
         let sent = LastSent {
             publisher: publisher.sid.clone(),
             kind: track.kind,
@@ -363,6 +370,24 @@ impl Live {
         });
     }
 
+    /// Returns a time since which the client has certainly been allowed to see a video track. `None`
+    /// means that no permission has changed, so the key frame cache needs no bound.
+    fn permitted_since(
+        &self,
+        core: &Core,
+        publisher: &Participant,
+        track: &Track,
+    ) -> Option<Instant> {
+        if track.kind != Kind::Video {
+            return None;
+        }
+        let logged = self.me.access_changed_at.max(publisher.access_changed_at);
+        let changed_at = logged.map(|at| at.0).max(core.claims.permitted_at_ms)?;
+        let age = core.wall(core.now).0.saturating_sub(changed_at);
+        core.now
+            .checked_sub(Duration::from_millis(age.saturating_sub(CLOCK_SKEW_MS)))
+    }
+
     /// Returns the room's playout delay. A client that would then play audio too early gets none.
     fn playout_delay(&self) -> Option<PlayoutDelay> {
         let options = &self.room.options;
@@ -374,6 +399,10 @@ impl Live {
     fn adjust(&mut self, core: &mut Core, track: &Track) {
         let settings = self.subscribed.settings(core, track, self.playout_delay());
         if let Some(sent) = self.subscribed.sent.get_mut(&track.sid)
+            && let settings = (Settings {
+                not_before: sent.settings.not_before,
+                ..settings
+            })
             && sent.settings != settings
         {
             sent.settings = settings;

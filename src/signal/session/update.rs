@@ -463,6 +463,9 @@ impl Live {
         claims.metadata.clone_from(&me.metadata);
         claims.attributes.clone_from(&me.attributes);
         claims.set_permission(&me.permission);
+        claims.permitted_at_ms = claims
+            .permitted_at_ms
+            .max(me.access_changed_at.map(|at| at.0));
         true
     }
 

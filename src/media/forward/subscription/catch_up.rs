@@ -46,7 +46,7 @@ impl Subscription {
     /// Answers a PLI from the cache, if the source ignores PLIs and the key frame was sent recently.
     /// A client drops a key frame that arrives before it has applied the SDP. Returns whether it did.
     pub fn repeat_key_frame(&mut self, now: Instant, stream: &Stream) -> bool {
-        let Some(start) = stream.cached_key_frame(now, Duration::ZERO) else {
+        let Some(start) = self.cached_key_frame(now, stream, Duration::ZERO) else {
             return false;
         };
         let began = (self.cold.catch_up.map(|one| one.began)).max(stream.key_frame_at());
@@ -74,6 +74,28 @@ impl Subscription {
     #[must_use]
     pub fn may_use_cache(&self) -> bool {
         !self.has_begun() && !self.is_catching_up && !self.cold.has_resumed
+    }
+
+    /// Returns the packet `start`, unless the ring lacks it or it is older than the subscriber's
+    /// permission. A relay that catches up delivers such old packets like new ones.
+    #[must_use]
+    pub fn first_packet<'a>(&self, stream: &'a Stream, start: u64) -> Option<&'a StoredPacket> {
+        stream
+            .ring
+            .find(start)
+            .filter(|first| Some(first.arrived) >= self.settings.not_before)
+    }
+
+    /// Returns [`Stream::cached_key_frame`], if this subscription may start there.
+    #[must_use]
+    pub fn cached_key_frame(
+        &self,
+        now: Instant,
+        stream: &Stream,
+        age_max: Duration,
+    ) -> Option<u64> {
+        let start = stream.cached_key_frame(now, age_max)?;
+        Some(self.first_packet(stream, start)?.sequence)
     }
 
     /// Starts the subscription at the cached key frame with sequence number `start`. Returns false

@@ -130,7 +130,7 @@ pub(super) fn start_from_cache(
         Some((
             index,
             &layer.stream,
-            layer.stream.cached_key_frame(now, age_max)?,
+            subscription.cached_key_frame(now, &layer.stream, age_max)?,
         ))
     });
     cached.is_some_and(|(index, stream, start)| {

@@ -74,7 +74,9 @@ impl Track {
             let can_wait = if is_connecting {
                 // One key frame during the handshake fills the cache for the client.
                 std::mem::replace(&mut subscription.cold.has_prefetched, true)
-                    || stream.cached_key_frame(now, age_max).is_some()
+                    || subscription
+                        .cached_key_frame(now, stream, age_max)
+                        .is_some()
             } else {
                 is_crowd
                     && is_upgrade

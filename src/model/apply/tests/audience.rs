@@ -66,3 +66,33 @@ fn resume_asks_no_more_nodes_among_thirty_than_among_nine() {
     });
     assert_eq!(asked, [Some(8); 2]);
 }
+
+#[test]
+fn removal_of_a_viewer_ends_its_publish_only_connections_and_spares_a_later_join() {
+    let mut replica = Replica::new();
+    replica.done(join("r", "host", 1));
+    let owned = Join {
+        owner: Some("v".into()),
+        ..join_of("r", "v#screen", 1)
+    };
+    replica.done(Command::Join(Box::new(owned)));
+    let joined_at = UnixMillis(replica.now);
+    let admit = |replica: &Replica| {
+        replica
+            .state
+            .admit_viewer(&listener("v", 2), joined_at)
+            .expect("admitted")
+    };
+    let removed = admit(&replica);
+    replica.done(Command::RemoveViewer {
+        room: "r".into(),
+        identity: "v".into(),
+        joined_until: joined_at,
+    });
+    assert_eq!(room(&replica).participants.len(), 1);
+    assert!(replica.state.has_removed(&"r".into(), &removed));
+    assert!(!replica.state.has_removed(&"r".into(), &admit(&replica)));
+    replica.advance_ms(limit::VIEWER_REMOVAL_MS);
+    replica.done(Command::Expire);
+    assert!(replica.state.revocations.is_empty());
+}

@@ -6,8 +6,8 @@ use flotilla_model::region::{RegionCommand, RegionStatus};
 use tonic::Status;
 use tracing::info;
 
-use super::service::{AdminService, required};
 use super::proto;
+use super::service::{AdminService, required};
 
 impl AdminService {
     pub(super) async fn regions(

@@ -10,8 +10,8 @@ use tracing::info;
 use url::Url;
 
 use super::page::Pager;
-use super::service::AdminService;
 use super::proto;
+use super::service::AdminService;
 
 /// Maximum number of events that one log entry resends.
 const BATCH_MAX: usize = 1000;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::audience::reports::Reports;
-use flotilla_control::audience::webhooks::{RESUME_WINDOW, ViewerWebhooks, departure_of};
+use flotilla_control::audience::reports::{RESERVATION, Reports};
+use flotilla_control::audience::webhooks::{ViewerWebhooks, departure_of};
 use flotilla_control::audience::{Arrival, IdentityHash};
 use flotilla_model::State;
 use flotilla_model::command::{Command, Join, Outcome, Rejection, Reply};
@@ -30,9 +30,6 @@ mod exchange;
 
 /// How long a viewer without a session stays, so that its client can resume.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long after a node's loss its viewers may resume with their tokens, in milliseconds. It ends
-/// well before the standby posts their departure.
-const TOKEN_RESUME_MS: u64 = RESUME_WINDOW.as_secs() * 750;
 
 /// The time of a call, on both clocks.
 #[derive(Clone, Copy, Debug)]
@@ -152,6 +149,15 @@ impl LocalRoom {
     pub(super) fn has_clients(&self) -> bool {
         !self.sessions.is_empty() || self.audience.as_ref().is_some_and(|one| one.len() > 0)
     }
+}
+
+/// The seat that a join takes toward `max_participants`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Seat {
+    /// A free one, or that of the identity's viewer on this node.
+    Free,
+    /// That of the identity's viewer on another node, which the join replaces.
+    Replaced,
 }
 
 /// Why this node cannot add a viewer.
@@ -290,15 +296,40 @@ impl Rooms {
     /// Whether `max_participants` has no seat for a join, counting the viewers.
     #[must_use]
     pub fn is_full_for(&self, join: &Join) -> bool {
-        let viewers = self
-            .rooms
-            .get(&join.room)
-            .map_or(0, LocalRoom::viewer_count);
+        let viewers = self.viewer_seats(&join.room);
         let room = self.state.rooms.get(&join.room);
         viewers > 0
             && join.needs_seat()
             && room.is_some_and(|room| !room.has_free_seat(&join.identity, viewers))
             && self.viewer_of(&join.room, &join.identity).is_none()
+    }
+
+    fn viewer_seats(&self, name: &RoomName) -> u32 {
+        self.audience(name).map_or(0, |one| one.reports.seats())
+    }
+
+    /// Frees the seat that a viewer had on the lost or silent node `former`. Returns whether the room
+    /// now has a seat for it.
+    pub fn claim_seat(
+        &mut self,
+        now: Instant,
+        name: &RoomName,
+        identity: &Identity,
+        former: NodeId,
+    ) -> bool {
+        self.state.rooms.get(name).cloned().is_some_and(|room| {
+            let reports = &mut self.audience_or_new(now, name).reports;
+            reports.claim_seat(former) || room.has_free_seat(identity, reports.seats())
+        })
+    }
+
+    /// Whether `node` has lost its viewers since it issued a token at `issued_at`.
+    #[must_use]
+    pub fn was_reset(&self, node: NodeId, issued_at: UnixMillis) -> bool {
+        self.audiences
+            .reset_at
+            .get(&node)
+            .is_some_and(|at| issued_at <= *at)
     }
 
     /// Whether this node is among a room's audience nodes.
@@ -323,13 +354,19 @@ impl Rooms {
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub fn admit_viewer(&mut self, now: Now, join: &Join, shard: u16) -> Result<Reply, Refusal> {
+    pub fn admit_viewer(
+        &mut self,
+        now: Now,
+        join: &Join,
+        shard: u16,
+        seat: Seat,
+    ) -> Result<Reply, Refusal> {
         let room = Arc::clone(self.served_room(&join.room)?);
         // The new session must rank above the one that it replaces, whatever the clocks say.
         let replaced = self.viewer_of(&join.room, &join.identity);
         let at = now.wall.above(replaced.map(|one| one.record.joined_at));
         let mut viewer = self.state.admit_viewer(join, at)?;
-        if self.is_full_for(join) {
+        if seat == Seat::Free && self.is_full_for(join) {
             return Err(Rejection::RoomFull.into());
         }
         viewer.presence.shard = Some(shard);
@@ -362,10 +399,7 @@ impl Rooms {
         if room.participants.contains_key(&record.identity) {
             return Err(Refusal::Logged);
         }
-        if self
-            .state
-            .is_revoked(name, record.identities(), record.token_issued_at)
-        {
+        if self.state.has_removed(name, record) {
             return Err(Rejection::TokenRevoked.into());
         }
         let mut arrival = Arrival::of(name, record, now.wall);
@@ -465,7 +499,7 @@ impl Rooms {
     }
 
     /// Applies a command to the local viewer `sid`, and tells its session. Returns `None` if this
-    /// node has no such viewer.
+    /// node has no such viewer. The reply to a `Leave` has the viewer's last record.
     pub fn change_viewer(
         &mut self,
         now: Now,
@@ -481,10 +515,19 @@ impl Rooms {
             .as_mut()?
             .viewers
             .get_mut(sid)?;
-        if let Command::Leave { reason, .. } = command {
+        if let Command::Leave {
+            reason, sid: meant, ..
+        } = command
+        {
+            if meant.as_ref().is_some_and(|meant| meant != sid) {
+                return None;
+            }
+            let outcome = Outcome::Participant(Arc::clone(&viewer.record));
             self.remove_viewer_of(now, &room, sid, *reason);
-            let (version, outcome) = (room.version, Outcome::Done);
-            return Some(Ok(Reply { version, outcome }));
+            return Some(Ok(Reply {
+                version: room.version,
+                outcome,
+            }));
         }
         let (reply, record) = match room.apply_to_viewer(&viewer.record, now.wall, command) {
             Ok(applied) => applied,
@@ -537,10 +580,7 @@ impl Rooms {
             viewer.release();
             return Released::Viewer(viewer.record);
         }
-        let reset_at = self.audiences.reset_at.get(&self.node);
-        if reset_at.is_some_and(|at| issued_at <= *at)
-            && !self.is_token_stale(now, self.node, issued_at)
-        {
+        if self.was_reset(self.node, issued_at) && !self.is_token_stale(now, self.node, issued_at) {
             Released::Forgotten
         } else {
             Released::Left
@@ -559,21 +599,28 @@ impl Rooms {
             .filter(|at| issued_at <= **at)
             .into_iter()
             .chain(unreachable_since);
-        losses.any(|at| at.after(TOKEN_RESUME_MS) < now.wall)
+        losses.any(|at| at.after(RESERVATION.as_millis() as u64) < now.wall)
     }
 
     /// Records that `node` has lost its viewers, if it was declared lost, removed or restarted since
     /// the state `before`.
-    pub(super) fn record_reset(&mut self, wall: UnixMillis, node: NodeId, before: &State) {
+    pub(super) fn record_reset(&mut self, now: Now, node: NodeId, before: &State) {
         let serving = |state: &State| {
             let record = state.node(node).filter(|record| !record.state.is_lost());
             record.map(|record| record.boot)
         };
         let was_serving = serving(before).is_some();
         if was_serving && serving(before) != serving(&self.state) {
-            self.audiences.reset_at.insert(node, wall);
+            self.audiences.reset_at.insert(node, now.wall);
+            for audience in self
+                .rooms
+                .values_mut()
+                .flat_map(|local| &mut local.audience)
+            {
+                audience.reports.reserve(now.instant, &self.state, node);
+            }
         } else if node == self.node {
-            self.audiences.reset_at.entry(node).or_insert(wall);
+            self.audiences.reset_at.entry(node).or_insert(now.wall);
         }
     }
 
@@ -589,6 +636,7 @@ impl Rooms {
 
     /// Updates the local viewers after this node has missed committed changes since `before`.
     pub(super) fn restart_audiences(&mut self, now: Now, before: &State) {
+        self.remove_revoked(now, before);
         let state = Arc::clone(&self.state);
         for (name, room) in &before.rooms {
             if state
@@ -607,7 +655,6 @@ impl Rooms {
                 self.check_audience_nodes(now, name);
             }
         }
-        self.remove_revoked(now, before);
     }
 
     /// Handles a participant in the log that has the identity of a local viewer. With the same sid,
@@ -677,15 +724,15 @@ impl Rooms {
         }
     }
 
-    /// Removes the local viewers whose tokens were revoked since the state `before`.
+    /// Ends the local viewers that the log has removed or revoked since the state `before`.
     pub(super) fn remove_revoked(&mut self, now: Now, before: &State) {
         if self.audiences.rooms.is_empty() || before.revocations.ptr_eq(&self.state.revocations) {
             return;
         }
         let state = Arc::clone(&self.state);
-        for ((name, identity), _, revocation) in changes(&before.revocations, &state.revocations) {
-            if let Some((viewer, revocation)) = self.viewer_of(name, identity).zip(revocation)
-                && viewer.record.token_issued_at < revocation.before
+        for ((name, identity), ..) in changes(&before.revocations, &state.revocations) {
+            if let Some(viewer) = self.viewer_of(name, identity)
+                && state.has_removed(name, &viewer.record)
             {
                 let sid = viewer.record.sid.clone();
                 self.remove_viewer(now, name, &sid, LeaveReason::ParticipantRemoved);

@@ -607,3 +607,54 @@ fn subscriber_without_the_codec_gets_a_subscription_error() {
             && response.track_sid == track.as_str())
     );
 }
+
+#[test]
+fn subscription_starts_no_earlier_than_the_last_change_of_a_permission() {
+    use flotilla_model::command::{Command, ParticipantUpdate};
+    let mut world = World::new();
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    world.publish(alice, camera());
+    let not_before =
+        |world: &mut World, client| settings(world, client).expect("subscribed").not_before;
+    assert_eq!(not_before(&mut world, bob), None);
+    for can_subscribe in [false, true] {
+        let permission = Some(flotilla_model::permission::Permission {
+            can_subscribe,
+            ..flotilla_model::fixture::permission()
+        });
+        let update = ParticipantUpdate {
+            permission,
+            ..ParticipantUpdate::default()
+        };
+        world.command(Command::UpdateParticipant {
+            room: "room".into(),
+            identity: "bob".into(),
+            update,
+        });
+    }
+    assert_eq!(not_before(&mut world, bob), Some(world.now));
+    let refreshed = world.clients[bob].session.core.claims.clone();
+    let bob = world.join(refreshed, parameters(true));
+    assert_eq!(
+        not_before(&mut world, bob),
+        Some(world.now),
+        "after a rejoin"
+    );
+    world.advance(Duration::from_secs(5));
+    for all_participants in [false, true] {
+        let permission = proto::SubscriptionPermission {
+            all_participants,
+            ..Default::default()
+        };
+        world.send_request(alice, ClientMessage::SubscriptionPermission(permission));
+    }
+    let changed_at = world.now;
+    assert_eq!(not_before(&mut world, bob), Some(changed_at));
+    world.advance(Duration::from_secs(3));
+    let late = world.join(claims("carol"), parameters(true));
+    assert_eq!(
+        not_before(&mut world, late),
+        Some(changed_at + Duration::from_secs(1))
+    );
+}

@@ -135,3 +135,21 @@ fn early_plis_repeat_the_first_key_frame_of_an_encoder_twice() {
         assert_eq!(frames.iter().filter(|frame| frame.number == 1).count(), 3);
     }
 }
+
+#[test]
+fn subscriber_gets_no_frame_from_before_its_permission() {
+    for nodes in [1, 2] {
+        for mut world in [stream(nodes, 900), encoder(nodes, true, 900)] {
+            let mut subscriber = Subscriber::new(3, "TR_v", Kind::Video, true);
+            subscriber.pli_every = Some(Duration::from_millis(200));
+            subscriber.settings.not_before = Some(world.now);
+            world.subscribe(nodes - 1, subscriber);
+            let info = world.publisher_mut(1).info.clone();
+            (1..nodes).for_each(|node| world.route(&info, 0, node, 1));
+            world.run_ms(9_000);
+            let frames = world.subscriber(3).frames();
+            let oldest = frames.iter().map(|frame| frame.captured_ms).min();
+            assert!(oldest >= Some(900), "{oldest:?} on {nodes} nodes");
+        }
+    }
+}

@@ -86,6 +86,7 @@ impl Rooms {
                 viewers: report.viewers,
                 broadcasts: report.broadcasts,
                 arrivals: arrivals.into(),
+                returned_from: report.returned_from.iter().map(|node| node.0).collect(),
             };
             self.outgoing
                 .extend(recipients(&self.state, self.node).map(|to| {
@@ -128,6 +129,9 @@ impl Rooms {
         if self.state.rooms.contains_key(&name) {
             let reports = &mut self.audience_or_new(now.instant, &name).reports;
             reports.handle_report(now.instant, from, &report.viewers, report.broadcasts);
+            for former in &report.returned_from {
+                reports.free_seat(NodeId(*former));
+            }
         }
         for arrival in arrivals {
             self.handle_arrival(now, &name, &read_arrival(arrival));
