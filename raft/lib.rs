@@ -50,7 +50,7 @@ pub use error::{BootstrapError, ChangeError, JoinError, ProposeError, ReadError,
 pub use feed::{Applied, Change, Feed, FeedError, HISTORY_MAX, Lagged};
 pub use group::Group;
 pub use groups::Groups;
-pub use recovery::{Image, ImageOrigin, Objection};
+pub use recovery::{Image, ImageOrigin, Objection, PendingRecovery};
 pub use status::{MemberStatus, Position, Role, StateHash, Status};
 pub use tls::{PeerChannel, RootKey, Tls};
 pub use types::Member;

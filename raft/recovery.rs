@@ -22,9 +22,10 @@ use crate::feed::{Applied, History};
 use crate::group::Group;
 use crate::incarnation::{self, Generation};
 use crate::machine::{Machine, encode};
+use crate::proto::InspectResponse;
 use crate::types::{LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership};
 use crate::types::{TypeConfig, Vote};
-use crate::verify::{inspect, refusal, responses};
+use crate::verify::{Answer, inspect, refusal, responses};
 
 /// Number of log entries that are read at once.
 const ENTRIES_PER_READ: u64 = 256;
@@ -103,6 +104,47 @@ pub enum Objection {
     /// Another survivor would lose less.
     #[error("node {0} has newer data than this node. Stop node {0}, and recover it instead")]
     Newer(NodeId),
+}
+
+impl ImageOrigin {
+    fn silent_voters(&self, own: NodeId, answers: &[Answer]) -> Vec<NodeId> {
+        let answered = answers.iter().filter_map(|(_, one)| one.as_ref().ok());
+        let heard = answered.map(|peer| NodeId(peer.node)).chain([own]);
+        self.voters.difference(&heard.collect()).copied().collect()
+    }
+}
+
+/// A recovery whose node has not started yet. The former group may have returned meanwhile.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct PendingRecovery {
+    /// The group that the recovery replaces.
+    pub former: ImageOrigin,
+    /// Time of the recovery.
+    pub at: UnixMillis,
+}
+
+impl PendingRecovery {
+    /// Asks the former members and `seeds` again. Returns the other voters that did not answer.
+    ///
+    /// # Errors
+    /// Returns a node that leads a majority, or that has applied a command since the recovery. A start
+    /// would erase its acknowledged writes.
+    pub async fn check(
+        &self,
+        config: &GroupConfig,
+        channels: &Channels,
+        mut seeds: Vec<String>,
+    ) -> Result<Vec<NodeId>, NodeId> {
+        seeds.extend(self.former.members.values().map(|one| one.address.clone()));
+        seeds.retain(|address| *address != config.address);
+        let answers = inspect(config, channels, seeds).await;
+        let recovered_by = self.at.after(config.clock_skew_max.as_millis() as u64);
+        let mut peers = responses(&answers).filter(|peer| peer.cluster == self.former.cluster);
+        match peers.find(|peer| peer.confirmation.is_some() || peer.applied_at > recovered_by.0) {
+            Some(peer) => Err(NodeId(peer.node)),
+            None => Ok(self.former.silent_voters(config.node, &answers)),
+        }
+    }
 }
 
 impl Group {
@@ -237,20 +279,15 @@ impl Image {
         if is_survivor && running > origin.voters.len() / 2 {
             return Err(Objection::Majority);
         }
-        let newest = peers().max_by_key(|peer| (peer.generation, peer.applied));
-        if let Some(peer) = newest {
-            if is_survivor && (peer.generation, peer.applied) > (origin.generation, origin.index) {
+        // Logs compare as in an election (Raft §5.4.1): a deposed leader's may be longer, but is older.
+        let position = |peer: &InspectResponse| (peer.generation, peer.last_term, peer.last_index);
+        if let Some(peer) = peers().max_by_key(|peer| position(peer)) {
+            if is_survivor && position(peer) > (origin.generation, origin.term, origin.index) {
                 return Err(Objection::Newer(NodeId(peer.node)));
             }
             origin.generation = origin.generation.max(peer.generation);
         }
-        let answered = answers.iter().filter_map(|(_, one)| one.as_ref().ok());
-        let heard = answered.map(|peer| NodeId(peer.node)).chain([config.node]);
-        Ok(origin
-            .voters
-            .difference(&heard.collect())
-            .copied()
-            .collect())
+        Ok(origin.silent_voters(config.node, &answers))
     }
 
     /// Creates a data directory at `config.data`, in which `config.node` is the only member of a

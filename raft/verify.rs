@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use flotilla_model::id::NodeId;
 use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
 use thiserror::Error;
 use tonic::{Code, Status};
 
@@ -183,12 +184,15 @@ impl Core {
             matched: matched(&metrics, asking).unwrap_or(0),
         };
         let cluster = self.local.cluster.id().filter(|_| self.is_initialized());
+        let last = self.raft.data_metrics().borrow_watched().last_log;
         InspectResponse {
             node: self.config.node.0,
             cluster: cluster.as_deref().unwrap_or_default().to_owned(),
             incarnation: self.local.incarnation,
             generation: self.generation.get(),
-            applied: metrics.last_applied.map_or(0, |last| last.index),
+            last_index: last.map_or(0, |last| last.index),
+            last_term: last.map_or(0, |last| last.leader_id.term),
+            applied_at: self.history.applied().at.0,
             leader_address: self.leader_address(),
             confirmation: is_confirmed.then_some(confirmation),
         }

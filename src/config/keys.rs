@@ -644,11 +644,17 @@ const KEYS: &[Key] = &[
         "none",
         "This node's availability zone. Voters spread over the zones of a region.",
     ),
+    node(
+        "cluster.may_vote",
+        "true or false",
+        "true",
+        "Whether this node may become a Raft voter. Set it to false on temporary machines, such as spot instances.",
+    ),
     list(node(
         "cluster.seeds",
         "list of host:port",
         "[]",
-        "Cluster addresses of the nodes. A name may resolve to many. A node joins through them, and members find each other through them after their addresses change.",
+        "Cluster addresses of the nodes. A name may resolve to many. A node joins through them, and members find each other through them after their addresses change. A node that is among its own seeds is preferred as a voter.",
     )),
     node(
         "cluster.bootstrap_expect",

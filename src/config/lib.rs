@@ -233,6 +233,8 @@ pub struct Config {
     pub previous_secrets: Vec<Secret>,
     /// This node's availability zone.
     pub zone: Option<String>,
+    /// Whether this node may become a Raft voter.
+    pub may_vote: bool,
     /// Cluster addresses of other nodes. A name may resolve to several.
     pub seeds: Vec<String>,
     /// Number of seeds with empty data directories that form a new cluster.
@@ -373,6 +375,7 @@ struct Cluster {
     voter_replace_after: Option<Period>,
     node_remove_after: Option<Period>,
     zone: Option<String>,
+    may_vote: Option<bool>,
     previous_secrets: Vec<String>,
     failure_detection: Option<Period>,
     node_lost_after: Option<Period>,
@@ -589,6 +592,7 @@ impl Config {
             secret,
             previous_secrets: access::previous_secrets(file.cluster.previous_secrets)?,
             zone: file.cluster.zone.filter(|zone| !zone.is_empty()),
+            may_vote: file.cluster.may_vote.unwrap_or(true),
             seeds: file.cluster.seeds,
             bootstrap_expect: file.cluster.bootstrap_expect,
             remote_redis,

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::cluster::{LossCause, NodeState};
+use flotilla_model::cluster::{LossCause, NodeState, Voting};
 use flotilla_model::id::NodeId;
 use flotilla_model::membership::{Membership, MembershipChange};
 
 /// A longer gap between two decisions means that the process was suspended, or did not lead. That
 /// time does not count as a member's silence.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
-/// How long a condition must last before an optional change: a better zone, or a record's removal.
+/// How long a condition must last before an optional change: a better voter, or a record's removal.
 const STABILIZATION: Duration = Duration::from_secs(10);
 
 /// Settings of the [`Autopilot`].
@@ -55,7 +55,7 @@ struct History {
 enum Health {
     /// Silent for `replace_after`, or stopped.
     Dead,
-    /// Draining or stopping, and still responding.
+    /// Draining, stopping or not allowed to vote, and still responding.
     Leaving,
     /// Silent for a short time, lagging, or declared lost.
     Degraded,
@@ -69,6 +69,7 @@ struct Member<'a> {
     id: NodeId,
     zone: Option<&'a str>,
     health: Health,
+    is_preferred: bool,
 }
 
 impl Autopilot {
@@ -108,7 +109,16 @@ impl Autopilot {
             members: voters,
         };
         let removal = self.removal(now, &learners, membership, state);
-        voters.change(self.config.voters, &learners).or(removal)
+        let may_vote = |id: &&NodeId| {
+            state
+                .nodes
+                .get(*id)
+                .is_none_or(|one| one.voting != Some(Voting::Never))
+        };
+        let eligible = membership.members.keys().filter(may_vote).count();
+        voters
+            .change(self.config.voters.min(eligible).max(1), &learners)
+            .or(removal)
     }
 
     /// Updates a member's history, and returns its health.
@@ -134,21 +144,34 @@ impl Autopilot {
         };
         // A node that has just joined has no record yet.
         let node_state = record.map_or(NodeState::Serving, |record| record.state);
-        let is_leaving = node_state == NodeState::Draining || node_state == stopped;
-        let is_healthy = is_caught_up && node_state == NodeState::Serving;
+        let voting = record.and_then(|record| record.voting);
+        let is_leaving = node_state == NodeState::Draining
+            || node_state == stopped
+            || voting == Some(Voting::Never);
+        let is_healthy = is_caught_up && node_state == NodeState::Serving && !is_leaving;
+        // Only its record says whether a new learner may vote.
+        let awaits_record = record.is_none()
+            && !replication.is_voter
+            && state.nodes.contains_key(&membership.leader);
         history.healthy_since = is_healthy.then(|| history.healthy_since.unwrap_or(now));
         let health = match history.healthy_since {
             _ if now > history.heard_at + self.config.replace_after && !is_caught_up => {
                 Health::Dead
             }
             Some(since) if now >= since + STABILIZATION => Health::Stable,
+            Some(_) if awaits_record => Health::Degraded,
             Some(_) => Health::Healthy,
             None if is_leaving && replication.responds() => Health::Leaving,
             None if is_leaving => Health::Dead,
             None => Health::Degraded,
         };
         let zone = record.and_then(|record| record.zone.as_deref());
-        Member { id, zone, health }
+        Member {
+            id,
+            zone,
+            health,
+            is_preferred: voting == Some(Voting::Preferred),
+        }
     }
 
     /// Returns the removal of a learner that is silent for too long, or of a former member's record.
@@ -186,15 +209,31 @@ impl Voters<'_> {
         // Of equally healthy followers, the one in the zone with the most voters goes first.
         let worst = followers().min_by_key(|one| {
             let in_zone = self.count_in(one.zone, None);
-            (one.health.min(Health::Healthy), Reverse(in_zone), one.id)
+            (
+                one.health.min(Health::Healthy),
+                Reverse(in_zone),
+                one.is_preferred,
+                one.id,
+            )
         });
         let best_learner = |replaced: Option<NodeId>| {
             let healthy = learners.iter().filter(|one| one.health >= Health::Healthy);
-            healthy.min_by_key(|one| (self.count_in(one.zone, replaced), Reverse(one.health)))
+            healthy.min_by_key(|one| {
+                (
+                    self.count_in(one.zone, replaced),
+                    !one.is_preferred,
+                    Reverse(one.health),
+                )
+            })
         };
-        let leader_leaves =
-            (self.members.iter()).any(|one| one.id == self.leader && one.health <= Health::Leaving);
         let has_surplus = self.members.len() > target;
+        let has_better_followers =
+            followers().all(|one| one.is_preferred && one.health >= Health::Healthy);
+        let leader = self.members.iter().find(|one| one.id == self.leader);
+        let leader_leaves = leader.is_some_and(|one| {
+            one.health <= Health::Leaving
+                || target == 1 && has_surplus && has_better_followers && !one.is_preferred
+        });
         if leader_leaves
             && (has_surplus || best_learner(None).is_some())
             && let Some(next) = followers().find(|one| one.health >= Health::Healthy)
@@ -219,8 +258,35 @@ impl Voters<'_> {
             }
             // No follower can lead. The learner becomes a voter, and takes the leadership next.
             _ if leader_leaves => Some(self.replace(worst, Some(learner))),
-            _ => None,
+            _ => self.return_vote(learners),
         }
+    }
+
+    /// Gives a preferred learner the vote of a node that is not preferred, unless the zones get worse.
+    fn return_vote(&self, learners: &[Member<'_>]) -> Option<MembershipChange> {
+        if self.members.iter().any(|one| one.health < Health::Healthy) {
+            return None;
+        }
+        let ready = learners
+            .iter()
+            .filter(|one| one.is_preferred && one.health == Health::Stable);
+        let pairs = ready.flat_map(|new| self.members.iter().map(move |old| (old, new)));
+        let (old, new) = pairs
+            .filter(|(old, new)| {
+                !old.is_preferred
+                    && self.count_in(new.zone, Some(old.id))
+                        <= self.count_in(old.zone, Some(old.id))
+            })
+            .min_by_key(|(old, _)| old.id == self.leader)?;
+        if old.id != self.leader {
+            return Some(self.replace(Some(old), Some(new)));
+        }
+        Some(
+            match self.members.iter().find(|one| one.id != self.leader) {
+                Some(next) => MembershipChange::TransferLeader(next.id),
+                None => self.replace(None, Some(new)),
+            },
+        )
     }
 
     /// Counts the voters in `zone`, apart from `except`.
@@ -244,7 +310,8 @@ pub fn awaits_handover(
     target: usize,
     state: &State,
 ) -> bool {
-    let mut serving = (state.nodes.values()).filter(|one| one.state == NodeState::Serving);
+    let mut serving = (state.nodes.values())
+        .filter(|one| one.state == NodeState::Serving && one.voting != Some(Voting::Never));
     voters.contains(&node)
         && (voters.len() > target || serving.any(|one| !voters.contains(&one.id)))
 }

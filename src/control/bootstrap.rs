@@ -6,9 +6,15 @@
 //! `node/run/discovery.rs` performs the I/O. See `docs/adr/2026-12-30-bootstrap.md`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use flotilla_model::id::{BootId, NodeId};
 use thiserror::Error;
+
+/// Interval at which a member announces itself to each seed that it has no link to.
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a new node listens for such members before it bootstraps. It allows for failed attempts.
+pub const LISTEN_TIME: Duration = ANNOUNCE_INTERVAL.saturating_mul(4);
 
 /// What a node tells the nodes that have it as a seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,6 +65,9 @@ pub enum Obstacle {
     /// Another node has the lowest id.
     #[error("node {0} bootstraps the cluster")]
     OtherBootstraps(NodeId),
+    /// The seeds may have lost their data, while other members still run.
+    #[error("it listens for members of an existing cluster")]
+    Listening,
 }
 
 /// A configuration with which no cluster can form.
@@ -84,20 +93,29 @@ pub enum Conflict {
 }
 
 impl Announcement {
-    /// Takes one reply per seed address, `None` for a seed that did not answer.
+    /// Takes one reply per seed address, `None` for a seed that did not answer. A member that has
+    /// announced itself counts as a seed. `listened` is the time since this node began to accept calls.
     ///
     /// After [`Step::Join`] and [`Step::Bootstrap`] the node announces a cluster. If it fails to
     /// enter one, the caller clears `has_cluster`.
     ///
     /// # Errors
     /// The configurations of two nodes contradict each other.
-    pub fn decide(&mut self, replies: &[Option<Self>]) -> Result<Step, Conflict> {
-        let step = self.next_step(replies)?;
+    pub fn decide(
+        &mut self,
+        replies: &[Option<Self>],
+        listened: Duration,
+    ) -> Result<Step, Conflict> {
+        let step = self.next_step(replies, listened)?;
         self.has_cluster = !matches!(step, Step::Wait(_));
         Ok(step)
     }
 
-    fn next_step(&mut self, replies: &[Option<Self>]) -> Result<Step, Conflict> {
+    fn next_step(
+        &mut self,
+        replies: &[Option<Self>],
+        listened: Duration,
+    ) -> Result<Step, Conflict> {
         let answers = || replies.iter().flatten();
         if answers().any(|one| one.has_cluster) {
             return Ok(Step::Join);
@@ -123,6 +141,8 @@ impl Announcement {
             Obstacle::OtherSeeds(other.node)
         } else if let Some(lowest) = self.found.first().filter(|id| **id != self.node) {
             Obstacle::OtherBootstraps(*lowest)
+        } else if listened < LISTEN_TIME {
+            Obstacle::Listening
         } else {
             return Ok(Step::Bootstrap);
         };

@@ -132,6 +132,20 @@ pub struct Node {
     /// The node's availability zone, if it has one. Voters spread over zones.
     #[cbor(n(13), tag(14))]
     pub zone: Option<String>,
+    /// Whether the node should be a Raft voter. With `None`, it votes if needed.
+    #[cbor(n(14), tag(15))]
+    pub voting: Option<Voting>,
+}
+
+/// A node's fitness as a Raft voter, by its configuration.
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
+pub enum Voting {
+    /// The node is one of its own seeds, so the operator expects it to stay.
+    #[cbor(n(0), tag(15))]
+    Preferred,
+    /// The node has `cluster.may_vote: false`.
+    #[cbor(n(1), tag(15))]
+    Never,
 }
 
 impl Node {

@@ -44,6 +44,7 @@ pub fn node(id: u64) -> Node {
         returns: 0,
         floating_ips: Vec::new(),
         zone: None,
+        voting: None,
     }
 }
 

@@ -4,6 +4,8 @@
 //! flotilla-backup 2\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
 //! ```
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
@@ -12,6 +14,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
+use crate::secret::Secrets;
+
+/// The purpose of the key that seals the ingresses.
+const INGRESSES: &str = "ingresses in a backup";
 const MAGIC: &[u8] = b"flotilla-backup ";
 const FORMAT: &[u8] = b"2";
 
@@ -33,8 +39,10 @@ pub struct Backup {
     pub source: Source,
     /// When the backup was taken, in milliseconds since 1970.
     pub taken_at_ms: u64,
-    /// The state.
+    /// The state. It has no ingresses until [`Self::open_ingresses`].
     pub image: Image,
+    /// The ingresses with their stream keys, encrypted with the cluster secret. Empty if there are none.
+    sealed_ingresses: Vec<u8>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -44,6 +52,7 @@ struct Header {
     taken_at_ms: u64,
     origin: ImageOrigin,
     sealed_certificate: String,
+    sealed_ingresses: String,
 }
 
 /// Why a file cannot be restored.
@@ -61,6 +70,34 @@ pub enum BackupError {
 }
 
 impl Backup {
+    /// Creates a backup of `image`, and seals its ingresses.
+    #[must_use]
+    pub fn new(source: Source, taken_at_ms: u64, mut image: Image, secrets: &Secrets) -> Self {
+        let ingresses = Arc::make_mut(&mut image.state).replace_ingresses(Vec::new());
+        let sealed_ingresses = if ingresses.is_empty() {
+            Vec::new()
+        } else {
+            let plain = minicbor::to_vec(ingresses).expect("writing to memory cannot fail");
+            secrets.seal(INGRESSES, &[], plain)
+        };
+        Self {
+            source,
+            taken_at_ms,
+            image,
+            sealed_ingresses,
+        }
+    }
+
+    /// Returns the ingresses to the state. Returns false if they were sealed with an unknown secret.
+    pub fn open_ingresses(&mut self, secrets: &Secrets) -> bool {
+        let plain = secrets.open(INGRESSES, &[], &self.sealed_ingresses);
+        let Some(ingresses) = plain.and_then(|plain| minicbor::decode(&plain).ok()) else {
+            return self.sealed_ingresses.is_empty();
+        };
+        Arc::make_mut(&mut self.image.state).replace_ingresses(ingresses);
+        true
+    }
+
     /// Returns the file's bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
@@ -70,6 +107,7 @@ impl Backup {
             taken_at_ms: self.taken_at_ms,
             origin: self.image.origin,
             sealed_certificate: BASE64_STANDARD.encode(self.source.sealed_certificate),
+            sealed_ingresses: BASE64_STANDARD.encode(self.sealed_ingresses),
         };
         let header = serde_json::to_vec(&header).expect("the keys are numbers or text");
         let state = encode_snapshot(&self.image.state);
@@ -97,6 +135,7 @@ impl Backup {
         };
         let header: Header = serde_json::from_slice(header).map_err(|error| unreadable(&error))?;
         let certificate = BASE64_STANDARD.decode(header.sealed_certificate);
+        let ingresses = BASE64_STANDARD.decode(header.sealed_ingresses);
         let state = decode_snapshot(state).map_err(|error| unreadable(&error))?;
         Ok(Self {
             source: Source {
@@ -105,6 +144,7 @@ impl Backup {
                 sealed_certificate: certificate.map_err(|error| unreadable(&error))?,
             },
             taken_at_ms: header.taken_at_ms,
+            sealed_ingresses: ingresses.map_err(|error| unreadable(&error))?,
             image: Image {
                 origin: header.origin,
                 state: state.into(),
@@ -116,12 +156,14 @@ impl Backup {
 #[cfg(test)]
 mod tests {
     use flotilla_model::id::{NodeId, UnixMillis};
+    use flotilla_model::ingress::{Ingress, IngressSettings, StreamKey};
     use flotilla_raft::Member;
 
     use super::*;
 
-    #[test]
-    fn every_changed_or_missing_byte_of_a_backup_is_detected() {
+    const KEY: &str = "the stream key";
+
+    fn image() -> Image {
         let member = Member {
             address: "node1:7890".into(),
             incarnation: u64::MAX,
@@ -135,16 +177,52 @@ mod tests {
             members: [(NodeId(1), member)].into(),
             voters: [NodeId(1)].into(),
         };
-        let backup = Backup {
-            source: Source::default(),
-            taken_at_ms: 5,
-            image: Image {
-                origin: origin.clone(),
-                state: Default::default(),
-            },
+        let settings = IngressSettings {
+            name: "studio".into(),
+            room: "show".into(),
+            identity: "obs".into(),
+            participant_name: String::new(),
+            participant_metadata: String::new(),
+            audio: None,
+            video: None,
+            is_enabled: None,
         };
-        let bytes = backup.encode();
-        assert_eq!(Backup::decode(&bytes).expect("whole").image.origin, origin);
+        let mut state = flotilla_model::State::default();
+        state.replace_ingresses(vec![Ingress {
+            id: "IN_1".into(),
+            stream_key: StreamKey(KEY.into()),
+            settings,
+            written_at: UnixMillis(1),
+            is_deleted: false,
+        }]);
+        Image {
+            origin,
+            state: state.into(),
+        }
+    }
+
+    fn file() -> Vec<u8> {
+        Backup::new(Source::default(), 5, image(), &"secret".into()).encode()
+    }
+
+    #[test]
+    fn stream_keys_need_the_cluster_secret() {
+        let bytes = file();
+        assert!(!String::from_utf8_lossy(&bytes).contains(KEY));
+        let mut backup = Backup::decode(&bytes).expect("whole");
+        assert!(!backup.open_ingresses(&"other".into()));
+        assert!(backup.image.state.ingresses().is_empty());
+        assert!(backup.open_ingresses(&"secret".into()));
+        assert_eq!(backup.image.state, image().state);
+    }
+
+    #[test]
+    fn every_changed_or_missing_byte_of_a_backup_is_detected() {
+        let bytes = file();
+        assert_eq!(
+            Backup::decode(&bytes).expect("whole").image.origin,
+            image().origin
+        );
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;

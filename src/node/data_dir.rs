@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use flotilla_model::command::LoggedCommand;
 use flotilla_model::encoding::decode_entry;
+use flotilla_raft::PendingRecovery;
 use flotilla_storage::{FORMAT, OpenError, check_format, stored_format};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -19,6 +20,8 @@ use thiserror::Error;
 const OWNER: &str = "node.json";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
+/// Exists from a recovery until the first start after it.
+pub const RECOVERY: &str = "recovery.json";
 const RAFT: &str = "raft";
 /// A Raft store that a recovery is still writing.
 const STAGED_RAFT: &str = "raft.new";
@@ -203,6 +206,7 @@ impl DataDir {
         if !self.owner.is_obsolete {
             return Ok(None);
         }
+        self.end_recovery()?;
         self.set_aside()
     }
 
@@ -233,10 +237,34 @@ impl DataDir {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn activate_staged_raft(&mut self) -> Result<Option<PathBuf>, DataDirError> {
+    pub fn activate_staged_raft(
+        &mut self,
+        recovery: &PendingRecovery,
+    ) -> Result<Option<PathBuf>, DataDirError> {
+        self.write(RECOVERY, &serde_json::to_vec(recovery).unwrap_or_default())?;
         let aside = self.set_aside()?;
         self.rename(&self.path.join(STAGED_RAFT), &self.raft())?;
         Ok(aside)
+    }
+
+    /// Returns the recovery that has written the Raft store, if the node has not started since.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn pending_recovery(&self) -> Result<Option<PendingRecovery>, DataDirError> {
+        self.read(RECOVERY, |bytes| serde_json::from_slice(bytes))
+    }
+
+    /// Forgets the pending recovery.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn end_recovery(&self) -> Result<(), DataDirError> {
+        let file = self.path.join(RECOVERY);
+        match fs::remove_file(&file).and_then(|()| fs::File::open(&self.path)?.sync_all()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&file, error)),
+            _ => Ok(()),
+        }
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DataDirError> {
@@ -285,8 +313,17 @@ impl DataDir {
     /// # Errors
     /// The file cannot be read.
     pub fn introduction(&self) -> Result<Option<LoggedCommand>, DataDirError> {
-        let path = self.path.join(INTRODUCTION);
-        match fs::read(&path).map(|bytes| decode_entry(&bytes)) {
+        self.read(INTRODUCTION, decode_entry)
+    }
+
+    /// Reads and decodes a file. Returns `None` if it does not exist.
+    fn read<T, E: ToString>(
+        &self,
+        name: &str,
+        decode: fn(&[u8]) -> Result<T, E>,
+    ) -> Result<Option<T>, DataDirError> {
+        let path = self.path.join(name);
+        match fs::read(&path).map(|bytes| decode(&bytes)) {
             Ok(Ok(entry)) => Ok(Some(entry)),
             Ok(Err(error)) => Err(DataDirError::Damaged {
                 path,

@@ -368,7 +368,7 @@ pub async fn bootstrap_cluster(config: &Config) -> anyhow::Result<String> {
     let secrets = Secrets::of(config)?;
     let channels = channels(config, &secrets)?;
     let address = offline_address(config).await?;
-    for (seed, reply) in discovery::ask_seeds(config, &channels).await? {
+    for (seed, reply) in discovery::ask_seeds(config, &channels, &config.seeds).await? {
         ensure!(
             !reply.is_some_and(|one| one.has_cluster),
             "seed {seed} is in a cluster already: run `flotilla start`, and this node joins it"

@@ -493,6 +493,7 @@ fn record(id: u64, boot: BootId) -> Record {
         returns: 0,
         floating_ips: Vec::new(),
         zone: None,
+        voting: None,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use flotilla_model::id::NodeId;
-use flotilla_raft::{Channels, Image, Mismatch, Objection};
+use flotilla_raft::{Channels, Image, Mismatch, Objection, PendingRecovery};
 
 use crate::harness::{Cluster, create, eventually, has_room, voters};
 
@@ -106,4 +106,64 @@ async fn recovered_survivor_keeps_its_rooms_and_supersedes_the_former_majority()
         assert_eq!(verify(&cluster, id).await, Err(superseded));
         assert!(!has_room(&cluster.nodes[&id].group.state(), "new"));
     }
+}
+
+#[tokio::test]
+async fn longer_log_of_an_older_term_is_not_recovered() {
+    let mut cluster = Cluster::of(4, |_| {}).await;
+    cluster.await_equal().await;
+    let voters = voters(&cluster.nodes[&1]);
+    let learner = (1..=4).find(|id| !voters.contains(id)).expect("a learner");
+    for id in &voters {
+        cluster.stop(*id).await;
+    }
+    let config = cluster.config(voters[0], "unused:1");
+    let mut image = Image::read(&config)
+        .await
+        .expect("readable")
+        .expect("a log");
+    image.origin.term = 0;
+    image.origin.index += 6;
+    let checked = image
+        .check(
+            &config,
+            &Channels::new(cluster.tls.clone()),
+            Vec::new(),
+            true,
+        )
+        .await;
+    assert_eq!(checked, Err(Objection::Newer(NodeId(learner))));
+}
+
+#[tokio::test]
+async fn pending_recovery_is_void_once_the_former_majority_has_written() {
+    let mut cluster = Cluster::of(3, |_| {}).await;
+    cluster.await_equal().await;
+    for id in 1..=3 {
+        cluster.stop(id).await;
+    }
+    let (image, silent) = check(&cluster, 1).await.expect("no objection");
+    let mut config = cluster.config(1, "unused:1");
+    config.clock_skew_max = std::time::Duration::ZERO;
+    let pending = PendingRecovery {
+        former: image.origin,
+        at: config.clock.now(),
+    };
+    let tls = cluster.tls.clone();
+    let check_again = async || {
+        pending
+            .check(&config, &Channels::new(tls.clone()), Vec::new())
+            .await
+    };
+    assert_eq!(check_again().await, Ok(silent));
+    for id in [2, 3] {
+        cluster.start(id).await;
+    }
+    cluster.nodes[&2]
+        .propose(create("later"))
+        .await
+        .expect("applied");
+    assert!(check_again().await.is_err());
+    cluster.stop(3).await;
+    assert_eq!(check_again().await, Err(NodeId(2)), "also without a leader");
 }

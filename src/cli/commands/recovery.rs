@@ -14,6 +14,9 @@ use flotilla_node::telemetry;
 
 use super::{ConfigArgs, print, runtime};
 
+/// Number of ingresses that `restore` names.
+const INGRESSES_LISTED_MAX: usize = 20;
+
 #[derive(Args)]
 pub(super) struct FileArgs {
     #[command(flatten)]
@@ -75,11 +78,23 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
         backup,
         accepts_other_secret,
     ))?;
-    let lost = format!(
+    let mut lost = format!(
         "Lost: every change since the backup was taken, {} ago, token revocations included.\n\
          Rooms that were deleted since then are back, and webhooks may be sent again.",
         age(&restored)
     );
+    if restored.lacks_ingresses {
+        lost += "\nThe ingresses and their stream keys are lost, because the backup has another cluster secret.";
+    } else if !restored.ingresses.is_empty() {
+        lost += "\nThe stream keys of these ingresses are valid, even if you have deleted or disabled them since:";
+        for ingress in restored.ingresses.iter().take(INGRESSES_LISTED_MAX) {
+            lost += &format!("\n  {} {:?}", ingress.id, ingress.settings.name);
+        }
+        lost += &format!(
+            "\nListIngress shows all {}. Repeat DeleteIngress where needed.",
+            restored.ingresses.len()
+        );
+    }
     report(&config, &restored, &lost);
     Ok(())
 }
@@ -127,7 +142,9 @@ fn report(config: &Config, recovered: &Recovered, lost: &str) {
              If other regions run, copy dtls.pem from one of their data directories before the start.\n",
         );
     }
-    print("Start this node with `flotilla start`, then the others. They join as new learners.\n");
+    print(
+        "Start this node with `flotilla start` within an hour, then the others. They join as new learners.\n",
+    );
 }
 
 fn rooms(count: usize) -> String {

@@ -57,6 +57,13 @@ impl Region {
         self.state.nodes.insert(NodeId(id), Arc::new(record));
     }
 
+    fn set_voting(&mut self, ids: &[u64], voting: Voting) {
+        for id in ids {
+            let record = self.state.nodes.get_mut(&NodeId(*id)).expect("a node");
+            Arc::make_mut(record).voting = Some(voting);
+        }
+    }
+
     /// Decides once a second, and carries each change out.
     fn run(&mut self, seconds: u32) {
         for _ in 0..seconds {
@@ -159,4 +166,48 @@ fn surplus_voters_become_learners_and_silent_ones_go_first() {
     region.autopilot.config.voters = 3;
     region.run(3);
     assert_eq!(region.voters(), [1, 3, 4]);
+}
+
+#[test]
+fn seeds_get_their_votes_back_unless_the_zones_get_worse() {
+    for (zones, seeds, voters) in [
+        ("aaaaa", &[3, 4, 5][..], &[3, 4, 5][..]),
+        ("aaa", &[3], &[3]),
+        ("abccc", &[4, 5], &[1, 2, 4]),
+    ] {
+        let mut region = Region::new(voters.len(), zones);
+        region.set_voting(seeds, Voting::Preferred);
+        region.run(25);
+        let term = region.membership.term;
+        for _ in 0..30 {
+            assert_eq!((&*region.voters(), region.membership.term), (voters, term));
+            region.run(1);
+        }
+    }
+}
+
+#[test]
+fn stopping_voter_hands_its_vote_to_a_seed_first() {
+    let mut region = Region::new(3, "aaaaa");
+    region.set_voting(&[5], Voting::Preferred);
+    region.set_state(2, STOPPED);
+    region.run(1);
+    assert_eq!(region.voters(), [1, 3, 5]);
+}
+
+#[test]
+fn node_that_may_not_vote_loses_its_vote_and_gets_none() {
+    let mut region = Region::new(3, "aaaa");
+    region.set_voting(&[1, 4], Voting::Never);
+    region.run(5);
+    assert_eq!(region.voters(), [2, 3]);
+    region.set_state(3, STOPPED);
+    region.run(60);
+    assert_eq!(region.voters(), [2, 3]);
+    assert!(!awaits_handover(
+        NodeId(3),
+        &[2, 3].map(NodeId).into(),
+        3,
+        &region.state
+    ));
 }

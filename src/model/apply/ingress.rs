@@ -26,6 +26,21 @@ impl State {
         self.ingresses.clone().unwrap_or_default().0
     }
 
+    /// Replaces all ingresses without any event, and returns the previous ones. A backup stores them
+    /// apart, because they hold stream keys.
+    pub fn replace_ingresses(&mut self, ingresses: Vec<Ingress>) -> Vec<Ingress> {
+        let previous = self.ingresses();
+        previous.keys().for_each(|id| self.end_ingress(id));
+        for one in ingresses {
+            self.ingresses
+                .get_or_insert_default()
+                .0
+                .insert(one.id.clone(), Arc::new(one));
+        }
+        self.index_ingresses();
+        previous.values().map(|one| Ingress::clone(one)).collect()
+    }
+
     /// Returns an ingress, even if it was recently deleted.
     #[must_use]
     pub fn ingress(&self, id: &IngressId) -> Option<&Arc<Ingress>> {

@@ -162,17 +162,23 @@ impl State {
         records: &[(Region, RegionRecord)],
         nodes: &[Arc<Node>],
     ) -> Result<(), Rejection> {
-        if self.regions.own.is_some() {
+        let found = records.iter().find(|(name, _)| name == own);
+        let entered = found.map(|(_, record)| (own.clone(), record.bootstrap.clone()));
+        if self.regions.own.is_some() && self.regions.own != entered {
             return Ok(());
         }
-        let found = records.iter().find(|(name, _)| name == own);
-        let (_, record) = found.ok_or_else(|| Rejection::RegionNotFound(own.clone()))?;
-        self.regions.own = Some((own.clone(), record.bootstrap.clone()));
+        self.regions.own = Some(entered.ok_or_else(|| Rejection::RegionNotFound(own.clone()))?);
+        // A region that was restored from an old backup may know some of the others.
         for (name, record) in records {
-            self.merge_region(context, name, record);
-        }
-        for node in nodes.iter().filter(|node| node.region != *own) {
-            self.import_node(context, node);
+            let known = self.regions.records.get(name);
+            if known.is_none_or(|known| known.bootstrap != record.bootstrap)
+                && self.merge_region(context, name, record)
+                && name != own
+            {
+                for node in nodes.iter().filter(|node| node.region == *name) {
+                    self.import_node(context, node);
+                }
+            }
         }
         Ok(())
     }

@@ -104,6 +104,8 @@ pub struct AdminContext {
     pub relay_health: RelayHealth,
     /// What a backup records besides the replicated state.
     pub backup_source: crate::backup::Source,
+    /// Seals the stream keys in a backup.
+    pub secrets: crate::secret::Secrets,
 }
 
 /// Authentication settings of the admin port.

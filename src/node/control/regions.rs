@@ -27,7 +27,7 @@ use tracing::{debug, error, info, warn};
 use crate::mesh::proto;
 use crate::proposal::new_request;
 use crate::regions::service::HEARTBEAT;
-use crate::regions::{Remote, client};
+use crate::regions::{Remote, client, encode};
 use crate::telemetry::Metrics;
 
 /// Interval for checking Raft leadership and running the failure detector for regions.
@@ -231,7 +231,15 @@ impl Feed {
 
     async fn follow(&mut self, address: &str) -> anyhow::Result<std::convert::Infallible> {
         let Remote { group, mesh } = self.leader.remote.clone();
+        let introduction = group.state().introduction(self.region.clone());
         let request = proto::FeedRequest {
+            region: group
+                .state()
+                .regions
+                .own_name()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            introduction: encode(new_request(), introduction.into()).into(),
             cluster_id: mesh.cluster_id().to_owned(),
             after: self.mirror.revision().0,
         };

@@ -77,6 +77,37 @@ impl RegionService {
             || alive.all(|node| self.remote.mesh.boot_of(node.id) == Some(node.boot))
     }
 
+    /// Records the caller's region if it is new here, as after a restore from an older backup.
+    async fn learn_caller(&self, request: &proto::FeedRequest) -> Result<(), Status> {
+        let group = &self.remote.group;
+        let state = group.state();
+        let command = decode_entry(&request.introduction)
+            .map_err(unavailable)?
+            .command;
+        if let Command::Region(enter) = &command
+            && let RegionCommand::Enter { own, records, .. } = &**enter
+            && state.nodes.values().any(|node| node.region == *own)
+            && let Some((caller, record)) = records
+                .iter()
+                .find(|(name, _)| name.as_str() == request.region)
+            && state
+                .regions
+                .records
+                .get(caller)
+                .is_none_or(|known| known.bootstrap != record.bootstrap && known.term < record.term)
+        {
+            group
+                .propose(new_request(), command)
+                .await
+                .map_err(unavailable)?;
+            info!(
+                region = request.region,
+                "another region of this cluster has introduced itself"
+            );
+        }
+        Ok(())
+    }
+
     /// Streams this region's changes in batches until the caller disconnects or this node has no
     /// Raft leader.
     async fn export(&self, mut sent: Arc<State>, parts: &Parts) -> Result<(), Status> {
@@ -129,6 +160,7 @@ impl Regions for RegionService {
         if !self.is_settled(&*group.read().await.map_err(unavailable)?) {
             return Err(unavailable("this region is starting"));
         }
+        self.learn_caller(&request).await?;
         let known = group.state_at(Revision(request.after)).unwrap_or_default();
         let (parts, stream) = mpsc::channel(1);
         let service = self.clone();

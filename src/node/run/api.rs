@@ -148,6 +148,7 @@ pub(super) fn serve_admin(
         takeovers: member.takeover.history.clone(),
         is_starting: start.is_starting.clone(),
         relay_health: shards.relay_health().clone(),
+        secrets: member.secrets.clone(),
         backup_source: crate::backup::Source {
             cluster_name: start.config.cluster.name.clone(),
             region: start.config.region.clone(),

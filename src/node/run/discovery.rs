@@ -2,21 +2,24 @@
 //!
 //! The decision logic is in [`flotilla_control::bootstrap`].
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use flotilla_config::Config;
-use flotilla_control::bootstrap::Announcement;
+use flotilla_control::bootstrap::{ANNOUNCE_INTERVAL, Announcement};
 use flotilla_model::encoding::digest;
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Group, Lane};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use crate::data_dir::DataDir;
+use crate::mesh::Mesh;
 use crate::mesh::enroll::Refusal;
 use crate::mesh::proto::discovery_client::DiscoveryClient;
 use crate::mesh::proto::{AnnounceReply, AnnounceRequest, discovery_server};
@@ -25,6 +28,10 @@ use crate::mesh::proto::{AnnounceReply, AnnounceRequest, discovery_server};
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a member without a leader searches the seeds for members with new addresses.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a member that has announced itself counts as a seed.
+const MEMBER_LIFETIME: Duration = Duration::from_secs(10);
+/// Maximum number of such members.
+const MEMBERS_MAX: usize = 8;
 /// The highest automatic node id. Among 400 nodes, two get the same id in one cluster of 12,000.
 const AUTOMATIC_ID_MAX: u64 = 999_999_999;
 
@@ -75,13 +82,17 @@ pub(super) async fn resolve_seeds(seeds: &[String]) -> Vec<String> {
 pub(super) async fn ask_seeds(
     config: &Config,
     channels: &Channels,
+    seeds: &[String],
 ) -> anyhow::Result<Vec<(String, Option<Announcement>)>> {
     let ask = async |seed: String| {
-        let cluster = config.cluster.name.clone();
+        let request = AnnounceRequest {
+            cluster: config.cluster.name.clone(),
+            member_address: String::new(),
+        };
         let Ok(mut client) = channels.get(&seed, Lane::Mesh).map(DiscoveryClient::new) else {
             return (seed, Ok(None));
         };
-        let reply = match timeout(TIMEOUT, client.announce(AnnounceRequest { cluster })).await {
+        let reply = match timeout(TIMEOUT, client.announce(request)).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status))
                 if [Code::Unauthenticated, Code::FailedPrecondition].contains(&status.code()) =>
@@ -100,7 +111,7 @@ pub(super) async fn ask_seeds(
         };
         (seed, Ok(Some(announcement)))
     };
-    let seeds = resolve_seeds(&config.seeds).await;
+    let seeds = resolve_seeds(seeds).await;
     let replies = join_all(seeds.into_iter().map(ask)).await;
     let has_cluster = replies
         .iter()
@@ -122,12 +133,53 @@ pub(super) async fn follow_seeds(group: Group, seeds: Vec<String>) -> anyhow::Re
     }
 }
 
+/// Whether one of `cluster.seeds` is this node, whose cluster address is `address`.
+pub(super) async fn is_seed(config: &Config, address: &str) -> bool {
+    let mut own = resolve_seeds(&[address.to_owned()]).await;
+    own.push(config.cluster_bind.to_string());
+    let seeds = resolve_seeds(&config.seeds).await;
+    seeds.iter().any(|seed| own.contains(seed))
+}
+
+/// Announces this member to the seeds while it has a link to none of them. Seeds that have all lost
+/// their data then join it, and bootstrap no second cluster.
+pub(super) async fn announce_member(config: Arc<Config>, address: String, mesh: Mesh) {
+    let request = AnnounceRequest {
+        cluster: config.cluster.name.clone(),
+        member_address: address,
+    };
+    let mut interval = aligned_interval(ANNOUNCE_INTERVAL);
+    // A linked node that is a seed.
+    let mut linked = None;
+    loop {
+        interval.tick().await;
+        let connected = mesh.connected();
+        if linked.is_some_and(|node| connected.contains(&node) && !mesh.is_unreachable(node)) {
+            continue;
+        }
+        let announce = async |seed: String| {
+            let mut client = DiscoveryClient::new(mesh.channels().get(&seed, Lane::Mesh).ok()?);
+            let reply = timeout(ANNOUNCE_INTERVAL, client.announce(request.clone())).await;
+            let reply = reply.ok()?.ok()?.into_inner();
+            reply.has_cluster.then_some(NodeId(reply.node))
+        };
+        let seeds = resolve_seeds(&config.seeds).await;
+        let members = join_all(seeds.into_iter().map(announce)).await;
+        linked = members
+            .into_iter()
+            .flatten()
+            .find(|node| connected.contains(node));
+    }
+}
+
 /// This node's announcement, and the gRPC service that returns it. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Discovery {
     cluster: String,
     group: Group,
     own: Arc<Mutex<Announcement>>,
+    /// The members that have announced themselves, by cluster address. The service writes, and the start reads.
+    members: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 impl Discovery {
@@ -143,7 +195,15 @@ impl Discovery {
             cluster: config.cluster.name.clone(),
             group,
             own: Arc::new(Mutex::new(own)),
+            members: Arc::default(),
         }
+    }
+
+    /// Returns the members that have recently announced themselves.
+    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        members.retain(|_, at| at.elapsed() < MEMBER_LIFETIME);
+        members
     }
 
     pub(super) fn own(&self) -> MutexGuard<'_, Announcement> {
@@ -157,10 +217,21 @@ impl discovery_server::Discovery for Discovery {
         &self,
         request: Request<AnnounceRequest>,
     ) -> Result<Response<AnnounceReply>, Status> {
-        let (here, requested) = (self.cluster.clone(), request.into_inner().cluster);
+        let AnnounceRequest {
+            cluster: requested,
+            member_address,
+        } = request.into_inner();
+        let here = self.cluster.clone();
         if here != requested {
             let refusal = Refusal::OtherName { here, requested };
             return Err(refusal.into());
+        }
+        if !member_address.is_empty() {
+            let mut members = self.members();
+            members.insert(member_address, Instant::now());
+            if members.len() > MEMBERS_MAX {
+                members.pop_last();
+            }
         }
         let (own, has_cluster) = (self.own().clone(), self.group.is_initialized());
         if own.has_cluster && !has_cluster {

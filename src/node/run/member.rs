@@ -11,16 +11,18 @@ use axum::middleware::from_fn;
 use flotilla_config::ClusterConfig;
 use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
 use flotilla_media::peer::dtls::Certificate;
+use flotilla_model::cluster::Voting;
 use flotilla_model::command::Command;
 use flotilla_net::tcp::{Port, admit_callers};
 use flotilla_raft::{Channels, Group, Groups, Mismatch};
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 use tonic::service::Routes;
 use tracing::warn;
 
-use super::discovery::{Discovery, follow_seeds, resolve_seeds};
+use super::discovery::{Discovery, announce_member, follow_seeds, is_seed, resolve_seeds};
 use super::membership::Membership;
 use super::starting::LateRoutes;
 use super::{BootstrapMode, Restart, Start, Tasks, channels, halted, start_group};
@@ -63,6 +65,7 @@ pub(super) struct Member {
     /// The command that tells a new region about the existing regions. Set only if this node
     /// bootstrapped the new region.
     pub(super) introduction: Option<Command>,
+    pub(super) voting: Option<Voting>,
     pub(super) stop_cluster_port: oneshot::Sender<()>,
 }
 
@@ -92,6 +95,7 @@ impl Member {
         if let Some(path) = data.set_aside_if_obsolete()? {
             warn!(path = %path.display(), "the previous log is set aside; delete it once the cluster is healthy");
         }
+        super::recovery::confirm(config, &addresses.cluster, &mut data, &channels).await?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
         let (discovery, routes) = (
@@ -191,6 +195,12 @@ impl Member {
         }
         data.set_region(&config.region)?;
         tokio::spawn(autopilot(group.clone(), &config.cluster));
+        let is_seed = is_seed(config, &addresses.cluster).await;
+        if !is_seed && !config.seeds.is_empty() {
+            let announcing =
+                announce_member(config.clone(), addresses.cluster.clone(), mesh.clone());
+            tasks.spawn(announcing.map(Ok));
+        }
         let certificate = Arc::new(certificate);
         let member = Self {
             group,
@@ -204,6 +214,11 @@ impl Member {
             secrets,
             sealed_certificate,
             certificate,
+            voting: if config.may_vote {
+                is_seed.then_some(Voting::Preferred)
+            } else {
+                Some(Voting::Never)
+            },
             introduction: data.introduction()?.map(|entry| entry.command),
             stop_cluster_port,
         };

@@ -97,8 +97,12 @@ impl Membership<'_> {
     /// Asks the seeds until one enrolls this node. Returns `None` if this node must bootstrap.
     async fn discover(&self) -> anyhow::Result<Option<(Enrolled, Vec<String>)>> {
         let (mut logged_at, mut obstacle_since) = (Instant::now(), None);
+        let begun = Instant::now();
         loop {
-            let (seeds, replies): (Vec<_>, Vec<_>) = ask_seeds(self.config, self.channels)
+            let listened = begun.elapsed();
+            let mut known = self.config.seeds.clone();
+            known.extend(self.discovery.members().keys().cloned());
+            let (seeds, replies): (Vec<_>, Vec<_>) = ask_seeds(self.config, self.channels, &known)
                 .await?
                 .into_iter()
                 .unzip();
@@ -108,7 +112,7 @@ impl Membership<'_> {
                     all.filter(|(_, reply)| is_meant(reply.as_ref().map(|one| one.has_cluster)));
                 meant.map(|(seed, _)| seed.clone()).collect()
             };
-            let step = self.discovery.own().decide(&replies)?;
+            let step = self.discovery.own().decide(&replies, listened)?;
             let reason = match step {
                 Step::Bootstrap => return Ok(None),
                 Step::Join => {

@@ -1,20 +1,26 @@
 //! `flotilla cluster recover` and `restore`: makes a stopped node the only voter of its region.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use flotilla_config::Config;
-use flotilla_model::id::NodeId;
-use flotilla_raft::{GroupConfig, Image, StartError};
+use flotilla_model::id::{NodeId, UnixMillis};
+use flotilla_model::ingress::Ingress;
+use flotilla_raft::{Channels, GroupConfig, Image, PendingRecovery, StartError};
 use flotilla_storage::OpenError;
 
 use super::discovery::resolve_seeds;
 use super::{channels, group_config, offline_address};
 use crate::backup::Backup;
 use crate::clock::wall_clock_ms;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, RECOVERY};
 use crate::secret::{self, Secrets};
+
+/// Age from which a recovery starts only if all former voters answer, in milliseconds. Such a late
+/// start is more likely a reboot than the operator's.
+const UNCONFIRMED_AGE_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// What a recovery or a restore has done.
 #[derive(Debug)]
@@ -29,6 +35,10 @@ pub struct Recovered {
     pub set_aside: Option<PathBuf>,
     /// Whether the backup's DTLS certificate was sealed with an unknown secret.
     pub lacks_certificate: bool,
+    /// The ingresses of the new log, whose stream keys are valid.
+    pub ingresses: Vec<Arc<Ingress>>,
+    /// Whether the backup's ingresses were sealed with an unknown secret, and are lost.
+    pub lacks_ingresses: bool,
 }
 
 /// A stopped node's data directory.
@@ -83,13 +93,64 @@ impl<'a> Offline<'a> {
         };
         image.install(&staged).await?;
         self.data.set_region(&self.config.region)?;
+        let pending = PendingRecovery {
+            former: image.origin,
+            at: UnixMillis(wall_clock_ms()),
+        };
+        let ingresses = image.state.ingresses();
         Ok(Recovered {
             rooms: image.state.rooms.len(),
             age: Duration::from_millis(wall_clock_ms().saturating_sub(at_ms)),
             unreachable_voters,
-            set_aside: self.data.activate_staged_raft()?,
+            set_aside: self.data.activate_staged_raft(&pending)?,
+            ingresses: ingresses
+                .values()
+                .filter(|one| !one.is_deleted)
+                .cloned()
+                .collect(),
+            lacks_ingresses: false,
             lacks_certificate: false,
         })
+    }
+}
+
+/// At the first start after a recovery, checks that the former members have not continued without it.
+///
+/// # Errors
+/// They have, or the recovery is old and some of them do not answer.
+pub(super) async fn confirm(
+    config: &Config,
+    address: &str,
+    data: &mut DataDir,
+    channels: &Channels,
+) -> anyhow::Result<()> {
+    let Some(pending) = data.pending_recovery()? else {
+        return Ok(());
+    };
+    let seeds = resolve_seeds(&data.seeds_with(&config.seeds)).await;
+    let is_old = pending.at.after(UNCONFIRMED_AGE_MAX_MS).0 < wall_clock_ms();
+    match pending
+        .check(&group_config(config, address, data), channels, seeds)
+        .await
+    {
+        Err(node) => {
+            // Otherwise a service manager would retry until that node is briefly unreachable.
+            let members = pending.former.members.into_values().map(|one| one.address);
+            let others: Vec<_> = members.filter(|one| one != address).collect();
+            data.mark_obsolete(data.seeds_with(&others))?;
+            bail!(
+                "this node was recovered or restored, but node {node} has had a majority since. \
+                 The recovery is cancelled, because it would erase that node's changes. \
+                 Start this node again, and it joins the others"
+            )
+        }
+        Ok(silent) if is_old && !silent.is_empty() => bail!(
+            "this node was recovered or restored over an hour ago, and the former voter {} does not answer. \
+             Start the former voters first. If they are gone for good, delete {} and start again",
+            silent[0],
+            config.data_dir.join(RECOVERY).display()
+        ),
+        Ok(_) => Ok(data.end_recovery()?),
     }
 }
 
@@ -119,14 +180,11 @@ pub async fn recover(config: &Config) -> anyhow::Result<Recovered> {
 /// The node runs, the backup is of another cluster or region, or the region has a majority.
 pub async fn restore(
     config: &Config,
-    backup: Backup,
+    mut backup: Backup,
     accepts_other_secret: bool,
 ) -> anyhow::Result<Recovered> {
-    let Backup {
-        source,
-        taken_at_ms,
-        image,
-    } = backup;
+    let source = backup.source.clone();
+    let taken_at_ms = backup.taken_at_ms;
     for (key, found, own) in [
         ("name", &source.cluster_name, &config.cluster.name),
         ("region", &source.region, &config.region),
@@ -138,6 +196,8 @@ pub async fn restore(
     }
     let mut node = Offline::open(config).await?;
     let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
+    let has_ingresses = backup.open_ingresses(&node.secrets);
+    let image = backup.image;
     // A damaged log is a reason to restore.
     if let Ok(Some(own)) = node.read().await? {
         let (own, found) = (own.origin.cluster, &image.origin.cluster);
@@ -154,6 +214,7 @@ pub async fn restore(
         );
     }
     let mut restored = node.replace(image, taken_at_ms, false).await?;
+    restored.lacks_ingresses = !has_ingresses;
     match certificate.and_then(|pem| String::from_utf8(pem).ok()) {
         Some(pem) => node.data.set_certificate(&pem)?,
         None => restored.lacks_certificate = node.data.certificate()?.is_none(),

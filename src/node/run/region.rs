@@ -101,7 +101,7 @@ impl Region {
             tasks.spawn(watch_load(limiter, shards.clone(), overloaded.clone()));
         }
 
-        let record = record(start, &shards);
+        let record = record(start, member, &shards);
         start.set_activity("it waits for a majority of the voters");
         tokio::select! {
             registered = register::register(group, record.clone()) => registered?,
@@ -301,7 +301,7 @@ impl Region {
 }
 
 /// Builds this node's entry for the replicated state.
-fn record(start: &Start, shards: &Shards) -> NodeRecord {
+fn record(start: &Start, member: &Member, shards: &Shards) -> NodeRecord {
     let Start {
         config, addresses, ..
     } = start;
@@ -327,6 +327,7 @@ fn record(start: &Start, shards: &Shards) -> NodeRecord {
         formats: FORMATS,
         returns: 0,
         zone: config.zone.clone(),
+        voting: member.voting,
         floating_ips: config
             .floating
             .iter()

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_control::bootstrap::{Announcement, Step};
+use flotilla_control::bootstrap::{Announcement, LISTEN_TIME, Obstacle, Step};
 use flotilla_model::id::{BootId, NodeId};
 use sim::rng::Rng;
 
@@ -112,7 +112,7 @@ fn advance(nodes: &mut [Node], at: usize, now: u64, ignores_silence: bool) -> Re
         }
         match node
             .own
-            .decide(&replies)
+            .decide(&replies, LISTEN_TIME)
             .map_err(|error| error.to_string())?
         {
             Step::Wait(_) => {
@@ -137,4 +137,28 @@ fn nodes_form_exactly_one_cluster_for_a_thousand_seeds() {
 fn simulation_finds_two_clusters_if_nodes_ignore_silent_seeds() {
     let mut failed = (0..1000).filter_map(|seed| run(seed, true).err());
     assert!(failed.any(|text| text.contains("two clusters")));
+}
+
+#[test]
+fn seed_listens_for_members_before_it_bootstraps() {
+    let own = Announcement {
+        node: NodeId(1),
+        boot: BootId(1),
+        expect: 1,
+        has_cluster: false,
+        found: BTreeSet::new(),
+    };
+    let member = Announcement {
+        node: NodeId(4),
+        has_cluster: true,
+        ..own.clone()
+    };
+    let replies = [Some(own.clone()), Some(member)];
+    let decide = |count, listened| own.clone().decide(&replies[..count], listened);
+    assert_eq!(
+        decide(1, LISTEN_TIME / 2),
+        Ok(Step::Wait(Obstacle::Listening))
+    );
+    assert_eq!(decide(1, LISTEN_TIME), Ok(Step::Bootstrap));
+    assert_eq!(decide(2, LISTEN_TIME), Ok(Step::Join));
 }

@@ -84,6 +84,7 @@ impl Port {
             hub,
             is_starting: Default::default(),
             backup_source: Default::default(),
+            secrets: "secret".into(),
             relay_health: Default::default(),
             paths: PathService::new(NodeId(1), mesh.clone()),
             mesh,

@@ -78,12 +78,12 @@ impl Admin for AdminService {
         _request: Request<proto::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         let image = self.context.group.image().await;
-        let backup = Backup {
-            image: image.map_err(|error| error::of_read(&error))?,
-            source: self.context.backup_source.clone(),
-            taken_at_ms: self.context.group.time().0,
-        };
-        let encoded = tokio::task::spawn_blocking(|| backup.encode()).await;
+        let image = image.map_err(|error| error::of_read(&error))?;
+        let source = self.context.backup_source.clone();
+        let secrets = self.context.secrets.clone();
+        let taken_at_ms = self.context.group.time().0;
+        let encode = move || Backup::new(source, taken_at_ms, image, &secrets).encode();
+        let encoded = tokio::task::spawn_blocking(encode).await;
         let bytes =
             bytes::Bytes::from(encoded.map_err(|error| Status::internal(error.to_string()))?);
         let chunks = (0..bytes.len())
