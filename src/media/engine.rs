@@ -88,6 +88,8 @@ pub struct EngineConfig {
     pub rsa_bits_min: usize,
     /// Whether layers follow each subscriber's bandwidth.
     pub has_congestion_control: bool,
+    /// Memory for the groups of pictures of sources that ignore key frame requests, in bytes.
+    pub cache_bytes_max: usize,
     /// The shard's local ICE candidates, highest priority first.
     pub candidates: Vec<Candidate>,
     /// Initial value of the nonce counters for relay encryption. When a shard replaces its engine,
@@ -136,6 +138,7 @@ impl EngineConfig {
             fresh_certificate: certificate.clone(),
             rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
             has_congestion_control: true,
+            cache_bytes_max: 1 << 30,
             certificate,
             candidates: candidates.into_iter().map(Candidate::Udp).collect(),
             counters_from: 0,
@@ -223,6 +226,7 @@ impl Engine {
                 counters_from: config.counters_from,
                 seed,
                 has_congestion_control: config.has_congestion_control,
+                cache_bytes_max: config.cache_bytes_max,
             },
         );
         Self {

@@ -258,7 +258,7 @@ impl State {
                 "the participant is forwarded: change it in its own room".to_owned(),
             ));
         }
-        if let Command::Join(join) = command {
+        if let Command::Join(join) | Command::Rejoin(join) = command {
             self.check_ingress(join)?;
         }
         match command {

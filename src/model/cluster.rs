@@ -31,6 +31,17 @@ impl NodeState {
     pub const fn is_lost(self) -> bool {
         matches!(self, Self::Lost { .. })
     }
+
+    /// Whether the node is declared lost, although its process may still run.
+    #[must_use]
+    pub const fn may_return(self) -> bool {
+        matches!(
+            self,
+            Self::Lost {
+                cause: LossCause::Unreachable | LossCause::Stalled
+            }
+        )
+    }
 }
 
 /// Why a node was declared lost.

@@ -1,7 +1,7 @@
 //! Ingresses: stream keys with which encoders publish over WHIP.
 //!
 //! The server API writes these records, and every region has all of them. A record has no state of
-//! its own. An ingress is active while its room has a participant with [`ID_ATTRIBUTE`].
+//! its own. An ingress is active while its room has a participant that joined through it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -111,7 +111,7 @@ impl Ingress {
     /// Whether `participant` publishes through this ingress.
     #[must_use]
     pub fn has(&self, participant: &Participant) -> bool {
-        id_of(participant.kind, &participant.attributes).as_ref() == Some(&self.id)
+        participant.ingress.as_ref() == Some(&self.id)
     }
 }
 
@@ -134,7 +134,7 @@ impl IngressSettings {
     }
 }
 
-/// Returns the ingress that a participant of this kind and with these attributes names.
+/// Returns the ingress that a join of this kind and with these attributes names.
 pub(crate) fn id_of(kind: i32, attributes: &BTreeMap<String, String>) -> Option<IngressId> {
     let id = attributes
         .get(ID_ATTRIBUTE)

@@ -60,6 +60,9 @@ pub const REQUESTS_MAX: usize = 65_536;
 pub const REQUEST_AGE_MAX_MS: u64 = 5 * 60 * 1000;
 /// Timeout for a participant to become active; LiveKit's join timeout.
 pub const ACTIVATION_MS: u64 = 60_000;
+/// How long a participant without signalling waits for its lost home, in milliseconds. Other clients
+/// have as long to resume.
+pub const HOME_RETURN_MS: u64 = 20_000;
 /// How long a token revocation is stored. A token that outlives its revocation becomes valid again,
 /// but 30 days far exceeds usual token lifetimes.
 pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;

@@ -8,7 +8,8 @@ use minicbor::{Decode, Encode};
 use crate::data_track::{DataSubscription, DataTrack};
 use crate::encoding::adapter;
 use crate::id::{
-    Epoch, Identity, JobId, NodeId, ParticipantSid, Region, RoomName, RoomSid, TrackSid, UnixMillis,
+    Epoch, Identity, IngressId, JobId, NodeId, ParticipantSid, Region, RoomName, RoomSid, TrackSid,
+    UnixMillis,
 };
 use crate::media::CandidateProtocol;
 use crate::permission::{Permission, SubscriptionPermission};
@@ -68,6 +69,9 @@ pub struct Client {
     /// The protocol that replaces UDP for this client. `Command::SetCandidateProtocol` sets it.
     #[cbor(n(9), tag(11))]
     pub fallback: Option<CandidateProtocol>,
+    /// `Some(true)` for a WHIP or WHEP client, otherwise `None`. See [`Participant::has_signalling`].
+    #[cbor(n(10), tag(15))]
+    pub uses_http: Option<bool>,
     /// A field of a future version, for the rolling upgrade test.
     #[cfg(test)]
     #[cbor(n(32), tag(255))]
@@ -119,7 +123,7 @@ pub struct Participant {
     /// [`LeaveReason::JoinFailure`]. `None` once active.
     ///
     /// This field also schedules the removal of a remote participant that has disappeared from
-    /// every region's export.
+    /// every region's export, and of a participant without signalling whose home is lost.
     #[n(8)]
     pub activate_by: Option<UnixMillis>,
     /// Time of the join.
@@ -190,10 +194,13 @@ pub struct Participant {
     /// `OWNER#NAME`. The owner's removal and revocations apply to this participant too.
     #[cbor(n(29), tag(12))]
     pub owner: Option<Identity>,
-    /// When the participant last gained `can_subscribe`, changed who may receive its tracks, or was
+    /// When the participant last gained `can_subscribe`, set its subscription permission, or was
     /// forwarded. No subscription by it or to it starts with older video.
     #[cbor(n(30), tag(15))]
     pub access_changed_at: Option<UnixMillis>,
+    /// The ingress through which the participant has joined.
+    #[cbor(n(31), tag(15))]
+    pub ingress: Option<IngressId>,
 }
 
 /// The region that serves a participant, and the reconnection state of its client.
@@ -252,6 +259,12 @@ impl Participant {
     #[must_use]
     pub const fn is_forwarded(&self) -> bool {
         self.forwarded_from.is_some()
+    }
+
+    /// Whether the client can be told to resume or to move. Only its first session serves a WHIP or WHEP client.
+    #[must_use]
+    pub const fn has_signalling(&self) -> bool {
+        self.client.uses_http.is_none()
     }
 
     /// Whether the participant's current client still needs a `Command::Activate`.

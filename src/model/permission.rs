@@ -77,6 +77,18 @@ pub struct SubscriptionPermission {
     pub allowed: BTreeMap<Identity, Option<BTreeSet<TrackSid>>>,
 }
 
+impl SubscriptionPermission {
+    /// Whether the list lets `subscriber` receive `track`.
+    #[must_use]
+    pub fn allows(&self, subscriber: &Identity, track: &TrackSid) -> bool {
+        self.all_participants
+            || self
+                .allowed
+                .get(subscriber)
+                .is_some_and(|tracks| tracks.as_ref().is_none_or(|tracks| tracks.contains(track)))
+    }
+}
+
 impl Default for SubscriptionPermission {
     fn default() -> Self {
         Self {

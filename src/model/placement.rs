@@ -40,13 +40,7 @@ pub fn wants(subscriber: &Participant, publisher: &Participant, track: &Track) -
 #[must_use]
 pub fn may_subscribe(subscriber: &Participant, publisher: &Participant, track: &TrackSid) -> bool {
     let allowed = &publisher.subscription_permission;
-    subscriber.permission.can_subscribe
-        && (allowed.all_participants
-            || match allowed.allowed.get(&subscriber.identity) {
-                None => false,
-                Some(None) => true,
-                Some(Some(tracks)) => tracks.contains(track),
-            })
+    subscriber.permission.can_subscribe && allowed.allows(&subscriber.identity, track)
 }
 
 /// Computes a room's routes: each track is relayed once to every other node that has a subscriber.

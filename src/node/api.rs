@@ -53,7 +53,7 @@ mod whip;
 pub use body::{Bodies, discard};
 pub use forward::Forwarding;
 pub use metrics::router as metrics_router;
-pub use rtc::JoinLimit;
+pub use rtc::RequestLimit;
 pub use serve::{Io, serve, serve_one};
 
 /// How long browsers may cache a CORS preflight response.
@@ -83,7 +83,11 @@ pub struct Shared {
     /// The client URL of this region.
     pub region_url: String,
     /// Rate limiter for participant joins.
-    pub joins: JoinLimit,
+    pub joins: RequestLimit,
+    /// Rate limiter for requests with an unknown stream key.
+    pub unknown_keys: RequestLimit,
+    /// Rate limiter for requests for an unknown WHIP or WHEP session.
+    pub unknown_sessions: RequestLimit,
     /// Allocates ids for signal connections.
     pub connections: ConnectionIds,
     /// Reads request bodies within the size, time and memory limits.

@@ -230,6 +230,7 @@ pub fn client(parameters: &JoinParameters) -> Client {
         single_peer_connection: parameters.single_peer_connection,
         adaptive_stream: parameters.adaptive_stream,
         fallback: None,
+        uses_http: parameters.http.is_some().then_some(true),
     }
 }
 

@@ -321,7 +321,13 @@ impl FailureDetector {
 fn is_loss(state: &State, node: NodeId) -> bool {
     let serves = || {
         let mut rooms = state.rooms.values();
-        rooms.any(|room| room.homes.contains_key(&node))
+        rooms.any(|room| {
+            room.homes.contains_key(&node)
+                && room
+                    .participants
+                    .at(node)
+                    .any(|one| !state.awaits_home(one))
+        })
     };
     match state.nodes.get(&node) {
         None => false,

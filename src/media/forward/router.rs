@@ -43,6 +43,7 @@ mod feedback;
 mod media;
 mod quality;
 mod relays;
+mod rings;
 mod stats;
 mod timer;
 
@@ -70,6 +71,8 @@ pub struct RouterConfig {
     pub seed: [u8; 32],
     /// Whether layers follow each subscriber's bandwidth.
     pub has_congestion_control: bool,
+    /// Memory for the groups of pictures of sources that ignore key frame requests, in bytes.
+    pub cache_bytes_max: usize,
 }
 
 /// The properties of a track that a subscriber's SDP needs.

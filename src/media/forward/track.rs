@@ -227,6 +227,12 @@ pub struct FanOutContext<'a, W: Wire> {
 }
 
 impl Track {
+    /// Returns the stream of each layer, and the scalable stream from which they are split.
+    pub fn streams_mut(&mut self) -> impl Iterator<Item = &mut Stream> {
+        let layers = self.layers.iter_mut().map(|layer| &mut layer.stream);
+        layers.chain(self.svc.iter_mut().map(|svc| &mut svc.source))
+    }
+
     /// Creates a track that has no publisher or upstream node yet.
     #[must_use]
     pub fn new(sid: TrackSid, kind: Kind) -> Self {

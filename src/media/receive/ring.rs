@@ -80,9 +80,13 @@ impl Ring {
     /// Grows to `capacity` slots, rounded up to a power of two. Keeps the stored packets.
     pub fn grow(&mut self, capacity: usize, now: Instant) {
         let capacity = capacity.next_power_of_two();
-        if capacity <= self.slots.len() {
-            return;
+        if capacity > self.slots.len() {
+            self.resize(capacity, now);
         }
+    }
+
+    /// Reallocates the ring with `capacity` slots, a power of two. Keeps the newest packets.
+    pub fn resize(&mut self, capacity: usize, now: Instant) {
         let vacant = StoredPacket {
             sequence: u64::MAX,
             arrived: now,
@@ -98,14 +102,17 @@ impl Ring {
             dependencies_len: 0,
             carries_redundant: false,
         };
-        let bigger = Self {
+        let new = Self {
             slots: vec![vacant; capacity],
             payloads: vec![0; capacity * PAYLOAD_LEN_MAX].into_boxed_slice(),
         };
-        let smaller = std::mem::replace(self, bigger);
-        for stored in &smaller.slots {
-            if let Some((stored, payload)) = smaller.get(stored.sequence) {
-                self.insert(*stored, payload, smaller.dependencies(stored));
+        let old = std::mem::replace(self, new);
+        for stored in &old.slots {
+            if let Some((stored, payload)) = old.get(stored.sequence)
+                && let present = self.slots[self.index(stored.sequence)].sequence
+                && (present == u64::MAX || present < stored.sequence)
+            {
+                self.insert(*stored, payload, old.dependencies(stored));
             }
         }
     }

@@ -20,12 +20,12 @@ use crate::rtp::sequence::{extend_16, first_extended};
 
 /// Initial ring buffer capacity for video, in packets. It is enough for the largest key frames of
 /// camera video.
-const VIDEO_SLOTS: usize = 256;
+pub const VIDEO_SLOTS: usize = 256;
 /// Initial ring capacity for audio: over two seconds of 20 ms packets.
 const AUDIO_SLOTS: usize = 128;
 /// Maximum ring buffer capacity, in packets. That is three seconds of video at 3 Mb/s, and takes
 /// 1.4 MB.
-const SLOTS_MAX: usize = 1_024;
+pub const SLOTS_MAX: usize = 1_024;
 /// Duration of media that the packet ring buffer is sized for.
 const RING_SPAN: Duration = Duration::from_millis(1_500);
 /// Maximum age of the key frame from which a new subscriber starts. While viewers keep joining, the
@@ -176,6 +176,8 @@ pub struct Stream {
     metered_since: Option<Instant>,
     metered_packets: u32,
     packets_per_second: u32,
+    /// When a packet last arrived while the stream needed its whole ring.
+    ring_needed_at: Option<Instant>,
 }
 
 impl Stream {
@@ -211,6 +213,7 @@ impl Stream {
             metered_since: None,
             metered_packets: 0,
             packets_per_second: 0,
+            ring_needed_at: None,
         }
     }
 
@@ -496,24 +499,40 @@ impl Stream {
             .wrapping_sub(arrival.timestamp)
     }
 
-    /// Grows the ring to hold the current group of pictures and the next second.
-    fn fit_group_of_pictures(&mut self, now: Instant) {
+    /// Returns the ring capacity that fits the packet rate, a power of two. For a source that ignores
+    /// key frame requests, it also fits the current group of pictures and the next second.
+    #[must_use]
+    pub fn needed_slots(&self, now: Instant) -> usize {
+        let rate = u64::from(self.packets_per_second);
+        let mut slots = (rate * RING_SPAN.as_millis() as u64 / 1_000).min(SLOTS_MAX as u64);
         if let Some((KeyFrame { start, at, bytes }, highest)) = self.key_frame.zip(self.highest)
+            && self.key_frames.is_ignored()
             && now < at + GOP_AGE_MAX
         {
-            let needed = (highest - start + u64::from(self.packets_per_second.max(512))) * 4 / 3;
+            let needed = (highest - start + rate.max(512)) * 4 / 3;
             // Tiny packets must not claim much more memory than they fill.
             let earned = ((self.counters.bytes - bytes) / 256).max(SLOTS_MAX as u64);
-            self.ring
-                .grow(needed.min(earned).min(GOP_SLOTS_MAX) as usize, now);
+            slots = needed.min(earned).min(GOP_SLOTS_MAX);
         }
+        (slots as usize).next_power_of_two()
     }
 
-    /// Updates the bitrate and grows the ring to fit the packet rate. Called by the router's timer.
-    pub fn update_rates(&mut self, now: Instant) {
-        if self.key_frames.is_ignored() {
-            self.fit_group_of_pictures(now);
+    /// Shrinks a ring that has been too large for longer than any group of pictures. Returns whether the
+    /// ring is too small.
+    pub fn check_ring(&mut self, now: Instant) -> bool {
+        let needed = self.needed_slots(now);
+        if needed >= self.ring.capacity() {
+            self.ring_needed_at = self.last_arrival;
+        } else if self.ring.capacity() > VIDEO_SLOTS
+            && self.ring_needed_at.is_none_or(|at| at + GOP_AGE_MAX < now)
+        {
+            self.ring.resize(needed.max(VIDEO_SLOTS), now);
         }
+        needed > self.ring.capacity() && self.highest.is_some()
+    }
+
+    /// Updates the bitrate and the packet rate. Called by the router's timer.
+    pub fn update_rates(&mut self, now: Instant) {
         self.meter.update(now);
         let Some(since) = self.metered_since else {
             return;
@@ -534,10 +553,6 @@ impl Stream {
         self.metered_bytes = 0;
         self.metered_packets = 0;
         self.metered_since = Some(now);
-        let needed = u64::from(self.packets_per_second) * RING_SPAN.as_millis() as u64 / 1_000;
-        if needed > self.ring.capacity() as u64 && self.highest.is_some() {
-            self.ring.grow((needed as usize).min(SLOTS_MAX), now);
-        }
     }
 }
 

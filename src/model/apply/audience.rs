@@ -218,6 +218,8 @@ impl Command {
                 ..
             }
             | Self::StoreDataBlob { .. } => Promotion::Requested,
+            // `apply` refuses the move.
+            Self::MoveParticipant { .. } if !viewer.has_signalling() => Promotion::None,
             Self::MoveParticipant { .. } | Self::ForwardParticipant { .. } => Promotion::Required,
             _ => Promotion::None,
         }

@@ -37,10 +37,22 @@ impl State {
         // it.
         late.retain(|room, _| self.rooms.contains_key(room));
         for (room, identities) in late {
-            let mut edit = self.edit(&room, context.at);
-            edit.remove_all(&identities, LeaveReason::JoinFailure);
-            edit.finish(context);
             participants += identities.len() as u32;
+            let (homeless, inactive): (Vec<_>, Vec<_>) =
+                identities.into_iter().partition(|identity| {
+                    self.present(&room, identity)
+                        .is_ok_and(|(_, one)| self.awaits_home(one))
+                });
+            let mut edit = self.edit(&room, context.at);
+            for (identities, reason) in [
+                (homeless, LeaveReason::ConnectionTimeout),
+                (inactive, LeaveReason::JoinFailure),
+            ] {
+                if !identities.is_empty() {
+                    edit.remove_all(&identities, reason);
+                }
+            }
+            edit.finish(context);
         }
         Reply {
             version: Version(0),

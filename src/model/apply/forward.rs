@@ -25,6 +25,10 @@ impl State {
         destination: &CreateRoom,
     ) -> Result<Reply, Rejection> {
         let participant = Arc::clone(self.present(room, identity)?.1);
+        if !participant.has_signalling() {
+            let text = "a WHIP or WHEP client cannot be moved";
+            return Err(Rejection::NotPermitted(text.to_owned()));
+        }
         // Removing an owner must end its publish-only connections, so they never change rooms.
         if participant.owner.is_some() {
             let text = "a publish-only participant cannot be moved";

@@ -138,6 +138,12 @@ impl State {
         }
     }
 
+    /// Returns the value of [`Participant::ingress`] for a join.
+    pub(super) fn ingress_of(&self, join: &Join) -> Option<IngressId> {
+        let id = id_of(join.kind, &join.attributes)?;
+        self.all_read(15).then_some(id)
+    }
+
     /// Drops the record of a deleted ingress.
     pub(super) fn end_ingress(&mut self, id: &IngressId) {
         let removed = self.ingresses.as_mut().and_then(|all| all.0.remove(id));
@@ -160,7 +166,7 @@ impl State {
             Notice::Left(one, reason) => (one, Some(*reason)),
             _ => return None,
         };
-        let known = self.ingress(&id_of(publisher.kind, &publisher.attributes)?)?;
+        let known = self.ingress(publisher.ingress.as_ref()?)?;
         let ingress = Box::new(Ingress {
             stream_key: StreamKey::default(),
             ..Ingress::clone(known)
@@ -291,5 +297,20 @@ mod tests {
         let mut state = decode_snapshot(&encode_snapshot(&state)).expect("valid");
         apply(&mut state, 2 + limit::INGRESS_TOMBSTONE_MS, Command::Expire).expect("accepted");
         assert!(state.ingresses().is_empty());
+    }
+
+    #[test]
+    fn deletion_ends_a_stream_whose_attribute_was_cleared() {
+        let mut state = publishing();
+        let mut update = crate::command::ParticipantUpdate::default();
+        update.attributes.insert(ID_ATTRIBUTE.into(), String::new());
+        let clear = Command::UpdateParticipant {
+            room: "show".into(),
+            identity: "obs".into(),
+            update,
+        };
+        apply(&mut state, 2, clear).expect("accepted");
+        change(&mut state, 3, IngressCommand::Delete("IN_1".into()));
+        assert!(state.present(&"show".into(), &"obs".into()).is_err());
     }
 }

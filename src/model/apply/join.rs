@@ -77,6 +77,7 @@ impl State {
             job: before.job.clone(),
             moves_to: before.moves_to.clone(),
             forwards: before.forwards.clone(),
+            ingress: self.ingress_of(join),
             access_changed_at: before.access_changed_at,
             ..participant(join, context.at, before.epoch)
         };
@@ -152,6 +153,7 @@ impl State {
             .at
             .above(replaced.map(|(_, replaced)| replaced.joined_at));
         let job = Self::job_of(join);
+        let ingress = self.ingress_of(join);
         let fallback = self.fallback_for(join, context.at);
         let mut edit = self.edit(&join.room, context.at);
         if edit.room.participants.contains_key(&join.identity) {
@@ -160,6 +162,7 @@ impl State {
         let epoch = edit.new_epoch();
         let mut participant = participant(join, at, epoch);
         participant.job = job;
+        participant.ingress = ingress;
         participant.client.fallback = fallback;
         let participant = edit.add(participant);
         edit.finish(context);
@@ -229,6 +232,7 @@ pub(super) fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Particip
         forwarded_from: None,
         owner: join.owner.clone(),
         access_changed_at: None,
+        ingress: None,
     }
 }
 

@@ -9,9 +9,9 @@ use super::{Context, State, done};
 use crate::cluster::{LossCause, Node, NodeState};
 use crate::command::{Rehome, Rejection, Reply};
 use crate::event::{Event, RoomEvent};
-use crate::id::{BootId, Epoch, Identity, NodeId, RoomName, Version};
+use crate::id::{BootId, Epoch, Identity, NodeId, RoomName, UnixMillis, Version};
 use crate::limit;
-use crate::participant::{LeaveReason, Participant};
+use crate::participant::{LeaveReason, Participant, ParticipantState};
 
 impl State {
     /// Registers or updates a node.
@@ -59,6 +59,15 @@ impl State {
         }
         let (id, boot) = (node.id, node.boot);
         self.set_node(context, node);
+        if before
+            .as_ref()
+            .is_some_and(|before| before.state.may_return())
+        {
+            let by = context.at.after(limit::ACTIVATION_MS);
+            self.set_http_deadlines(context, id, |one| {
+                (one.state != ParticipantState::Active).then_some(by)
+            });
+        }
         if before.is_some_and(|before| before.boot != boot) {
             self.move_all_at(context, id, |_, _| Some(id));
         }
@@ -175,6 +184,10 @@ impl State {
         }
         if !node.state.is_lost() {
             node.state = NodeState::Lost { cause };
+            if node.state.may_return() {
+                let by = context.at.after(limit::HOME_RETURN_MS);
+                self.set_http_deadlines(context, id, |_| Some(by));
+            }
         }
         let successor = successor
             .and_then(|successor| self.nodes.get(&successor))
@@ -195,6 +208,36 @@ impl State {
         self.set_node(context, successor);
         self.move_all_at(context, id, |_, _| Some(new_home));
         Ok(done(Version(0)))
+    }
+
+    /// Whether a participant stays on its lost home. No other node can serve a client without signalling.
+    #[must_use]
+    pub fn awaits_home(&self, participant: &Participant) -> bool {
+        !participant.has_signalling()
+            && self
+                .nodes
+                .get(&participant.home)
+                .is_some_and(|home| home.state.may_return())
+    }
+
+    /// Sets when each participant of `home` without signalling leaves its room.
+    fn set_http_deadlines(
+        &mut self,
+        context: &mut Context<'_>,
+        home: NodeId,
+        deadline: impl Fn(&Participant) -> Option<UnixMillis>,
+    ) {
+        for (name, room) in &self.rooms.clone() {
+            for one in room
+                .participants
+                .at(home)
+                .filter(|one| !one.has_signalling())
+            {
+                let mut edit = self.edit(name, context.at);
+                edit.participant_unversioned(&one.identity, |one| one.activate_by = deadline(one));
+                edit.finish(context);
+            }
+        }
     }
 
     pub(super) fn release_addresses(
@@ -291,7 +334,10 @@ impl State {
             .values()
             .filter(|room| room.homes.contains_key(&home))
             .map(|room| {
-                let served = room.participants.at(home);
+                let served = room
+                    .participants
+                    .at(home)
+                    .filter(|one| !self.awaits_home(one));
                 let moves = served.filter_map(|p| Some((p.identity.clone(), to(self, p)?)));
                 (room.name.clone(), moves.collect())
             })

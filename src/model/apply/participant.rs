@@ -40,11 +40,14 @@ impl State {
         if !participant.needs_activation() {
             return Ok(participant_reply(present.version, participant));
         }
+        let awaits_home = self.awaits_home(participant);
         let before = Arc::clone(participant);
         let mut edit = self.edit(room, context.at);
         let participant = edit.participant(identity, |participant| {
             participant.state = ParticipantState::Active;
-            participant.activate_by = None;
+            if !awaits_home {
+                participant.activate_by = None;
+            }
             participant.presence.awaits_client = false;
         });
         edit.push(RoomEvent::ParticipantUpdated {

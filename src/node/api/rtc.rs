@@ -34,6 +34,9 @@ const MESSAGE_SLACK: usize = 2;
 /// idle participant's memory.
 const BUFFER_LEN: usize = 4 * 1024;
 
+/// Rate of [`RequestLimit::for_unknown`]. A burst may be ten times as large.
+const UNKNOWN_PER_SECOND: u32 = 10;
+
 pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/rtc", get(v0))
@@ -232,29 +235,53 @@ fn socket_config(shared: &Shared) -> SocketConfig {
     }
 }
 
-/// Rate limiter for joins. It rejects excess joins so that clients retry, because queueing a burst
+/// Rate limiter for one kind of request. It rejects the excess so that clients retry, because queueing a burst
 /// would make all of them time out.
-pub struct JoinLimit(Mutex<WriteBudget>);
+pub struct RequestLimit {
+    budget: Mutex<WriteBudget>,
+    refusal: HttpError,
+}
 
-impl JoinLimit {
-    /// Creates the limiter. A rate of 0 disables it.
+impl RequestLimit {
+    /// Creates the limiter for joins. A rate of 0 disables it.
     #[must_use]
-    pub fn new(per_second: u32) -> Self {
+    pub fn for_joins(per_second: u32) -> Self {
+        Self::new(
+            per_second,
+            HttpError::unavailable("too many joins on this node; try again"),
+        )
+    }
+
+    /// Creates a limiter for the requests that name something unknown to this node. Each costs a
+    /// linearizable read. `what` is the plural of that thing.
+    #[must_use]
+    pub fn for_unknown(what: &str) -> Self {
+        Self::new(
+            UNKNOWN_PER_SECOND,
+            HttpError::new(
+                429,
+                format!("too many requests for unknown {what}; try again"),
+            ),
+        )
+    }
+
+    fn new(per_second: u32, refusal: HttpError) -> Self {
         let rate = WriteRate {
             changes: per_second,
             bytes: 0,
         };
-        Self(Mutex::new(WriteBudget::new(rate, Instant::now())))
+        Self {
+            budget: Mutex::new(WriteBudget::new(rate, Instant::now())),
+            refusal,
+        }
     }
 
     pub(super) fn take(&self) -> Result<(), HttpError> {
-        let mut budget = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budget = self.budget.lock().unwrap_or_else(PoisonError::into_inner);
         if budget.try_take(Instant::now(), 0) {
             return Ok(());
         }
-        Err(HttpError::unavailable(
-            "too many joins on this node; try again",
-        ))
+        Err(self.refusal.clone())
     }
 }
 

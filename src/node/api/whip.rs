@@ -1,7 +1,7 @@
 //! The endpoints for WHIP (RFC 9725) and WHEP: `/whip/v1`, `/whep/v1`, and `/w` for ingresses.
 //!
 //! A POST starts a session on the room's node. Any node takes a later PATCH to the session, and
-//! commits a DELETE itself. A path may contain a stream key, so it is never logged.
+//! executes a DELETE. A path may contain a stream key, so it is never logged.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,8 @@ use flotilla_media::id::PeerRole;
 use flotilla_media::peer::negotiation::{Limits, Negotiation};
 use flotilla_model::command::Command;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
-use flotilla_model::participant::LeaveReason;
+use flotilla_model::participant::{LeaveReason, Participant};
+use flotilla_model::track::Track;
 use flotilla_signal::api::ingress::{is_stream_key, with_key};
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::proto::IceServer;
@@ -114,7 +115,7 @@ async fn handle(
         match segments.resource {
             None => create(&shared, caller, parameters, &mut parts, body).await,
             Some(resource) if parts.method == Method::DELETE => {
-                delete(&shared, Target::of(&caller, &resource)).await
+                delete(&shared, Target::of(&caller, &resource), &mut parts).await
             }
             Some(resource) => {
                 patch(&shared, Target::of(&caller, &resource), &mut parts, body).await
@@ -123,7 +124,9 @@ async fn handle(
     };
     match respond.await {
         Ok(response) => response,
-        Err(error) if parts.method == Method::POST => rtc::refuse_token(error, &credential),
+        Err(error) if parts.method == Method::POST && error.status != 429 => {
+            rtc::refuse_token(error, &credential)
+        }
         Err(error) => text(error.status, error.text),
     }
 }
@@ -134,6 +137,9 @@ async fn authenticate(shared: &Shared, credential: &str) -> Result<Caller, HttpE
         let caller = Caller::of_token(credential, &shared.sessions.config, now)?;
         caller.claims.check_revocation(&shared.group.state())?;
         return Ok(caller);
+    }
+    if with_key(&shared.group.state(), credential).is_none() {
+        shared.unknown_keys.take()?;
     }
     if is_stream_key(credential) {
         // Without a quorum, this node's own state decides.
@@ -205,8 +211,11 @@ async fn check_playback(shared: &Shared, connect: &Connect) -> Result<(), HttpEr
             let text = "this identity publishes, and a player would replace it; use another token";
             return Err(HttpError::new(409, text));
         }
+        let is_allowed = |publisher: &Participant, track: &Track| {
+            publisher.identity != own && publisher.subscription_permission.allows(&own, &track.sid)
+        };
         (connect.parameters.http.iter())
-            .try_for_each(|http| http.choose_tracks(room, |_, _| true).map(drop))
+            .try_for_each(|http| http.choose_tracks(room, is_allowed).map(drop))
     };
     if check().is_ok() {
         return Ok(());
@@ -236,13 +245,70 @@ impl Target {
             node: node.parse().ok().map(NodeId),
         }
     }
+
+    /// Finds the session without a write to the log.
+    async fn locate(&self, shared: &Shared, parts: &Parts) -> Result<Location, HttpError> {
+        let known = || {
+            let state = shared.group.state();
+            let room = state.rooms.get(&self.room)?;
+            let viewer = || {
+                shared
+                    .sessions
+                    .hub
+                    .with_rooms(|rooms, _| rooms.viewer_with_sid(&self.room, &self.sid))
+            };
+            if let Some(one) = room
+                .participants
+                .with_sid(&self.sid)
+                .cloned()
+                .or_else(viewer)
+            {
+                let is_meant = one.identity == self.identity && !one.has_signalling();
+                return is_meant.then_some(Location::Home(one.home));
+            }
+            let node = self.node?;
+            let may_ask = node != shared.node
+                && room.audience_nodes().contains(&node)
+                && parts.extensions.get::<Forwarded>().is_none();
+            may_ask.then_some(Location::AudienceNode(node))
+        };
+        if let Some(location) = known() {
+            return Ok(location);
+        }
+        shared.unknown_sessions.take()?;
+        // This node may not have applied the join yet.
+        let _ = timeout(PATCH_TIMEOUT, shared.sessions.executor.read()).await;
+        known().ok_or_else(unknown_session)
+    }
+}
+
+/// Where a session is.
+enum Location {
+    /// The session exists, and this is its home.
+    Home(NodeId),
+    /// Only this other node knows whether it has the viewer.
+    AudienceNode(NodeId),
+}
+
+async fn forward(
+    shared: &Shared,
+    node: NodeId,
+    parts: &mut Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let response = shared.forwarding.send(node, parts, body).await;
+    response.map_err(|_| HttpError::unavailable("the session's node does not respond"))
 }
 
 fn unknown_session() -> HttpError {
     HttpError::new(404, "this session does not exist; start one with POST")
 }
 
-async fn delete(shared: &Shared, target: Target) -> Result<Response, HttpError> {
+async fn delete(shared: &Shared, target: Target, parts: &mut Parts) -> Result<Response, HttpError> {
+    if let Location::AudienceNode(node) = target.locate(shared, parts).await? {
+        parts.headers.remove(header::CONTENT_LENGTH);
+        return forward(shared, node, parts, Body::empty()).await;
+    }
     let leave = Command::Leave {
         room: target.room,
         identity: target.identity,
@@ -286,25 +352,12 @@ async fn patch(
             Err(_) => Err(HttpError::unavailable("the session does not respond")),
         };
     }
-    let home = || {
-        let state = shared.group.state();
-        let participant = state
-            .rooms
-            .get(&target.room)?
-            .participants
-            .get(&target.identity)?;
-        (participant.sid == target.sid).then_some(participant.home)
-    };
-    if target.node.or_else(home).is_none() {
-        // This node may not have applied the join yet.
-        let _ = timeout(PATCH_TIMEOUT, shared.sessions.remote.read()).await;
+    let (Location::Home(node) | Location::AudienceNode(node)) =
+        target.locate(shared, parts).await?;
+    if node == shared.node || parts.extensions.get::<Forwarded>().is_some() {
+        return Err(unknown_session());
     }
-    let is_forwarded = parts.extensions.get::<Forwarded>().is_some();
-    let node = (target.node.or_else(home)).filter(|node| *node != shared.node && !is_forwarded);
-    let node = node.filter(|node| shared.mesh.address(*node).is_some());
-    let node = node.ok_or_else(unknown_session)?;
-    let response = shared.forwarding.send(node, parts, fragment.into()).await;
-    response.map_err(|_| HttpError::unavailable("the session's node does not respond"))
+    forward(shared, node, parts, fragment.into()).await
 }
 
 async fn read(

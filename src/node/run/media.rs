@@ -74,6 +74,8 @@ impl Media {
         engine.fresh_certificate = Arc::new(Certificate::generate()?);
         engine.rsa_bits_min = config.connectivity.dtls_rsa_min_bits;
         engine.has_congestion_control = config.connectivity.congestion_control.enabled;
+        // The shards share the default budget.
+        engine.cache_bytes_max /= sockets.len();
         engine.packets_per_second = config.limit.packets_per_second;
         engine.data.messages_per_second = config.limit.data_messages_per_second;
         engine.data.slow_below_bps = config.slow_data_bps;

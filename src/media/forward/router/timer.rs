@@ -35,6 +35,8 @@ const RUN_INTERVAL_MIN: Duration = Duration::from_millis(3);
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between the periodic allocations of each subscriber's bandwidth.
 const ALLOCATION_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum interval between two attempts to grow the packet rings.
+const RING_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between samples of the connection quality.
 const QUALITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between simulcast layer requests to the upstream node of a relay.
@@ -62,6 +64,7 @@ pub(super) struct Timers {
     level: Instant,
     allocation: Instant,
     quality: Instant,
+    rings: Instant,
 }
 
 impl Timers {
@@ -75,6 +78,7 @@ impl Timers {
             level: now,
             allocation: now,
             quality: now,
+            rings: now,
         }
     }
 
@@ -178,6 +182,7 @@ impl Router {
     }
 
     fn select_all(&mut self, now: Instant) {
+        let mut has_small_ring = false;
         for (_, track) in &mut self.tracks {
             for outbound in &mut track.outbound {
                 let is_silent = outbound.last_request.is_some_and(|last_request| {
@@ -187,14 +192,16 @@ impl Router {
                     outbound.stop();
                 }
             }
-            let layers = track.layers.iter_mut().map(|layer| &mut layer.stream);
-            for stream in layers.chain(track.svc.iter_mut().map(|svc| &mut svc.source)) {
-                if track.inbound.is_some() {
-                    stream.key_frames.set_ignored(track.may_ignore_pli);
-                } else if track.may_ignore_pli {
+            let is_relayed = track.inbound.is_some();
+            let may_ignore_pli = track.may_ignore_pli;
+            for stream in track.streams_mut() {
+                if is_relayed {
+                    stream.key_frames.set_ignored(may_ignore_pli);
+                } else if may_ignore_pli {
                     stream.key_frames.assume_ignored();
                 }
                 stream.update_rates(now);
+                has_small_ring |= stream.check_ring(now);
             }
             track.select(now);
             if track.is_catching_up {
@@ -207,6 +214,9 @@ impl Router {
                     outbound.status_at = now;
                 }
             }
+        }
+        if has_small_ring && take_due(&mut self.timers.rings, now, RING_INTERVAL) {
+            self.grow_rings(now);
         }
     }
 

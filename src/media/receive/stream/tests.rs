@@ -149,7 +149,7 @@ fn h264_key_frame_starts_at_its_parameter_sets() {
 }
 
 #[test]
-fn retransmission_buffer_grows_to_its_maximum_size_at_a_high_packet_rate() {
+fn ring_grows_at_a_high_packet_rate_and_shrinks_when_idle() {
     let start = crate::test_epoch();
     let mut stream = stream();
     let mut now = start;
@@ -159,6 +159,9 @@ fn retransmission_buffer_grows_to_its_maximum_size_at_a_high_packet_rate() {
             .expect("new");
         now += Duration::from_millis(1);
         stream.update_rates(now);
+        if stream.check_ring(now) {
+            stream.ring.grow(stream.needed_slots(now), now);
+        }
     }
     assert_eq!(stream.ring.capacity(), SLOTS_MAX);
     let expected = 8.0 * DELTA.len() as f64 * 1_000.0;
@@ -166,5 +169,20 @@ fn retransmission_buffer_grows_to_its_maximum_size_at_a_high_packet_rate() {
     assert_eq!(
         stream.receive(now, &arrival(now, 9), &[0; 1_500], true),
         Err(Discard::TooLarge)
+    );
+
+    for seconds in 1..=13 {
+        stream.update_rates(now + Duration::from_secs(seconds));
+        stream.check_ring(now + Duration::from_secs(seconds));
+        assert_eq!(
+            stream.ring.capacity(),
+            if seconds < 12 { SLOTS_MAX } else { VIDEO_SLOTS }
+        );
+    }
+    assert!(
+        stream
+            .ring
+            .find(stream.highest().expect("a packet"))
+            .is_some()
     );
 }

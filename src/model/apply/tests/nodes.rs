@@ -368,3 +368,55 @@ proptest! {
         prop_assert_eq!(standbys(&state), before);
     }
 }
+
+/// Returns a state in which `obs` publishes over WHIP on node 1.
+fn with_encoder() -> Replica {
+    let mut replica = Replica::new();
+    let mut encoder = join_of("r", "obs", 1);
+    encoder.client.uses_http = Some(true);
+    replica.done(Command::Join(Box::new(encoder)));
+    replica.done(Command::Activate {
+        room: "r".into(),
+        identity: "obs".into(),
+        sid: "PA_obs".into(),
+    });
+    replica
+}
+
+#[test]
+fn participant_without_signalling_waits_for_its_silent_home() {
+    for returns in [true, false] {
+        let mut replica = with_encoder();
+        let before = Arc::clone(replica.participant("r", "obs"));
+        replica.done(Command::node_lost(
+            NodeId(1),
+            BootId(1),
+            LossCause::Unreachable,
+        ));
+        replica.advance_ms(limit::HOME_RETURN_MS - 1);
+        replica.done(Command::Expire);
+        assert_eq!(replica.participant("r", "obs").home, NodeId(1));
+        if returns {
+            replica.done(Command::PutNode(node(1, 1)));
+        }
+        replica.advance_ms(1);
+        replica.done(Command::Expire);
+        assert_eq!(
+            replica.room("r").participants.get(&before.identity),
+            returns.then_some(&before)
+        );
+    }
+}
+
+#[test]
+fn participant_without_signalling_cannot_move_to_another_room() {
+    let command = Command::MoveParticipant {
+        room: "r".into(),
+        identity: "obs".into(),
+        destination: Box::new(fixture::create("other")),
+    };
+    assert!(matches!(
+        with_encoder().refused(command),
+        Rejection::NotPermitted(_)
+    ));
+}

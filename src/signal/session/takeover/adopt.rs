@@ -89,6 +89,7 @@ pub fn may_adopt(
 ) -> bool {
     claims.identity() == participant.identity.as_str()
         && !participant.is_forwarded()
+        && participant.has_signalling()
         && !participant
             .presence
             .is_stale_import(claims.rejoins.unwrap_or(0))
