@@ -145,6 +145,8 @@ pub struct JoinParameters {
     pub sync_state: Option<SyncState>,
     /// Set for a WHIP or WHEP client, which has no signal connection.
     pub http: Option<HttpClient>,
+    /// Whether another node has passed the connection on.
+    pub is_forwarded: bool,
 }
 
 /// A parsed and authenticated WebSocket upgrade request.
@@ -369,6 +371,7 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
         }),
         sync_state: request.sync_state,
         http: None,
+        is_forwarded: false,
     }
 }
 

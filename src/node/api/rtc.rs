@@ -19,6 +19,7 @@ use flotilla_signal::connect::{Connect, Endpoint, HttpError, connect};
 use flotilla_signal::quirks::apply_user_agent;
 use flotilla_signal::session::{Resuming, resume_refusal};
 
+use super::forward::Forwarded;
 use super::inflate::Compression;
 use super::{Shared, target, text};
 use crate::budget::{WriteBudget, WriteRate};
@@ -52,10 +53,11 @@ async fn v0(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
     Extension(compression): Extension<Compression>,
+    forwarded: Option<Extension<Forwarded>>,
     upgrade: Upgrade,
 ) -> Response {
     let bytes_max = shared.sessions.config.limits.signal_message_bytes_max;
-    let mut response = open(shared, Endpoint::V0, query, &headers, upgrade).await;
+    let mut response = open(shared, Endpoint::V0, query, &headers, forwarded, upgrade).await;
     compression.negotiate(&headers, &mut response, bytes_max);
     response
 }
@@ -65,10 +67,11 @@ async fn v1(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
     Extension(compression): Extension<Compression>,
+    forwarded: Option<Extension<Forwarded>>,
     upgrade: Upgrade,
 ) -> Response {
     let bytes_max = shared.sessions.config.limits.signal_message_bytes_max;
-    let mut response = open(shared, Endpoint::V1, query, &headers, upgrade).await;
+    let mut response = open(shared, Endpoint::V1, query, &headers, forwarded, upgrade).await;
     compression.negotiate(&headers, &mut response, bytes_max);
     response
 }
@@ -178,6 +181,7 @@ async fn open(
     endpoint: Endpoint,
     query: Option<String>,
     headers: &HeaderMap,
+    forwarded: Option<Extension<Forwarded>>,
     upgrade: Upgrade,
 ) -> Response {
     let Ok(upgrade) = upgrade else {
@@ -189,7 +193,15 @@ async fn open(
         .write_buffer_size(BUFFER_LEN)
         .max_message_size(limit.saturating_mul(MESSAGE_SLACK))
         .max_frame_size(limit.saturating_mul(MESSAGE_SLACK));
-    match admit(&shared, endpoint, query.clone(), headers).await {
+    let admission = async {
+        let mut connect = check(
+            &shared,
+            parse(&shared, endpoint, query.as_deref(), headers)?,
+        )?;
+        connect.parameters.is_forwarded = forwarded.is_some();
+        admit(&shared, connect).await
+    };
+    match admission.await {
         Ok(Admission::Joined(inbox)) => {
             let (lost, sockets) = (inbox.clone(), shared.clone());
             upgrade
@@ -291,13 +303,7 @@ enum Admission {
     Unknown,
 }
 
-async fn admit(
-    shared: &Shared,
-    endpoint: Endpoint,
-    query: Option<String>,
-    headers: &HeaderMap,
-) -> Result<Admission, HttpError> {
-    let connect = check(shared, parse(shared, endpoint, query.as_deref(), headers)?)?;
+async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError> {
     let Some(reconnect) = &connect.parameters.reconnect else {
         shared.joins.take()?;
         let accepted = shared.sessions.join(connect).await?;

@@ -47,6 +47,8 @@ pub(super) struct Core {
     /// Whether the node's liveness lease has expired, so that another node may take over the
     /// client.
     pub(super) lease_expired: bool,
+    /// Whether the signal connection passes through another node.
+    pub(super) is_forwarded: bool,
     /// Whether the media engine has yet to create this session's peer connections. Media commands
     /// are dropped until then.
     pub(super) peers_pending: bool,
@@ -105,6 +107,7 @@ impl Core {
             quirks: Quirks::default(),
             connected: true,
             lease_expired: false,
+            is_forwarded: false,
             peers_pending: false,
             replays_pending: false,
             departures: None,

@@ -172,10 +172,12 @@ impl Session {
     /// Suspends media if the node's liveness lease has expired and the client has no signal
     /// connection. Another node may already be serving that client. Media continues if the client
     /// resumes on this node.
+    ///
+    /// A forwarded connection proves nothing: a node that hears no other node does not see it end.
     pub(super) fn suspend_if_fenced(&mut self) {
         if let Phase::Live(live) = &mut self.phase
             && self.core.lease_expired
-            && !self.core.connected
+            && (!self.core.connected || self.core.is_forwarded)
         {
             live.set_suspended(&mut self.core, true);
         }

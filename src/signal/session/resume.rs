@@ -92,6 +92,7 @@ impl Live {
     pub(super) fn resume(&mut self, core: &mut Core, now: Instant, resuming: Resuming) -> Flow {
         core.connected = true;
         self.resume_by = None;
+        core.is_forwarded = resuming.parameters.is_forwarded;
         self.resumed_at = Some(now);
         self.set_suspended(core, false);
         self.drain_at = self.drain_at.map(|_| now + leave::RESUME_SETTLE);

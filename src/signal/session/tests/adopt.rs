@@ -726,3 +726,23 @@ fn takeover_preserves_whether_data_channels_are_prenegotiated() {
         );
     }
 }
+
+#[test]
+fn node_with_an_expired_lease_sends_no_media_to_a_forwarded_client() {
+    let mut world = World::new();
+    let mut forwarded = parameters(true);
+    forwarded.is_forwarded = true;
+    let alice = world.join(claims("alice"), forwarded.clone());
+    for (input, expected) in [
+        (Input::LeaseExpired, true),
+        (Input::LeaseRenewed, false),
+        (Input::LeaseExpired, true),
+    ] {
+        world.input(alice, input);
+        assert_eq!(suspended(&mut world, alice), [expected]);
+    }
+    world.resume(alice, parameters(true));
+    assert_eq!(suspended(&mut world, alice), [false], "connected directly");
+    world.resume(alice, forwarded);
+    assert_eq!(suspended(&mut world, alice), [true]);
+}
