@@ -37,6 +37,8 @@ pub(crate) const CLIENT_WINDOW: usize = 64 << 10;
 const TUNNEL_WINDOW: usize = 4 << 20;
 /// Timeout for opening each hop of a tunnel.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for the other end to finish a call after this end has.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for writing one received chunk to the tunnel's local end.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -86,7 +88,7 @@ pub(crate) fn byte_stream<T: Send + 'static>(
 /// Copies between `local` and a gRPC call until `local` closes, or the call is gone.
 async fn bridge<T>(
     local: impl AsyncRead + AsyncWrite,
-    incoming: impl Stream<Item = Result<TunnelChunk, Status>> + Unpin,
+    mut incoming: impl Stream<Item = Result<TunnelChunk, Status>> + Unpin,
     outgoing: mpsc::Sender<T>,
     wrap: fn(TunnelChunk) -> T,
     window: usize,
@@ -99,7 +101,7 @@ async fn bridge<T>(
         send_window: Semaphore::new(window),
     };
     let receiving = async {
-        call.receive(incoming, received).await;
+        call.receive(&mut incoming, received).await;
         std::future::pending().await
     };
     let delivering = async {
@@ -112,6 +114,12 @@ async fn bridge<T>(
         () = receiving => {}
         () = delivering => {}
     }
+    // Dropping `incoming` early would cancel the call, and discard the last chunks, such as a `Leave`.
+    drop(call);
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, async {
+        while let Some(Ok(_)) = incoming.next().await {}
+    })
+    .await;
 }
 
 /// One end of a gRPC call that carries a byte stream.

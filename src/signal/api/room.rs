@@ -424,6 +424,12 @@ impl Responder {
             CommitError::Rejected(Rejection::RoomNotFound) if of_participant => {
                 ApiError::rejected(&Rejection::ParticipantNotFound)
             }
+            // The caller's token is valid, so `unauthenticated` would mislead.
+            CommitError::Rejected(Rejection::NotPermitted(text))
+                if matches!(self.kind, ResponseKind::Transfer(..)) =>
+            {
+                ApiError::new(Code::FailedPrecondition, text)
+            }
             error => ApiError::from(error),
         })?;
         let format = self.format;
