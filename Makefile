@@ -11,7 +11,7 @@ PAGE := src/console/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # The newest LiveKit server that `go install` accepts. Later releases have `replace` directives.
 LIVEKIT := v1.13.5
-KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture
+KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture --spread
 
 # `make test` leaves out the packages of the system harnesses. They enable no dependency feature of their own,
 # so `make test-system` reuses its whole build. Selecting with `--package` would change features and recompile.
@@ -44,6 +44,7 @@ test: need-rust+node+python test-build unit sdk-smoke ## run the Rust tests, a f
 test-system: need-root+rust+node+python+go setup build unit-system test-light failover-smoke chaos-smoke abuse-smoke ## run browsers, chaos and LiveKit's suite; needs root, installs packages
 
 test-long: need-root+rust+node+python setup build interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
+	$(MAKE) failover-smoke FAILOVER_ARGS=--spread
 
 lint: need-rust page ## run rustfmt, clippy, rustdoc and tsc
 	cargo fmt --all --check

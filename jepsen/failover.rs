@@ -61,6 +61,9 @@ pub(crate) struct Options {
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/failover.json")]
     json: PathBuf,
+    /// Turn colocation off, so that the call crosses relays.
+    #[arg(long)]
+    spread: bool,
     /// Give each node a floating IP for media.
     #[arg(long)]
     floating: bool,

@@ -18,7 +18,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
-use testkit::cluster::{Cluster, NodeSpec, wait};
+use testkit::cluster::{Cluster, NodeSpec, spread, wait};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
@@ -134,7 +134,8 @@ impl Wan {
                 ..spec(names, id)
             })
         });
-        let cluster = block_in_place(|| Cluster::start_at(&specs.collect::<Vec<_>>(), &json!({})))?;
+        let cluster =
+            block_in_place(|| Cluster::start_at(&specs.collect::<Vec<_>>(), &spread(json!({}))))?;
         Ok((Self { emulator, _delay }, cluster))
     }
 

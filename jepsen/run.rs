@@ -43,6 +43,9 @@ pub(crate) struct Options {
     /// Run the fault schedule in this JSON file instead of generating a schedule.
     #[arg(long)]
     plan: Option<PathBuf>,
+    /// Turn colocation on or off. By default, the seed or the saved plan decides.
+    #[arg(long)]
+    colocate: Option<bool>,
     #[command(flatten)]
     common: CommonOptions,
 }
@@ -79,7 +82,7 @@ pub(crate) struct Smoke {
 
 /// Runs `chaos run`: generates or loads a fault schedule and executes it.
 pub(crate) async fn run(options: Options) -> Result<Validity> {
-    let plan = match (&options.plan, options.faults.is_empty()) {
+    let mut plan = match (&options.plan, options.faults.is_empty()) {
         (Some(path), _) => Plan::read(path)?,
         (None, true) => {
             let classes = FaultClass::all();
@@ -93,13 +96,17 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
             options.parts,
         ),
     };
+    plan.colocate = options.colocate.unwrap_or(plan.colocate);
     run_plan(plan, options.common).await
 }
 
 /// Runs `chaos smoke`: a short schedule of kills, pauses and partitions.
 pub(crate) async fn smoke(options: Smoke) -> Result<Validity> {
     let classes = [FaultClass::Kill, FaultClass::Pause, FaultClass::Halves];
-    let plan = Plan::alone("smoke", options.seed, 3, &classes, options.times);
+    let plan = Plan {
+        colocate: true,
+        ..Plan::alone("smoke", options.seed, 3, &classes, options.times)
+    };
     run_plan(plan, options.common).await
 }
 

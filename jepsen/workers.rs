@@ -25,6 +25,7 @@ pub(crate) struct WorkerContext {
     /// Number of workload clients that may still join or leave a room.
     busy: Arc<AtomicU64>,
     processes: Arc<AtomicU64>,
+    viewers: Arc<AtomicU64>,
 }
 
 impl WorkerContext {
@@ -35,7 +36,19 @@ impl WorkerContext {
             release: Arc::default(),
             busy: Arc::default(),
             processes: Arc::default(),
+            viewers: Arc::default(),
         }
+    }
+
+    /// Counts a session that has just joined, if its node has made it a viewer.
+    pub(crate) fn count_if_viewer(&self, client: &testkit::client::Client) {
+        let is_viewer = testkit::token::is_of_viewer(&client.token.borrow());
+        self.viewers.fetch_add(is_viewer.into(), Ordering::Relaxed);
+    }
+
+    /// Returns the number of viewers' sessions so far.
+    pub(crate) fn viewers(&self) -> u64 {
+        self.viewers.load(Ordering::Relaxed)
     }
 
     /// Returns true until the workload is stopped.

@@ -130,8 +130,7 @@ impl Node {
                 "secret": CLUSTER_SECRET,
                 "seeds": seeds,
             },
-            // Tests choose each client's node, and must not depend on the machine's load.
-            "room": { "colocate_up_to": 0 },
+            // Tests must not depend on the machine's load.
             "limit": { "shard_load_percent": 0 },
             "admin": { "bind": admin_address, "token": ADMIN_TOKEN },
         });
@@ -331,6 +330,14 @@ impl Cluster {
     pub fn start(count: u64) -> Result<Self> {
         let specs = vec![NodeSpec::here(); usize::try_from(count)?];
         Self::start_at(&specs, &json!({}))
+    }
+
+    /// Like [`Self::start`], with the settings of [`spread`].
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_spread(count: usize) -> Result<Self> {
+        Self::start_at(&vec![NodeSpec::here(); count], &spread(json!({})))
     }
 
     /// Starts one node for each entry of `specs`, with `settings` merged into each configuration.
@@ -663,6 +670,14 @@ fn free_ports(count: u16, is_free: impl Fn(u16) -> bool) -> Result<u16> {
 /// Fails if there is no such range.
 pub fn free_udp(count: u16) -> Result<u16> {
     free_ports(count, |port| UdpSocket::bind(("127.0.0.1", port)).is_ok())
+}
+
+/// Turns colocation off in `settings`, so that each client's home is the node that it connects to.
+/// Only a test of relays or of a particular home needs this.
+#[must_use]
+pub fn spread(mut settings: Value) -> Value {
+    merge(&mut settings, &json!({ "room": { "colocate_up_to": 0 } }));
+    settings
 }
 
 /// Merges `settings` recursively into a JSON configuration.

@@ -52,3 +52,10 @@ pub fn sign_with((key, secret): (&str, &str), identity: &str, grants: &Value) ->
     )
     .expect("claims are JSON")
 }
+
+/// Whether a node has refreshed this token for a viewer.
+#[must_use]
+pub fn is_of_viewer(token: &str) -> bool {
+    let decoded = jsonwebtoken::dangerous::insecure_decode::<Value>(token);
+    decoded.is_ok_and(|token| token.claims["flotillaViewer"].is_object())
+}

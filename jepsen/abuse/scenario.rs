@@ -30,6 +30,8 @@ pub(crate) enum Scenario {
     SlowBodies,
     /// Clients that send WebSocket and HTTP requests but never read the responses.
     UnreadReplies,
+    /// Forwarded clients that never read, beside one that needs the same connection between two nodes.
+    StalledForwarding,
     /// Joins with large but valid session descriptions.
     LargeJoins,
     /// One client that sends reliable messages as fast as it can, and one that reads them slowly.

@@ -39,6 +39,7 @@ pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) ->
     }
     let mut testbed = Testbed::start_on_path(
         options.path,
+        !options.spread,
         options.client_mix(),
         names,
         specs(names, None, options.floating),
@@ -91,12 +92,17 @@ impl Testbed {
 
     /// Injects one fault, measures its effect, and waits until the cluster has recovered.
     async fn round(&mut self, fault: Fault, number: u32) -> Result<Round> {
-        let leader = self.leader()?;
-        let scope = fault.target(number, leader);
         self.balancer
             .expect_silence(matches!(fault, Fault::Freeze | Fault::CutNode));
-        self.place_browsers(scope, number);
-        self.place_clients().await?;
+        let scope = if self.colocates {
+            self.prepare_colocated(fault, number).await?
+        } else {
+            let scope = fault.target(number, self.leader()?);
+            self.place_browsers(scope, number);
+            self.place_clients().await?;
+            scope
+        };
+        let leader = self.leader()?;
         self.wait_until_live(MEDIA_TIMEOUT).await?;
         tokio::time::sleep(Duration::from_millis(PRE_FAULT_WINDOW as u64)).await;
         self.record_from(now_ms() - PRE_FAULT_WINDOW);
@@ -132,6 +138,31 @@ impl Testbed {
         tokio::task::block_in_place(|| fault.repair(scope, &mut self.cluster, &self.network))?;
         self.wait_until_recovered()?;
         Ok(round)
+    }
+
+    /// Lets clients connect through every node, and returns the fault's target. That is the room's node,
+    /// and in every third round a node that only forwards signalling.
+    async fn prepare_colocated(&mut self, fault: Fault, round: u32) -> Result<FaultScope> {
+        if round > 0 {
+            self.rejoin_all().await?;
+        }
+        self.placed = self.served()?;
+        let (_, home) = *self.placed.first().context("the room is empty")?;
+        let other = (home + u64::from(round % 2)) % NODES + 1;
+        let hit = if round % 3 == 2 { other } else { home };
+        let leader = self.leader()?;
+        let next = match fault {
+            Fault::CutLink => return Ok(FaultScope::Link(home, other)),
+            Fault::KillLeader => hit,
+            Fault::KillFollower if leader == hit => hit % NODES + 1,
+            _ => leader,
+        };
+        if next != leader {
+            tokio::task::block_in_place(|| {
+                self.cluster.admin(&["transfer-leader", &next.to_string()])
+            })?;
+        }
+        Ok(FaultScope::Node(hit))
     }
 
     /// Assigns the browser clients to consecutive nodes. The first browser is on the failing node,

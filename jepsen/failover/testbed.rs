@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
 use serde_json::json;
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, NodeSpec, wait};
+use testkit::cluster::{Cluster, NodeSpec, spread, wait};
 use testkit::token;
 
 use super::agents::{Agent, Kind, Media};
@@ -91,26 +91,30 @@ pub(crate) struct Testbed {
     pub(crate) names: Names,
     pub(crate) balancer: LoadBalancer,
     pub(crate) agents: Vec<Agent>,
-    /// The intended home node of each client.
+    /// The node that each client connects to. Without colocation, that is its home.
     pub(crate) homes: Vec<u64>,
+    pub(super) colocates: bool,
+    /// With colocation, each identity's home before the fault.
+    pub(super) placed: Vec<(String, u64)>,
     client_mix: ClientMix,
     pub(crate) folder: TempDir,
 }
 
 impl Testbed {
-    /// Starts the nodes and the client processes. The clients do not join yet.
+    /// Starts the nodes without colocation, and the client processes. The clients do not join yet.
     pub(crate) async fn start(
         client_mix: ClientMix,
         names: Names,
         specs: &[NodeSpec],
     ) -> Result<Self> {
-        Self::start_on_path(None, client_mix, names, specs.to_vec()).await
+        Self::start_on_path(None, false, client_mix, names, specs.to_vec()).await
     }
 
     /// Starts the nodes and clients. If `path` is set, a firewall forces the clients onto that
     /// media transport.
     pub(super) async fn start_on_path(
         path: Option<MediaPath>,
+        colocates: bool,
         client_mix: ClientMix,
         names: Names,
         mut specs: Vec<NodeSpec>,
@@ -119,9 +123,15 @@ impl Testbed {
         let settings = path.map_or(Ok(json!({})), |path| {
             path.settings(&mut specs, folder.path())
         })?;
+        let settings = if colocates {
+            settings
+        } else {
+            spread(settings)
+        };
         let cluster = tokio::task::block_in_place(|| Cluster::start_at(&specs, &settings))?;
         let homes = (1..=NODES).cycle().take(client_mix.clients()).collect();
-        let testbed = Self::with_cluster((cluster, folder), client_mix, names, homes).await?;
+        let mut testbed = Self::with_cluster((cluster, folder), client_mix, names, homes).await?;
+        testbed.colocates = colocates;
         path.map_or(Ok(()), |path| path.enforce(&testbed))?;
         Ok(testbed)
     }
@@ -161,6 +171,8 @@ impl Testbed {
             agents,
             homes,
             client_mix,
+            colocates: false,
+            placed: Vec::new(),
             folder,
         })
     }
@@ -218,7 +230,11 @@ impl Testbed {
                 index: agent.index,
                 identity: agent.identity.clone(),
                 kind: agent.kind,
-                home: self.homes[agent.index],
+                home: self
+                    .placed
+                    .iter()
+                    .find(|(identity, _)| *identity == agent.identity)
+                    .map_or(self.homes[agent.index], |(_, home)| *home),
                 publishers: self.publishers(agent.index),
                 seen: agent.with(Clone::clone),
             })

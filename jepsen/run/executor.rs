@@ -119,7 +119,7 @@ pub(crate) fn execute(
 ) -> Result<Outcome> {
     let begun = Instant::now();
     let history = History::new();
-    let mut world = World::new(names, plan.nodes, plan.seed).context("setup")?;
+    let mut world = World::new(names, plan).context("setup")?;
     let work = Workload::start(&world, &history, common, plan).context("the workload")?;
     let mut executor = Executor {
         history: history.clone(),

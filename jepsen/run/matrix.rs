@@ -155,12 +155,12 @@ impl Options {
                 parts.extend(Plan::alone(name, seed + size, size, &[*class], times).parts);
             }
             if !parts.is_empty() {
-                plans.push(Plan {
-                    name: format!("{name}-{size}"),
-                    seed: self.seed * 1000 + number * 10 + size,
-                    nodes: size,
+                plans.push(Plan::new(
+                    format!("{name}-{size}"),
+                    self.seed * 1000 + number * 10 + size,
+                    size,
                     parts,
-                });
+                ));
             }
         }
         if wanted("combined") {

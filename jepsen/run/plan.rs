@@ -34,6 +34,12 @@ pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) seed: u64,
     pub(crate) nodes: u64,
+    /// Whether small rooms stay on one node, as by default.
+    #[serde(default)]
+    pub(crate) colocate: bool,
+    /// Whether some of the workload's clients are viewers.
+    #[serde(default)]
+    pub(crate) viewers: bool,
     pub(crate) parts: Vec<Part>,
 }
 
@@ -55,6 +61,19 @@ fn is_exclusive(class: FaultClass) -> bool {
 }
 
 impl Plan {
+    /// Creates a plan with viewers. Three of four seeds have colocation.
+    pub(crate) fn new(name: String, seed: u64, nodes: u64, parts: Vec<Part>) -> Self {
+        // A generator of its own keeps the faults of each seed as they were.
+        Self {
+            name,
+            seed,
+            nodes,
+            colocate: Rng(!seed).below(4) > 0,
+            viewers: true,
+            parts,
+        }
+    }
+
     /// Generates a schedule that injects each fault class `times` times, without overlap.
     pub(crate) fn alone(
         name: &str,
@@ -79,12 +98,7 @@ impl Plan {
                 parts.push(Part { steps: vec![step] });
             }
         }
-        Self {
-            name: name.to_owned(),
-            seed,
-            nodes,
-            parts,
-        }
+        Self::new(name.to_owned(), seed, nodes, parts)
     }
 
     /// Generates a schedule of `parts` phases with two or three faults each, from a random subset
@@ -120,12 +134,7 @@ impl Plan {
                 Part { steps }
             })
             .collect();
-        Self {
-            name: format!("combined-{seed}"),
-            seed,
-            nodes,
-            parts,
-        }
+        Self::new(format!("combined-{seed}"), seed, nodes, parts)
     }
 
     /// Returns all scheduled faults.
@@ -136,10 +145,12 @@ impl Plan {
     /// Formats the fault schedule for the terminal.
     pub(crate) fn describe(&self) -> String {
         let mut text = format!(
-            "plan {}: seed {}, {} nodes, {} faults in {} parts\n",
+            "plan {}: seed {}, {} nodes, colocation {}, viewers {}, {} faults in {} parts\n",
             self.name,
             self.seed,
             self.nodes,
+            self.colocate,
+            self.viewers,
             self.steps().count(),
             self.parts.len()
         );
@@ -207,5 +218,15 @@ mod tests {
         assert_eq!(Plan::read(&file)?, plan);
         assert!(plan.describe().lines().count() == 5);
         Ok(())
+    }
+
+    #[test]
+    fn seeds_give_both_placements_and_a_saved_plan_without_one_keeps_its_meaning() {
+        let colocated =
+            (0..100).filter(|seed| Plan::new(String::new(), *seed, 3, Vec::new()).colocate);
+        assert!((60..90).contains(&colocated.count()));
+        let saved: Plan =
+            serde_json::from_str(include_str!("../regress/partition.json")).expect("a plan");
+        assert!(!saved.colocate && !saved.viewers);
     }
 }

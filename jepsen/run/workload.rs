@@ -52,7 +52,8 @@ pub(crate) struct Workload {
     registers: Arc<Registers>,
     writers: Vec<JoinHandle<()>>,
     churns: Vec<churn::Churn>,
-    revoker: revoke::Revoker,
+    revokers: Vec<revoke::Revoker>,
+    has_viewers: bool,
     probes: Vec<stream::Probe>,
     progress: Vec<Arc<Progress>>,
     watchers: Vec<watch::Watcher>,
@@ -78,6 +79,8 @@ pub(crate) struct Observations {
     before: Vec<ResourceUsage>,
     after: Vec<ResourceUsage>,
     left: Option<String>,
+    /// The number of viewers' sessions, if the plan has viewers.
+    viewers: Option<u64>,
 }
 
 impl Workload {
@@ -125,6 +128,7 @@ impl Workload {
                     seed,
                     hz: common.probe_hz,
                     message_hz: common.message_hz,
+                    has_viewer: plan.viewers && from == world.count(),
                 })
             })
             .collect();
@@ -132,9 +136,14 @@ impl Workload {
             .ids()
             .map(|node| churn::start(&context, node, &urls, seed))
             .collect();
+        let mut revokers = vec![revoke::start(&context, &urls, seed, false)?];
+        if plan.viewers {
+            revokers.push(revoke::start(&context, &urls, seed, true)?);
+        }
         Ok(Self {
             writers: registers::start(&context, &registers, &urls, REGISTERS_PER_NODE, seed)?,
-            revoker: revoke::start(&context, &urls, seed)?,
+            revokers,
+            has_viewers: plan.viewers,
             churns: churns?,
             probes: probes?,
             progress,
@@ -194,8 +203,14 @@ impl Workload {
         for churn in self.churns {
             stayed.extend(churn.join().map_err(|_| anyhow!("a churn panicked"))??);
         }
-        let forwarded = self.revoker.join();
-        let forwarded = forwarded.map_err(|_| anyhow!("the revoker panicked"))??;
+        let mut forwarded = Vec::new();
+        for revoker in self.revokers {
+            forwarded.extend(
+                revoker
+                    .join()
+                    .map_err(|_| anyhow!("a revoker panicked"))??,
+            );
+        }
         let mut probes = Vec::new();
         for probe in self.probes {
             probes.push(probe.join().map_err(|_| anyhow!("a probe panicked"))??);
@@ -226,6 +241,7 @@ impl Workload {
             before: self.before,
             after,
             left,
+            viewers: self.has_viewers.then(|| self.context.viewers()),
         })
     }
 }
@@ -307,6 +323,10 @@ impl Observations {
                 self.feeds.iter().map(|feed| feed.messages.len()).sum(),
             ),
         ];
+        requirements.extend(
+            self.viewers
+                .map(|seen| requirement("viewers joined", 3, seen as usize)),
+        );
         let moves_participants = faults.iter().any(|fault| {
             fault.outcome == Installation::Installed
                 && matches!(fault.class, FaultClass::Kill | FaultClass::Drain)

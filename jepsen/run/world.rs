@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, NodeSpec, wait};
+use testkit::cluster::{Cluster, NodeSpec, spread, wait};
 use testkit::disk::DiskSet;
 
 use crate::api::{Api, CallOutcome};
@@ -48,11 +48,12 @@ fn is_compacted(error: &anyhow::Error) -> bool {
 }
 
 impl World {
-    /// Starts a cluster of `count` nodes in existing namespaces.
+    /// Starts the cluster of `plan` in existing namespaces.
     ///
     /// # Errors
     /// Fails if the emulator, the shim, a disk or a node cannot be set up.
-    pub(crate) fn new(names: Names, count: u64, seed: u64) -> Result<Self> {
+    pub(crate) fn new(names: Names, plan: &super::plan::Plan) -> Result<Self> {
+        let count = plan.nodes;
         let folder = TempDir::with_prefix("flotilla-chaos-")?;
         let mut namespaces: Vec<(String, Vec<Host>)> = (1..=count)
             .map(|id| (names.node(id), vec![Host::node(id)]))
@@ -60,7 +61,7 @@ impl World {
         let mut here = vec![Host::HARNESS];
         here.extend((0..CLIENTS).map(Host::client));
         namespaces.push((names.switch(), here));
-        let emulator = Emulator::start(&namespaces, seed)?;
+        let emulator = Emulator::start(&namespaces, plan.seed)?;
         let shim = Shim::build(folder.path())?;
         let mut rack = match crate::nemesis::disk_available() {
             Ok(()) => Some(DiskSet::new(usize::try_from(count)?)?),
@@ -85,14 +86,17 @@ impl World {
             });
             pages.push(Arc::new(page));
         }
-        let cluster = Cluster::start_at(
-            &specs,
-            &json!({
-                "cluster": { "voters": if count >= 5 { 5 } else { 3 } },
-                "room": { "revoke_tokens_on_removal": true },
-                "signal": { "ping_interval": 1, "ping_timeout": 3 },
-            }),
-        )?;
+        let settings = json!({
+            "cluster": { "voters": if count >= 5 { 5 } else { 3 } },
+            "room": { "revoke_tokens_on_removal": true, "audience_after": u32::from(plan.viewers) },
+            "signal": { "ping_interval": 1, "ping_timeout": 3 },
+        });
+        let settings = if plan.colocate {
+            settings
+        } else {
+            spread(settings)
+        };
+        let cluster = Cluster::start_at(&specs, &settings)?;
         Ok(Self {
             cluster,
             control: emulator.control(),

@@ -26,17 +26,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The revocation thread. It returns the send time of each participant's last delivered message.
 pub(crate) type Revoker = JoinHandle<Result<Vec<LastDelivered>>>;
 
-/// Starts the thread that removes participants and revokes publish permissions.
+/// Starts the thread that removes participants and revokes publish permissions. With `of_viewers`, it
+/// only removes viewers, in a room of its own.
 pub(crate) fn start(
     context: &WorkerContext,
     urls: &[(u64, String)],
     seed: u64,
+    of_viewers: bool,
 ) -> std::io::Result<Revoker> {
     let worker = Worker {
         process: context.process(1),
         context: context.clone(),
         urls: urls.to_vec(),
-        room: format!("revoke-{seed}"),
+        room: format!("revoke-{seed}{}", if of_viewers { "-viewers" } else { "" }),
+        of_viewers,
         rng: Rng(seed ^ 0x5eed),
     };
     on_thread("revoke".to_owned(), move || worker.run())
@@ -48,6 +51,7 @@ struct Worker {
     urls: Vec<(u64, String)>,
     room: String,
     rng: Rng,
+    of_viewers: bool,
 }
 
 impl Worker {
@@ -58,12 +62,15 @@ impl Worker {
             self.context.clone(),
             self.urls.clone(),
             self.room.clone(),
+            self.host(1),
             forwarded.clone(),
         ));
         let mut count = 0;
         while self.context.is_running() {
             count += 1;
-            if count % 3 == 0 {
+            if self.of_viewers {
+                self.revoke(&format!("viewer-{count}")).await;
+            } else if count % 3 == 0 {
                 self.forbid(&format!("muted-{count}")).await;
             } else {
                 self.revoke(&format!("mallory-{count}")).await;
@@ -79,9 +86,13 @@ impl Worker {
         last.collect()
     }
 
+    fn host(&self, number: usize) -> Host {
+        Host::client(120 + 2 * usize::from(self.of_viewers) + number)
+    }
+
     fn options(&mut self, token: String) -> (u64, Options) {
         let (node, _) = self.rng.pick(&self.urls).clone();
-        let mut config = options(&self.urls, node, token, Host::client(120));
+        let mut config = options(&self.urls, node, token, self.host(0));
         config.auto_subscribe = false;
         config.timeout = CONNECT_TIMEOUT;
         (node, config)
@@ -112,7 +123,11 @@ impl Worker {
 
     /// Removes a participant while it sends, then tries to rejoin with the same token.
     async fn revoke(&mut self, identity: &str) {
-        let token = token::join(&self.room, identity, &json!({}));
+        let token = token::join(
+            &self.room,
+            identity,
+            &json!({ "canPublish": !self.of_viewers, "canPublishData": true }),
+        );
         let Some(client) = self.enter(identity, &token).await else {
             return;
         };
@@ -151,6 +166,7 @@ impl Worker {
         let action = self.process.begin("enter", identity, "");
         match Client::connect(config).await {
             Ok(client) => {
+                self.context.count_if_viewer(&client);
                 self.process.end(&action, Kind::Ok, None, None);
                 Some(client)
             }
@@ -198,6 +214,7 @@ async fn listen(
     context: WorkerContext,
     urls: Vec<(u64, String)>,
     room: String,
+    host: Host,
     forwarded: Arc<Mutex<BTreeMap<String, u64>>>,
 ) {
     let history: History = context.history.clone();
@@ -205,9 +222,7 @@ async fn listen(
     while !context.is_released() {
         count += 1;
         let token = token::join(&room, &format!("listener-{count}"), &json!({}));
-        let Ok(mut client) =
-            Client::connect(options(&urls, urls[0].0, token, Host::client(121))).await
-        else {
+        let Ok(mut client) = Client::connect(options(&urls, urls[0].0, token, host)).await else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };

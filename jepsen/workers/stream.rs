@@ -26,6 +26,9 @@ use crate::net::emulator::Rng;
 
 /// Time without media after which a receiver rejoins.
 const SILENT_MAX: Duration = Duration::from_secs(6);
+/// The same for a viewer that has resumed. On another node it needs a second DTLS handshake, which the
+/// `webrtc` crate cannot make.
+const RESUMED_VIEWER_SILENT_MAX: Duration = Duration::from_secs(1);
 /// RTP timestamp units per millisecond, at 48 kHz.
 const UNITS_PER_MS: u64 = 48;
 /// Timeout for a client to connect.
@@ -119,6 +122,8 @@ pub(crate) struct ProbeConfig {
     pub(crate) hz: u32,
     /// Number of reliable data messages sent per second.
     pub(crate) message_hz: u32,
+    /// Whether the client that receives the media is a viewer.
+    pub(crate) has_viewer: bool,
     pub(crate) progress: Arc<Progress>,
 }
 
@@ -178,7 +183,8 @@ impl ProbeConfig {
             _ => (self.to, 3 * self.number + 2),
         };
         let identity = self.identity(role, count);
-        let token = token::join(&self.room(), &identity, &json!({}));
+        let grants = json!({ "canPublish": !(self.has_viewer && role == "receiver"), "canPublishData": true });
+        let token = token::join(&self.room(), &identity, &grants);
         // Rejoin from a different address, so that the wire checker can distinguish the sessions.
         let host = Host::client(usize::try_from(host)? + 15 * (usize::try_from(count)? % 6));
         // Each new attempt tries the next node.
@@ -361,6 +367,11 @@ async fn receive(config: Arc<ProbeConfig>) -> Record {
     let mut record = Record::default();
     let (mut count, mut joined) = (0, 0_u64);
     while !config.context.is_released() {
+        // A room's first participant is never a viewer.
+        if config.has_viewer && config.progress.sent.load(Ordering::Relaxed) == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            continue;
+        }
         let connected = config.connect("receiver", count).await;
         count += 1;
         let Ok(mut client) = connected else {
@@ -368,6 +379,7 @@ async fn receive(config: Arc<ProbeConfig>) -> Record {
             continue;
         };
         joined += 1;
+        config.context.count_if_viewer(&client);
         let mut arrived = tokio::time::Instant::now();
         while client.is_connected() && !config.context.is_released() {
             tokio::select! {
@@ -380,7 +392,12 @@ async fn receive(config: Arc<ProbeConfig>) -> Record {
                 Some(_) = client.messages.recv() => {}
                 () = tokio::time::sleep(Duration::from_millis(50)) => {}
             }
-            if arrived.elapsed() > SILENT_MAX {
+            let silent_max = if config.has_viewer && client.resumes() > 0 {
+                RESUMED_VIEWER_SILENT_MAX
+            } else {
+                SILENT_MAX
+            };
+            if arrived.elapsed() > silent_max {
                 break;
             }
         }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options, accepts_resume};
-use testkit::cluster::{Cluster, NodeSpec, wait};
+use testkit::cluster::{Cluster, NodeSpec, spread, wait};
 use testkit::room_service::call;
 use testkit::token;
 use tokio::time::timeout;
@@ -18,8 +18,9 @@ use crate::regions::refused;
 const ROOM: &str = "show";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// These tests choose each viewer's node.
 fn settings(shards: u16) -> Value {
-    json!({ "rtc": { "shards": shards }, "room": { "audience_after": 1 } })
+    spread(json!({ "rtc": { "shards": shards }, "room": { "audience_after": 1 } }))
 }
 
 /// Joins node 1 and publishes 50 audio packets per second until the client ends.

@@ -8,7 +8,7 @@ use proto::signal_request::Message as Request;
 use proto::signal_response::Message as Response;
 use serde_json::json;
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, NodeSpec};
+use testkit::cluster::{Cluster, NodeSpec, spread};
 use testkit::token;
 
 /// Sends a signal request that stores or fetches a data blob, and waits for the response. Returns
@@ -37,7 +37,7 @@ async fn stored_data_blob_is_readable_from_every_node_and_region() -> Result<()>
     });
     let cluster = Cluster::start_at(
         &placements,
-        &json!({ "enable_participant_data_blob": true }),
+        &spread(json!({ "enable_participant_data_blob": true })),
     )?;
     let join = |node: usize, identity| {
         let token = token::join("blobs", identity, &json!({}));

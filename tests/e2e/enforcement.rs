@@ -70,7 +70,7 @@ async fn until_idle(client: &mut Client) -> Result<Vec<Packet>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mute_stops_audio_on_all_nodes_while_the_publisher_keeps_sending() -> Result<()> {
-    let cluster = Cluster::start(2)?;
+    let cluster = Cluster::start_spread(2)?;
     let speaker = join(&cluster, 0, "speaker").await?;
     let sid = publish(&speaker).await?;
     let mut listeners = Vec::new();
@@ -107,7 +107,7 @@ async fn mute_stops_audio_on_all_nodes_while_the_publisher_keeps_sending() -> Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoking_subscribe_or_publish_source_permission_stops_audio() -> Result<()> {
-    let cluster = Cluster::start(2)?;
+    let cluster = Cluster::start_spread(2)?;
     let speaker = join(&cluster, 0, "speaker").await?;
     publish(&speaker).await?;
     for (node, identity, target, permission) in [

@@ -150,7 +150,7 @@ fn takeovers(cluster: &Cluster, nodes: &[u64]) -> Result<Vec<Value>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn participants_stay_in_the_room_when_their_node_is_killed() -> Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start_spread(3)?;
     let leader = cluster.leader()?;
     let follower = (1..=3).find(|id| *id != leader).context("three nodes")?;
     kill_and_check_takeover(&mut cluster, follower, "follower").await?;
@@ -161,7 +161,7 @@ async fn participants_stay_in_the_room_when_their_node_is_killed() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_node_loses_its_participants_and_serves_again_after_sigcont() -> Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start_spread(3)?;
     let leader = cluster.leader()?;
     let victim = (1..=3).find(|id| *id != leader).context("three nodes")?;
     let others: Vec<u64> = (1..=3).filter(|id| *id != victim).collect();
@@ -230,7 +230,7 @@ async fn connect_resuming(cluster: &mut Cluster, home: u64, next: u64) -> Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_node_proxies_client_packets_to_the_new_home() -> Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start_spread(3)?;
     let client = connect_resuming(&mut cluster, 1, 2).await?;
     cluster.admin(&["drain-node", "1"])?;
     wait(TIMEOUT, "node 2 continues the session", || {
@@ -243,7 +243,7 @@ async fn draining_node_proxies_client_packets_to_the_new_home() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_takeover_does_not_proxy_packets_through_the_first_home() -> Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start_spread(3)?;
     let leader = cluster.leader()?;
     let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     // Drain the leader, so that the participant can only move from `first` to `second`.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use flotilla_media::peer::snapshot::SRTP_INDEX_SKIP;
 use serde_json::json;
 use testkit::client::{Client, Options, Packet};
-use testkit::cluster::{Cluster, NodeSpec, free_udp, wait};
+use testkit::cluster::{Cluster, NodeSpec, free_udp, spread, wait};
 use testkit::token;
 use tokio::task::JoinHandle;
 
@@ -24,7 +24,7 @@ pub(crate) fn cluster() -> Result<Cluster> {
         ..NodeSpec::here()
     };
     let settings = json!({ "rtc": { "udp_port": free_udp(1)? } });
-    Cluster::start_at(&[spec(1), spec(2), spec(3)], &settings)
+    Cluster::start_at(&[spec(1), spec(2), spec(3)], &spread(settings))
 }
 
 async fn join(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {

@@ -43,7 +43,7 @@ impl Stalls {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn media_between_followers_continues_when_the_leader_dies() -> Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start_spread(3)?;
     let leader = cluster.leader()?;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let url = |cluster: &mut Cluster, id| cluster.node(id).url.clone();

@@ -36,7 +36,7 @@ async fn collect(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relayed_audio_packets_arrive_once_and_in_order() -> Result<()> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start_spread(3)?;
     let room = "audio";
     let one = join(&cluster, 1, room, "one").await?;
     let mut two = join(&cluster, 2, room, "two").await?;
@@ -99,7 +99,7 @@ async fn relayed_audio_packets_arrive_once_and_in_order() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reliable_messages_arrive_once_in_order_on_every_node() -> Result<()> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start_spread(3)?;
     let one = join(&cluster, 1, "data", "one").await?;
     let others = [
         join(&cluster, 2, "data", "two").await?,
@@ -136,7 +136,7 @@ async fn reliable_messages_arrive_once_in_order_on_every_node() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_on_the_same_node_share_one_relay() -> Result<()> {
-    let cluster = Cluster::start(2)?;
+    let cluster = Cluster::start_spread(2)?;
     let room = "many";
     let one = join(&cluster, 1, room, "one").await?;
     let mut viewers = Vec::new();

@@ -8,7 +8,7 @@ use livekit_protocol as proto;
 use proto::signal_response::Message as Response;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options, Sender};
-use testkit::cluster::{Cluster, NodeSpec, flotilla, wait};
+use testkit::cluster::{Cluster, NodeSpec, flotilla, spread, wait};
 use testkit::room_service::{agent, call};
 use testkit::token;
 use tokio::sync::broadcast::Receiver;
@@ -31,10 +31,10 @@ fn start(regions: &[&'static str]) -> Result<Cluster> {
     let specs: Vec<_> = regions.iter().copied().map(spec).collect();
     Cluster::start_at(
         &specs,
-        &json!({
+        &spread(json!({
             "cluster": { "region_failure_detection": "3s" },
             "room": { "revoke_tokens_on_removal": true },
-        }),
+        })),
     )
 }
 

@@ -8,7 +8,7 @@ use flotilla_model::id::fnv1a;
 use livekit_protocol::signal_response::Message as Response;
 use serde_json::json;
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, NodeSpec};
+use testkit::cluster::{Cluster, NodeSpec, spread};
 use testkit::token;
 
 const SHARDS: u16 = 2;
@@ -42,7 +42,7 @@ fn candidate_ports(sdp: &str) -> Vec<u16> {
 async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
     let cluster = Cluster::start_at(
         &[NodeSpec::here(), NodeSpec::here()],
-        &json!({ "rtc": { "shards": SHARDS } }),
+        &spread(json!({ "rtc": { "shards": SHARDS } })),
     )?;
     let mut calls = Vec::new();
     for shard in 0..SHARDS {

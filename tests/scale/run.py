@@ -45,9 +45,10 @@ def median_and_max(values):
     return {"median": statistics.median(values), "max": max(values)} if values else None
 
 
-def room_config(audience_after):
-    """Returns the configuration for an audience threshold. None keeps the server's default."""
-    return {} if audience_after is None else {"room": {"audience_after": audience_after}}
+def room_config(audience_after, **more):
+    """Returns the configuration for an audience threshold and `more` room keys. None keeps the server's default."""
+    room = more if audience_after is None else {"audience_after": audience_after, **more}
+    return {"room": room} if room else {}
 
 
 def wait_for_media(clients, count):
@@ -174,7 +175,7 @@ def kill(count=500, others=0, room_size=0, nodes=3, victim=2, hidden=False, audi
     With `webhooks`, the viewers leave `linger` seconds after they have recovered, and their events must pair up.
     """
     with Network() as network:
-        clients, config = Clients(network), HIGH_LIMITS | room_config(audience_after)
+        clients, config = Clients(network), HIGH_LIMITS | room_config(audience_after, colocate_up_to=0)
         if webhooks:
             receiver = WebhookReceiver()
             config["webhook"] = receiver.config
@@ -242,7 +243,8 @@ def gateway(count=300, audience_after=1, seconds=15):
     """
     with Network() as network:
         clients = Clients(network)
-        servers = Servers(network, ["origin", "edge", "edge", "edge"], HIGH_LIMITS | room_config(audience_after))
+        config = HIGH_LIMITS | room_config(audience_after, colocate_up_to=0)
+        servers = Servers(network, ["origin", "edge", "edge", "edge"], config)
         clients.join("host", 1, servers.urls[:1], room=ROOM, publish=True)
         clients.request("set_packet_rate", packet_rate=50)
         # A region has a gateway only while it has a subscriber.

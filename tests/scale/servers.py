@@ -65,8 +65,7 @@ class Servers:
         config["rtc"]["udp_port"] = f"{media_port}-{media_port + MEDIA_PORTS - 1}"
         config["admin"] = {"bind": f"127.0.0.1:{ADMIN_PORT + index}"}
         config["prometheus"] = {"port": METRICS_PORT + index}
-        # The scenes choose each client's node, and saturate it on purpose.
-        config["room"] = {"colocate_up_to": 0}
+        # The scenes saturate nodes on purpose.
         config["limit"] = {"shard_load_percent": 0}
         config["cluster"] = {
             "node_id": index + 1,

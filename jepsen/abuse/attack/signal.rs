@@ -13,6 +13,7 @@ use serde_json::json;
 use testkit::token;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Counter, Target, at_least, connect};
 use crate::abuse::call::ROOM;
@@ -114,6 +115,69 @@ pub(super) async fn unread_replies(nodes: &[Target], time: Duration) -> Result<V
     tokio::time::sleep(time).await;
     let bytes = at_least(&sent, 100_000, "bytes of requests, no response read")?;
     Ok(vec![bytes])
+}
+
+/// Number of clients per node that stall their connections. Their room stays small enough for one node.
+const STALLED_PER_NODE: u32 = 6;
+/// Timeout for the pong of a client that reads.
+const PONG_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Stalls clients of one room through two nodes, of which at least one forwards them. Fails if another
+/// client of these nodes then waits for a pong.
+pub(super) async fn stalled_forwarding(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
+    const PAYLOAD: &[u8] = b"a ping of the reader";
+    let sent = Counter::default();
+    let mut readers = Vec::new();
+    let mut stalled = Vec::new();
+    for (index, node) in nodes.iter().take(2).enumerate() {
+        for number in 0..=STALLED_PER_NODE {
+            let token = token::join(
+                "stalled",
+                &format!("client-{index}-{number}"),
+                &json!({ "canPublish": false }),
+            );
+            let group = if number == 0 {
+                &mut readers
+            } else {
+                &mut stalled
+            };
+            group.push(connect_signal(number, node.http, &token, "").await?);
+        }
+    }
+    for mut stream in stalled {
+        let sent = sent.clone();
+        tokio::spawn(async move {
+            let pings = frame(9, &[b'a'; 125]).repeat(200);
+            while stream.write_all(&pings).await.is_ok() {
+                sent.add(pings.len());
+            }
+        });
+    }
+    let begun = Instant::now();
+    let mut longest = Duration::ZERO;
+    while begun.elapsed() < time {
+        for stream in &mut readers {
+            let sent_at = Instant::now();
+            stream.write_all(&frame(9, PAYLOAD)).await?;
+            let mut read = Vec::new();
+            while !read.windows(PAYLOAD.len()).any(|bytes| bytes == PAYLOAD) {
+                let more = timeout_at(sent_at + PONG_TIMEOUT, stream.read_buf(&mut read)).await;
+                ensure!(
+                    more.context("a client that reads got no pong")?? > 0,
+                    "a client that reads was disconnected"
+                );
+            }
+            longest = longest.max(sent_at.elapsed());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(vec![
+        at_least(&sent, 1_000_000, "bytes of pings, no pong read")?,
+        format!(
+            "another client's slowest pong took {} ms",
+            longest.as_millis()
+        ),
+    ])
 }
 
 /// Number of joins per second in the `LargeJoins` attack. All target the same node.

@@ -10,7 +10,7 @@ use flotilla_media::framing::Framing;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::client::{Client, Options, Packet};
-use testkit::cluster::{Cluster, NodeSpec, free_tcp, merge, wait};
+use testkit::cluster::{Cluster, NodeSpec, free_tcp, merge, spread, wait};
 use testkit::room_service::agent;
 use testkit::tunnel::{Connection, Tunnel};
 use testkit::{tls, token};
@@ -49,7 +49,7 @@ impl Testbed {
             address: [127, 0, 0, node].into(),
             ..NodeSpec::here()
         });
-        let cluster = Cluster::start_at(&specs, &settings)?;
+        let cluster = Cluster::start_at(&specs, &spread(settings))?;
         Ok(Self {
             cluster,
             port,

@@ -1,15 +1,18 @@
 // Publishes a clip over WHIP with libdatachannel, set up as in OBS. It stops when its standard input closes.
-// usage: node whip_datachannel.mjs URL BEARER CLIP
+// Without a clip, it plays VP8 over WHEP, and prints a line for each frame.
+// usage: node whip_datachannel.mjs URL BEARER [CLIP]
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
+import { request } from 'node:http';
+import { text } from 'node:stream/consumers';
 
 import * as rtc from 'node-datachannel';
 
 const [url, bearer, file] = process.argv.slice(2);
-const clip = JSON.parse(readFileSync(file));
 const START_CODE = '\0\0\0\x01';
 const SEI = 6;
+const MARKER = 0x80;
 
 /** Returns an access unit with its SEI before the SPS and PPS. The packetizer sends each in its own packet. */
 function withSeiFirst(frame) {
@@ -42,31 +45,48 @@ function addTrack(media, ssrc, payloadType, clockRate, packetizerOf, frames, per
   };
 }
 
-const [audio, video] = [new rtc.Audio('0', 'SendOnly'), new rtc.Video('1', 'SendOnly')];
-audio.addOpusCodec(111);
-video.addH264Codec(96);
-const decode = (text) => Buffer.from(text, 'base64');
-const h264 = (config) => new rtc.H264RtpPacketizer('StartSequence', config, 1200);
-const senders = [
-  addTrack(audio, 5000, 111, 48_000, (config) => new rtc.RtpPacketizer(config), clip.audio.map(decode), 50),
-  addTrack(video, 5001, 96, 90_000, h264, clip.video.map(decode).map(withSeiFirst), 25),
-];
+function addSenders(clip) {
+  const [audio, video] = [new rtc.Audio('0', 'SendOnly'), new rtc.Video('1', 'SendOnly')];
+  audio.addOpusCodec(111);
+  video.addH264Codec(96);
+  const decode = (encoded) => Buffer.from(encoded, 'base64');
+  const h264 = (config) => new rtc.H264RtpPacketizer('StartSequence', config, 1200);
+  return [
+    addTrack(audio, 5000, 111, 48_000, (config) => new rtc.RtpPacketizer(config), clip.audio.map(decode), 50),
+    addTrack(video, 5001, 96, 90_000, h264, clip.video.map(decode).map(withSeiFirst), 25),
+  ];
+}
+
+function addReceiver() {
+  const video = new rtc.Video('0', 'RecvOnly');
+  video.addVP8Codec(96);
+  // The track would close if it were garbage collected.
+  globalThis.track = peer.addTrack(video);
+  globalThis.track.onMessage((packet) => packet[1] === (MARKER | 96) && console.log('frame'));
+}
+
+const senders = file ? addSenders(JSON.parse(readFileSync(file))) : [];
+if (!file) addReceiver();
 peer.onStateChange((state) => {
   if (state !== 'connecting') console.log(state);
   if (state === 'connected') senders.forEach((start) => start());
 });
 peer.setLocalDescription('offer');
 
-const authorization = `Bearer ${bearer}`;
-const headers = { authorization, 'content-type': 'application/sdp' };
-const response = await fetch(url, { method: 'POST', headers, body: peer.localDescription().sdp });
-const answer = await response.text();
-assert.equal(response.status, 201, answer);
+/** Sends one request. Loading `fetch` would double the CPU time of a short session. */
+function send(method, target, body) {
+  const headers = { authorization: `Bearer ${bearer}`, ...(body && { 'content-type': 'application/sdp' }) };
+  return new Promise((resolve) => request(target, { method, headers, agent: false }, resolve).end(body));
+}
+
+const response = await send('POST', url, peer.localDescription().sdp);
+const answer = await text(response);
+assert.equal(response.statusCode, 201, answer);
 peer.setRemoteDescription(answer, 'answer');
 
 process.stdin.resume().on('end', async () => {
-  const deleted = await fetch(new URL(response.headers.get('location'), url), { method: 'DELETE', headers: { authorization } });
+  const deleted = await send('DELETE', new URL(response.headers.location, url));
   peer.close();
   rtc.cleanup();
-  process.exit(deleted.status === 200 ? 0 : 1);
+  process.exit(deleted.statusCode === 200 ? 0 : 1);
 });

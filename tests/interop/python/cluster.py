@@ -53,6 +53,21 @@ def free_udp_ports(count):
             return ports[0]
 
 
+def placement_weight(room, number):
+    """Mirrors `weight` in src/model/placement.rs: FNV-1a, mixed with SplitMix64."""
+
+    def mix(value):
+        value = (value + 0x9E3779B97F4A7C15) % 2**64
+        value = (value ^ value >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+        value = (value ^ value >> 27) * 0x94D049BB133111EB % 2**64
+        return value ^ value >> 31
+
+    hashed = 0xCBF29CE484222325
+    for byte in room.encode():
+        hashed = (hashed ^ byte) * 0x100000001B3 % 2**64
+    return mix(hashed ^ mix(number))
+
+
 class Node:
     """A node's process and configuration."""
 
@@ -95,8 +110,7 @@ class Node:
             },
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
             **settings,
-            # Tests choose each client's node, and must not depend on the machine's load.
-            "room": {"colocate_up_to": 0, **settings.get("room", {})},
+            # Tests must not depend on the machine's load.
             "limit": {"shard_load_percent": 0, **settings.get("limit", {})},
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
@@ -154,10 +168,14 @@ class Node:
 
 
 class Cluster:
-    """A cluster whose node numbers start at 1. `regions` replaces `nodes`, and names the region of each node."""
+    """A cluster whose node numbers start at 1. `regions` replaces `nodes`, and names the region of each node.
 
-    def __init__(self, nodes=3, settings=None, regions=None, **node_options):
-        self.settings = settings or {}
+    With `colocate=False`, each client stays on the node that it reaches."""
+
+    def __init__(self, nodes=3, settings=None, regions=None, colocate=True, **node_options):
+        self.settings = dict(settings or {})
+        if not colocate:
+            self.settings["room"] = {**self.settings.get("room", {}), "colocate_up_to": 0}
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix="flotilla-interop-"))
         regions = regions or ["local"] * nodes
         self.nodes = [Node(at + 1, self.folder, region, **node_options) for at, region in enumerate(regions)]
@@ -178,6 +196,16 @@ class Cluster:
 
     def url(self, number):
         return f"http://127.0.0.1:{self.node(number).port}"
+
+    def room_on(self, number, prefix):
+        """Returns a room name that the default placement gives to this node, among the nodes of its region."""
+        region = [node.number for node in self.nodes if node.region == self.node(number).region]
+        names = (f"{prefix}-{count}" for count in itertools.count())
+        return next(name for name in names if max(region, key=lambda one: placement_weight(name, one)) == number)
+
+    def homes(self, room, node=None):
+        """Returns the home of each logged participant by identity."""
+        return {one["identity"]: int(one["home"]) for one in self.admin("participants", room, node=node)["participants"]}
 
     def cli(self, *arguments, check=True):
         done = subprocess.run(

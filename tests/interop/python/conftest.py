@@ -1,4 +1,4 @@
-"""Fixtures: one three-node cluster for the whole run, a fresh room name for each test."""
+"""Fixtures: three-node clusters that the whole run shares, and a fresh room name for each test."""
 
 import gc
 import itertools
@@ -19,6 +19,7 @@ _rooms = itertools.count(1)
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: a slow test whose kind another test covers; `make test-long` runs it")
+    config.addinivalue_line("markers", "no_colocation: a test of relays or of a particular home; clients stay on their node")
 
 
 def pytest_collection_finish():
@@ -33,22 +34,40 @@ def pytest_runtest_logfinish():
     gc.collect()
 
 
+@pytest.fixture
+def colocate(request):
+    return not request.node.get_closest_marker("no_colocation")
+
+
 @pytest.fixture(scope="session")
-def cluster():
+def default_cluster():
     with Cluster.running() as running:
+        yield running
+
+
+@pytest.fixture(scope="session")
+def cluster_without_colocation():
+    with Cluster.running(colocate=False) as running:
         yield running
 
 
 @pytest.fixture
-def own_cluster():
+def cluster(request, colocate):
+    """Three nodes that tests share."""
+    return request.getfixturevalue("default_cluster" if colocate else "cluster_without_colocation")
+
+
+@pytest.fixture
+def own_cluster(colocate):
     """Three nodes for one test, which may stop or kill them."""
-    with Cluster.running() as running:
+    with Cluster.running(colocate=colocate) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def networks(tmp_path_factory):
-    made = Networks(tmp_path_factory.mktemp("networks"))
+def networks(request, tmp_path_factory):
+    """Two nodes behind a router. Only the module's `no_colocation` mark applies to them."""
+    made = Networks(tmp_path_factory.mktemp("networks"), colocate=not request.node.get_closest_marker("no_colocation"))
     try:
         made.start()
         yield made

@@ -63,6 +63,21 @@ def read_counter(frame):
     return count
 
 
+@contextlib.contextmanager
+def without_sdk_logs():
+    """Stops the SDK from passing each debug line of libwebrtc to Python, which is most of the CPU time of a join."""
+
+    def capture(enabled):
+        initialize = ffi_client.FfiClient.instance._ffi_lib.livekit_ffi_initialize
+        initialize(ffi_client.ffi_event_callback, enabled, b"python", rtc.__version__.encode())
+
+    capture(False)
+    try:
+        yield
+    finally:
+        capture(True)
+
+
 class BufferedVideoStream(rtc.VideoStream):
     """A video stream with a 256-frame queue, so the SDK drops no frames on a busy machine."""
 

@@ -21,8 +21,8 @@ NODES = (1, 2)
 
 
 class Networks:
-    def __init__(self, folder):
-        self.folder = folder
+    def __init__(self, folder, colocate=True):
+        self.folder, self.colocate = folder, colocate
         self.namespaces = []
         self.processes = []
 
@@ -108,7 +108,7 @@ class Networks:
                 "tcp_port": 443,
                 "tls_port": 443,
             },
-            "room": {"colocate_up_to": 0},
+            "room": {} if self.colocate else {"colocate_up_to": 0},
             "cluster": {
                 "node_id": node,
                 "data_dir": str(self.folder / name),

@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+import pytest
 from differential.clients import Signal, join_query, publisher, signal, upgrade_status
 from differential.run import play_on
 from livekit.protocol import models, rtc
@@ -111,6 +112,7 @@ def test_restricted_publisher_cannot_mislabel_a_track(cluster, room):
     play_on(cluster, room, scenario)
 
 
+@pytest.mark.no_colocation
 def test_unmuted_track_is_heard_only_after_the_unmute_commits(own_cluster, room):
     cluster = own_cluster
 

@@ -167,7 +167,8 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
         async with Receiver().at(PORT) as hooks, Worker(framework).running(front.url, "survivor") as worker:
             for number in range(ROUNDS):
                 # The worker and its agent both use the node `holder`, and reconnect to the next node.
-                name, holder, following = f"{room}-{number}", number % 3 + 1, (number + 1) % 3 + 1
+                holder, following = number % 3 + 1, (number + 1) % 3 + 1
+                name = cluster.room_on(holder, f"{room}-{number}")
                 async with call(cluster.url(following), name) as (anna, server):
                     asked = {"metadata": "hello", "attributes": {"tone": "high"}}
                     request = api.CreateAgentDispatchRequest(room=name, agent_name="survivor", **asked)

@@ -138,6 +138,7 @@ def test_revoking_can_publish_unpublishes_tracks(cluster, room):
     with_api(cluster, 2, scenario)
 
 
+@pytest.mark.no_colocation
 def test_update_subscriptions_api_subscribes_a_participant_to_a_track_on_another_node(cluster, room):
     async def scenario(client):
         one = await Client(cluster.url(1), room, "one").connect()

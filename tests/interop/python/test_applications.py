@@ -16,7 +16,8 @@ from media import Client, draw_counter, together, token, until
 
 @pytest.fixture(scope="module")
 def module_cluster():
-    with Cluster.running(settings={"rtc": {"udp_port": 0, "node_ip": "127.0.0.1", "shards": 2}}) as cluster:
+    """Three nodes with two shards each, for tests that choose each client's home."""
+    with Cluster.running(colocate=False, settings={"rtc": {"udp_port": 0, "node_ip": "127.0.0.1", "shards": 2}}) as cluster:
         yield cluster
 
 
@@ -110,6 +111,7 @@ def test_e2ee_media_data_and_frame_metadata_reach_subscribers(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_perform_rpc_reaches_a_participant_from_any_node(cluster, room):
     async def scenario():
         async def perform(node, method, **more):
@@ -131,15 +133,15 @@ def test_perform_rpc_reaches_a_participant_from_any_node(cluster, room):
     asyncio.run(scenario())
 
 
-def test_move_participant_moves_its_tracks_to_the_new_room(module_cluster):
+def test_move_participant_moves_its_tracks_to_the_new_room(cluster):
     async def scenario():
-        anna, ben = Client(module_cluster.url(1), "lobby-a", "anna"), Client(module_cluster.url(2), "lobby-a", "ben")
-        async with together(anna, ben, carl := Client(module_cluster.url(3), "lobby-b", "carl")), server_api(module_cluster.url(2)) as server:
+        anna, ben = Client(cluster.url(1), "lobby-a", "anna"), Client(cluster.url(2), "lobby-a", "ben")
+        async with together(anna, ben, carl := Client(cluster.url(3), "lobby-b", "carl")), server_api(cluster.url(2)) as server:
             await asyncio.gather(anna.publish_tone(440), anna.publish_counter(), carl.publish_tone(660))
             await wait_for_playback(ben, "anna")
             move = {"room": "lobby-a", "identity": "anna", "destination_room": "lobby-b"}
             without_grant = signed(video={"roomAdmin": True, "room": "lobby-a"})
-            assert (await module_cluster.post(2, "/twirp/livekit.RoomService/MoveParticipant", move, without_grant))[0] == 401
+            assert (await cluster.post(2, "/twirp/livekit.RoomService/MoveParticipant", move, without_grant))[0] == 401
             await server.room.move_participant(api.MoveParticipantRequest(**move))
             await server.room.get_participant(api.RoomParticipantIdentity(room="lobby-b", identity="anna"))
             await wait_for_playback(carl, "anna")

@@ -29,7 +29,8 @@ def cluster():
         "room": {"audience_after": len(STAGE), "audience_messages_per_second": MESSAGES_PER_SECOND},
         "webhook": {"api_key": KEY, "allow_own_addresses": True},
     }
-    with Cluster.running(regions=["fra", "fra", "fra", "nyc"], shards=2, metrics=True, settings=settings) as running:
+    # The tests freeze and kill nodes that must have viewers, and they check the relays from the host's node.
+    with Cluster.running(regions=["fra", "fra", "fra", "nyc"], colocate=False, shards=2, metrics=True, settings=settings) as running:
         yield running
 
 

@@ -6,6 +6,8 @@ import pytest
 import test_js
 from cluster import Cluster
 
+pytestmark = pytest.mark.no_colocation
+
 
 def long(*values):
     return [pytest.param(value, marks=pytest.mark.long) for value in values]

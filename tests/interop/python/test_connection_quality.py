@@ -10,6 +10,8 @@ from driver import PYTHON, Agent
 from livekit import rtc
 from media import Client, together, until
 
+pytestmark = pytest.mark.no_colocation
+
 EXCELLENT, LOST = rtc.ConnectionQuality.QUALITY_EXCELLENT, rtc.ConnectionQuality.QUALITY_LOST
 
 

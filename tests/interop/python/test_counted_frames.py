@@ -10,6 +10,7 @@ SECONDS = float(os.environ.get("FLOTILLA_COUNT_SECONDS", "60"))
 
 
 @pytest.mark.long
+@pytest.mark.no_colocation
 def test_frame_loss_between_nodes_is_below_one_in_a_thousand(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")

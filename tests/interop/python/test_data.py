@@ -3,7 +3,10 @@
 import asyncio
 import struct
 
+import pytest
 from media import Client, together, until
+
+pytestmark = pytest.mark.no_colocation
 
 COUNT = 10_000
 

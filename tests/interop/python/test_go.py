@@ -45,13 +45,20 @@ def run_with(command, nodes, names, seconds):
 
 
 def test_go_sdk_exchanges_media_and_data(program, cluster):
-    run(program, cluster, "^(TestCall|TestData|TestResumeAfterSignalLoss)$", 180)
+    run(program, cluster, "^(TestCall|TestData)$", 180)
 
 
+@pytest.mark.no_colocation
+def test_go_sdk_resumes_on_another_node_after_a_signal_loss(program, cluster):
+    run(program, cluster, "^TestResumeAfterSignalLoss$", 120)
+
+
+@pytest.mark.no_colocation
 def test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks(program, cluster):
     run(program, cluster, "^(TestCodecOfEachTrack|TestMutedTrack)$", 180)
 
 
+@pytest.mark.no_colocation
 def test_go_sdk_gets_h265_from_a_key_frame_and_g711(program, cluster):
     run(program, cluster, "^(TestH265|TestG711)$", 120)
 
@@ -64,6 +71,7 @@ def test_go_sdk_publishes_only_enabled_codecs(program):
 
 
 @pytest.mark.long
+@pytest.mark.no_colocation
 def test_chromium_hears_g711_from_the_go_sdk(program, cluster):
     nodes = [{"url": cluster.url(n)} for n in (1, 2, 3)]
     test_js.run("g711.test.mjs", 120, FLOTILLA_NODES=json.dumps(nodes), FLOTILLA_GO=str(program))
@@ -73,6 +81,7 @@ def test_go_sdk_sees_a_muted_encrypted_track_without_any_payload(program, cluste
     run(program, cluster, "^TestMutedEncryptedTrack$", 120)
 
 
+@pytest.mark.no_colocation
 def test_go_sdk_gets_large_packets_and_the_layer_for_its_size(program, cluster):
     run(program, cluster, "^(TestLargePackets|TestLayerForSize)$", 180)
 
@@ -90,6 +99,7 @@ def test_last_request_wins_when_a_go_client_rapidly_rejoins_or_toggles_a_subscri
     run(program, cluster, "^(TestLeaveAndReturn|TestLastSubscriptionChangeWins)$", 240)
 
 
+@pytest.mark.no_colocation
 def test_go_sdk_resumes_when_its_node_dies(program, own_cluster):
     for mode in MODES:
         run(program, own_cluster, f"^TestNodeDies$/^{mode.replace(' ', '_')}$", 120)

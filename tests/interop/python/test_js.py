@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 
+import pytest
 from cluster import ROOT, binary, free_port
 
 JS = pathlib.Path(__file__).resolve().parent.parent / "js"
@@ -31,16 +32,19 @@ def run(name, seconds, only=".", **environment):
     assert re.search(r"pass [1-9]", done.stdout) and f"✔ {name}" not in done.stdout, f"{name} ran no test"
 
 
+@pytest.mark.no_colocation
 def test_node_sdk_exchanges_media_and_data(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("rtc_node.test.mjs", 180, FLOTILLA_NODES=json.dumps(nodes))
 
 
+@pytest.mark.no_colocation
 def test_chromium_negotiates_per_track_codecs_stereo_audio_and_data_tracks(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("codecs.test.mjs", 600, FLOTILLA_NODES=json.dumps(nodes))
 
 
+@pytest.mark.no_colocation
 def test_chromium_lists_no_departed_speaker_or_participant(cluster):
     run("session.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 

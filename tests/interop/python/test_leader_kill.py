@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import time
 
+import pytest
 from livekit import api
 from media import KEY, SECRET, Client, until
 
@@ -24,6 +25,7 @@ class Prober:
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.no_colocation
 def test_acknowledged_writes_survive_a_leader_kill(own_cluster, room):
     cluster = own_cluster
 

@@ -158,7 +158,7 @@ def test_limits_hold_after_a_takeover_by_a_node_at_its_track_limit(room):
             assert [track.mime_type for track in published.values()] == ["audio/opus"]
         await places_elsewhere(cluster, room, False)
 
-    with Cluster.running(settings=SETTINGS | {"limit": SETTINGS["limit"] | {"num_tracks": 2}}) as cluster:
+    with Cluster.running(colocate=False, settings=SETTINGS | {"limit": SETTINGS["limit"] | {"num_tracks": 2}}) as cluster:
         asyncio.run(scenario(cluster))
 
 

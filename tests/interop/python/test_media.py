@@ -1,4 +1,4 @@
-"""Audio and video between nodes, with the Python SDK."""
+"""Audio and video on one node and between nodes, with the Python SDK."""
 
 import asyncio
 
@@ -9,6 +9,7 @@ from media import Client, together, until
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
+@pytest.mark.no_colocation
 def test_audio_flows_both_ways_between_two_nodes(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -23,6 +24,7 @@ def test_audio_flows_both_ways_between_two_nodes(cluster, room):
 
 
 @pytest.mark.parametrize("single", [True, False], ids=["v1", "v0"])
+@pytest.mark.no_colocation
 def test_audio_and_video_flow_between_three_nodes(cluster, room, single):
     async def scenario():
         tones = {"one": 440, "two": 660, "three": 990}
@@ -73,6 +75,7 @@ def test_late_joiner_receives_already_published_tracks(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_h264_video_reaches_a_subscriber_on_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -102,6 +105,7 @@ def test_simulcast_layer_change_switches_the_received_resolution(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_manual_subscription_starts_and_stops_the_relay(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -129,6 +133,7 @@ def test_manual_subscription_starts_and_stops_the_relay(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_track_mute_is_signaled_to_a_subscriber_on_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -148,6 +153,7 @@ def test_track_mute_is_signaled_to_a_subscriber_on_another_node(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_unpublish_is_signaled_to_a_subscriber_on_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -164,6 +170,7 @@ def test_unpublish_is_signaled_to_a_subscriber_on_another_node(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_active_speakers_reach_other_nodes(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")

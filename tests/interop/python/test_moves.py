@@ -12,7 +12,7 @@ from media import KEY, SECRET, Client, until
 
 @pytest.fixture
 def even_cluster():
-    with Cluster.running(settings={"rebalance": {"participants_per_second": 1, "after": "1s"}}) as running:
+    with Cluster.running(colocate=False, settings={"rebalance": {"participants_per_second": 1, "after": "1s"}}) as running:
         yield running
 
 
@@ -105,6 +105,7 @@ def test_every_node_can_be_drained_and_restarted(own_cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_audio_keeps_flowing_while_raft_has_no_quorum(own_cluster, room):
     cluster = own_cluster
 

@@ -59,9 +59,9 @@ class Participant(Agent):
 
 
 @pytest.fixture
-def networks(tmp_path):
+def networks(tmp_path, colocate):
     """The test network with a third node, for one test, which may kill nodes."""
-    made = Networks(tmp_path)
+    made = Networks(tmp_path, colocate)
 
     def voters():
         status = json.loads(made.run("node1", binary(), "admin", "--json", "status"))
@@ -100,7 +100,7 @@ async def kill_home(networks, viewer):
 
 @contextlib.asynccontextmanager
 async def call(networks, room, **options):
-    """Yields a publisher on node 1, a viewer on node 3, and a function that sets the viewer's downlink rate."""
+    """Yields a publisher that reaches node 1, a viewer that reaches node 3, and a function that sets the viewer's downlink rate."""
     balance_to(networks, 3)
     with networks.clients("accept", has_ipv4=True) as inside:
         link = networks.namespaces[-1]
@@ -122,6 +122,7 @@ async def call(networks, room, **options):
             await asyncio.gather(publisher.end(), viewer.end(), return_exceptions=True)
 
 
+@pytest.mark.no_colocation
 def test_viewer_keeps_the_middle_layer_when_its_node_is_killed(networks, room):
     async def scenario():
         async with call(networks, room) as (publisher, viewer, limit):
@@ -174,6 +175,7 @@ def test_video_never_pauses_for_a_viewer_that_forbids_it(networks, room, single)
 
 @pytest.mark.long
 @pytest.mark.parametrize("single", [True, False], ids=["one", "two"])
+@pytest.mark.no_colocation
 def test_paused_video_continues_after_a_takeover(networks, room, single):
     async def scenario():
         async with call(networks, room, single=single) as (_publisher, viewer, limit):

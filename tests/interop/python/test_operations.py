@@ -307,7 +307,7 @@ def test_stop_keeps_a_participant_while_the_balancer_leads_to_the_node(timeout, 
             parts = (event, "room=call", 'identity="anna"')
             await until(lambda parts=parts: any(logged(node, *parts) for node in cluster.nodes), 20, f"log of {parts}")
 
-    with Cluster.running(settings={"drain": {"timeout": timeout}}) as cluster:
+    with Cluster.running(colocate=False, settings={"drain": {"timeout": timeout}}) as cluster:
         asyncio.run(scenario(cluster))
 
 

@@ -7,6 +7,7 @@ from livekit import api, rtc
 from media import KEY, SECRET, Client, together, until
 
 
+@pytest.mark.no_colocation
 def test_joins_and_leaves_are_signaled_to_participants_on_other_nodes(cluster, room):
     async def scenario():
         names = ["one", "two", "three"]
@@ -22,6 +23,23 @@ def test_joins_and_leaves_are_signaled_to_participants_on_other_nodes(cluster, r
     asyncio.run(scenario())
 
 
+def test_forwarded_client_leaves_with_its_own_reason(cluster, room):
+    """The SDK closes its WebSocket right after the leave request. That is a race, so several clients leave."""
+    room = cluster.room_on(1, room)
+
+    async def scenario():
+        clients = [Client(cluster.url(2), room, f"guest-{number}") for number in range(6)]
+        async with together(Client(cluster.url(1), room, "host"), auto_subscribe=False) as (host,):
+            async with together(*clients, auto_subscribe=False):
+                await asyncio.gather(*(client.publish_counter(160, 90, fps=5) for client in clients))
+                await until(lambda: len(host.named("track_published")) == len(clients), 15, "all have published")
+            await until(lambda: len(host.named("participant_disconnected")) == len(clients), 30, "all have left")
+        assert {one.disconnect_reason for (one,) in host.named("participant_disconnected")} == {rtc.DisconnectReason.CLIENT_INITIATED}
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.no_colocation
 def test_metadata_name_and_attribute_updates_reach_another_node(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one", can_update_own_metadata=True)
@@ -83,6 +101,7 @@ def test_subscribing_requires_can_subscribe(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_track_subscription_permissions_restrict_subscribers(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -120,6 +139,7 @@ def test_hidden_participants_are_not_shown(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_a_second_session_of_an_identity_replaces_the_first(cluster, room):
     async def scenario():
         first = Client(cluster.url(1), room, "one")

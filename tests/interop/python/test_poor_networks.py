@@ -11,6 +11,8 @@ from driver import JS, PYTHON, Agent
 from media import until
 from test_go import program, run_with  # noqa: F401
 
+pytestmark = pytest.mark.no_colocation
+
 URLS = ["ws://198.18.1.1:7880", "ws://198.18.1.2:7880"]
 CHROMIUM = ["node", JS / "agent_chromium.mjs"]
 # STUN's magic cookie is at byte 12 of a UDP datagram, and at byte 6 of an ICE-TCP stream.

@@ -4,6 +4,7 @@ import asyncio
 import os
 import socket
 
+import pytest
 from backend import signed
 from differential.clients import device, join_query, signal, upgrade_status
 from differential.run import play_on
@@ -49,6 +50,7 @@ def test_health_check_and_validation_accept_any_method(cluster, room):
     play_on(cluster, room, scenario)
 
 
+@pytest.mark.no_colocation
 def test_only_an_esp32_client_gets_the_node_as_its_stun_server(cluster, room):
     async def scenario(run):
         port = cluster.node(1).udp_port

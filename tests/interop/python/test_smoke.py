@@ -9,6 +9,8 @@ from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 
 
 def test_call_survives_sigkill_of_one_of_three_nodes(own_cluster, room):
+    room = own_cluster.room_on(1, room)
+
     async def scenario():
         balancer = Balancer([own_cluster.node(1).port])
         await balancer.start()
@@ -18,6 +20,7 @@ def test_call_survives_sigkill_of_one_of_three_nodes(own_cluster, room):
         await ben.join(own_cluster.url(2), room)
         await carl.join(own_cluster.url(3), room)
         await wait_for_media(participants, "before the kill")
+        assert set(own_cluster.homes(room).values()) == {1}
 
         for number in (2, 3):
             balancer.add(own_cluster.node(number).port)

@@ -12,6 +12,8 @@ OLDEST = pathlib.Path(sys.prefix) / "oldest"
 
 
 def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(own_cluster, room):
+    room = own_cluster.room_on(1, room)
+
     async def scenario():
         balancer = Balancer([own_cluster.node(1).port])
         await balancer.start()
@@ -32,6 +34,7 @@ def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(own_cluster, r
         mids = (await browser.event("republished", asked))["text"].split()
         assert mids != sorted(mids, key=int), f"no section was reused: {mids}"
         await wait_for_media(participants, "a section was reused")
+        assert set(own_cluster.homes(room).values()) == {1}
 
         for number in (2, 3):
             balancer.add(own_cluster.node(number).port)

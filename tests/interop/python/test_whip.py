@@ -12,8 +12,8 @@ from cluster import Cluster
 from livekit import api, rtc
 from media import Client, together, token, until
 from test_audience import until_equal
-from whip import ENCODER, H264, OPUS, RESTART, TIMEOUT, TRICKLE
-from whip import create, ffmpeg, libdatachannel, offer, participants, plays, send
+from whip import ENCODER, H264, OPUS, RESTART, TIMEOUT, TRICKLE, VP8
+from whip import create, ffmpeg, libdatachannel, offer, participants, plays, send, write_clip
 
 PLAYER = offer(direction="recvonly")
 
@@ -30,6 +30,7 @@ async def stream(cluster, room, identity, kill=False, **grants):
         yield {track.sid for track in (await participants(cluster.url(1), room))[identity].tracks}
 
 
+@pytest.mark.no_colocation
 def test_ffmpeg_publishes_to_an_sdk_client_on_another_node(cluster, room):
     async def scenario():
         async with together(Client(cluster.url(2), room, "anna")) as (anna,):
@@ -49,9 +50,10 @@ def test_ffmpeg_publishes_to_an_sdk_client_on_another_node(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_libdatachannel_publishes_to_an_sdk_client_on_another_node(cluster, room, tmp_path):
     async def scenario():
-        async with libdatachannel(f"{cluster.url(1)}/whip/v1", token(room, "obs"), tmp_path) as encoder:
+        async with libdatachannel(f"{cluster.url(1)}/whip/v1", token(room, "obs"), write_clip(tmp_path)) as encoder:
             async with together(Client(cluster.url(2), room, "anna")) as (anna,):
                 await plays(anna, "obs")
         assert encoder.returncode == 0
@@ -60,6 +62,7 @@ def test_libdatachannel_publishes_to_an_sdk_client_on_another_node(cluster, room
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_late_sdk_client_starts_from_the_last_key_frame_of_ffmpeg(cluster, room):
     async def scenario():
         async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, "ffmpeg"), "--gop=1000", "--kbps=1500"):
@@ -72,6 +75,7 @@ def test_late_sdk_client_starts_from_the_last_key_frame_of_ffmpeg(cluster, room)
     asyncio.run(scenario())
 
 
+@pytest.mark.no_colocation
 def test_chromium_plays_with_whep_and_publishes_with_whip(cluster):
     nodes = json.dumps([{"url": cluster.url(node)} for node in (1, 2, 3)])
     test_js.run("whip.test.mjs", 300, FLOTILLA_NODES=nodes, FLOTILLA_ENCODER=json.dumps(ENCODER, default=str))
@@ -111,7 +115,6 @@ def test_offers_in_the_shapes_of_ffmpeg_and_gstreamer_are_accepted(cluster, room
 def test_bad_whip_requests_get_their_status_and_disturb_nobody(cluster, room):
     whip, whep, jwt, player = "/whip/v1", "/whep/v1", token(room, "ffmpeg"), token(room, "player")
     theora = ["m=video 9 UDP/TLS/RTP/SAVPF 96", "a=rtpmap:96 theora/90000"]
-    vp8 = ["m=video 9 UDP/TLS/RTP/SAVPF 96", "a=rtpmap:96 VP8/90000"]
 
     async def scenario():
         async with ffmpeg(cluster.url(1) + whip, jwt), together(Client(cluster.url(2), room, "anna")) as (anna,):
@@ -143,7 +146,7 @@ def test_bad_whip_requests_get_their_status_and_disturb_nobody(cluster, room):
                 "offer as JSON": (415, "POST", whip, jwt, offer(), {"content_type": "application/json"}),
                 "fragment as SDP": (415, "PATCH", own, jwt, TRICKLE, {"content_type": "application/sdp", **any_tag}),
                 "unsupported codec": (422, "POST", whip, jwt, offer(OPUS, theora), {}),
-                "player without the codec": (422, "POST", whep, player, offer(vp8, direction="recvonly"), {}),
+                "player without the codec": (422, "POST", whep, player, offer(VP8, direction="recvonly"), {}),
                 "no If-Match": (428, "PATCH", own, jwt, TRICKLE, {}),
             }
             wrong = {}
@@ -201,17 +204,19 @@ def test_whep_player_of_a_large_room_is_a_viewer(room):
             assert set(await participants(cluster.url(1), room)) == {"ffmpeg"}
             assert (await send("DELETE", resource, jwt)).status == 404
 
-    with Cluster.running(nodes=2, settings={"room": {"audience_after": 1}}) as cluster:
+    with Cluster.running(nodes=2, colocate=False, settings={"room": {"audience_after": 1}}) as cluster:
         asyncio.run(scenario(cluster))
 
 
-def test_any_node_takes_whip_requests_for_a_colocated_room(room):
-    async def scenario(cluster):
+def test_any_node_takes_whip_requests_for_a_colocated_room(cluster, room):
+    room = cluster.room_on(1, room)
+
+    async def scenario():
         async with together(Client(cluster.url(1), room, "anna")) as (anna,):
             async with ffmpeg(f"{cluster.url(2)}/whip/v1", token(room, "ffmpeg")):
                 await plays(anna, "ffmpeg")
                 jwt, candidates = token(room, "player"), set()
-                # One of the two nodes is not the room's, and forwards the requests.
+                # Node 2 is not the room's node, and forwards the requests.
                 for url in cluster.url(1), cluster.url(2):
                     for path, sdp in ("whip", offer()), ("whep", PLAYER):
                         created = await create(f"{url}/{path}/v1", jwt, sdp)
@@ -222,8 +227,7 @@ def test_any_node_takes_whip_requests_for_a_colocated_room(room):
                 assert len(candidates) == 1, candidates
             assert set(await participants(cluster.url(1), room)) == {"anna"}
 
-    with Cluster.running(nodes=2, settings={"room": {"colocate_up_to": 16}}) as cluster:
-        asyncio.run(scenario(cluster))
+    asyncio.run(scenario())
 
 
 @pytest.mark.long

@@ -24,6 +24,7 @@ H264 = [
     "a=rtpmap:106 H264/90000",
     "a=fmtp:106 packetization-mode=1;profile-level-id=42e01f",
 ]
+VP8 = ["m=video 9 UDP/TLS/RTP/SAVPF 96", "a=rtpmap:96 VP8/90000"]
 TRICKLE = (
     "a=ice-ufrag:test\r\nm=audio 9 UDP/TLS/RTP/SAVPF 111\r\na=mid:0\r\n"
     "a=candidate:1 1 udp 2122260223 127.0.0.1 9 typ host\r\n"
@@ -78,11 +79,11 @@ async def participants(url, room):
 
 @contextlib.asynccontextmanager
 async def publishing(command, kill=False):
-    """Runs an encoder, which prints a line once it is connected. It stops when its input closes, or by `kill`."""
+    """Runs an encoder or a player, which prints a line once it is connected. It stops when its input closes, or by `kill`."""
     process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         process.first_line = await asyncio.wait_for(process.stdout.readline(), 30)
-        assert process.first_line, "the encoder did not connect"
+        assert process.first_line, "the client did not connect"
         yield process
     finally:
         if kill and process.returncode is None:
@@ -100,11 +101,21 @@ def ffmpeg(url, *arguments, kill=False):
     return publishing([*ENCODER, url, *arguments], kill)
 
 
-def libdatachannel(url, bearer, folder):
-    """Publishes as OBS does. The clip goes into `folder`."""
+def write_clip(folder):
+    """Encodes one group of pictures with its audio, and returns the file's path."""
     clip = folder / "clip.json"
     clip.write_bytes(subprocess.check_output(ENCODER, timeout=60))
+    return clip
+
+
+def libdatachannel(url, bearer, clip):
+    """Publishes a clip in a loop, as OBS publishes."""
     return publishing(["node", JS / "whip_datachannel.mjs", url, bearer, clip])
+
+
+def libdatachannel_player(url, bearer):
+    """Plays VP8 video over WHEP. The process prints `frame` for each frame, and each state of its connection."""
+    return publishing(["node", JS / "whip_datachannel.mjs", url, bearer])
 
 
 async def plays(client, identity):
