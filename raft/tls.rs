@@ -112,7 +112,7 @@ pub(crate) fn check_caller(chain: &[CertificateDer<'_>], name: &str) -> Result<(
     };
     verify().ok_or_else(|| {
         Status::unauthenticated(format!(
-            "the caller's certificate lacks the name `{name}` of cluster.tls.domain"
+            "it refuses this node, whose cluster.tls.cert_file lacks the DNS name `{name}` of cluster.tls.domain"
         ))
     })
 }

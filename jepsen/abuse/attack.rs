@@ -79,7 +79,7 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
         Scenario::MethodNames => connections::method_names(nodes, time).await?,
         Scenario::SlowBodies => connections::slow_bodies(nodes, time).await?,
         Scenario::UnreadReplies => signal::unread_replies(nodes, time).await?,
-        Scenario::StalledForwarding => signal::stalled_forwarding(nodes, time).await?,
+        Scenario::ForwardedStalls => signal::forwarded_stalls(nodes, time).await?,
         Scenario::LargeJoins => signal::large_joins(nodes, time).await?,
         Scenario::FastSender => participant::fast_sender(nodes, time).await?,
         Scenario::LargeWrites => participant::large_writes(nodes, time).await?,

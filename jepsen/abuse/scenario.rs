@@ -31,7 +31,7 @@ pub(crate) enum Scenario {
     /// Clients that send WebSocket and HTTP requests but never read the responses.
     UnreadReplies,
     /// Forwarded clients that never read, beside one that needs the same connection between two nodes.
-    StalledForwarding,
+    ForwardedStalls,
     /// Joins with large but valid session descriptions.
     LargeJoins,
     /// One client that sends reliable messages as fast as it can, and one that reads them slowly.

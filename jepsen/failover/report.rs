@@ -254,7 +254,7 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
     };
     let violated = round.analysis.counts.violated();
     print_line(&format!(
-        "{} {}: node {} (leader {}), detected {}, longest gap target->others {} others->target {} elsewhere {} ms; {}",
+        "{} {}: node {} (leader {}), detected {}, longest gap target->others {} others->target {} within target {} elsewhere {} ms; {}",
         fault,
         round.number + 1,
         round
@@ -266,6 +266,7 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
             .map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0} ms")),
         worst(Route::HitToOthers),
         worst(Route::OthersToHit),
+        worst(Route::WithinHit),
         worst(Route::Untouched),
         if violated.is_empty() {
             "nothing lost".to_owned()

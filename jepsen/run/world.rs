@@ -293,7 +293,7 @@ impl World {
                     .collect()
             }
             Role::Relay => {
-                let routes = self.admin_any(&["routes"])?;
+                let routes = self.admin_any(&["routes", "--consistency", "stale"])?;
                 let routes = routes["routes"].as_array().context("a list")?;
                 routes
                     .iter()

@@ -648,7 +648,7 @@ const KEYS: &[Key] = &[
         "cluster.may_vote",
         "true or false",
         "true",
-        "Whether this node may become a Raft voter. Set it to false on temporary machines, such as spot instances.",
+        "Whether this node may become a Raft voter. Set it to false on temporary machines, such as spot instances. Keep three nodes that may vote. After a bootstrap or recovery, this node votes until another can.",
     ),
     list(node(
         "cluster.seeds",
@@ -738,7 +738,7 @@ const KEYS: &[Key] = &[
         "cluster.tls.domain",
         "text",
         "\"flotilla\"",
-        "Name that the other nodes' certificates must carry.",
+        "DNS name that each node's certificate must have as a subjectAltName. The certificate must allow both server and client authentication.",
     ),
     node(
         "admin.bind",

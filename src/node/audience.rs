@@ -98,10 +98,11 @@ impl Audience {
         let is_silent = self.hub.mesh().is_unreachable(former);
         self.hub.with_rooms(|rooms, now| {
             if is_silent || rooms.was_reset(former, UnixMillis(claim.issued_at_ms)) {
-                rooms.claim_seat(
+                // The join itself finds out whether the room has a seat.
+                let _ = rooms.claim_seat(
                     now.instant,
                     &video.room.as_str().into(),
-                    &claims.identity().into(),
+                    &claim.sid.as_str().into(),
                     former,
                 );
             }
@@ -372,9 +373,8 @@ impl Audience {
                 .with_rooms(|rooms, now| rooms.is_token_stale(now, former, issued_at))
         };
         let claim_seat = || {
-            self.hub.with_rooms(|rooms, now| {
-                rooms.claim_seat(now.instant, room, &of_token.identity, former)
-            })
+            self.hub
+                .with_rooms(|rooms, now| rooms.claim_seat(now.instant, room, &sid, former))
         };
         match released {
             Some(Released::Viewer(viewer)) if viewer.identity == of_token.identity => {
@@ -389,8 +389,11 @@ impl Audience {
             }
             Some(Released::Viewer(_) | Released::Left) => Err("has_left"),
             _ if age > age_max || is_stale() => Err("stale_token"),
-            _ if !claim_seat() => Err("room_full"),
-            Some(Released::Forgotten) | None => Ok((of_token, "from_token")),
+            Some(Released::Forgotten) | None => match claim_seat() {
+                Ok(()) => Ok((of_token, "from_token")),
+                Err(Rejection::RoomFull) => Err("room_full"),
+                Err(_) => Err("has_left"),
+            },
         }
     }
 }

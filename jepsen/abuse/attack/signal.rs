@@ -124,7 +124,7 @@ const PONG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Stalls clients of one room through two nodes, of which at least one forwards them. Fails if another
 /// client of these nodes then waits for a pong.
-pub(super) async fn stalled_forwarding(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
+pub(super) async fn forwarded_stalls(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     const PAYLOAD: &[u8] = b"a ping of the reader";
     let sent = Counter::default();
     let mut readers = Vec::new();

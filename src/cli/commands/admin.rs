@@ -446,7 +446,11 @@ async fn change(
             let removed = client
                 .remove_participant(&room, &identity, revoke_tokens)
                 .await?;
-            let text = format!("{identity} is removed from room {room}.\n");
+            let text = if removed.was_absent {
+                format!("{identity} is not in room {room}. Its tokens are revoked.\n")
+            } else {
+                format!("{identity} is removed from room {room}.\n")
+            };
             (
                 json::done(removed.position, Some(removed.room_version)),
                 text,

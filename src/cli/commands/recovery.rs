@@ -91,7 +91,7 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
             lost += &format!("\n  {} {:?}", ingress.id, ingress.settings.name);
         }
         lost += &format!(
-            "\nListIngress shows all {}. Repeat DeleteIngress where needed.",
+            "\nIngresses in total: {}. Check them with ListIngress, and repeat DeleteIngress where needed.",
             restored.ingresses.len()
         );
     }
@@ -143,7 +143,7 @@ fn report(config: &Config, recovered: &Recovered, lost: &str) {
         );
     }
     print(
-        "Start this node with `flotilla start` within an hour, then the others. They join as new learners.\n",
+        "Start this node with `flotilla start` within ten minutes, then the others. They join as new learners.\n",
     );
 }
 

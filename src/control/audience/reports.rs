@@ -2,7 +2,7 @@
 //!
 //! A node with viewers reports once a second if anything changed, and otherwise every five seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
@@ -24,6 +24,12 @@ const RATE_LIFETIME: Duration = Duration::from_millis(2500);
 /// ends well before the standby posts their departure.
 pub const RESERVATION: Duration = Duration::from_secs(45);
 
+/// A room remembers at least this many ended sessions, and at most twice as many.
+const ENDED_MIN: usize = 100_000;
+
+/// A viewer's session on one node: that node, and [`Arrival::session`].
+pub type NodeSession = (NodeId, u64);
+
 /// What one node reports about one room.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
@@ -33,8 +39,9 @@ pub struct Report {
     pub broadcasts: u32,
     /// The joins and resumes since the last report.
     pub arrivals: Vec<Arrival>,
-    /// For each viewer that has returned from a lost or silent node since the last report, that node.
-    pub returned_from: Vec<NodeId>,
+    /// The sessions that have ended since the last report. One of another node belongs to a viewer that
+    /// has returned from that lost or silent node.
+    pub ended: BTreeSet<NodeSession>,
 }
 
 /// The counts and chat rates of one room, as one node knows them.
@@ -50,6 +57,8 @@ pub struct Reports {
     received: BTreeMap<NodeId, (Instant, Report)>,
     /// The seats of the viewers that lost nodes had.
     reserved: BTreeMap<NodeId, Reservation>,
+    /// The sessions whose tokens no longer resume or claim a seat: the newer ones, and the older ones.
+    ended: [BTreeSet<NodeSession>; 2],
     /// The sums over `received`, as of the last tick or report.
     others: Totals,
     /// Broadcasts that reached the audience in this interval.
@@ -100,6 +109,7 @@ impl Reports {
             sent_at: None,
             received: BTreeMap::new(),
             reserved: BTreeMap::new(),
+            ended: Default::default(),
             others: Totals::default(),
             admitted: 0,
             has_changed: false,
@@ -113,6 +123,7 @@ impl Reports {
         viewers.resize(viewers.len().max(shard + 1), 0);
         viewers[shard] += 1;
         self.has_changed = true;
+        self.handle_begun((self.node, arrival.session));
         self.repeat(arrival);
     }
 
@@ -127,6 +138,44 @@ impl Reports {
             *count = count.saturating_sub(1);
             self.has_changed = true;
         }
+    }
+
+    /// Records that a session has begun on its node, perhaps for the second time.
+    fn handle_begun(&mut self, session: NodeSession) {
+        for ended in self.ended.iter_mut().chain([&mut self.own.ended]) {
+            ended.remove(&session);
+        }
+    }
+
+    /// Handles an entry of [`Report::arrivals`] from the node `from`.
+    pub fn handle_arrival(&mut self, from: NodeId, arrival: &Arrival) {
+        self.handle_begun((from, arrival.session));
+        // A node that was lost has returned, and one of its viewers has resumed there.
+        if arrival.joined_at < arrival.arrived_at && self.reserved.contains_key(&from) {
+            self.free_seat(from);
+        }
+    }
+
+    /// Reports that a viewer has left this node, with [`Arrival::session`].
+    pub fn end(&mut self, session: u64) {
+        self.own.ended.insert((self.node, session));
+        self.remember((self.node, session));
+    }
+
+    /// Handles an entry of [`Report::ended`] from the node `from`.
+    pub fn handle_ended(&mut self, from: NodeId, session: NodeSession) {
+        if self.remember(session) && session.0 != from {
+            self.free_seat(session.0);
+        }
+    }
+
+    /// Records an ended session. Returns false if it is already known.
+    fn remember(&mut self, session: NodeSession) -> bool {
+        let [newer, older] = &mut self.ended;
+        if newer.len() >= ENDED_MIN {
+            *older = std::mem::take(newer);
+        }
+        !older.contains(&session) && newer.insert(session)
     }
 
     /// Returns whether a viewer has joined or left any node since the last call. A client may then
@@ -180,16 +229,16 @@ impl Reports {
         }
     }
 
-    /// Frees a seat of the lost or silent node `former` for one of its viewers, which returns here.
-    /// Returns false if that node has none left.
-    pub fn claim_seat(&mut self, former: NodeId) -> bool {
-        let is_freed = self.free_seat(former);
-        self.own.returned_from.extend(is_freed.then_some(former));
-        is_freed
+    /// Ends a session on a lost or silent node, because its viewer returns here. Returns whether that has
+    /// freed a seat, or `None` if the session had already ended.
+    pub fn claim_seat(&mut self, session: NodeSession) -> Option<bool> {
+        self.remember(session).then(|| {
+            self.own.ended.insert(session);
+            self.free_seat(session.0)
+        })
     }
 
-    /// Like [`Self::claim_seat`], for an entry of another node's [`Report::returned_from`].
-    pub fn free_seat(&mut self, former: NodeId) -> bool {
+    fn free_seat(&mut self, former: NodeId) -> bool {
         if let Some(reservation) = self.reserved.get_mut(&former) {
             let had_seat = reservation.seats > 0;
             reservation.seats -= u32::from(had_seat);
@@ -267,7 +316,7 @@ impl Reports {
             viewers: self.own.viewers.clone(),
             broadcasts: std::mem::take(&mut self.own.broadcasts),
             arrivals: std::mem::take(&mut self.own.arrivals),
-            returned_from: std::mem::take(&mut self.own.returned_from),
+            ended: std::mem::take(&mut self.own.ended),
         };
         let is_old = self.sent_at.is_none_or(|at| at + REPEAT_INTERVAL <= now);
         if report == self.sent && report.broadcasts == 0 && !(is_old && report.total() > 0) {

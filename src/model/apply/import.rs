@@ -293,7 +293,11 @@ impl State {
         }
         self.revoke(room, identity, revocation);
         let present = self.present(room, identity);
-        if present.is_ok_and(|(_, present)| present.token_issued_at < revocation.before) {
+        // A viewer may have been promoted here after another region removed it.
+        let was_removed =
+            |one: &Participant| one.presence.shard.is_some() && self.has_removed(room, one);
+        if present.is_ok_and(|(_, one)| one.token_issued_at < revocation.before || was_removed(one))
+        {
             self.remove_participant(context, room, identity, LeaveReason::ParticipantRemoved);
         }
         let Some(present) = self.rooms.get(room).cloned() else {

@@ -141,34 +141,45 @@ pub(super) async fn is_seed(config: &Config, address: &str) -> bool {
     seeds.iter().any(|seed| own.contains(seed))
 }
 
-/// Announces this member to the seeds while it has a link to none of them. Seeds that have all lost
-/// their data then join it, and bootstrap no second cluster.
-pub(super) async fn announce_member(config: Arc<Config>, address: String, mesh: Mesh) {
+/// Announces this member to each of `seeds` that it has no link to. Seeds that have all lost their
+/// data then join it, and bootstrap no second cluster.
+pub(super) async fn announce_member(
+    config: Arc<Config>,
+    seeds: Vec<String>,
+    address: String,
+    mesh: Mesh,
+) {
     let request = AnnounceRequest {
         cluster: config.cluster.name.clone(),
         member_address: address,
     };
     let mut interval = aligned_interval(ANNOUNCE_INTERVAL);
-    // A linked node that is a seed.
-    let mut linked = None;
+    // The node that has last answered at each address.
+    let mut nodes: BTreeMap<_, Option<NodeId>> =
+        seeds.iter().map(|seed| (seed.clone(), None)).collect();
     loop {
         interval.tick().await;
         let connected = mesh.connected();
-        if linked.is_some_and(|node| connected.contains(&node) && !mesh.is_unreachable(node)) {
+        let is_linked = |node: &NodeId| {
+            node.0 == config.node_id || connected.contains(node) && !mesh.is_unreachable(*node)
+        };
+        if nodes
+            .values()
+            .all(|node| node.as_ref().is_some_and(is_linked))
+        {
             continue;
         }
         let announce = async |seed: String| {
+            if let Some(node) = nodes.get(&seed).copied().flatten().filter(is_linked) {
+                return Some(node);
+            }
             let mut client = DiscoveryClient::new(mesh.channels().get(&seed, Lane::Mesh).ok()?);
             let reply = timeout(ANNOUNCE_INTERVAL, client.announce(request.clone())).await;
-            let reply = reply.ok()?.ok()?.into_inner();
-            reply.has_cluster.then_some(NodeId(reply.node))
+            Some(NodeId(reply.ok()?.ok()?.get_ref().node))
         };
-        let seeds = resolve_seeds(&config.seeds).await;
-        let members = join_all(seeds.into_iter().map(announce)).await;
-        linked = members
-            .into_iter()
-            .flatten()
-            .find(|node| connected.contains(node));
+        let addresses = resolve_seeds(&seeds).await;
+        let answers = join_all(addresses.clone().into_iter().map(announce)).await;
+        nodes = addresses.into_iter().zip(answers).collect();
     }
 }
 

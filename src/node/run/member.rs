@@ -196,11 +196,16 @@ impl Member {
         data.set_region(&config.region)?;
         tokio::spawn(autopilot(group.clone(), &config.cluster));
         let is_seed = is_seed(config, &addresses.cluster).await;
-        if !is_seed && !config.seeds.is_empty() {
-            let announcing =
-                announce_member(config.clone(), addresses.cluster.clone(), mesh.clone());
-            tasks.spawn(announcing.map(Ok));
-        }
+        let seeds = data.seeds_with(&config.seeds);
+        tasks.spawn(
+            announce_member(
+                config.clone(),
+                seeds,
+                addresses.cluster.clone(),
+                mesh.clone(),
+            )
+            .map(Ok),
+        );
         let certificate = Arc::new(certificate);
         let member = Self {
             group,

@@ -20,7 +20,7 @@ use crate::secret::{self, Secrets};
 
 /// Age from which a recovery starts only if all former voters answer, in milliseconds. Such a late
 /// start is more likely a reboot than the operator's.
-const UNCONFIRMED_AGE_MAX_MS: u64 = 60 * 60 * 1000;
+const UNCONFIRMED_AGE_MAX_MS: u64 = 10 * 60 * 1000;
 
 /// What a recovery or a restore has done.
 #[derive(Debug)]
@@ -145,8 +145,8 @@ pub(super) async fn confirm(
             )
         }
         Ok(silent) if is_old && !silent.is_empty() => bail!(
-            "this node was recovered or restored over an hour ago, and the former voter {} does not answer. \
-             Start the former voters first. If they are gone for good, delete {} and start again",
+            "this node was recovered or restored over ten minutes ago, and the former voter {} does not answer. \
+             Start the former voters that have their data. If their data is gone, delete {} and start again",
             silent[0],
             config.data_dir.join(RECOVERY).display()
         ),

@@ -93,6 +93,17 @@ async fn admin_subcommands_print_json_and_tables() {
     let (removed, table) = run(&port, &["remove-participant", "call", "b"]).await;
     assert_eq!(removed["room_version"], 6);
     assert_eq!(table, "b is removed from room call.\n");
+    let (_, table) = run(
+        &port,
+        &["remove-participant", "call", "b", "--revoke-tokens"],
+    )
+    .await;
+    assert_eq!(table, "b is not in room call. Its tokens are revoked.\n");
+    assert!(
+        port.group
+            .state()
+            .is_revoked(&"call".into(), [&"b".into()], Default::default())
+    );
     run(&port, &["close-room", "call"]).await;
     let (rooms, table) = run(&port, &["rooms"]).await;
     assert_eq!(rooms["rooms"], Value::Array(Vec::new()));

@@ -218,7 +218,9 @@ impl AdminService {
             revoke_before: request.revoke_tokens.then(|| self.next_second()),
             epoch: None,
         };
-        let room_version = match self.execute(leave).await {
+        let removed = self.execute(leave).await;
+        let was_absent = removed.is_err();
+        let room_version = match removed {
             Err(error) if error.is_not_found() && request.revoke_tokens => {
                 let state = self.context.group.state();
                 state.rooms.get(&room).map_or(0, |room| room.version.0)
@@ -229,6 +231,7 @@ impl AdminService {
         Ok(proto::RemoveParticipantResponse {
             position: self.position_now(),
             room_version,
+            was_absent,
         })
     }
 

@@ -13,6 +13,7 @@ use flotilla_control::audience::webhooks::{ViewerWebhooks, departure_of};
 use flotilla_control::audience::{Arrival, IdentityHash};
 use flotilla_model::State;
 use flotilla_model::command::{Command, Join, Outcome, Rejection, Reply};
+use flotilla_model::encoding::digest;
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, Region, RoomName, UnixMillis};
 use flotilla_model::map::changes;
@@ -308,19 +309,24 @@ impl Rooms {
         self.audience(name).map_or(0, |one| one.reports.seats())
     }
 
-    /// Frees the seat that a viewer had on the lost or silent node `former`. Returns whether the room
-    /// now has a seat for it.
+    /// Frees the seat that the viewer `sid` had on the lost or silent node `former`.
+    ///
+    /// # Errors
+    /// The viewer had left that node, or the room still has no seat for it.
     pub fn claim_seat(
         &mut self,
         now: Instant,
         name: &RoomName,
-        identity: &Identity,
+        sid: &ParticipantSid,
         former: NodeId,
-    ) -> bool {
-        self.state.rooms.get(name).cloned().is_some_and(|room| {
-            let reports = &mut self.audience_or_new(now, name).reports;
-            reports.claim_seat(former) || room.has_free_seat(identity, reports.seats())
-        })
+    ) -> Result<(), Rejection> {
+        let room = Arc::clone(self.state.rooms.get(name).ok_or(Rejection::RoomNotFound)?);
+        let reports = &mut self.audience_or_new(now, name).reports;
+        let is_freed = reports
+            .claim_seat((former, digest(sid)))
+            .ok_or(Rejection::StaleSession)?;
+        let has_seat = is_freed || room.has_free_seat(&"".into(), reports.seats());
+        has_seat.then_some(()).ok_or(Rejection::RoomFull)
     }
 
     /// Whether `node` has lost its viewers since it issued a token at `issued_at`.
@@ -454,12 +460,9 @@ impl Rooms {
 
     /// Removes a viewer without a departure.
     fn take_viewer(&mut self, now: Now, name: &RoomName, sid: &ParticipantSid) -> Option<Viewer> {
-        let viewer = self
-            .rooms
-            .get_mut(name)?
-            .audience
-            .as_mut()?
-            .take(now, sid)?;
+        let audience = self.rooms.get_mut(name)?.audience.as_mut()?;
+        let viewer = audience.take(now, sid)?;
+        audience.reports.end(viewer.arrival.session);
         self.audiences.webhooks.remove(&viewer.arrival);
         Some(viewer)
     }

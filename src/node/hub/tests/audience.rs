@@ -132,6 +132,16 @@ impl Show {
             .map(drop)
     }
 
+    /// Claims on `node` the seat that a viewer had on node 3.
+    fn claim(&mut self, node: usize, identity: &str) -> Result<(), Rejection> {
+        self.nodes[node - 1].claim_seat(
+            self.now.instant,
+            &self.room,
+            &listener(identity, 3).sid,
+            NodeId(3),
+        )
+    }
+
     fn kill_node_3(&mut self) {
         self.nodes.truncate(2);
         self.apply(Command::node_lost(NodeId(3), BootId(3), LossCause::Crashed));
@@ -257,7 +267,7 @@ fn viewers_of_a_lost_node_keep_their_seats_until_their_tokens_are_stale() {
     let issued_at = show.now.wall;
     let is_stale = |show: &Show| show.nodes[0].is_token_stale(show.now, NodeId(3), issued_at);
     show.kill_node_3();
-    assert!(show.nodes[0].claim_seat(show.now.instant, &show.room, &"v".into(), NodeId(3)));
+    assert_eq!(show.claim(1, "v"), Ok(()));
     show.resume(&viewer).expect("resumes");
     show.run(44);
     assert!(show.is_full() && !is_stale(&show));
@@ -274,11 +284,29 @@ fn resumed_viewer_occupies_one_seat_even_if_it_returns_before_the_loss_is_declar
         if !is_early {
             show.kill_node_3();
         }
-        assert!(show.nodes[0].claim_seat(show.now.instant, &show.room, &"v".into(), NodeId(3)));
+        assert_eq!(show.claim(1, "v"), Ok(()));
         show.resume(&viewer).expect("resumes");
         show.run(1);
         show.kill_node_3();
         show.join("w", 2);
-        assert!(!show.nodes[0].claim_seat(show.now.instant, &show.room, &"left".into(), NodeId(3)));
+        assert_eq!(show.claim(1, "unreported"), Err(Rejection::RoomFull));
     }
+}
+
+#[test]
+fn token_claims_a_seat_once_and_none_after_its_viewer_has_left() {
+    let mut show = Show::new();
+    let left = show.join("v", 3);
+    show.nodes[2].change_viewer(show.now, &show.room, &left.record.sid, &leave(None, None));
+    let first = show.join("first", 3);
+    show.join("second", 3);
+    show.kill_node_3();
+    assert_eq!(show.claim(1, "first"), Ok(()));
+    show.resume(&first).expect("resumes");
+    show.run(1);
+    for (node, identity) in [(1, "v"), (1, "first"), (2, "first")] {
+        assert_eq!(show.claim(node, identity), Err(Rejection::StaleSession));
+    }
+    assert!(show.is_full());
+    assert_eq!(show.claim(2, "second"), Ok(()));
 }

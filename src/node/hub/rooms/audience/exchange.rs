@@ -86,7 +86,11 @@ impl Rooms {
                 viewers: report.viewers,
                 broadcasts: report.broadcasts,
                 arrivals: arrivals.into(),
-                returned_from: report.returned_from.iter().map(|node| node.0).collect(),
+                ended: report
+                    .ended
+                    .iter()
+                    .flat_map(|(node, session)| [node.0, *session])
+                    .collect(),
             };
             self.outgoing
                 .extend(recipients(&self.state, self.node).map(|to| {
@@ -129,8 +133,11 @@ impl Rooms {
         if self.state.rooms.contains_key(&name) {
             let reports = &mut self.audience_or_new(now.instant, &name).reports;
             reports.handle_report(now.instant, from, &report.viewers, report.broadcasts);
-            for former in &report.returned_from {
-                reports.free_seat(NodeId(*former));
+            for arrival in arrivals {
+                reports.handle_arrival(from, &read_arrival(arrival));
+            }
+            for [node, session] in report.ended.as_chunks().0 {
+                reports.handle_ended(from, (NodeId(*node), *session));
             }
         }
         for arrival in arrivals {
