@@ -284,7 +284,7 @@ impl World {
             Role::Leader => vec![leader],
             Role::Standby => ids.iter().copied().filter(|id| *id != leader).collect(),
             Role::Home => {
-                let nodes = self.admin_any(&["nodes"])?;
+                let nodes = self.admin_any(&["nodes", "--consistency", "stale"])?;
                 let nodes = nodes["nodes"].as_array().context("a list")?;
                 let count = |node: &&Value| node["participants"].as_u64().unwrap_or(0);
                 let most = nodes.iter().max_by_key(count);

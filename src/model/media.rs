@@ -6,6 +6,10 @@ use minicbor::{Decode, Encode};
 
 use crate::track::{Kind, Quality};
 
+/// A time on this node's monotonic clock. It is never encoded.
+#[expect(clippy::disallowed_types, reason = "it is not replicated state")]
+pub type LocalInstant = std::time::Instant;
+
 /// Data channels of LiveKit's protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Channel {
@@ -238,7 +242,7 @@ pub struct Settings {
     pub playout_delay: Option<PlayoutDelay>,
     /// The subscriber gets no video that reached the publisher's node before this time.
     #[cbor(skip)]
-    pub not_before: Option<std::time::Instant>,
+    pub not_before: Option<LocalInstant>,
 }
 
 impl Default for Settings {

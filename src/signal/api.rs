@@ -105,10 +105,6 @@ pub struct ApiRequest<'a> {
 
 /// The action that the node must execute for a server API request.
 #[derive(Clone, PartialEq, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "one short-lived value per request"
-)]
 pub enum Call {
     /// Proposes a command through Raft. [`Responder::finish`] encodes the API response from the
     /// result.
