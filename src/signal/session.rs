@@ -404,6 +404,9 @@ impl Session {
             }
             Input::ReplaysPending(is_pending) => {
                 self.core.replays_pending = is_pending;
+                if is_pending && let Phase::Live(live) = &mut self.phase {
+                    live.start_reordering(now);
+                }
                 Flow::Stay
             }
             Input::Departures(departures) => {

@@ -149,6 +149,8 @@ struct LocalRoom {
     replayed: BTreeMap<Origin, Cache>,
     /// Participants that recently changed home, with the time of the move.
     moved: BTreeMap<Identity, (ParticipantSid, Instant)>,
+    /// The previous homes of senders from whose new home no new message has arrived yet.
+    previous_homes: BTreeMap<ParticipantSid, Vec<NodeId>>,
     /// Time of each recent rejoin, in which a new client inherits a participant's sid. Messages
     /// from before that time are not replayed to the new client.
     rejoined: BTreeMap<ParticipantSid, Instant>,
@@ -178,6 +180,7 @@ impl Default for LocalRoom {
             moves: BTreeMap::new(),
             replayed: BTreeMap::new(),
             moved: BTreeMap::new(),
+            previous_homes: BTreeMap::new(),
             rejoined: BTreeMap::new(),
             dispatched: BTreeMap::new(),
             standby_sequences: BTreeMap::new(),
@@ -575,6 +578,7 @@ impl Rooms {
                 }
                 if let Some(local) = self.rooms.get_mut(name) {
                     local.dispatched.remove(&participant.sid);
+                    local.previous_homes.remove(&participant.sid);
                     local.standby_sequences.remove(&participant.sid);
                     local.remote_senders.remove(&participant.sid);
                 }
@@ -697,6 +701,9 @@ impl Rooms {
         let record = self.state.node(from);
         let is_lost = record.is_some_and(|record| record.state.is_lost());
         let name = RoomName(data.room.clone());
+        if data.only.is_empty() {
+            self.await_previous_homes(&name, from, &data.from.as_str().into(), data.sequence);
+        }
         // Cache the message if this node is the sender's standby. A copy for a standby is addressed
         // to the sender itself. Also cache it if this node is the home of any participant in the
         // room, even one that has not resumed yet.
@@ -772,6 +779,7 @@ impl Rooms {
         let Some(reach) = self.reach(now, name, &message) else {
             return;
         };
+        self.await_previous_homes(name, self.node, &message.from, message.sequence);
         let is_from_viewer = self.viewer_with_sid(name, &message.from).is_some();
         let room = self.state.rooms.get(name);
         let elsewhere = homes_of_recipients(&self.state, name, self.node, &message, reach);

@@ -184,6 +184,11 @@ impl Rooms {
         local
             .moved
             .insert(moved.identity.clone(), (moved.sid.clone(), now));
+        let previous = local.previous_homes.entry(moved.sid.clone()).or_default();
+        previous.push(former);
+        previous.sort_unstable();
+        previous.dedup();
+        previous.retain(|node| *node != moved.home);
         if is_here {
             self.replay_cached(now, name, moved, former, None);
             let local = self.rooms.get_mut(name);
@@ -318,6 +323,55 @@ impl Rooms {
                     let pending = (record.boot, request.request_id);
                     session.update_replay_requests(|open| open.extend([(*node, pending)]));
                 }
+            }
+        }
+    }
+
+    /// Keeps a sender's messages in order when it moves. Call it before a message from `origin` is
+    /// dispatched. After a gap, the missing messages may still be on the link from a previous home.
+    /// The sessions then wait for that node's answer to an empty replay request, which uses the same link.
+    pub(super) fn await_previous_homes(
+        &mut self,
+        name: &RoomName,
+        origin: NodeId,
+        sender: &ParticipantSid,
+        sequence: u32,
+    ) {
+        let Some(local) = self.rooms.get_mut(name) else {
+            return;
+        };
+        let last = local.dispatched.get(sender).copied().unwrap_or_default();
+        if sequence <= last
+            || local
+                .previous_homes
+                .get(sender)
+                .is_none_or(|nodes| nodes.contains(&origin))
+        {
+            return;
+        }
+        let previous = local.previous_homes.remove(sender).unwrap_or_default();
+        if sequence == last + 1 {
+            return;
+        }
+        self.last_request_id += 1;
+        let records = previous.iter().filter_map(|node| self.state.node(*node));
+        for record in records.filter(|record| record.id != self.node && !record.state.is_lost()) {
+            for (sid, session) in local.sessions.iter_mut().filter(|(sid, _)| *sid != sender) {
+                let request = proto::ReplayRequest {
+                    room: name.0.clone(),
+                    sid: sid.0.clone(),
+                    revision: self.revision.0,
+                    request_id: self.last_request_id,
+                    ..Default::default()
+                };
+                let pending = (record.boot, request.request_id);
+                self.outgoing.push(Outgoing::new(
+                    &self.state,
+                    record.id,
+                    Body::ReplayRequest(request),
+                    true,
+                ));
+                session.update_replay_requests(|open| open.extend([(record.id, pending)]));
             }
         }
     }

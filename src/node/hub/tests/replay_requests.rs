@@ -136,3 +136,32 @@ async fn data_message_in_flight_from_a_lost_node_reaches_its_recipient_after_a_t
         [Received::Pending(true), Received::Data(1)]
     );
 }
+
+#[tokio::test]
+async fn receiver_waits_for_a_senders_previous_home_if_its_new_home_overtakes_it() {
+    use Received::{Data, Pending};
+    let now = Instant::now();
+    let (mut world, [mut one, mut two, _]) = three_nodes(&[]);
+    let mut ben = adopt_ben(&mut two);
+    ben_moves(&mut world, now, 2, [&mut one, &mut two]);
+    let mut three = world.rooms_at(NodeId(3));
+    deliver_requests(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+    respond(1, &mut one, &mut two);
+    respond(3, &mut three, &mut two);
+    received(&mut ben);
+
+    send_data(&mut one, now, message("anna", 1, &[]));
+    let moves = vec![world.to("anna", 3)];
+    let moved = world.apply(Command::Rehome { moves });
+    for rooms in [&mut one, &mut two, &mut three] {
+        rooms.dispatch_change(now, WALL, &moved);
+    }
+    send_data(&mut three, now, message("anna", 2, &[]));
+    respond(3, &mut three, &mut two);
+    deliver_requests(2, &mut two, &mut [(1, &mut one)]);
+    respond(1, &mut one, &mut two);
+    assert_eq!(
+        received(&mut ben),
+        [Pending(true), Data(2), Data(1), Pending(false)]
+    );
+}

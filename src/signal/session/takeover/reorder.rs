@@ -65,6 +65,13 @@ impl ReorderBuffer {
 }
 
 impl Live {
+    /// Buffers messages behind a gap from now on, because another node may still have older ones.
+    pub(in crate::session) fn start_reordering(&mut self, now: Instant) {
+        self.reorder_buffer
+            .get_or_insert_with(|| ReorderBuffer::new(now))
+            .since = now;
+    }
+
     /// Buffers a message if older messages of its sender may still arrive. Returns whether it was
     /// buffered.
     pub(in crate::session) fn buffer_if_out_of_order(

@@ -746,3 +746,17 @@ fn node_with_an_expired_lease_sends_no_media_to_a_forwarded_client() {
     world.resume(alice, forwarded);
     assert_eq!(suspended(&mut world, alice), [true]);
 }
+
+#[test]
+fn settled_session_buffers_data_while_a_senders_previous_home_may_have_older_messages() {
+    let (mut world, next, from) = begin_takeover_of_alice();
+    world.input(next, Input::Claimed(Box::default()));
+    sync_and_open(&mut world, next, &from, 1);
+    world.advance(Duration::from_secs(6));
+    world.input(next, Input::ReplaysPending(true));
+    for sequence in [3, 2] {
+        world.input(next, data_from(&from, sequence));
+        world.advance(Duration::from_secs(1));
+    }
+    assert_eq!(delivered(&mut world, next), [2, 3]);
+}
