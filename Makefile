@@ -139,6 +139,12 @@ bench-join: need-root livekit-suite-build setup build ## measure the time to fir
 	mkdir -p artifacts
 	$(VENV)/bin/python tests/interop/python/join_latency.py $(TARGET)/livekit-server --rtt $(or $(RTT),100) 2>artifacts/bench-join.log
 
+bench-failover: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure media gaps after a node fails beside LiveKit (ROUNDS=5, FAULTS="kill cut", SERVERS=flotilla)
+	tests/setup.sh bench
+	mkdir -p artifacts
+	$(VENV)/bin/python tests/interop/python/failover_gap.py $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) --rounds $(or $(ROUNDS),5) \
+		$(if $(FAULTS),--faults $(FAULTS)) $(if $(SERVERS),--servers $(SERVERS)) 2>artifacts/bench-failover.log
+
 bench-late-viewer: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## measure a late viewer's first picture from FFmpeg beside LiveKit
 	tests/setup.sh sdks
 	mkdir -p artifacts

@@ -6,6 +6,7 @@
 //!
 //! The health check is `GET /` every 100 ms, with a 300 ms timeout. After a status other than 200,
 //! a node gets no new connections. If a node does not respond, its connections are also reset.
+//! [`LoadBalancer::set_resetting`] makes it as passive as a typical cloud balancer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +30,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longer health check timeout, used while the test expects no node to hang. See
 /// [`LoadBalancer::expect_silence`].
 const CHECK_TIMEOUT_RELAXED: Duration = Duration::from_secs(2);
+/// The health check timeout of a balancer that resets nothing.
+const CHECK_TIMEOUT_PASSIVE: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum time that a connection waits for a healthy node. It is below the 5 s timeout of the
 /// Python and Node SDKs.
@@ -82,6 +85,7 @@ struct Shared {
     power: watch::Sender<bool>,
     expects_silence: AtomicBool,
     is_refusing: AtomicBool,
+    is_resetting: AtomicBool,
     rebalance: Notify,
     preferred: Mutex<Vec<u64>>,
     attempts: Mutex<Vec<ConnectAttempt>>,
@@ -105,6 +109,7 @@ impl LoadBalancer {
             power: watch::Sender::new(true),
             expects_silence: AtomicBool::new(true),
             is_refusing: AtomicBool::new(false),
+            is_resetting: AtomicBool::new(true),
             rebalance: Notify::new(),
             preferred: Mutex::new(preferred),
             attempts: Mutex::default(),
@@ -149,6 +154,13 @@ impl LoadBalancer {
         self.shared
             .expects_silence
             .store(expected, Ordering::Relaxed);
+    }
+
+    /// Sets whether a silent node loses its connections. If not, it also gets new ones for 5 s.
+    pub(crate) fn set_resetting(&self, is_resetting: bool) {
+        self.shared
+            .is_resetting
+            .store(is_resetting, Ordering::Relaxed);
     }
 
     /// Sets whether new connections are reset, as when DNS still points to a dead region.
@@ -202,7 +214,10 @@ async fn check(shared: Arc<Shared>, index: usize) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let limit = if shared.expects_silence.load(Ordering::Relaxed) {
+        let is_resetting = shared.is_resetting.load(Ordering::Relaxed);
+        let limit = if !is_resetting {
+            CHECK_TIMEOUT_PASSIVE
+        } else if shared.expects_silence.load(Ordering::Relaxed) {
             CHECK_TIMEOUT
         } else {
             CHECK_TIMEOUT_RELAXED
@@ -210,7 +225,7 @@ async fn check(shared: Arc<Shared>, index: usize) {
         let response = tokio::time::timeout(limit, is_healthy(shared.nodes[index])).await;
         let (responsive, healthy) = match response {
             Ok(Ok(healthy)) => (true, healthy),
-            Ok(Err(_)) | Err(_) => (false, false),
+            Ok(Err(_)) | Err(_) => (!is_resetting, false),
         };
         shared.responsive.send_if_modified(|all| {
             let before = std::mem::replace(&mut all[index], responsive);

@@ -1,7 +1,7 @@
 //! `chaos failover`: clients on LiveKit's SDKs hold a call on three nodes while nodes are killed,
 //! paused, partitioned or drained.
 //!
-//! No participant may leave, no message may be lost, and media must recover in under a second.
+//! No participant may leave, no message may be lost, and media must recover. Clients are behind NAT.
 //! [`agents`] collects the clients' observations, [`checker`] analyzes them, and [`report`] prints
 //! the results. [`mod@run`] runs the rounds and [`faults`] injects the faults, in the namespaces of
 //! a [`Lab`](crate::lab::Lab).
@@ -45,6 +45,9 @@ pub(crate) struct Options {
     /// on the failing node.
     #[arg(long, default_value_t = 1)]
     chromium: usize,
+    /// Number of clients in Firefox.
+    #[arg(long, default_value_t = 0)]
+    firefox: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
     /// small machine.
     #[arg(long = "hears", default_value_t = 3)]
@@ -64,9 +67,14 @@ pub(crate) struct Options {
     /// Turn colocation off, so that the call crosses relays.
     #[arg(long)]
     spread: bool,
-    /// Give each node a floating IP for media.
+    /// Duration of a freeze or of a node's cut, in seconds. Rounds use the values in turn. By default,
+    /// clients reach their ping timeout first.
+    #[arg(long, value_delimiter = ',', default_value = "20")]
+    silence: Vec<u64>,
+    /// Make the load balancer reset a silent node's connections after 300 ms. By default it resets
+    /// nothing, and needs 5 s to notice.
     #[arg(long)]
-    floating: bool,
+    resets: bool,
     /// Force the clients onto this media transport with a firewall.
     #[arg(long, value_enum)]
     path: Option<MediaPath>,
@@ -84,6 +92,7 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
+            firefox: self.firefox,
             subscriptions: self.subscriptions,
             pause_ms: self.pause,
         }

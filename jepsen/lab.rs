@@ -57,11 +57,6 @@ pub(crate) fn node_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// Returns a node's floating IP.
-pub(crate) fn floating_address(id: u64) -> Ipv4Addr {
-    Ipv4Addr::new(10, 79, 0, 200 + u8::try_from(id).unwrap_or(50))
-}
-
 /// Returns a client's IP address in the test network.
 pub(crate) fn client_address(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, 101 + u8::try_from(index).unwrap_or(100))
@@ -276,6 +271,13 @@ table bridge chaos {
 }
 ";
 
+const NAT: &str = "
+table ip nat {
+    chain outbound { type nat hook postrouting priority 100; oifname eth0 meta l4proto udp masquerade fully-random; }
+    chain inbound { type filter hook input priority 0; iifname eth0 meta l4proto udp ct state new drop; }
+}
+";
+
 /// Injects partitions at the bridge. Only the harness process uses it.
 pub(crate) struct Network {
     switch: String,
@@ -313,6 +315,22 @@ impl Network {
             &self.switch,
             &format!("add element bridge chaos cut {{ n{a} . n{b}, n{b} . n{a} }}"),
         )
+    }
+
+    /// Puts a client behind a NAT for UDP. It picks a random port for each destination, accepts only
+    /// replies, and drops a mapping after 30 s of silence.
+    pub(crate) fn add_nat(names: Names, client: usize) -> Result<()> {
+        let namespace = names.client(client);
+        load(&namespace, NAT)?;
+        ip(&[
+            "netns",
+            "exec",
+            &namespace,
+            "sysctl",
+            "-w",
+            "net.netfilter.nf_conntrack_udp_timeout=30",
+            "net.netfilter.nf_conntrack_udp_timeout_stream=30",
+        ])
     }
 
     /// Heals all partitions.

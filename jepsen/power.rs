@@ -85,6 +85,7 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
+            firefox: 0,
             subscriptions: self.subscriptions,
             pause_ms: self.pause,
         }
@@ -107,7 +108,7 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validi
     };
     let names = Names(lab);
     let mut disks = DiskSet::new(usize::try_from(NODES)?)?;
-    let mut specs = specs(names, None, false);
+    let mut specs = specs(names, None);
     for (spec, disk) in specs.iter_mut().zip(disks.disks()) {
         spec.data = Some(disk.mount_point().join("data"));
     }

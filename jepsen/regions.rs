@@ -45,6 +45,7 @@ const CLIENTS: ClientMix = ClientMix {
     python: 2,
     node: 1,
     chromium: 1,
+    firefox: 0,
     subscriptions: 0,
     pause_ms: 200,
 };

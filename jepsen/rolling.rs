@@ -73,6 +73,7 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
+            firefox: 0,
             subscriptions: self.subscriptions,
             pause_ms: self.pause,
         }
@@ -91,12 +92,8 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Validi
         ensure!(program.is_file(), "there is no {}", program.display());
     }
     let names = Names(lab);
-    let mut testbed = Testbed::start(
-        options.client_mix(),
-        names,
-        &specs(names, Some(&old), false),
-    )
-    .await?;
+    let mut testbed =
+        Testbed::start(options.client_mix(), names, &specs(names, Some(&old))).await?;
     testbed.balancer.expect_silence(false);
     let outcome = run_plan(&mut testbed, &options, &old, &new, out.as_deref()).await;
     let outcome = outcome.map(Report::with_violations);

@@ -50,8 +50,7 @@ pub struct NodeSpec {
     pub binary: Option<PathBuf>,
     /// The node's data directory. `None` puts it next to the configuration file.
     pub data: Option<PathBuf>,
-    /// Floating IP for media, which another node takes over if this node fails.
-    pub floating: Option<IpAddr>,
+
     /// Additional environment variables.
     pub environment: Vec<(String, String)>,
 }
@@ -66,7 +65,7 @@ impl NodeSpec {
             namespace: None,
             binary: None,
             data: None,
-            floating: None,
+
             environment: Vec::new(),
         }
     }
@@ -134,9 +133,7 @@ impl Node {
             "limit": { "shard_load_percent": 0 },
             "admin": { "bind": admin_address, "token": ADMIN_TOKEN },
         });
-        if let Some(floating) = spec.floating {
-            merge(&mut text, &json!({ "rtc": { "floating_ip": floating } }));
-        }
+
         merge(&mut text, settings);
         std::fs::write(&config, serde_json::to_vec_pretty(&text)?)?;
         Ok(Self {

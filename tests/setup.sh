@@ -88,7 +88,7 @@ for part in "${@:?name python, sdks, system, long or bench}"; do
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps
     ;;
   long) install_packages nginx:nginx haproxy:haproxy caddy:caddy ;;
-  bench) install_packages etcd:etcd-server ethtool:ethtool ;;
+  bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;
   *) echo "error: unknown part: $part" >&2 && exit 2 ;;
   esac
 done

@@ -27,16 +27,19 @@ pub(crate) enum Kind {
     Node,
     /// `livekit-client` in Chromium.
     Chromium,
+    /// `livekit-client` in Firefox.
+    Firefox,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 3] = [Self::Python, Self::Node, Self::Chromium];
+    pub(crate) const ALL: [Self; 4] = [Self::Python, Self::Node, Self::Chromium, Self::Firefox];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Python => "python",
             Self::Node => "node",
             Self::Chromium => "chromium",
+            Self::Firefox => "firefox",
         }
     }
 
@@ -49,6 +52,7 @@ impl Kind {
             ),
             Self::Node => ("node".into(), interop.join("js/agent_node.mjs")),
             Self::Chromium => ("node".into(), interop.join("js/agent_chromium.mjs")),
+            Self::Firefox => ("node".into(), interop.join("js/agent_firefox.mjs")),
         }
     }
 }

@@ -68,9 +68,10 @@ impl Fault {
     }
 
     /// Returns the fault's duration, or `None` if it lasts for the whole measurement window.
-    pub(crate) fn lasts(self) -> Option<Duration> {
+    pub(crate) fn lasts(self, silence: Duration) -> Option<Duration> {
         match self {
-            Self::Freeze | Self::CutNode | Self::CutLink => Some(Duration::from_secs(4)),
+            Self::Freeze | Self::CutNode => Some(silence),
+            Self::CutLink => Some(Duration::from_secs(4)),
             Self::KillFollower | Self::KillLeader | Self::Drain => None,
         }
     }

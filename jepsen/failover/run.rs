@@ -15,7 +15,7 @@ use super::faults::Fault;
 use super::report::{self, Report, Round};
 use super::testbed::{MEDIA_TIMEOUT, PRE_FAULT_WINDOW, Testbed, specs};
 use crate::clock::now_ms;
-use crate::lab::{NODES, Names, floating_address, node_address};
+use crate::lab::{NODES, Names, Network, node_address};
 use crate::wire::capture::{Capture, Reader};
 use crate::wire::checker::{Findings, WireChecker};
 use crate::{Validity, print_line};
@@ -42,7 +42,7 @@ pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) ->
         !options.spread,
         options.client_mix(),
         names,
-        specs(names, None, options.floating),
+        specs(names, None),
     )
     .await?;
     let outcome = testbed.run_plan(&options, &faults, out.as_deref()).await;
@@ -60,6 +60,10 @@ impl Testbed {
         faults: &[Fault],
         out: Option<&Path>,
     ) -> Result<Report> {
+        self.balancer.set_resetting(options.resets);
+        for agent in &self.agents {
+            Network::add_nat(self.names, agent.index)?;
+        }
         self.place_clients().await?;
         self.wait_until_live(MEDIA_TIMEOUT).await?;
         let quiet = self.quiet(options.quiet).await?;
@@ -75,8 +79,10 @@ impl Testbed {
             };
             self.rejoin_all().await?;
             let mut rounds = Vec::new();
-            for number in 0..options.rounds {
-                let round = self.round(*fault, number).await?;
+            for (number, silence) in (0..options.rounds).zip(options.silence.iter().cycle()) {
+                let round = self
+                    .round(*fault, number, Duration::from_secs(*silence))
+                    .await?;
                 report::print_round(fault.name(), &round);
                 round.write(out, &format!("failover-{}-{number}", fault.name()))?;
                 rounds.push(round);
@@ -91,7 +97,7 @@ impl Testbed {
     }
 
     /// Injects one fault, measures its effect, and waits until the cluster has recovered.
-    async fn round(&mut self, fault: Fault, number: u32) -> Result<Round> {
+    async fn round(&mut self, fault: Fault, number: u32, silence: Duration) -> Result<Round> {
         self.balancer
             .expect_silence(matches!(fault, Fault::Freeze | Fault::CutNode));
         let scope = if self.colocates {
@@ -108,7 +114,7 @@ impl Testbed {
         self.record_from(now_ms() - PRE_FAULT_WINDOW);
         let at = fault.inject(scope, &mut self.cluster, &self.network)?;
         let mut healed = at;
-        if let Some(lasts) = fault.lasts() {
+        if let Some(lasts) = fault.lasts(silence) {
             tokio::time::sleep(lasts).await;
             fault.undo(scope, &mut self.cluster, &self.network)?;
             healed = now_ms();
@@ -144,6 +150,11 @@ impl Testbed {
     /// and in every third round a node that only forwards signalling.
     async fn prepare_colocated(&mut self, fault: Fault, round: u32) -> Result<FaultScope> {
         if round > 0 {
+            // Each client is a direct client of the room's node in turn.
+            let shift = u64::from(round % 3 != 2);
+            for home in &mut self.homes {
+                *home = (*home + shift - 1) % NODES + 1;
+            }
             self.rejoin_all().await?;
         }
         self.placed = self.served()?;
@@ -175,7 +186,7 @@ impl Testbed {
         let browsers = self
             .agents
             .iter()
-            .filter(|agent| agent.kind == Kind::Chromium);
+            .filter(|agent| matches!(agent.kind, Kind::Chromium | Kind::Firefox));
         let shift = u64::from(round % 3 == 2);
         for (step, agent) in (shift..).zip(browsers) {
             self.homes[agent.index] = (first - 1 + step) % NODES + 1;
@@ -187,9 +198,7 @@ impl Testbed {
 pub(crate) fn check_capture(capture: Capture, out: Option<&Path>) -> Result<Findings> {
     let file = capture.stop()?;
     let mut reader = Reader::open(&file)?;
-    let mut checker = WireChecker::new(|address| {
-        (1..=NODES).any(|id| [node_address(id), floating_address(id)].contains(&address))
-    });
+    let mut checker = WireChecker::new(|address| (1..=NODES).any(|id| node_address(id) == address));
     while let Some(datagram) = reader.next()? {
         checker.handle(&datagram);
     }

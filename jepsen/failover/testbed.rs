@@ -21,7 +21,7 @@ use super::firewall::MediaPath;
 use super::report::{self, Baseline, Report};
 use crate::balancer::LoadBalancer;
 use crate::clock::{Ms, now_ms};
-use crate::lab::{NODES, Names, Network, SWITCH_ADDRESS, floating_address, node_address};
+use crate::lab::{NODES, Names, Network, SWITCH_ADDRESS, node_address};
 use crate::{Validity, print_line};
 
 /// The room that all clients join.
@@ -51,6 +51,8 @@ pub(crate) struct ClientMix {
     pub(crate) node: usize,
     /// Clients in Chromium.
     pub(crate) chromium: usize,
+    /// Clients in Firefox.
+    pub(crate) firefox: usize,
     /// Number of publishers that each client subscribes to, or 0 for all.
     pub(crate) subscriptions: usize,
     /// Milliseconds between two messages of a client.
@@ -60,16 +62,16 @@ pub(crate) struct ClientMix {
 impl ClientMix {
     /// Returns the total number of clients.
     pub(crate) fn clients(self) -> usize {
-        self.python + self.node + self.chromium
+        self.python + self.node + self.chromium + self.firefox
     }
 }
 
 /// Returns the address and namespace of each node. All nodes run `binary`.
-pub(crate) fn specs(names: Names, binary: Option<&Path>, floating: bool) -> Vec<NodeSpec> {
+pub(crate) fn specs(names: Names, binary: Option<&Path>) -> Vec<NodeSpec> {
     (1..=NODES)
         .map(|id| NodeSpec {
             binary: binary.map(Path::to_owned),
-            floating: floating.then(|| floating_address(id).into()),
+
             ..spec(names, id)
         })
         .collect()
@@ -148,6 +150,7 @@ impl Testbed {
             (Kind::Python, client_mix.python),
             (Kind::Node, client_mix.node),
             (Kind::Chromium, client_mix.chromium),
+            (Kind::Firefox, client_mix.firefox),
         ]
         .into_iter()
         .flat_map(|(kind, count)| (0..count).map(move |index| (kind, index)))

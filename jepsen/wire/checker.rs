@@ -13,7 +13,8 @@
 //!
 //! There are two exceptions, both recognized by a jump in the SRTP index ([`INDEX_JUMP`]). First, a
 //! previous home may proxy packets for the new home. These count as packets of the new home.
-//! Second, a floating IP may move the client back to a previous home without a new ICE session.
+//! Second, a previous home may be the standby, which takes the client back without a new ICE session.
+//! A standby's first nomination in an ICE session also makes it the home.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -124,6 +125,10 @@ pub(crate) struct WireChecker {
     sessions: HashMap<(SocketAddrV4, SocketAddrV4), Sessions>,
     /// The nodes that responded in each ICE session, in order.
     answered: HashMap<(Ipv4Addr, String), Vec<MacAddress>>,
+    /// The nodes that have sent a nomination, each with the ICE session.
+    nominators: HashSet<(MacAddress, String)>,
+    /// The client address that was last answered in each ICE session.
+    session_addresses: HashMap<String, SocketAddrV4>,
     homes: HashMap<Ipv4Addr, (Home, Vec<MacAddress>)>,
     /// The SRTP indices that each node used on each stream. Separates the node's own packets from
     /// those that it forwarded for a new home.
@@ -164,6 +169,8 @@ impl WireChecker {
             sessions: HashMap::new(),
             answered: HashMap::new(),
             homes: HashMap::new(),
+            nominators: HashSet::new(),
+            session_addresses: HashMap::new(),
             sent: HashMap::new(),
             records: HashMap::new(),
             first_reporters: HashSet::new(),
@@ -183,6 +190,7 @@ impl WireChecker {
         let down = (self.is_node)(*datagram.from.ip());
         match (datagram.classify(), down) {
             (PacketKind::BindingRequest(check), false) => self.check(datagram, check),
+            (PacketKind::BindingRequest(_), true) => self.nomination(datagram),
             (PacketKind::BindingSuccess(transaction), true) => self.answer(datagram, transaction),
             (PacketKind::ClientHello(random), false) => self.hello(datagram.from, random),
             (PacketKind::Rtp { ssrc, sequence }, true) => self.media(datagram, ssrc, sequence),
@@ -212,11 +220,29 @@ impl WireChecker {
         self.unanswered.insert(key, (check.session, self.datagrams));
     }
 
+    fn nomination(&mut self, datagram: &Datagram) {
+        let Some(session) = datagram.nominated_session() else {
+            return;
+        };
+        let before = self.session_addresses.get(&session);
+        let keys = before
+            .and_then(|address| self.generations.get(address))
+            .copied();
+        if self.nominators.insert((datagram.mac, session)) && self.takes_over(datagram) {
+            self.proxies.remove(&(datagram.mac, *datagram.to.ip()));
+            // Behind a NAT, the standby uses the session's keys towards another port.
+            self.generations
+                .extend(keys.map(|keys| (datagram.to, keys)));
+            self.records.remove(&datagram.to);
+        }
+    }
+
     fn answer(&mut self, datagram: &Datagram, transaction: [u8; 12]) {
         let Some((session, request_number)) = self.unanswered.remove(&(datagram.to, transaction))
         else {
             return;
         };
+        self.session_addresses.insert(session.clone(), datagram.to);
         let key = (datagram.to, datagram.from);
         let named = (*datagram.to.ip(), session.clone());
         let nodes = self.answered.entry(named).or_default();
@@ -479,7 +505,10 @@ impl WireChecker {
             let session = self.sessions.get(&(datagram.to, datagram.from))?;
             let nodes = self.answered.get(&(client, session.newest.clone()))?;
             let rank = |node| nodes.iter().position(|answered| *answered == node);
-            Some(rank(datagram.mac)? > rank(home.node)?)
+            let is_standby = self
+                .nominators
+                .contains(&(datagram.mac, session.newest.clone()));
+            Some(!is_standby && rank(datagram.mac)? > rank(home.node)?)
         };
         later().unwrap_or(false)
     }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddrV4;
 
-/// The sender's MAC address. It distinguishes nodes that hold the same floating IP in turn.
+/// The sender's MAC address. It identifies a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct MacAddress(pub(crate) [u8; 6]);
 
@@ -76,6 +76,13 @@ impl Datagram {
         self.parse().unwrap_or(PacketKind::Other)
     }
 
+    /// Returns the ICE session of a node's binding request, if it has USE-CANDIDATE.
+    pub(crate) fn nominated_session(&self) -> Option<String> {
+        const USE_CANDIDATE: u16 = 0x25;
+        attribute(&self.payload, USE_CANDIDATE)?;
+        Some(ufrags(&self.payload)?.1.to_owned())
+    }
+
     /// Hashes the captured payload and the original length.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
@@ -118,7 +125,6 @@ impl Datagram {
 fn stun_message(bytes: &[u8]) -> Option<PacketKind> {
     const REQUEST: [u8; 2] = [0, 1];
     const SUCCESS: [u8; 2] = [1, 1];
-    const USERNAME: u16 = 6;
     let transaction = bytes.get(8..20)?.try_into().ok()?;
     let kind = bytes.get(..2)?;
     if kind == SUCCESS {
@@ -127,18 +133,27 @@ fn stun_message(bytes: &[u8]) -> Option<PacketKind> {
     if kind != REQUEST {
         return None;
     }
+    let (session, _) = ufrags(bytes)?;
+    Some(PacketKind::BindingRequest(BindingRequest {
+        transaction,
+        session: session.to_owned(),
+    }))
+}
+
+/// Returns the ufrags of a STUN request's receiver and sender.
+fn ufrags(bytes: &[u8]) -> Option<(&str, &str)> {
+    const USERNAME: u16 = 6;
+    std::str::from_utf8(attribute(bytes, USERNAME)?)
+        .ok()?
+        .split_once(':')
+}
+
+fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     let mut rest = bytes.get(20..)?;
     while rest.len() >= 4 {
-        let kind = u16::from_be_bytes([rest[0], rest[1]]);
         let length = usize::from(u16::from_be_bytes([rest[2], rest[3]]));
-        let value = rest.get(4..4 + length)?;
-        if kind == USERNAME {
-            let user = String::from_utf8_lossy(value);
-            let (session, _) = user.split_once(':')?;
-            return Some(PacketKind::BindingRequest(BindingRequest {
-                transaction,
-                session: session.to_owned(),
-            }));
+        if u16::from_be_bytes([rest[0], rest[1]]) == wanted {
+            return rest.get(4..4 + length);
         }
         rest = rest.get(4 + length.next_multiple_of(4)..)?;
     }

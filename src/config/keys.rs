@@ -237,22 +237,10 @@ const KEYS: &[Key] = &[
         "Addresses offered to clients for media. Set it when the host's address is not the one clients can reach (NAT, cloud).",
     ),
     node(
-        "rtc.floating_ip",
-        "IP address",
-        "none",
-        "Floating IP for media, offered to clients first. If this node fails, another node takes over the address with its participants, and media continues without a reconnect. Each node has its own; `rtc.udp_port` must be the same on all. See docs/operations.md.",
-    ),
-    node(
-        "rtc.floating_interface",
-        "name",
-        "the interface in whose network the address is",
-        "Interface to which floating IPs are added, including those taken over from other nodes. Needs `CAP_NET_ADMIN` and `CAP_NET_RAW`.",
-    ),
-    node(
-        "rtc.floating_command",
-        "path",
-        "none: the address is added to an interface",
-        "Program that assigns floating IPs where ARP is not enough (clouds, load balancers). It is called as `PROGRAM take ADDRESS` and `PROGRAM release ADDRESS`. When `take` returns, the address must be local to this host.",
+        "rtc.standby_candidate",
+        "true or false",
+        "false",
+        "Give tested clients an ICE candidate of their standby. Their media then continues about a second after a node fails silently, behind any load balancer. Home and standby both need it. See docs/takeover.md.",
     ),
     node(
         "rtc.enable_loopback_candidate",
@@ -306,7 +294,7 @@ const KEYS: &[Key] = &[
         "rtc.shards",
         "number, 1 to 64",
         "one per core, as far as `udp_port` has ports",
-        "Media threads, each with its own UDP port. Nodes may differ. With `floating_ip` the default is 1, and all nodes need the same number.",
+        "Media threads, each with its own UDP port. Nodes may differ.",
     ),
     node(
         "rtc.read_interval",
@@ -546,7 +534,7 @@ const KEYS: &[Key] = &[
         "signal.ping_timeout",
         "seconds",
         "15",
-        "Time without a pong after which clients close the signal connection. Use at least twice the interval.",
+        "Time without a pong after which clients close the signal connection. Use at least twice the interval. Go below 10 only if the load balancer drops a silent node sooner than that.",
     ),
     cluster(
         "cluster.name",

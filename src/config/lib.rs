@@ -37,9 +37,8 @@ pub use room::{PlayoutDelayConfig, RoomConfig};
 pub use services::{Services, Webhooks};
 pub use shards::Shards;
 pub use value::parse_duration;
-use value::{IpList, Period, PortRange};
+use value::{IpList, Period};
 
-use flotilla_net::floating_ip::FloatingIpMethod;
 use flotilla_net::interfaces::wildcard;
 
 /// Default of `rtc.tcp_port`, as in LiveKit.
@@ -205,8 +204,8 @@ pub struct Config {
     pub media_ips: Vec<IpAddr>,
     /// TCP, TLS and TURN settings.
     pub connectivity: Connectivity,
-    /// This node's floating IP, which fails over together with its participants.
-    pub floating: Option<Floating>,
+    /// Whether clients get an ICE candidate of their standby.
+    pub has_standby_candidate: bool,
     /// Addresses advertised as ICE candidates. If empty, the host's addresses are used.
     pub node_ips: Vec<IpAddr>,
     /// How the node finds its addresses if `node_ips` is empty.
@@ -330,9 +329,7 @@ struct Prometheus {
 struct Rtc {
     bind_address: Option<IpAddr>,
     node_ip: IpList,
-    floating_ip: Option<IpAddr>,
-    floating_interface: Option<String>,
-    floating_command: Option<PathBuf>,
+    standby_candidate: Option<bool>,
     enable_loopback_candidate: Option<bool>,
     #[serde(deserialize_with = "value::limit")]
     datachannel_slow_threshold: usize,
@@ -500,7 +497,7 @@ impl Config {
         }
         discovery::check_seeds(&file.cluster.seeds, file.cluster.bootstrap_expect)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let shards = Shards::choose(file.rtc.shards, udp, file.rtc.floating_ip.is_some(), cores)?;
+        let shards = Shards::choose(file.rtc.shards, udp, cores)?;
         let mut cluster = parse_cluster(&file)?;
         room.apply(&mut cluster.limit);
         let secret =
@@ -524,7 +521,7 @@ impl Config {
             })
             .collect::<Result<_, _>>()?;
         connectivity::collapse_wildcard(&mut bind_addresses);
-        let floating = floating(&file.rtc, &bind_addresses, udp)?;
+
         access::check_api_keys(&keys, file.development)?;
         access::check_demo(&file.demo)?;
         let prometheus_auth =
@@ -577,7 +574,7 @@ impl Config {
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
             addresses,
-            floating,
+            has_standby_candidate: file.rtc.standby_candidate.unwrap_or(false),
             loopback_candidate: file
                 .rtc
                 .enable_loopback_candidate
@@ -807,54 +804,6 @@ fn range(path: &str, value: u64, min: u64, max: u64) -> Result<u64, ConfigError>
             format!("must be between {min} and {max}"),
         ))
     }
-}
-
-/// Floating IP settings.
-#[derive(Clone, Debug)]
-pub struct Floating {
-    /// This node's floating IP.
-    pub address: IpAddr,
-    /// How floating IPs are assigned to this host.
-    pub method: FloatingIpMethod,
-}
-
-fn floating(
-    rtc: &Rtc,
-    bind_addresses: &[IpAddr],
-    udp: PortRange,
-) -> Result<Option<Floating>, ConfigError> {
-    let Some(address) = rtc.floating_ip else {
-        let needless = [
-            ("rtc.floating_interface", rtc.floating_interface.is_some()),
-            ("rtc.floating_command", rtc.floating_command.is_some()),
-        ];
-        return match needless.into_iter().find(|(_, is_set)| *is_set) {
-            Some((key, _)) => Err(ConfigError::value(
-                key,
-                "has no effect without rtc.floating_ip",
-            )),
-            None => Ok(None),
-        };
-    };
-    let is_in_use = bind_addresses.contains(&address)
-        || rtc.bind_address == Some(address)
-        || rtc.node_ip.0.contains(&address);
-    if is_in_use || address.is_unspecified() || address.is_multicast() {
-        let reason =
-            "must be an address that nothing else of this node uses: it moves to another node";
-        return Err(ConfigError::value("rtc.floating_ip", reason));
-    }
-    if udp.first == 0 {
-        let reason = "needs a fixed rtc.udp_port, the same on all nodes";
-        return Err(ConfigError::value("rtc.floating_ip", reason));
-    }
-    Ok(Some(Floating {
-        address,
-        method: FloatingIpMethod {
-            command: rtc.floating_command.clone(),
-            interface: rtc.floating_interface.clone(),
-        },
-    }))
 }
 
 fn address(

@@ -23,7 +23,7 @@ impl Shards {
     pub(crate) fn choose(
         given: Option<u16>,
         udp: PortRange,
-        has_floating_ip: bool,
+
         cores: usize,
     ) -> Result<Self, ConfigError> {
         let further_ports = |last: u16| last.saturating_sub(udp.first);
@@ -36,9 +36,7 @@ impl Shards {
             let desired = count;
             return Ok(Self { count, desired });
         }
-        // A floating IP's successor must serve each room on the same port, whatever its cores.
-        let is_fixed = has_floating_ip || udp.first == 0;
-        let desired = if is_fixed {
+        let desired = if udp.first == 0 {
             1
         } else {
             cores.clamp(1, SHARDS_MAX.into()) as u16
@@ -78,16 +76,16 @@ mod tests {
 
     #[test]
     fn node_has_one_shard_per_core_as_far_as_its_ports_allow() {
-        let choose = |given, last, has_floating_ip| {
+        let choose = |given, last| {
             let udp = PortRange { first: 7882, last };
-            let shards = Shards::choose(given, udp, has_floating_ip, 8).expect("valid");
+            let shards = Shards::choose(given, udp, 8).expect("valid");
             (shards.count, shards.warning(udp.first))
         };
-        assert_eq!(choose(None, Some(7892), false), (8, None));
-        assert_eq!(choose(None, Some(7892), true), (1, None));
-        assert_eq!(choose(Some(3), None, false), (3, None));
+        assert_eq!(choose(None, Some(7892)), (8, None));
+
+        assert_eq!(choose(Some(3), None), (3, None));
         for (last, count) in [(None, 1), (Some(7884), 3)] {
-            let (chosen, warning) = choose(None, last, false);
+            let (chosen, warning) = choose(None, last);
             assert_eq!(chosen, count);
             assert!(warning.is_some_and(|text| text.contains("`rtc.udp_port: 7882-7889`")));
         }

@@ -15,6 +15,15 @@ pub struct Ignored {
     pub because: &'static str,
 }
 
+/// The keys of a feature that no longer exists.
+const REMOVED: [&str; 3] = [
+    "rtc.floating_ip",
+    "rtc.floating_interface",
+    "rtc.floating_command",
+];
+const REMOVED_BECAUSE: &str =
+    "floating IPs no longer exist: delete this key, and set rtc.standby_candidate to true";
+
 /// Checks all keys and returns the ignored ones.
 ///
 /// # Errors
@@ -49,6 +58,9 @@ fn walk(
         } else {
             format!("{prefix}.{name}")
         };
+        if REMOVED.contains(&path.as_str()) {
+            return Err(ConfigError::value(&path, REMOVED_BECAUSE));
+        }
         if let Some((_, because)) = keys::ignored().find(|(known, _)| *known == path) {
             ignored.push(Ignored { because, path });
         } else if keys::all().any(|key| key.path == path) {
@@ -121,6 +133,11 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
         }
     }
     for prefix in ["LIVEKIT_", "FLOTILLA_"] {
+        for path in REMOVED {
+            if let Some(text) = lookup(&variable(prefix, path)) {
+                set(root, path, Value::String(text));
+            }
+        }
         for key in keys::all().filter(|key| key.shape != Shape::Map) {
             let name = variable(prefix, key.path);
             // Kubernetes sets `FLOTILLA_PORT=tcp://…` beside a Service named `flotilla`.

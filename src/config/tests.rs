@@ -28,29 +28,15 @@ fn livekit_config_loads_and_reports_ignored_keys() {
 }
 
 #[test]
-fn config_rejects_a_floating_ip_that_is_a_node_address_or_has_udp_port_zero() {
-    let text = |rtc: &str| format!("bind_addresses: [10.0.0.1]\nrtc:\n  node_ip: 10.0.0.2\n{rtc}");
-    let config = load(&text(
-        "  floating_ip: 10.0.0.9\n  floating_interface: eth1\n",
-    ))
-    .expect("valid");
-    let floating = config.floating.expect("one");
-    assert_eq!(floating.address.to_string(), "10.0.0.9");
-    assert_eq!(floating.method.interface.as_deref(), Some("eth1"));
-    assert!(load(&text("")).expect("valid").floating.is_none());
-    for (rtc, key) in [
-        ("  floating_ip: 10.0.0.1\n", "rtc.floating_ip"),
-        ("  floating_ip: 10.0.0.2\n", "rtc.floating_ip"),
-        ("  floating_ip: 0.0.0.0\n", "rtc.floating_ip"),
-        (
-            "  floating_ip: 10.0.0.9\n  udp_port: 0\n",
-            "rtc.floating_ip",
-        ),
-        ("  floating_command: /bin/move\n", "rtc.floating_command"),
-        ("  floating_interface: eth1\n", "rtc.floating_interface"),
-    ] {
-        let refused = load(&text(rtc)).expect_err(rtc).to_string();
-        assert!(refused.contains(key), "{refused}");
+fn keys_of_floating_ips_are_refused_with_their_replacement() {
+    for key in ["floating_ip", "floating_interface", "floating_command"] {
+        let refused = load(&format!("rtc: {{{key}: x}}"))
+            .expect_err(key)
+            .to_string();
+        assert!(
+            refused.contains(key) && refused.contains("rtc.standby_candidate"),
+            "{refused}"
+        );
     }
 }
 

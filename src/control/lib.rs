@@ -10,7 +10,7 @@ pub mod detours;
 pub mod drain;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
-pub mod floating_ip;
+
 pub mod liveness;
 pub mod load;
 pub mod mirror;

@@ -48,11 +48,16 @@ pub fn candidates(
     if !colocates && !joining {
         return vec![arrival.node];
     }
+    // A client may resume before the log has moved its room to the standby.
+    let resuming = room
+        .zip(arrival.resumes)
+        .and_then(|(room, identity)| room.participants.get(identity));
+    let standby = resuming.and_then(|one| one.presence.standby);
     let rank = |node: &Node| {
         // After a crash, each participant waits at its own standby. That says nothing about the
-        // room's next node, unless the client's media has moved there with a floating IP.
+        // room's next node, unless the room has moved there as a whole.
         let is_served =
-            |one: &Participant| !one.presence.awaits_client || !node.floating_ips.is_empty();
+            |one: &Participant| !one.presence.awaits_client || !node.standby_addresses.is_empty();
         let present = room.filter(|_| colocates).into_iter();
         let present = present.flat_map(|room| room.participants.at(node.id));
         let served: Vec<_> = present.filter(|one| is_served(one)).collect();
@@ -66,6 +71,7 @@ pub fn candidates(
         (
             is_first,
             served.len(),
+            standby == Some(node.id),
             weight(arrival.room.as_str(), node.id),
         )
     };

@@ -4,8 +4,6 @@
 //! connection snapshot. Two homes that restore the same snapshot would reuse nonces (RFC 3711
 //! §9.1). All rules that reject stale snapshots are in [`choose_mode`].
 
-use std::time::Duration;
-
 use flotilla_model::id::Epoch;
 
 pub mod credit;
@@ -15,8 +13,8 @@ pub mod credit;
 pub enum Mode {
     /// The previous home still runs, and proxies packets between the client and the new home.
     Proxied,
-    /// The floating IP that the client sends to has moved to the new home.
-    FloatingIp,
+    /// The standby nominates its own ICE candidate, and continues media before the client resumes.
+    Standby,
     /// The DTLS and SRTP keys are restored from a takeover checkpoint. The client restarts ICE and
     /// receives new SSRCs.
     IceRestart,
@@ -32,7 +30,7 @@ impl Mode {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Proxied => "proxied",
-            Self::FloatingIp => "floating_ip",
+            Self::Standby => "standby",
             Self::IceRestart => "ice_restart",
             Self::Handshake => "handshake",
             Self::Rejoin => "rejoin",
@@ -54,14 +52,10 @@ pub enum Trigger {
         /// offered to forward the client's packets.
         proxied: Option<Epoch>,
     },
-    /// The client is connected to a floating IP that moved to the new home. The new home has a
-    /// checkpoint of that connection.
-    FloatingIp {
-        /// The last epoch at which another node may have become the participant's home. Takeover
-        /// checkpoints from earlier epochs are stale.
-        moved_elsewhere: Epoch,
-        /// Time since the new home received the connection's checkpoint.
-        age: Duration,
+    /// The log has moved the participant from a lost node to its standby.
+    HomeLost {
+        /// The participant's epoch immediately before the move.
+        replaced: Epoch,
     },
     /// The client joined again.
     Rejoin,
@@ -88,10 +82,6 @@ pub struct Decision {
     pub checkpoint: Option<usize>,
 }
 
-/// Maximum age of a checkpoint for [`Mode::FloatingIp`]. In an older checkpoint, the client's
-/// address and the RTP streams may be outdated.
-const PATH_AGE_MAX: Duration = Duration::from_secs(5);
-
 /// Chooses the takeover mode. `epoch` is the participant's epoch on the new home, and `checkpoints`
 /// lists the available checkpoints.
 #[must_use]
@@ -104,7 +94,7 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
                 // Ignore a takeover checkpoint from before a rejoin or region change, because the
                 // client may have negotiated new keys since.
                 Trigger::Resume { previous, .. } => newest.epoch.term() >= previous.term(),
-                Trigger::FloatingIp { .. } => true,
+                Trigger::HomeLost { .. } => true,
                 Trigger::Rejoin => false,
             }
     });
@@ -115,9 +105,6 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
         let is_between = |other: &CheckpointInfo| proxied < other.epoch && other.epoch < epoch;
         replaced == Some(proxied) && !checkpoints.iter().any(is_between)
     };
-    // Reject a checkpoint if any node may have continued its SRTP streams, because restoring it
-    // would reuse nonces. That node could be a later home, or this node in its current epoch.
-    let is_superseded = |made: Epoch, moved_elsewhere| made < moved_elsewhere || made >= epoch;
     let mode = match (trigger, usable) {
         (Trigger::Rejoin, _) => Mode::Rejoin,
         (
@@ -126,14 +113,9 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
             },
             _,
         ) if proxied.is_some_and(|proxied| is_current(proxied, replaced)) => Mode::Proxied,
-        (
-            Trigger::FloatingIp {
-                moved_elsewhere,
-                age,
-            },
-            Some((_, newest)),
-        ) if age < PATH_AGE_MAX && !is_superseded(newest.epoch, moved_elsewhere) => {
-            Mode::FloatingIp
+        // A home of a later epoch may have continued the SRTP streams of an older checkpoint.
+        (Trigger::HomeLost { replaced }, Some((_, newest))) if newest.epoch == replaced => {
+            Mode::Standby
         }
         (_, Some(_)) => Mode::IceRestart,
         (_, None) => Mode::Handshake,
@@ -183,18 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn floating_ip_takeover_falls_back_to_ice_restart_if_the_checkpoint_is_outdated() {
-        let mode = |stored, moved_elsewhere, age| {
-            let trigger = Trigger::FloatingIp {
-                moved_elsewhere: Epoch(moved_elsewhere),
-                age,
-            };
-            choose_mode(Epoch(9), trigger, &[checkpoint(stored, 1)]).mode
-        };
-        assert_eq!(mode(5, 5, Duration::ZERO), Mode::FloatingIp);
-        assert_eq!(mode(5, 6, Duration::ZERO), Mode::IceRestart);
-        assert_eq!(mode(9, 5, Duration::ZERO), Mode::IceRestart);
-        assert_eq!(mode(5, 5, PATH_AGE_MAX), Mode::IceRestart);
+    fn standby_continues_streams_only_from_a_checkpoint_of_the_replaced_epoch() {
+        let trigger = Trigger::HomeLost { replaced: Epoch(5) };
+        let mode = |stored| choose_mode(Epoch(9), trigger, &[checkpoint(stored, 1)]).mode;
+        assert_eq!(
+            [4, 5, 9].map(mode),
+            [Mode::IceRestart, Mode::Standby, Mode::IceRestart]
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use flotilla_model::cluster::LivenessEpoch;
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
 pub use flotilla_model::media::{CandidateProtocol, Channel, Quirks, Settings};
 use flotilla_model::track::Track;
@@ -11,7 +12,7 @@ use flotilla_model::track::Track;
 use crate::backlog::Share;
 use crate::peer::credit::SendCredit;
 use crate::peer::sdp::Parsed;
-use crate::peer::snapshot::{ParsedSnapshot, TransportSnapshot};
+use crate::peer::snapshot::{ParsedSnapshot, PathSnapshot, TransportSnapshot};
 
 pub use crate::id::{PeerId, PeerRole};
 
@@ -35,6 +36,15 @@ pub struct Restore {
     pub sequence: u32,
 }
 
+/// The node that continues a connection's media if this node is lost.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Standby {
+    /// The node, and the period of its service.
+    pub id: (NodeId, LivenessEpoch),
+    /// The UDP addresses of its shard for the client's room, best first.
+    pub addresses: Vec<SocketAddr>,
+}
+
 /// A command to the engine.
 #[derive(Clone, Debug)]
 pub enum Command {
@@ -55,8 +65,8 @@ pub enum Command {
         /// [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
-    /// Restores a peer connection with its existing ICE candidate pair and SSRCs. The previous home
-    /// must have stopped sending its own packets to the client for good.
+    /// Restores a peer connection with its existing ICE session and SSRCs. The previous home
+    /// must have stopped for good, or be limited by its send credit.
     ///
     /// This restores subscriptions only. Send [`Command::Publish`] to restore each published track,
     /// and [`Command::CreatePeer`] with the same id to restore the data channels. `CreatePeer`
@@ -71,11 +81,29 @@ pub enum Command {
         /// The client's codec limitations.
         quirks: Quirks,
         /// The previous home, if it forwards packets between the client and this node
-        /// ([`crate::engine::Engine::start_proxy`]). `None` if this node has taken over the
-        /// floating IP.
+        /// ([`crate::engine::Engine::start_proxy`]). `None` if this node is the
+        /// standby, which nominates its own candidate.
         proxy: Option<NodeId>,
         /// The connection snapshot from the previous home.
         from: Box<ParsedSnapshot>,
+    },
+    /// Sets the standby whose candidate the client gets. Checkpoints then have all state for
+    /// [`Command::RestorePeer`], and streams need [`Command::GrantCredit`].
+    SetStandby {
+        /// The peer connection.
+        peer: PeerId,
+        /// The participant's number of moves. Candidates rank above those of all earlier homes.
+        moves: u32,
+        /// The standby, or `None` if no node qualifies.
+        standby: Option<Box<Standby>>,
+    },
+    /// Makes this engine the standby of another node's connection. It refuses the client's checks,
+    /// and sends keepalives.
+    KeepAlive {
+        /// The id that a later [`Command::RestorePeer`] uses.
+        peer: PeerId,
+        /// The ICE session from the newest checkpoint, or `None` to stop.
+        path: Option<Box<PathSnapshot>>,
     },
     /// Emits a takeover checkpoint ([`crate::event::Event::Checkpoint`]) immediately. Does nothing
     /// if the peer connection is not established.
@@ -107,8 +135,8 @@ pub enum Command {
         /// The parsed SDP answer.
         sdp: Box<Parsed>,
     },
-    /// Sends an SDP offer with new ICE credentials for a subscriber-only connection, after the
-    /// client has resumed its session.
+    /// Restarts the ICE timeout after the client has resumed its session. On a subscriber-only
+    /// connection, also sends an SDP offer with new ICE credentials.
     RestartIce {
         /// The peer connection on which to restart ICE.
         peer: PeerId,

@@ -36,6 +36,7 @@ use crate::index::IdMap;
 use crate::path::{Path, PathKind};
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::Certificate;
+use crate::peer::ice::standby::StandbyTable;
 use crate::peer::ice::{
     Candidate, IceTimeouts, answer_plain_request, is_success_response, request_ufrag,
 };
@@ -100,10 +101,6 @@ pub struct EngineConfig {
     pub seed: [u8; 32],
     /// Interval between takeover checkpoints of a peer connection that has traffic.
     pub checkpoint_interval: Duration,
-    /// Whether the node has a floating IP. If so, takeover checkpoints contain all state for
-    /// [`Command::RestorePeer`]. Each outbound stream may then use only the SRTP indices granted by
-    /// [`Command::GrantCredit`].
-    pub has_floating_ip: bool,
     /// ICE timeouts for unresponsive peers.
     pub timeouts: IceTimeouts,
     /// Limits of data channels.
@@ -144,7 +141,7 @@ impl EngineConfig {
             counters_from: 0,
             seed,
             checkpoint_interval: Duration::from_secs(1),
-            has_floating_ip: false,
+
             timeouts: IceTimeouts::default(),
             data: DataLimits::default(),
             peers_max: 10_000,
@@ -171,6 +168,8 @@ pub struct EngineStats {
     /// Number of client connections that moved to a new home, but whose packets this engine still
     /// forwards.
     pub paths_proxied: usize,
+    /// Number of other nodes' connections whose clients have reached this engine as their standby.
+    pub standby_paths: usize,
     /// Number of events dropped because the event queue was full.
     pub events_dropped: u64,
     /// Number of outgoing datagrams dropped because they did not fit into the transmit queue.
@@ -199,6 +198,7 @@ pub struct Engine {
     has_run_timers: bool,
     events: VecDeque<Event>,
     pub(crate) proxies: ProxyTable,
+    standbys: StandbyTable,
     pub(crate) discards: DiscardCounts,
     candidates: u64,
     data_refused: u64,
@@ -241,6 +241,7 @@ impl Engine {
             has_run_timers: false,
             events: VecDeque::new(),
             proxies: ProxyTable::default(),
+            standbys: StandbyTable::default(),
             discards: DiscardCounts::default(),
             candidates: 0,
             data_refused: 0,
@@ -387,6 +388,8 @@ impl Engine {
                 self.reschedule(id);
             }
         }
+        self.standbys
+            .handle_timeout(now, &mut self.rng, &mut self.transmits);
         self.drop_stale_entries();
         if self.router.deadline().is_some_and(|at| at <= now) {
             let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
@@ -406,10 +409,14 @@ impl Engine {
     /// Returns when [`Self::handle_timeout`] is due, or `None` if no timer is set.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        [self.schedule.next(), self.router.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.standbys.deadline(),
+            self.schedule.next(),
+            self.router.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the next event. Call it until it returns `None`.
@@ -457,6 +464,7 @@ impl Engine {
                 sum
             }),
             paths_proxied: self.proxies.served_count(now),
+            standby_paths: self.standbys.reachable_count(),
             events_dropped: self.events_dropped,
             transmits_dropped: self.transmits.dropped(),
             discards: self.discards.clone(),
@@ -508,10 +516,18 @@ impl Engine {
 
     fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let id = match request_ufrag(bytes) {
-            Some(ufrag) => *self.ufrags.get(ufrag).ok_or(Discard::UnknownPeer)?,
-            None if is_success_response(bytes) => {
-                self.addresses.get(from).ok_or(Discard::StunRefused)?
-            }
+            Some(ufrag) => match self.ufrags.get(ufrag) {
+                Some(id) => *id,
+                None => {
+                    return self
+                        .standbys
+                        .handle_check(now, from, bytes, &mut self.transmits);
+                }
+            },
+            None if is_success_response(bytes) => match self.addresses.get(from) {
+                Some(id) => id,
+                None => return self.standbys.handle_response(now, bytes),
+            },
             None => return self.answer_as_stun_server(now, from, bytes),
         };
         // Refuse the STUN request if another established connection uses its source address,

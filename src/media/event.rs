@@ -38,6 +38,15 @@ pub enum Event {
         /// The track sent on each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
+    /// A standby candidate to send to the client (RFC 8838).
+    Candidate {
+        /// The peer connection that the candidate belongs to.
+        peer: PeerId,
+        /// Index and MID of the media section that has the transport.
+        section: (u32, String),
+        /// The candidate in SDP syntax.
+        candidate: String,
+    },
     /// A client in single peer connection mode must send a new SDP offer, with additional media
     /// sections for receiving. `audio` and `video` are both 0 if the client already has enough
     /// unused sections.
@@ -210,7 +219,7 @@ pub enum Event {
         /// Pass them back in [`Command::GrantCredit`](crate::command::Command::GrantCredit).
         credit: SendCredit,
         /// Whether a standby that has the earlier checkpoints can do without this one. Only the
-        /// receive indices have advanced, and not by much.
+        /// packet indices have advanced, and not by much.
         is_routine: bool,
     },
     /// The first packet of a relayed track arrived from another node. Reported for the admin

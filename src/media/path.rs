@@ -13,8 +13,6 @@ use flotilla_model::media::CandidateProtocol;
 /// nodes identify a client's network path by this index and the client's address.
 pub type Local = u16;
 
-/// The local socket indices that are reserved for floating IPs.
-pub const FLOATING: RangeInclusive<Local> = 1..=191;
 /// The `Local` indexes reserved for UDP sockets bound to the host's additional addresses.
 pub const FIXED: RangeInclusive<Local> = 192..=223;
 /// The `Local` indexes reserved for TURN, one per peer address of an allocation.

@@ -292,14 +292,8 @@ impl State {
                 boot,
                 returns,
                 cause,
-                successor,
-            } => self.declare_lost(context, (*node, *boot, *returns), *cause, *successor),
+            } => self.declare_lost(context, (*node, *boot, *returns), *cause),
             Command::NodeReturns { node, boot } => self.return_node(context, *node, *boot),
-            Command::ReleaseAddresses {
-                node,
-                boot,
-                addresses,
-            } => self.release_addresses(context, *node, *boot, addresses),
             Command::CreateRoom(create) => self.create_room(context, create),
             Command::PutRoom { create, setup, .. } => self.with_setup(
                 context,

@@ -1,6 +1,6 @@
 //! The cluster's nodes and their states, as replicated through Raft.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use minicbor::{Decode, Encode};
 
@@ -137,9 +137,10 @@ pub struct Node {
     /// after a lease expiry. The state machine sets the count.
     #[n(11)]
     pub returns: u32,
-    /// The node's own floating IP, and those taken over from lost nodes. At most [`crate::limit::FLOATING_IPS_MAX`].
+    /// The UDP addresses at which clients reach the node as a standby, in shard order. Empty without
+    /// `rtc.standby_candidate`.
     #[n(12)]
-    pub floating_ips: Vec<IpAddr>,
+    pub standby_addresses: Vec<ShardAddresses>,
     /// The node's availability zone, if it has one. Voters spread over zones.
     #[cbor(n(13), tag(14))]
     pub zone: Option<String>,
@@ -147,6 +148,10 @@ pub struct Node {
     #[cbor(n(14), tag(15))]
     pub voting: Option<Voting>,
 }
+
+/// The public UDP addresses of one shard, best first. At most [`crate::limit::STANDBY_ADDRESSES_MAX`].
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+pub struct ShardAddresses(#[cbor(n(0), tag(16))] pub Vec<SocketAddr>);
 
 /// A node's fitness as a Raft voter, by its configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]

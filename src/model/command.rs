@@ -4,7 +4,7 @@
 //! [`crate::State::apply`] applies them, and [`crate::encoding`] serializes them.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+
 use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
@@ -208,10 +208,6 @@ pub enum Command {
         /// Why the node is declared lost.
         #[n(3)]
         cause: LossCause,
-        /// The node that takes over all participants and floating IPs. Ignored unless it is a
-        /// serving node of the same region.
-        #[n(4)]
-        successor: Option<NodeId>,
     },
     /// Records that a node has recovered from an expired lease. Pending `NodeLost` commands for
     /// that node then fail. Refused if the node is already declared lost.
@@ -232,21 +228,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
     },
-    /// Releases the floating IPs that a node took over. Their original nodes have recovered and can
-    /// then use them again.
-    #[n(5)]
-    ReleaseAddresses {
-        /// Node that holds the addresses.
-        #[n(0)]
-        node: NodeId,
-        /// Identifies the node's current process. The command is refused if the node has restarted
-        /// since it was proposed.
-        #[n(1)]
-        boot: BootId,
-        /// Floating IPs to release.
-        #[n(2)]
-        addresses: Vec<IpAddr>,
-    },
+    // Number 5 is retired.
     /// Creates a room, or returns the existing room.
     #[n(6)]
     CreateRoom(#[n(0)] CreateRoom),
@@ -611,7 +593,7 @@ impl Command {
         }
     }
 
-    /// Builds a [`Self::NodeLost`] without a successor node. The command takes effect even if the
+    /// Builds a [`Self::NodeLost`]. The command takes effect even if the
     /// node has since recovered, as long as its boot id is still `boot`.
     #[must_use]
     pub const fn node_lost(node: NodeId, boot: BootId, cause: LossCause) -> Self {
@@ -620,7 +602,6 @@ impl Command {
             boot,
             returns: None,
             cause,
-            successor: None,
         }
     }
 

@@ -42,7 +42,7 @@ pub fn node(id: u64) -> Node {
             mesh: 7,
         },
         returns: 0,
-        floating_ips: Vec::new(),
+        standby_addresses: Vec::new(),
         zone: None,
         voting: None,
     }
@@ -151,4 +151,12 @@ pub fn publish(room: &str, identity: &str, track: Track) -> Command {
         sid: format!("PA_{identity}").into(),
         track: Box::new(track),
     }
+}
+
+/// Makes `node` offer a standby candidate.
+#[must_use]
+pub fn as_standby(mut node: Node) -> Node {
+    let address = ([192, 0, 2, node.id.0 as u8], 7882).into();
+    node.standby_addresses = vec![crate::cluster::ShardAddresses(vec![address])];
+    node
 }

@@ -22,8 +22,8 @@ pub const INGRESS_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 pub const PARTICIPANTS_MAX: usize = 100_000;
 /// Maximum number of nodes in one region.
 pub const NODES_MAX: usize = 16_384;
-/// Maximum number of floating IPs per node.
-pub const FLOATING_IPS_MAX: usize = 4;
+/// Maximum number of addresses per shard that clients get as standby candidates.
+pub const STANDBY_ADDRESSES_MAX: usize = 4;
 /// Maximum number of shards per node.
 pub const SHARDS_MAX: usize = 1_024;
 /// Maximum size of a name, identity, sid or address.

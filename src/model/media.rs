@@ -146,6 +146,17 @@ pub struct Quirks {
     /// The client decodes AV1 with spatial layers only with the dependency descriptor. It does not
     /// offer that extension, but accepts it in the answer.
     pub needs_dependency_descriptor: bool,
+    /// How the client gets its standby's candidate. `None` unless it is known to follow a nomination by that node.
+    pub standby_candidate: Option<CandidateDelivery>,
+}
+
+/// How a client gets an ICE candidate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CandidateDelivery {
+    /// In each description, because the client checks no candidate once it is connected.
+    Description,
+    /// By trickle ICE once it is connected, so that the candidate does not delay that.
+    Trickle,
 }
 
 /// What a WHIP or WHEP offer says about one audio or video section.

@@ -222,6 +222,21 @@ pub struct Presence {
     /// The shard of the home that serves a promoted viewer. `None` means the room's shard.
     #[cbor(n(4), tag(13))]
     pub shard: Option<u16>,
+    /// The standby that was assigned together with the home. It stays the same while it serves,
+    /// because the client knows its address.
+    #[cbor(n(5), tag(16))]
+    pub standby: Option<NodeId>,
+}
+
+impl Client {
+    /// The value of [`Self::browser`] for a WHIP encoder on libdatachannel, such as OBS.
+    pub const LIBDATACHANNEL: &str = "libdatachannel";
+
+    /// Whether another node can continue the client's session, by a resume or by ICE alone.
+    #[must_use]
+    pub fn can_be_taken_over(&self) -> bool {
+        self.uses_http.is_none() || self.browser == Self::LIBDATACHANNEL
+    }
 }
 
 impl Presence {

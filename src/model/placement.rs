@@ -178,7 +178,7 @@ impl State {
     /// standby, so the encryption keys survive the loss of any two nodes. A multi-region cluster
     /// adds [`Self::remote_standby`].
     pub fn standbys(&self, participant: &Participant) -> impl Iterator<Item = NodeId> {
-        let first = self.successor(participant);
+        let first = self.standby(participant);
         let home = self.nodes.get(&participant.home);
         let second = home
             .filter(|home| self.serving_peers(home).count() >= SECOND_STANDBY_PEERS_MIN)
@@ -214,7 +214,11 @@ impl State {
             self.ranked_peers(former, room.as_str())
                 .take(POSSIBLE_STANDBYS),
         );
-        nodes.extend(self.floating_ip_successor(former));
+        let participant = self
+            .rooms
+            .get(room)
+            .and_then(|room| room.participants.with_sid(sid));
+        nodes.extend(participant.and_then(|one| one.presence.standby));
         nodes.extend(self.remote_standby(sid, former));
         if let Some(former) = self.node(former) {
             let absent = self.nodes_in(&former.region);
@@ -241,8 +245,7 @@ impl State {
     #[must_use]
     pub fn data_standby(&self, room: &RoomName, home: NodeId) -> Option<NodeId> {
         let peers = self.serving_peers(self.nodes.get(&home)?);
-        self.floating_ip_successor(home)
-            .or_else(|| peers.max_by_key(|peer| (weight(room.as_str(), *peer), *peer)))
+        peers.max_by_key(|peer| (weight(room.as_str(), *peer), *peer))
     }
 
     /// Returns the node that stores the webhook state of the viewers of `node`, in another region
@@ -274,28 +277,38 @@ impl State {
         serving.max_by_key(|node| (weight(sid.as_str(), *node), *node))
     }
 
-    /// Returns the new home of a participant whose home is lost: [`Self::floating_ip_successor`], or else [`Self::standby`].
-    #[must_use]
-    pub fn successor(&self, participant: &Participant) -> Option<NodeId> {
-        self.floating_ip_successor(participant.home)
-            .or_else(|| self.standby(participant))
-    }
-
-    /// Returns the node that takes over the floating IPs and all participants of `lost`. Rendezvous
-    /// hashing chooses among the serving nodes with a floating IP. Returns `None` if no node
-    /// qualifies, or if `lost` has no floating IP.
-    #[must_use]
-    pub fn floating_ip_successor(&self, lost: NodeId) -> Option<NodeId> {
-        let node = self.nodes.get(&lost)?;
-        if node.floating_ips.is_empty() {
+    /// Chooses the standby of a participant that arrives at `home`. Returns `None` unless both nodes
+    /// offer standby candidates.
+    ///
+    /// A small room has one standby, so that it stays on one node. Larger rooms spread by sid.
+    pub(crate) fn choose_standby(
+        &self,
+        name: &RoomName,
+        sid: &ParticipantSid,
+        home: NodeId,
+    ) -> Option<NodeId> {
+        let has_addresses = |id: &NodeId| {
+            self.nodes
+                .get(id)
+                .is_some_and(|node| !node.standby_addresses.is_empty())
+        };
+        if !has_addresses(&home) {
             return None;
         }
-        self.serving_peers(node)
-            .filter(|other| {
-                let other = self.nodes.get(other);
-                other.is_some_and(|other| !other.floating_ips.is_empty())
-            })
-            .max_by_key(|other| (mix(mix(lost.0) ^ other.0), *other))
+        let room = self.rooms.get(name);
+        if room.is_some_and(|room| room.participants.len() > SHARED_STANDBY_UP_TO) {
+            return self.ranked_peers(home, sid.as_str()).find(has_addresses);
+        }
+        let mut present = room.into_iter().flat_map(|room| room.participants.at(home));
+        present
+            .find_map(|one| self.assigned_standby(one))
+            .or_else(|| self.ranked_peers(home, name.as_str()).find(has_addresses))
+    }
+
+    /// Returns the standby in the participant's record, if that node serves in this region.
+    pub(crate) fn assigned_standby(&self, participant: &Participant) -> Option<NodeId> {
+        let node = self.nodes.get(&participant.presence.standby?)?;
+        (node.state == NodeState::Serving).then_some(node.id)
     }
 
     fn serving_peers<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = NodeId> + 'a {
@@ -308,23 +321,28 @@ impl State {
     /// Returns the node that takes over a participant if its home is lost. Returns `None` if the
     /// region has no other serving node.
     ///
-    /// Rendezvous hashing over all nodes spreads participants evenly, and keeps assignments stable
-    /// when nodes change.
+    /// That is the assigned standby while it serves. Otherwise rendezvous hashing chooses, which
+    /// spreads participants evenly. Participants that shared a standby also share its replacement.
     #[must_use]
     pub fn standby(&self, participant: &Participant) -> Option<NodeId> {
         let home = self.nodes.get(&participant.home)?;
-        self.serving_peers(home)
-            .max_by_key(|node| (weight(participant.sid.as_str(), *node), *node))
+        self.assigned_standby(participant).or_else(|| {
+            let assigned = participant.presence.standby.map(|node| node.to_string());
+            let key = assigned.as_deref().unwrap_or(participant.sid.as_str());
+            self.serving_peers(home)
+                .max_by_key(|node| (weight(key, *node), *node))
+        })
     }
 }
 
+/// The participants of a room up to this size share a standby. It is the default of `room.colocate_up_to`.
+const SHARED_STANDBY_UP_TO: usize = 16;
 /// A participant gets a second standby if at least this many nodes are serving besides its home. A
 /// cluster of fewer than five nodes loses its quorum after two failures anyway.
 const SECOND_STANDBY_PEERS_MIN: usize = 4;
 /// Number of nodes per region that a new home asks for checkpoints: two standbys, and one more.
 const POSSIBLE_STANDBYS: usize = 3;
 
-/// Returns a node's rendezvous hashing weight for a sid or a room. The highest weight wins.
 /// Returns the rendezvous weight of `node` for `key`. The node with the highest weight is chosen.
 #[must_use]
 pub fn weight(key: &str, node: NodeId) -> u64 {

@@ -20,6 +20,7 @@ use tracing::{debug, info, warn};
 use crate::clock::sleep_until;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
+use crate::session::Sessions;
 use crate::shard::{ShardEvent, Shards};
 use crate::telemetry::Metrics;
 
@@ -27,7 +28,7 @@ pub mod detector;
 pub mod detours;
 pub mod drain;
 pub mod fence;
-pub mod floating_ip;
+
 pub mod health;
 pub mod orphans;
 pub mod rebalance;
@@ -66,6 +67,10 @@ pub struct Follower {
     pub shard_events: mpsc::Receiver<ShardEvent>,
     /// This node's takeover checkpoints and its record of recent takeovers.
     pub takeover: Arc<Takeover>,
+    /// Continues the sessions of encoders after a takeover.
+    pub sessions: Arc<Sessions>,
+    /// Closes the signal connections that this node passes to lost nodes.
+    pub close_forwarded: Box<dyn Fn(&State) + Send + Sync>,
     /// Recent join outcomes, for the health check.
     pub outcomes: JoinOutcomes,
     /// The node's metrics.
@@ -96,7 +101,6 @@ impl Follower {
                         }
                         let before = &change.before;
                         self.takeover.history.decided(before, &state, &change.events);
-                        self.takeover.store.handle_events(before, &change.events);
                         self.outcomes.record(Instant::now(), self.node, &change.events);
                         if change.events.iter().any(Event::is_node_event) {
                             self.link(&state);
@@ -106,7 +110,12 @@ impl Follower {
                         let waiting = actions.extract_if(.., |action| Reconciler::may_delay(action, &state));
                         ending.extend(waiting.map(|action| (at, action)));
                         self.send(actions).await;
+                        // Restore first, because a session that sees its move adopts the restored connections.
+                        let restored = self.takeover.handle_events(&change.events);
                         self.hub.dispatch_change(&change);
+                        for (room, participant) in restored {
+                            self.sessions.continue_encoder(room, participant);
+                        }
                     }
                     Err(FeedError::Lagged(lagged)) => {
                         warn!(after = lagged.after.0, "the feed had a gap; restarting from the newest state");
@@ -173,6 +182,7 @@ impl Follower {
                     .collect()
             });
         self.mesh.set_all_nodes(&nodes, &remote);
+        (self.close_forwarded)(state);
         if is_idle(state) {
             self.mesh.liveness().honor_previous_grace();
         }

@@ -140,9 +140,12 @@ pub fn command(
             id,
             sdp: Box::new(sdp.into()),
         },
-        Command::RestartIce => engine::Command::RestartIce {
-            peer: of(Target::Subscriber),
-        },
+        Command::RestartIce => {
+            return session
+                .peers()
+                .map(|peer| engine::Command::RestartIce { peer })
+                .into();
+        }
         Command::RestoreChannels { channels, sequence } => engine::Command::RestoreChannels {
             peer: publisher,
             channels: channels
@@ -244,6 +247,18 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
                 id,
                 sdp,
                 mid_to_track,
+            },
+        ),
+        From::Candidate {
+            peer,
+            section,
+            candidate,
+        } => (
+            peer,
+            Event::Candidate {
+                target: target(peer),
+                section,
+                candidate,
             },
         ),
         From::SectionsNeeded { peer, audio, video } => {

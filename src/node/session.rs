@@ -314,7 +314,7 @@ impl Task {
         let outcome = AssertUnwindSafe(self.event_loop(&mut receiver))
             .catch_unwind()
             .await;
-        if outcome.is_ok() && self.can_be_taken_over() {
+        if outcome.is_ok() {
             self.start_proxy(&mut receiver).await;
         }
         node.hub.unregister(&room, &sid, &self.inbox);
@@ -382,7 +382,7 @@ impl Task {
             let was_viewer = self.session.is_viewer();
             tokio::select! {
                 message = receiver.receive() => match message {
-                    Some(message) => self.handle_message(message),
+                    Some(message) => self.handle_message(message).await,
                     None => {
                         self.request_full_reconnect();
                         return None;
@@ -417,7 +417,7 @@ impl Task {
             }
             (self.receipt, self.share) = (None, None);
             self.count_discards();
-            if !self.can_be_taken_over() {
+            if self.link.is_http() {
                 continue;
             }
             if was_viewer && !self.session.is_viewer() {
@@ -426,11 +426,6 @@ impl Task {
                 self.checkpoint_session();
             }
         }
-    }
-
-    /// Whether standbys need checkpoints. A takeover needs signalling.
-    const fn can_be_taken_over(&self) -> bool {
-        !self.link.is_http()
     }
 
     fn count_discards(&mut self) {
@@ -457,7 +452,7 @@ impl Task {
         }
     }
 
-    fn handle_message(&mut self, message: Message) {
+    async fn handle_message(&mut self, message: Message) {
         let now = Instant::now();
         if let Link::Open(connection) = &self.link {
             self.session.set_signal_activity(connection.activity());
@@ -534,14 +529,14 @@ impl Task {
                 }
             }
             Message::Checkpoint {
-                is_routine: true, ..
-            } if self.has_synced_standbys() => {}
-            Message::Checkpoint {
                 target,
                 snapshot,
                 credit,
-                ..
-            } => self.checkpoint_connection(target, *snapshot, credit),
+                is_routine,
+            } => {
+                self.checkpoint_connection(target, snapshot, credit, is_routine)
+                    .await
+            }
             Message::Release(epoch, gone) => {
                 // Ignore a takeover claim unless its epoch is newer than this session's epoch.
                 if self.session.epoch().is_none_or(|own| own < epoch) {
@@ -807,7 +802,8 @@ impl Task {
 
     async fn send_media_command(&mut self, command: signal_media::Command) {
         self.attach().await;
-        if matches!(command, signal_media::Command::CreatePeers { .. }) {
+        let creates_peers = matches!(command, signal_media::Command::CreatePeers { .. });
+        if creates_peers {
             self.node.takeover.stop_enforcing(self.key).await;
         }
         let may_be_lost = matches!(
@@ -826,6 +822,9 @@ impl Task {
             } else {
                 self.shard.handle.command(command).await;
             }
+        }
+        if creates_peers {
+            self.update_standby().await;
         }
     }
 

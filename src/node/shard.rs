@@ -21,7 +21,7 @@ use flotilla_control::liveness::lease::Lease;
 use flotilla_media::command::{Channel, Command};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats, Output};
 use flotilla_media::event::Event;
-use flotilla_media::path::{ConnectionId, Local, Path, PathKind};
+use flotilla_media::path::{ConnectionId, Path, PathKind};
 use flotilla_media::peer::ice::Candidate;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_media::transmit::TransmitQueue;
@@ -94,8 +94,7 @@ pub enum ShardCommand {
     ),
     /// Adds a socket for another local address.
     Open(Box<Socket>),
-    /// Closes the socket of a floating IP that moves to another node.
-    Close(Local),
+
     /// Updates the media metrics, and responds with the shard's statistics and its clients' ICE
     /// candidate pairs.
     Inspect(oneshot::Sender<ShardView>),
@@ -371,7 +370,7 @@ struct Shard {
     reports: Option<Reports>,
     pause: ReadPause,
     load: LoadMeter,
-    /// Sockets for the host's additional addresses and for floating IPs.
+    /// Sockets for the host's additional addresses.
     extra_sockets: Vec<Socket>,
     connections: Connections,
     commands: mpsc::Receiver<ShardCommand>,
@@ -536,14 +535,7 @@ impl Shard {
                     self.flush(engine);
                     let _ = answer.send(proxied);
                 }
-                Ok(ShardCommand::Open(socket)) => {
-                    self.extra_sockets
-                        .retain(|known| known.local() != socket.local());
-                    self.extra_sockets.push(*socket);
-                }
-                Ok(ShardCommand::Close(local)) => {
-                    self.extra_sockets.retain(|known| known.local() != local)
-                }
+                Ok(ShardCommand::Open(socket)) => self.extra_sockets.push(*socket),
                 #[cfg(test)]
                 Ok(ShardCommand::Panic) => panic!("injected by a test"),
                 Ok(ShardCommand::Inspect(answer)) => {
@@ -725,12 +717,19 @@ impl Shard {
                     is_routine,
                 } => {
                     if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
-                        inbox.offer(Message::Checkpoint {
+                        // Later checkpoints replace this one, but do not repeat its descriptions.
+                        let may_be_lost = snapshot.descriptions.is_none();
+                        let message = Message::Checkpoint {
                             target: peers::target(peer),
                             snapshot,
                             credit,
                             is_routine,
-                        });
+                        };
+                        if may_be_lost {
+                            inbox.offer(message);
+                        } else {
+                            inbox.deliver(message);
+                        }
                     }
                 }
                 Event::Data {

@@ -1,35 +1,35 @@
 //! Moves participants' sessions between nodes. See `docs/takeover.md`.
 //!
 //! A home sends encrypted checkpoints to each participant's standbys. When the client resumes on
-//! another node, that node claims the checkpoints. A node that acquires a floating IP restores
+//! another node, that node claims the checkpoints. The standby of a lost node restores
 //! connections from the checkpoints that it already stores.
 //!
 //! [`flotilla_control::takeover`] chooses the takeover mode, and [`history`] records it. [`Store`]
 //! owns each participant's takeover state.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use flotilla_media::command::{Command, PeerRole};
 use flotilla_media::peer::snapshot::ParsedSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
-use flotilla_net::floating_ip::FloatingIps;
+
 use flotilla_raft::Group;
 use flotilla_signal::media::Target;
 use flotilla_signal::quirks::quirks;
 
 use crate::hub::Hub;
 use crate::peers::SessionKey;
-use crate::shard::ShardHandle;
+use crate::shard::{ShardHandle, Shards};
 
 pub(crate) mod checkpoint;
 mod cipher;
 pub mod claim;
 mod enforce;
-mod floating;
 pub mod history;
 pub(crate) mod proxy;
+mod standby;
 pub mod store;
 
 use cipher::SnapshotCipher;
@@ -51,8 +51,8 @@ pub struct Takeover {
     enforcers: Enforcers,
     /// The takeover state of each participant.
     pub store: Store,
-    /// The floating IPs that this node holds.
-    pub floating_ips: FloatingIps,
+    /// Unset until the shards start, which is after the cluster port opens.
+    shards: OnceLock<Weak<Shards>>,
     /// Recent takeovers, for metrics and the admin API.
     pub history: History,
 }
@@ -75,9 +75,14 @@ impl Takeover {
             cipher: SnapshotCipher::new(secrets),
             enforcers: Enforcers::default(),
             store: Store::new(node),
-            floating_ips: Default::default(),
+            shards: OnceLock::new(),
             history,
         })
+    }
+
+    /// Lets this node act as a standby on `shards`.
+    pub fn start(&self, shards: &Arc<Shards>) {
+        self.shards.get_or_init(|| Arc::downgrade(shards));
     }
 }
 
@@ -103,7 +108,7 @@ impl SessionRef {
         (participant.sid == self.sid).then_some(participant)
     }
 
-    /// Restores peer connections on their existing ICE candidate pairs, and publishes the
+    /// Restores peer connections in their existing ICE sessions, and publishes the
     /// participant's tracks again.
     async fn restore(
         &self,

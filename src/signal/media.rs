@@ -69,8 +69,8 @@ pub enum Command {
         /// The SDP text of the answer.
         sdp: String,
     },
-    /// Sends an SDP offer with new ICE credentials for the subscriber connection (dual peer
-    /// connection mode only).
+    /// Restarts the ICE timeouts, because an ICE restart follows. In dual peer connection mode, also
+    /// sends an SDP offer with new ICE credentials for the subscriber connection.
     RestartIce,
     /// Assigns a protocol to the client, which changes its path at the next ICE restart.
     SetCandidateProtocol(CandidateProtocol),
@@ -180,6 +180,15 @@ pub enum Event {
         sdp: String,
         /// The track of each SDP media section (m-line), by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
+    },
+    /// A local ICE candidate to send to the client.
+    Candidate {
+        /// The peer connection that the candidate belongs to.
+        target: Target,
+        /// Index and MID of the media section that has the transport.
+        section: (u32, String),
+        /// The candidate in SDP syntax.
+        candidate: String,
     },
     /// The client must send a new SDP offer with more media sections (m-lines) for its
     /// subscriptions.

@@ -3,7 +3,7 @@
 //! A session determines its client's quirks once. They configure the media engine and restrict the
 //! codecs that the client may publish.
 
-use flotilla_model::media::Quirks;
+use flotilla_model::media::{CandidateDelivery, Quirks};
 use flotilla_model::participant::Client;
 use livekit_protocol::ClientInfo;
 use livekit_protocol::client_info::{Capability, Sdk};
@@ -48,6 +48,16 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
     let is_safari = browser.contains("safari");
     let is_android = os == "android";
     let has_weak_h264 = NO_H264.contains(&device.to_ascii_lowercase().as_str());
+    let is_encoder = client.uses_http.is_some() && client.can_be_taken_over();
+    let is_desktop = !is_android && os != "ios" && !browser.contains("mobile");
+    let standby_candidate = match Sdk::try_from(client.sdk) {
+        _ if is_encoder => Some(CandidateDelivery::Description),
+        _ if client.protocol < 6 || !is_desktop => None,
+        Ok(Sdk::Python | Sdk::Node) => Some(CandidateDelivery::Trickle),
+        Ok(Sdk::Js) if browser.contains("chrom") => Some(CandidateDelivery::Trickle),
+        Ok(Sdk::Js) if is_firefox => Some(CandidateDelivery::Description),
+        _ => None,
+    };
     Quirks {
         no_red: is_firefox || is_safari,
         no_h264: is_android && has_weak_h264 || is_firefox && (is_android || os == "linux"),
@@ -62,6 +72,9 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
             .contains(&(Capability::CapPacketTrailer as i32)),
         needs_ice_checks: client.protocol < 6,
         publisher_is_primary: !client.single_peer_connection && client.protocol < 3,
+        has_no_signalling: client.uses_http.is_some(),
+        needs_close_notify: is_encoder,
+        standby_candidate,
         ..Quirks::default()
     }
 }
@@ -119,5 +132,34 @@ mod tests {
         let phone = quirks(Sdk::Android, "android", "", "Xiaomi 2201117TI");
         assert_eq!(phone, (false, true, false));
         assert_eq!(quirks(Sdk::Go, "", "", ""), (false, false, true));
+    }
+
+    #[test]
+    fn only_tested_clients_get_a_standby_candidate() {
+        use CandidateDelivery::{Description, Trickle};
+        for (sdk, os, browser, expected) in [
+            (Sdk::Python, "", "", Some(Trickle)),
+            (Sdk::Js, "Linux", "Chrome", Some(Trickle)),
+            (Sdk::Js, "", "Firefox", Some(Description)),
+            (Sdk::Js, "Android", "Chrome", None),
+            (Sdk::Js, "iOS", "Chrome", None),
+            (Sdk::Js, "", "Safari", None),
+            (Sdk::Go, "", "", None),
+            (Sdk::Swift, "", "", None),
+            (Sdk::Unknown, "", "Chrome", None),
+        ] {
+            let client = Client {
+                sdk: sdk as i32,
+                protocol: 17,
+                os: os.to_owned(),
+                browser: browser.to_owned(),
+                ..Client::default()
+            };
+            assert_eq!(
+                quirks(&client, "").standby_candidate,
+                expected,
+                "{client:?}"
+            );
+        }
     }
 }

@@ -200,6 +200,10 @@ impl Caller {
             ..proto::ClientInfo::default()
         };
         apply_user_agent(&mut client, offer.user_agent);
+        // libdatachannel names itself only in the origin line.
+        if sections.is_empty() && offer.sdp.contains("\no=rtc ") {
+            flotilla_model::participant::Client::LIBDATACHANNEL.clone_into(&mut client.browser);
+        }
         let parameters = JoinParameters {
             client,
             single_peer_connection: true,

@@ -129,36 +129,3 @@ async fn revoking_subscribe_or_publish_source_permission_stops_audio() -> Result
     speaker.leave().await;
     cluster.stop()
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_home_enforces_mutes_and_permissions_before_the_client_resumes() -> Result<()> {
-    let mut cluster = crate::floating::cluster()?;
-    let speaker = join(&cluster, 2, "speaker").await?;
-    let mut revoked = join(&cluster, 2, "revoked").await?;
-    let mut listener = join(&cluster, 2, "listener").await?;
-    let sid = publish(&speaker).await?;
-    // Let audio flow for two seconds, so that the standby nodes have time to store a takeover
-    // checkpoint.
-    for _ in 0..100 {
-        until_speech(&mut revoked).await?;
-        until_speech(&mut listener).await?;
-    }
-    cluster.nodes[2].kill()?;
-    let drained = std::time::Instant::now() + IDLE;
-    for client in [&mut revoked, &mut listener] {
-        while until_speech(client).await?[0].at < drained {}
-    }
-
-    let update = json!({ "identity": "revoked", "permission": { "can_subscribe": false } });
-    api(&cluster, "UpdateParticipant", update)?;
-    until_idle(&mut revoked).await?;
-    while listener.packets.try_recv().is_ok() {}
-    until_speech(&mut listener).await?;
-    let mute = json!({ "identity": "speaker", "track_sid": sid, "muted": true });
-    api(&cluster, "MutePublishedTrack", mute)?;
-    until_idle(&mut listener).await?;
-    // Check that the speaker is still in the room. Otherwise its removal could be the reason why
-    // the audio stopped.
-    api(&cluster, "GetParticipant", json!({ "identity": "speaker" }))?;
-    cluster.stop()
-}

@@ -5,7 +5,7 @@ mod audience;
 mod blobs;
 mod enforcement;
 mod failover;
-mod floating;
+
 mod leader_loss;
 mod media;
 mod placement;

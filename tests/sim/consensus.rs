@@ -587,9 +587,7 @@ impl World {
         }
         self.command_engine(id, orders.into_iter().map(|order| order.command).collect());
         let process = self.process(id);
-        process
-            .checkpoints
-            .handle_events(&change.before, &change.events);
+        process.checkpoints.handle_events(&change.events);
         process.rooms.dispatch_change(now, wall, &change);
         let boot = process.boot;
         let more = !process.feed.is_empty();

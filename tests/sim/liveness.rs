@@ -180,7 +180,6 @@ impl World {
             boot: epoch.boot,
             returns: Some(epoch.returns),
             cause,
-            successor: None,
         };
         self.propose(id, command, Waiter::NodeLoss(suspect));
     }

@@ -491,7 +491,7 @@ fn record(id: u64, boot: BootId) -> Record {
         version: String::new(),
         formats: FORMATS,
         returns: 0,
-        floating_ips: Vec::new(),
+        standby_addresses: Vec::new(),
         zone: None,
         voting: None,
     }

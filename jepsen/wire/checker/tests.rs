@@ -139,7 +139,7 @@ fn dtls_alert_sent_by_the_previous_home_after_a_takeover_is_a_violation() {
 }
 
 #[test]
-fn nodes_that_share_a_floating_ip_are_distinguished_by_mac_address() {
+fn nodes_that_share_an_address_are_distinguished_by_mac_address() {
     // Both nodes use one IP address and one ICE session. Only their MAC addresses differ.
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
@@ -239,7 +239,7 @@ fn checker_detects_an_srtp_index_sent_both_via_the_previous_home_and_from_the_ne
 }
 
 #[test]
-fn checker_accepts_a_floating_ip_takeover_by_a_former_home_only_if_the_srtp_index_jumps() {
+fn checker_accepts_a_standby_takeover_by_a_former_home_only_if_the_srtp_index_jumps() {
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
             datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
@@ -253,7 +253,7 @@ fn checker_accepts_a_floating_ip_takeover_by_a_former_home_only_if_the_srtp_inde
         media(2, 5001, 7, 200..300),
     ]
     .concat();
-    // Node 2 fails. Node 1 takes over its floating IP and continues with a jump in the SRTP index.
+    // Node 2 fails. Node 1 takes over and continues with a jump in the SRTP index.
     let taken = as_node(1, media(2, 5001, 7, 8500..8600));
     let found = run([begun.clone(), taken.clone()].concat());
     assert!(found.passed(), "{found:?}");
@@ -288,7 +288,7 @@ fn capture_checker_treats_a_previous_home_as_current_once_the_client_reconnects_
 }
 
 #[test]
-fn checker_accepts_a_new_sender_on_a_floating_ip_only_if_dtls_sequence_numbers_jump() {
+fn checker_accepts_a_new_sender_only_if_dtls_sequence_numbers_jump() {
     let as_node = |node: u8, mut datagram: Datagram| {
         datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
         datagram
@@ -303,7 +303,7 @@ fn checker_accepts_a_new_sender_on_a_floating_ip_only_if_dtls_sequence_numbers_j
     wire.extend(connect(2, 5001, "b:y", None));
     wire.extend(media(2, 5001, 7, 200..300));
     wire.push(record(5));
-    // Node 1 takes node 2's floating IP.
+    // Node 1 takes over from node 2.
     let mut taken = wire.clone();
     for index in 1..3 {
         taken.push(as_node(
@@ -390,4 +390,22 @@ fn checker_does_not_count_ice_responses_proxied_by_the_previous_home_as_a_takeov
     wire.extend(media(1, 5000, 7, 8300..8310));
     wire.extend(media(2, 5000, 9, 60..62));
     assert_eq!(run(wire).older_after_newer, 2);
+}
+
+#[test]
+fn standby_becomes_the_home_by_its_nomination_and_shares_the_keys() {
+    let mut nomination = stun("xx:a", 9);
+    nomination.splice(20..20, [0, 0x25, 0, 0]);
+    let found = run([
+        connect(1, 5000, "a:xx", Some(1)),
+        media(1, 5000, 7, 0..100),
+        vec![datagram(1.0, 2, 6000, true, nomination)],
+        media(1, 5000, 7, 100..101),
+        media(2, 6000, 7, 99..110),
+    ]
+    .concat());
+    assert_eq!(
+        (found.moves, found.index_reused, found.older_after_newer),
+        (1, 2, 1)
+    );
 }

@@ -1,4 +1,4 @@
-//! Limits the SRTP packet indices that a home may use on a floating IP connection. The permitted
+//! Limits the SRTP packet indices that a home may use while a standby can continue its streams. The permitted
 //! range is called send credit.
 //!
 //! After a takeover, the new home starts each SSRC a fixed distance above the checkpoint's index.

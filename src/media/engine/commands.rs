@@ -42,6 +42,15 @@ impl Engine {
                 proxy,
                 from,
             } => self.restore_peer(now, peer, (role, negotiated_channels, quirks), proxy, *from),
+            Command::SetStandby {
+                peer,
+                moves,
+                standby,
+            } => self.set_standby(now, peer, moves, standby),
+            Command::KeepAlive { peer, path } => match path {
+                Some(path) => self.standbys.insert(now, peer, *path, &mut self.transmits),
+                None => _ = self.standbys.remove(peer),
+            },
             Command::Export { peer } => self.checkpoint(now, peer),
             Command::ClosePeer { peer } => self.close_peer(now, peer),
             Command::Offer { peer, id, sdp } => self.handle_offer(now, peer, id, *sdp),
@@ -104,7 +113,7 @@ impl Engine {
                 payload,
                 share,
             } => self.send_data(now, peer, channel, payload, share),
-            Command::GrantCredit { peer, credit } => self.grant_credit(peer, credit),
+            Command::GrantCredit { peer, credit } => self.grant_credit(now, peer, credit),
             Command::DataReplicated { peer: id, number } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     peer.transport.data_replicated(now, number);
@@ -167,12 +176,12 @@ impl Engine {
 
     /// Closes a peer connection without notifying the client. A notification would close the data
     /// channels of a client that is moving to another node. A leaving client closes its own side
-    /// anyway. Only a client without signalling gets a DTLS `close_notify`.
+    /// anyway. Only a client without signalling gets a DTLS `close_notify`, unless it is suspended.
     pub(crate) fn close_peer(&mut self, now: Instant, id: PeerId) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
         };
-        if peer.negotiation.quirks().needs_close_notify {
+        if peer.negotiation.quirks().needs_close_notify && !peer.suspended {
             peer.transport.close(now, true);
             while let Some((to, bytes)) = peer.transport.poll_transmit() {
                 self.transmits.push(to, &bytes);
@@ -251,6 +260,7 @@ impl Engine {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
+        peer.transport.restart_ice_timeout(now);
         if peer.role == PeerRole::Subscriber {
             // Generate new ICE credentials. The first offer after a takeover needs none, because
             // the client has not seen this node's credentials yet.

@@ -7,10 +7,11 @@ use rand::Rng;
 
 use super::EngineConfig;
 use super::addresses::Addresses;
-use crate::command::{CandidateProtocol, PeerId, PeerRole, Quirks, Restore};
+use super::takeover::standby::StandbyState;
+use crate::command::{PeerId, PeerRole, Quirks, Restore};
 use crate::forward::Router;
 use crate::path::Path;
-use crate::peer::ice::Candidate;
+use crate::peer::ice::{Candidate, CheckMode};
 use crate::peer::negotiation::{self, Local, LocalDescription, Negotiation, Offer};
 use crate::peer::sctp::ChannelPlan;
 use crate::peer::sdp::Parsed;
@@ -72,6 +73,10 @@ impl SdpState {
         self.agreed.as_ref()
     }
 
+    pub(crate) const fn is_new(&self) -> bool {
+        self.is_new
+    }
+
     /// Returns the SDP offer and answer if they changed since the last call.
     pub(crate) fn take_new(&mut self) -> Option<Descriptions> {
         let is_new = std::mem::take(&mut self.is_new);
@@ -114,6 +119,8 @@ pub(crate) struct Peer {
     opens_channels: bool,
     pub(crate) described: SdpState,
     pub(crate) checkpoint: Checkpoint,
+    /// Set if the client takes a standby candidate.
+    pub(crate) standby: Option<Box<StandbyState>>,
     /// Rate limiter for the client's RTP packets.
     pub(crate) media: RateLimiter,
     /// Rate limiter for the client's RTCP feedback. Each NACKed packet, report and request counts
@@ -166,6 +173,7 @@ impl Peer {
             opens_channels,
             described: SdpState::default(),
             checkpoint: Checkpoint::default(),
+            standby: None,
             media: RateLimiter::default(),
             feedback: RateLimiter::default(),
             deadline: None,
@@ -198,8 +206,11 @@ impl Peer {
         );
         let negotiation = negotiation.map_err(|refusal| refusal.to_string())?;
         let opens_channels = transport.channels != ChannelPlan::Client;
-        let transport = Transport::restore(now, &transport, (snapshot, path), SKIP, rng)
+        let mut transport = Transport::restore(now, &transport, (snapshot, path), SKIP, rng)
             .map_err(|reason| reason.name().to_owned())?;
+        if quirks.has_no_signalling {
+            transport.accept_media_as_consent();
+        }
         let mut described = SdpState::default();
         described.agree(offer, answer);
         Ok(Self {
@@ -214,6 +225,7 @@ impl Peer {
             opens_channels,
             described,
             checkpoint: Checkpoint::default(),
+            standby: None,
             media: RateLimiter::default(),
             feedback: RateLimiter::default(),
             deadline: None,
@@ -237,12 +249,9 @@ impl Peer {
             setup: offer.remote().setup,
         };
         self.transport.set_remote(now, &remote)?;
-        let Self {
-            transport,
-            negotiation,
-            ..
-        } = self;
-        Ok(negotiation.answer(now, offer, &local(transport, config), rng))
+        let candidates = self.candidates(config);
+        let local = local(&self.transport, config, &candidates);
+        Ok(self.negotiation.answer(now, offer, &local, rng))
     }
 
     pub(crate) fn write_offer(
@@ -251,12 +260,9 @@ impl Peer {
         config: &EngineConfig,
         rng: &mut impl Rng,
     ) -> (u32, LocalDescription) {
-        let Self {
-            transport,
-            negotiation,
-            ..
-        } = self;
-        negotiation.write_offer(now, &local(transport, config), rng)
+        let candidates = self.candidates(config);
+        let local = local(&self.transport, config, &candidates);
+        self.negotiation.write_offer(now, &local, rng)
     }
 
     /// Applies the ICE and DTLS parameters of the client's answer to the transport.
@@ -291,9 +297,18 @@ impl Peer {
         id: PeerId,
         router: &Router,
     ) -> Option<PathSnapshot> {
-        let mut path = self.transport.path_snapshot()?;
+        let mut path = self.ice_snapshot()?;
         path.streams = self.sent_streams(now, id, router);
         Some(path)
+    }
+
+    /// Like [`Self::path_snapshot`], without the streams.
+    pub(crate) fn ice_snapshot(&self) -> Option<PathSnapshot> {
+        let client_pwd = self.negotiation.remote().map(|remote| remote.pwd.clone());
+        Some(PathSnapshot {
+            client_pwd,
+            ..self.transport.path_snapshot()?
+        })
     }
 
     /// Returns the outbound RTP state (SSRC, packet index, timestamp) of each stream sent to the
@@ -374,7 +389,11 @@ fn transport_config(
         certificate: config.certificate.clone(),
         rsa_bits_min: config.rsa_bits_min,
         timeouts: config.timeouts,
-        sends_ice_checks: quirks.needs_ice_checks,
+        ice_checks: if quirks.needs_ice_checks {
+            Some(CheckMode::Full)
+        } else {
+            quirks.standby_candidate.and(Some(CheckMode::Nomination))
+        },
         channels: match role {
             PeerRole::Subscriber if quirks.publisher_is_primary => ChannelPlan::Client,
             PeerRole::Subscriber => ChannelPlan::Server,
@@ -445,20 +464,18 @@ fn restore_transport(
     continued
 }
 
-fn local<'a>(transport: &'a Transport, config: &'a EngineConfig) -> Local<'a> {
+fn local<'a>(
+    transport: &'a Transport,
+    config: &EngineConfig,
+    candidates: &'a [Candidate],
+) -> Local<'a> {
     let credentials = transport.local_credentials();
-    // UDP candidates come first. TURN needs them, so only a fallback to TCP omits them.
-    let first_tcp = config
-        .candidates
-        .iter()
-        .position(|one| matches!(one, Candidate::Tcp(_)));
-    let first = first_tcp.filter(|_| transport.protocol() == CandidateProtocol::Tcp);
     Local {
         ufrag: &credentials.ufrag,
         pwd: &credentials.pwd,
         fingerprint: transport.local_fingerprint(),
         setup: transport.setup(),
-        candidates: &config.candidates[first.unwrap_or(0)..],
+        candidates,
         sctp_port: SCTP_PORT,
         message_bytes_max: config.data.message_bytes_max as u64,
     }

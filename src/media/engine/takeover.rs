@@ -7,6 +7,7 @@
 //! The engine owns all state. Data channels are restored in `peer/sctp/takeover`.
 
 mod checkpoint;
-mod credit;
+
 pub(super) mod proxy;
 mod restore;
+pub(super) mod standby;

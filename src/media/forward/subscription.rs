@@ -308,6 +308,7 @@ impl Subscription {
                 self.is_started = false;
                 self.is_restored = false;
                 self.blanks = 0;
+                self.cold.is_blocked = false;
             }
         }
         self.update_ready();

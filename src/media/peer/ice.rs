@@ -3,10 +3,11 @@
 //! The transport passes in STUN requests and sends the responses. A lite agent is always controlled
 //! and sends no checks. It learns the client's addresses from incoming checks and follows its
 //! nomination. Those checks also serve as consent, so the connection times out when they stop.
-//! For clients that ignore `a=ice-lite`, the agent also sends [`checks`].
+//! For clients that ignore `a=ice-lite`, and on a [`standby`], the agent also sends [`checks`].
 
 mod checks;
 pub(crate) mod message;
+pub(crate) mod standby;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::{Rng, RngCore};
 
+pub use checks::CheckMode;
 use checks::Checks;
 use message::{Request, RequestKind, Role};
 pub use message::{answer_plain_request, is_success_response, request_ufrag};
@@ -133,6 +135,8 @@ pub(super) struct IceAgent {
     state: IceState,
     /// Whether an ICE restart is waiting for a nomination.
     restarting: bool,
+    /// Whether the newest credentials are those of a previous home.
+    is_inherited: bool,
     /// When the current state times out.
     deadline: Option<Instant>,
     transmits: VecDeque<(Path, Bytes)>,
@@ -151,6 +155,7 @@ impl IceAgent {
             remotes: Vec::new(),
             state: IceState::Waiting,
             restarting: false,
+            is_inherited: false,
             deadline: None,
             transmits: VecDeque::new(),
             retired: VecDeque::new(),
@@ -159,31 +164,40 @@ impl IceAgent {
     }
 
     /// Makes the agent send connectivity checks, and nominate if the client is controlled.
-    pub(super) fn enable_checks(&mut self, rng: &mut (impl RngCore + ?Sized)) {
-        self.checks = Some(Box::new(Checks::new(rng)));
+    pub(super) fn enable_checks(&mut self, mode: CheckMode, rng: &mut (impl RngCore + ?Sized)) {
+        self.checks = Some(Box::new(Checks::new(mode, rng)));
     }
 
-    /// Restores another node's ICE agent, as if a connectivity check had just arrived on the
-    /// nominated candidate pair.
-    pub(super) fn restore(now: Instant, timeouts: IceTimeouts, path: &PathSnapshot) -> Self {
+    /// Continues another node's ICE session. A proxied pair is valid at once. Any other pair is the
+    /// standby's own, so the agent nominates it and waits for the client.
+    pub(super) fn restore(&mut self, now: Instant, path: &PathSnapshot) {
         let client = path.path();
-        let local = path.credentials.iter().map(|(ufrag, pwd)| Credentials {
-            ufrag: ufrag.clone(),
-            pwd: pwd.clone(),
-        });
-        Self {
-            timeouts,
-            local: local.collect(),
-            remote_ufrag: path.client_ufrag.clone(),
-            nominated: Some(client),
-            remotes: vec![client],
-            state: IceState::Connected,
-            // More than one ufrag/password pair means that an ICE restart was in progress.
-            restarting: path.credentials.len() > 1,
-            deadline: Some(now + timeouts.disconnected),
-            transmits: VecDeque::new(),
-            retired: VecDeque::new(),
-            checks: None,
+        let local = path.credentials.iter().cloned();
+        self.local = local
+            .map(|(ufrag, pwd)| Credentials { ufrag, pwd })
+            .collect();
+        self.is_inherited = true;
+        if let Some(ufrag) = &path.client_ufrag {
+            self.set_remote(now, ufrag, path.client_pwd.as_deref().unwrap_or_default());
+        }
+        if path.local().is_none() {
+            self.handle_valid_check(now, client, true, 0);
+        } else if let Some(checks) = &mut self.checks {
+            checks.handle_request(now, client, Role::Controlled, false);
+        }
+        // More than one ufrag/password pair means that an ICE restart was in progress.
+        self.restarting = path.credentials.len() > 1;
+    }
+
+    pub(super) const fn is_inherited(&self) -> bool {
+        self.is_inherited
+    }
+
+    /// Gives the client the whole timeout again, because it is about to restart ICE.
+    pub(super) fn restart_timeout(&mut self, now: Instant) {
+        self.extend_consent(now, self.timeouts.disconnected);
+        if self.state == IceState::Waiting && self.deadline.is_some() {
+            self.deadline = Some(now + self.timeouts.connect);
         }
     }
 
@@ -200,7 +214,7 @@ impl IceAgent {
             client: client.remote(),
             kind: client.kind,
             streams: Vec::new(),
-            floating_ip: None,
+            client_pwd: None,
             successor: None,
         })
     }
@@ -225,6 +239,8 @@ impl IceAgent {
             self.retire_oldest();
         }
         self.restarting = true;
+        self.is_inherited = false;
+        self.restart_timeout(now);
         // Clear the client's ufrag, because connectivity checks with its new ufrag may arrive
         // before its SDP.
         self.remote_ufrag = None;
@@ -320,6 +336,19 @@ impl IceAgent {
         {
             return Err(Discard::StunRefused);
         }
+        // A previous home that still proxies the old pair may be the new standby. A success would
+        // make the client prefer that candidate.
+        let is_proxied = from.kind.local().is_none() && !from.kind.is_connection();
+        if is_proxied
+            && generation == 0
+            && !self.is_inherited
+            && self
+                .checks
+                .as_ref()
+                .is_some_and(|checks| checks.mode == CheckMode::Nomination)
+        {
+            return Err(Discard::StunRefused);
+        }
         match request.verify(&self.local[generation].pwd)? {
             RequestKind::Check { role, .. }
                 if role == Role::Controlled && self.checks.is_none() =>
@@ -329,7 +358,12 @@ impl IceAgent {
                 Err(Discard::StunRefused)
             }
             RequestKind::Check { nominates, role } => {
-                if let Some(checks) = self.checks.as_mut().filter(|_| generation == 0) {
+                // A client that becomes controlled after its nomination follows its standby now.
+                let is_open = self.nominated.is_none() || self.restarting || nominates;
+                if let Some(checks) = &mut self.checks
+                    && generation == 0
+                    && (checks.mode == CheckMode::Full || is_open)
+                {
                     checks.handle_request(now, from, role, nominates);
                 }
                 let response = request.success(from.remote(), &self.local[generation].pwd)?;
@@ -444,27 +478,48 @@ pub enum Candidate {
     Udp(SocketAddr),
     /// The node's passive TCP port (RFC 6544).
     Tcp(SocketAddr),
+    /// A UDP socket of this node or of a standby, with a priority above that of [`Self::Udp`].
+    Ranked {
+        /// The socket's address.
+        address: SocketAddr,
+        /// The priority exceeds those of all lower ranks. Rank 0 is that of [`Self::Udp`].
+        rank: u32,
+        /// Changes the foundation, so that the client checks a known address again.
+        salt: u32,
+    },
 }
+
+/// The difference between the priorities of two ranks. It leaves room for 64 candidates.
+const RANK_STEP: u32 = 1 << 14;
+/// The highest rank whose priority is below 2³¹ (RFC 8445 §5.1.2).
+const RANK_MAX: u32 = (1 << 24) / RANK_STEP;
 
 /// Formats the `a=candidate` value of the local host candidate at `index`. Lower indices get a
 /// higher priority (RFC 8445 §5.1.2.1), and UDP ranks above TCP (RFC 6544 §4.2).
 #[must_use]
 pub fn candidate(index: usize, candidate: Candidate) -> String {
     let (address, protocol, preference, mark, role) = match candidate {
-        Candidate::Udp(address) => (address, "udp", 126, "", ""),
+        Candidate::Udp(address) | Candidate::Ranked { address, .. } => {
+            (address, "udp", 126, "", "")
+        }
         Candidate::Tcp(address) => (address, "tcp", 90, "t", " tcptype passive"),
     };
     let local_preference = 65_535_u32.saturating_sub(u32::try_from(index).unwrap_or(u32::MAX));
-    let priority = (preference << 24) | (local_preference << 8) | 255;
-    // The foundation must differ between base addresses and between protocols.
-    let foundation = match address.ip() {
-        IpAddr::V4(ip) => u32::from(ip),
-        IpAddr::V6(ip) => ip.octets().chunks_exact(4).fold(1, |hash: u32, chunk| {
-            chunk.iter().fold(hash, |hash, byte| {
-                hash.wrapping_mul(16_777_619) ^ u32::from(*byte)
-            })
-        }),
+    let (rank, salt) = match candidate {
+        Candidate::Ranked { rank, salt, .. } => (rank.min(RANK_MAX), salt),
+        _ => (0, 0),
     };
+    let priority = ((preference << 24) | (local_preference << 8) | 255) + rank * RANK_STEP;
+    // The foundation must differ between base addresses and between protocols.
+    let foundation = salt
+        ^ match address.ip() {
+            IpAddr::V4(ip) => u32::from(ip),
+            IpAddr::V6(ip) => ip.octets().chunks_exact(4).fold(1, |hash: u32, chunk| {
+                chunk.iter().fold(hash, |hash, byte| {
+                    hash.wrapping_mul(16_777_619) ^ u32::from(*byte)
+                })
+            }),
+        };
     format!(
         "candidate:{foundation}{mark} 1 {protocol} {priority} {} {} typ host{role}",
         address.ip(),

@@ -299,6 +299,8 @@ pub struct Negotiation {
     resubscribe_deadline: Option<Instant>,
     /// SSRCs that a previous home used with this connection's SRTP keys.
     reserved_ssrcs: Vec<u32>,
+    /// Whether the next description gives all subscribed tracks new SSRCs.
+    needs_new_ssrcs: bool,
     quirks: Quirks,
     /// MIME types of the codecs that the client does not support, according to its SDP answers.
     missing_codecs: Vec<&'static str>,
@@ -331,6 +333,7 @@ impl Negotiation {
             awaiting_resume: false,
             resubscribe_deadline: None,
             reserved_ssrcs: Vec::new(),
+            needs_new_ssrcs: false,
             quirks: Quirks::default(),
             missing_codecs: Vec::new(),
             unsupported: VecDeque::new(),
@@ -440,6 +443,20 @@ impl Negotiation {
         if is_sent {
             self.schedule_negotiation(now);
         }
+    }
+
+    /// Schedules a negotiation that gives all subscribed tracks new SSRCs.
+    pub fn renew_ssrcs(&mut self, now: Instant) {
+        self.needs_new_ssrcs = true;
+        self.schedule_negotiation(now);
+    }
+
+    /// Returns the index and the MID of the media section that has the transport.
+    pub fn transport_section(&self) -> Option<(u32, String)> {
+        let (index, section) = (0..)
+            .zip(&self.sections)
+            .find(|(_, section)| !section.rejected)?;
+        Some((index, section.mid.clone()))
     }
 
     /// Returns the next action for the engine. Call until it returns `None`, both at `deadline()`
@@ -587,6 +604,15 @@ impl Negotiation {
     /// that have been free the longest. This order gives the client time to remove a section's
     /// previous track.
     fn assign(&mut self, rng: &mut impl Rng) {
+        if std::mem::take(&mut self.needs_new_ssrcs) {
+            for index in 0..self.sections.len() {
+                let ssrcs = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
+                if let Slot::Bound(assignment) = &mut self.sections[index].slot {
+                    (assignment.ssrc, assignment.rtx_ssrc) = ssrcs;
+                    assignment.is_negotiated = false;
+                }
+            }
+        }
         let pending: Vec<usize> = (0..self.subscriptions.len())
             .filter(|index| {
                 let sub = &self.subscriptions[*index];

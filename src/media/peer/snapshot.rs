@@ -25,11 +25,11 @@ pub struct ConnectionSnapshot {
     /// DTLS, SRTP and SCTP state. This is enough for a takeover with an ICE restart.
     #[n(0)]
     pub transport: TransportSnapshot,
-    /// ICE and outgoing RTP stream state. Takeover checkpoints include it only if the node has a
-    /// floating IP.
+    /// ICE and outgoing RTP stream state. Takeover checkpoints include it only if the client has a
+    /// standby candidate.
     #[cbor(n(1), decode_with = "path::decode_valid")]
     pub path: Option<PathSnapshot>,
-    /// The last SDP offer and answer. Only nodes with a floating IP include them in checkpoints,
+    /// The last SDP offer and answer. Checkpoints include them only together with `path`,
     /// and only after a change.
     #[n(2)]
     pub descriptions: Option<Descriptions>,

@@ -288,6 +288,13 @@ impl SrtpSender {
         sent.is_some_and(|sent| sent.exceeds_limit(sent.window.highest().unwrap_or_default()))
     }
 
+    /// Returns how many more packets `ssrc` may send, or `None` if it has no limit or has sent none.
+    #[must_use]
+    pub fn credit(&self, ssrc: u32) -> Option<u64> {
+        let sent = self.streams.get(ssrc)?;
+        Some(sent.limit?.rtp.saturating_sub(sent.window.highest()?))
+    }
+
     /// Returns the number of RTP packets encrypted so far. Returns 0 unless `enable_limits` was
     /// called.
     #[must_use]

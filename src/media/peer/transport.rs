@@ -21,7 +21,7 @@ use crate::backlog::Share;
 use crate::discard::Discard;
 use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
-use crate::peer::ice::{Credentials, IceAgent, IceChange, IceState, IceTimeouts};
+use crate::peer::ice::{CheckMode, Credentials, IceAgent, IceChange, IceState, IceTimeouts};
 use crate::peer::sctp::{
     AssociationState, ChannelPlan, DataCounts, DataLimits, PreviousAssociation, Sctp, SctpEvent,
     SendError,
@@ -45,8 +45,8 @@ pub struct TransportConfig {
     pub rsa_bits_min: usize,
     /// Timeouts for ICE connectivity checks.
     pub timeouts: IceTimeouts,
-    /// Whether the node sends connectivity checks, for a client that may ignore `a=ice-lite`.
-    pub sends_ice_checks: bool,
+    /// Why the node sends connectivity checks, if it does.
+    pub ice_checks: Option<CheckMode>,
     /// The side that opens the data channels.
     pub channels: ChannelPlan,
     /// Size, rate and delay limits for the data channels.
@@ -128,7 +128,12 @@ impl Progress {
     pub fn is_close_to(self, before: Self) -> bool {
         const PACKETS_MAX: u64 = 1024;
         let received = before.received;
-        Self { received, ..self } == before && self.received.wrapping_sub(received) < PACKETS_MAX
+        Self {
+            received,
+            sent: before.sent,
+            ..self
+        } == before
+            && self.received.wrapping_sub(received) < PACKETS_MAX
     }
 }
 
@@ -181,8 +186,8 @@ impl Transport {
     ) -> Self {
         dtls.rsa_bits_min = config.rsa_bits_min;
         let mut ice = IceAgent::new(config.timeouts, rng);
-        if config.sends_ice_checks {
-            ice.enable_checks(rng);
+        if let Some(mode) = config.ice_checks {
+            ice.enable_checks(mode, rng);
         }
         Self {
             ice,
@@ -245,8 +250,8 @@ impl Transport {
         Ok(this)
     }
 
-    /// Restores a connection from the previous home's snapshot. The transport starts as connected
-    /// and reuses the client's ICE candidate pair. RTP streams keep their SSRCs and skip
+    /// Restores a connection from the previous home's snapshot. The transport continues
+    /// the client's ICE session. RTP streams keep their SSRCs and skip
     /// [`SRTP_INDEX_SKIP`] packet indices. Data channels stay paused until
     /// [`Self::restore_channels`].
     ///
@@ -260,15 +265,17 @@ impl Transport {
         rng: &mut (impl RngCore + ?Sized),
     ) -> Result<Self, Discard> {
         let mut this = Self::import(now, config, snapshot, skip, rng)?;
-        this.ice = IceAgent::restore(now, config.timeouts, path);
-        this.awaits_path = false;
+        this.ice.restore(now, path);
+        this.awaits_path = this.ice.remote().is_none();
         this.awaits_channels = true;
         let sender = this.sender.as_mut().ok_or(Discard::NotConnected)?;
         for stream in &path.streams {
             sender.restore(stream.ssrc, stream.index + SRTP_INDEX_SKIP);
             sender.restore(stream.repair_ssrc, stream.repair_index + SRTP_INDEX_SKIP);
         }
-        this.events.push_back(TransportEvent::Connected);
+        if !this.awaits_path {
+            this.events.push_back(TransportEvent::Connected);
+        }
         Ok(this)
     }
 
@@ -389,6 +396,17 @@ impl Transport {
         }
         self.reset_path_monitor();
         self.take_retired();
+    }
+
+    /// Restarts the ICE timeout, because the client has resumed and will restart ICE.
+    pub fn restart_ice_timeout(&mut self, now: Instant) {
+        self.ice.restart_timeout(now);
+    }
+
+    /// Whether the ICE session is still that of a previous home.
+    #[must_use]
+    pub const fn is_inherited(&self) -> bool {
+        self.ice.is_inherited()
     }
 
     /// Assigns a protocol to the client. An ICE restart then invalidates the old credentials at

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Context, State};
 use crate::agent::JOB_ATTRIBUTE;
 use crate::command::{Join, Outcome, Rejection, Reply};
-use crate::id::{Epoch, JobId, RoomName, UnixMillis};
+use crate::id::{Epoch, JobId, NodeId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
     DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions,
@@ -85,6 +85,7 @@ impl State {
             .tracks
             .retain(|_, track| join.permission.may_publish(track.kind, track.source));
         after.presence.rejoins = rejoins;
+        after.presence.standby = self.standby_for(join);
         after.client.fallback = before.client.fallback;
         self.begin_term(context.at, &join.room, &mut after);
         after.activate_by = Some(context.at.after(limit::ACTIVATION_MS));
@@ -136,6 +137,13 @@ impl State {
         self.check_home(join.home)
     }
 
+    fn standby_for(&self, join: &Join) -> Option<NodeId> {
+        if !join.client.can_be_taken_over() {
+            return None;
+        }
+        self.choose_standby(&join.room, &join.sid, join.home)
+    }
+
     fn job_of(join: &Join) -> Option<JobId> {
         let (id, _attempt) = join.attributes.get(JOB_ATTRIBUTE)?.split_once(':')?;
         join.permission.agent.then(|| id.into())
@@ -155,6 +163,7 @@ impl State {
         let job = Self::job_of(join);
         let ingress = self.ingress_of(join);
         let fallback = self.fallback_for(join, context.at);
+        let standby = self.standby_for(join);
         let mut edit = self.edit(&join.room, context.at);
         if edit.room.participants.contains_key(&join.identity) {
             edit.remove(&join.identity, LeaveReason::DuplicateIdentity);
@@ -162,6 +171,7 @@ impl State {
         let epoch = edit.new_epoch();
         let mut participant = participant(join, at, epoch);
         participant.job = job;
+        participant.presence.standby = standby;
         participant.ingress = ingress;
         participant.client.fallback = fallback;
         let participant = edit.add(participant);

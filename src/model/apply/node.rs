@@ -1,7 +1,7 @@
 //! Applies changes to the node table, and moves participants between nodes.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+
 use std::sync::Arc;
 
 use super::region::id_in_use;
@@ -35,11 +35,10 @@ impl State {
         }
         limit::check_name("bytes of a zone", node.zone.as_deref().unwrap_or("none"))?;
         limit::check("shards", node.relay_addresses.len(), limit::SHARDS_MAX)?;
-        limit::check(
-            "floating IPs",
-            node.floating_ips.len(),
-            limit::FLOATING_IPS_MAX,
-        )?;
+        limit::check("shards", node.standby_addresses.len(), limit::SHARDS_MAX)?;
+        for shard in &node.standby_addresses {
+            limit::check("addresses", shard.0.len(), limit::STANDBY_ADDRESSES_MAX)?;
+        }
         self.check_formats(node)?;
         if let Some(other) = self.regions.nodes.get(&node.id) {
             return Err(id_in_use(node.id, &other.region));
@@ -176,7 +175,6 @@ impl State {
         context: &mut Context<'_>,
         (id, boot, returns): (NodeId, BootId, Option<u32>),
         cause: LossCause,
-        successor: Option<NodeId>,
     ) -> Result<Reply, Rejection> {
         let mut node = Node::clone(self.node_at_boot(id, boot)?);
         if returns.is_some_and(|returns| returns != node.returns) {
@@ -189,31 +187,17 @@ impl State {
                 self.set_http_deadlines(context, id, |_| Some(by));
             }
         }
-        let successor = successor
-            .and_then(|successor| self.nodes.get(&successor))
-            .filter(|other| {
-                other.state == NodeState::Serving && other.region == node.region && other.id != id
-            });
-        let Some(mut successor) = successor.map(|other| Node::clone(other)) else {
-            self.set_node(context, node);
-            self.move_all_at(context, id, Self::standby);
-            return Ok(done(Version(0)));
-        };
-        node.floating_ips
-            .retain(|ip| !successor.floating_ips.contains(ip));
-        successor.floating_ips.append(&mut node.floating_ips);
-        successor.floating_ips.truncate(limit::FLOATING_IPS_MAX);
-        let new_home = successor.id;
         self.set_node(context, node);
-        self.set_node(context, successor);
-        self.move_all_at(context, id, |_, _| Some(new_home));
+        self.move_all_at(context, id, Self::standby);
         Ok(done(Version(0)))
     }
 
-    /// Whether a participant stays on its lost home. No other node can serve a client without signalling.
+    /// Whether a participant stays on its lost home. A client without signalling can move only to
+    /// the standby that it knows.
     #[must_use]
     pub fn awaits_home(&self, participant: &Participant) -> bool {
         !participant.has_signalling()
+            && self.assigned_standby(participant).is_none()
             && self
                 .nodes
                 .get(&participant.home)
@@ -238,19 +222,6 @@ impl State {
                 edit.finish(context);
             }
         }
-    }
-
-    pub(super) fn release_addresses(
-        &mut self,
-        context: &mut Context<'_>,
-        id: NodeId,
-        boot: BootId,
-        addresses: &[IpAddr],
-    ) -> Result<Reply, Rejection> {
-        let mut node = Node::clone(self.node_at_boot(id, boot)?);
-        node.floating_ips.retain(|ip| !addresses.contains(ip));
-        self.set_node(context, node);
-        Ok(done(Version(0)))
     }
 
     /// Moves participants to new homes, skipping stale moves. If no move is valid, returns the
@@ -278,15 +249,16 @@ impl State {
         let single_room = valid.len() == 1;
         let mut version = Version(0);
         for (room, moves) in valid {
-            let moves = moves
-                .into_values()
-                .map(|rehome| (rehome, self.arrival(context, rehome)));
+            let moves = moves.into_values().map(|rehome| {
+                let standby = self.choose_standby(room, &rehome.sid, rehome.home);
+                (rehome, standby, self.arrival(context, rehome))
+            });
             let moves: Vec<_> = moves.collect();
             let mut edit = self.edit(room, context.at);
-            for (rehome, arrival) in moves {
+            for (rehome, standby, arrival) in moves {
                 match arrival {
                     Some((before, after)) => edit.replace(&before, after),
-                    None => edit.set_home(&rehome.identity, rehome.home, false),
+                    None => edit.set_home(&rehome.identity, (rehome.home, standby), false),
                 }
             }
             edit.recompute_routes();
@@ -307,6 +279,7 @@ impl State {
         let mut after = Participant::clone(before);
         after.home = rehome.home;
         after.presence.shard = None;
+        after.presence.standby = self.choose_standby(&rehome.room, &rehome.sid, rehome.home);
         after.presence.moves = after.presence.moves.saturating_add(1);
         self.begin_term(context.at, &rehome.room, &mut after);
         Some((Arc::clone(before), after))
@@ -329,7 +302,7 @@ impl State {
         to: impl Fn(&Self, &Participant) -> Option<NodeId>,
     ) {
         self.remove_audience_nodes(context, &[home].into());
-        let moves: Vec<(RoomName, Vec<(Identity, NodeId)>)> = self
+        let moves: Vec<(RoomName, Vec<_>)> = self
             .rooms
             .values()
             .filter(|room| room.homes.contains_key(&home))
@@ -338,7 +311,13 @@ impl State {
                     .participants
                     .at(home)
                     .filter(|one| !self.awaits_home(one));
-                let moves = served.filter_map(|p| Some((p.identity.clone(), to(self, p)?)));
+                let moves = served.filter_map(|one| {
+                    let to = to(self, one)?;
+                    Some((
+                        one.identity.clone(),
+                        (to, self.choose_standby(&room.name, &one.sid, to)),
+                    ))
+                });
                 (room.name.clone(), moves.collect())
             })
             .collect();
@@ -374,7 +353,12 @@ impl State {
 impl super::edit::Edit<'_> {
     /// Gives a participant a new epoch at `home`, which may be its current home. The caller
     /// recomputes the routes.
-    fn set_home(&mut self, identity: &Identity, home: NodeId, awaits_client: bool) {
+    fn set_home(
+        &mut self,
+        identity: &Identity,
+        (home, standby): (NodeId, Option<NodeId>),
+        awaits_client: bool,
+    ) {
         let epoch = self.new_epoch();
         let before = self.room.participants.get(identity).cloned();
         let before = before.expect("the caller looked it up");
@@ -389,6 +373,12 @@ impl super::edit::Edit<'_> {
             // a rejoin or region change.
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
             participant.presence.awaits_client = awaits_client;
+            // A client without signalling cannot learn of another standby.
+            participant.presence.standby = if participant.has_signalling() {
+                standby
+            } else {
+                None
+            };
             participant.presence.moves = participant.presence.moves.saturating_add(1);
         });
         self.push(RoomEvent::ParticipantMoved {

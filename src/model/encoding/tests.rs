@@ -148,30 +148,17 @@ fn update_track(track: Track) -> Command {
 }
 
 fn node_commands() -> Vec<Command> {
-    let floating_ips = vec![
-        [10, 79, 0, 202].into(),
-        "2001:db8::7".parse().expect("an address"),
-    ];
     let (id, boot, cause) = (NodeId(2), node(2, 21).boot, LossCause::Crashed);
     vec![
         Command::node_lost(NodeId(1), node(1, 10).boot, LossCause::Unreachable),
         Command::PutNode(node(4, 40)),
-        Command::PutNode(Node {
-            floating_ips,
-            ..node(2, 21)
-        }),
+        Command::PutNode(node(2, 21)),
         Command::NodeReturns { node: id, boot },
         Command::NodeLost {
             node: id,
             boot,
             returns: Some(1),
             cause,
-            successor: Some(NodeId(4)),
-        },
-        Command::ReleaseAddresses {
-            node: NodeId(4),
-            boot: node(4, 40).boot,
-            addresses: vec![[10, 79, 0, 202].into()],
         },
     ]
 }

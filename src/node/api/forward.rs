@@ -14,6 +14,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use flotilla_model::State;
 use flotilla_model::id::NodeId;
 use flotilla_raft::Lane;
 use flotilla_signal::session::RESUME_SETTLE;
@@ -56,7 +57,7 @@ pub struct Forwarding {
 /// The WebSockets that this node forwards, oldest first. Dropping a sender closes its connection.
 #[derive(Default)]
 struct OpenConnections {
-    by_number: BTreeMap<u64, (Instant, oneshot::Sender<()>)>,
+    by_number: BTreeMap<u64, (Instant, NodeId, oneshot::Sender<()>)>,
     next_number: u64,
 }
 
@@ -92,10 +93,23 @@ impl Forwarding {
         let connections = &mut self.open().by_number;
         // An SDK that loses its connection right after a resume joins again.
         let oldest = connections.values().take(count);
-        let due = oldest.take_while(|(since, _)| since.elapsed() > RESUME_SETTLE);
+        let due = oldest.take_while(|(since, ..)| since.elapsed() > RESUME_SETTLE);
         let due = due.count();
         (0..due).for_each(|_| drop(connections.pop_first()));
         due
+    }
+
+    /// Closes the WebSockets that lead to lost nodes, so that their clients resume at once. A silent
+    /// node would keep them open until the link's keepalive fails.
+    pub fn close_lost(&self, state: &State) {
+        let is_alive = |node| {
+            state
+                .node(node)
+                .is_some_and(|node| !node.state.may_return())
+        };
+        self.open()
+            .by_number
+            .retain(|_, (_, node, _)| is_alive(*node));
     }
 
     /// Sends a copy of `request`, with `body`, to `node`. If that node accepts a WebSocket, this
@@ -129,13 +143,13 @@ impl Forwarding {
             let client = request.extensions.remove().context("no upgrade")?;
             tokio::spawn(
                 self.clone()
-                    .relay(client, hyper::upgrade::on(&mut response)),
+                    .relay(node, client, hyper::upgrade::on(&mut response)),
             );
         }
         Ok(response.map(Body::new))
     }
 
-    async fn relay(self, client: OnUpgrade, server: OnUpgrade) {
+    async fn relay(self, node: NodeId, client: OnUpgrade, server: OnUpgrade) {
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else {
             return;
         };
@@ -144,7 +158,7 @@ impl Forwarding {
             let mut open = self.open();
             open.next_number += 1;
             let number = open.next_number;
-            open.by_number.insert(number, (Instant::now(), close));
+            open.by_number.insert(number, (Instant::now(), node, close));
             number
         };
         let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));

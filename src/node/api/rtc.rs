@@ -237,7 +237,8 @@ async fn open(
 fn socket_config(shared: &Shared) -> SocketConfig {
     SocketConfig {
         message_bytes_max: shared.sessions.config.limits.signal_message_bytes_max,
-        silence_max: Duration::from_secs(u64::from(shared.config.ping_timeout_s) * 2),
+        // A short ping timeout must not disconnect clients that send no pings, or send them late.
+        silence_max: Duration::from_secs((u64::from(shared.config.ping_timeout_s) * 2).max(30)),
         unread_bytes_max: match shared.config.limit.max_unread_size {
             0 => usize::MAX,
             bytes => bytes,

@@ -159,7 +159,6 @@ impl DetectorTask {
                 boot: epoch.boot,
                 returns: Some(epoch.returns),
                 cause,
-                successor: group.state().floating_ip_successor(suspect),
             };
             let begun = Instant::now();
             match group.propose_in_term(term, new_request(), lost).await {

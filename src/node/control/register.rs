@@ -50,10 +50,11 @@ pub(super) async fn attempt(group: &Group, record: &Node) -> Result<(), ProposeE
     match put(record.clone()).await {
         Err(ProposeError::UpgradePending { .. }) => {
             warn!(
-                "other nodes have an older version; restart this node after their upgrade, so that cluster.may_vote and cluster.seeds affect its vote"
+                "other nodes have an older version; restart this node after their upgrade, so that rtc.standby_candidate, cluster.may_vote and cluster.seeds take effect"
             );
             put(Node {
                 voting: None,
+                standby_addresses: Vec::new(),
                 ..record.clone()
             })
             .await

@@ -21,8 +21,7 @@ pub(super) struct Addresses {
     pub(super) region_url: String,
     pub(super) relay_ip: IpAddr,
     pub(super) candidates: Vec<IpAddr>,
-    /// The ICE candidate addresses that are not floating IPs.
-    pub(super) fixed: Vec<IpAddr>,
+
     pub(super) ice_tcp_port: Option<u16>,
     /// A media address that clients can use as a STUN server.
     pub(super) stun: Option<SocketAddr>,
@@ -59,14 +58,9 @@ impl Addresses {
         {
             candidates.push(loopback);
         }
-        let is_own = |address: &&IpAddr| {
-            let floating = config.floating.as_ref();
-            floating.is_none_or(|floating| floating.address != **address)
-        };
         // Other nodes use this address by default, because they may not reach a discovered one.
         let internal = *candidates
-            .iter()
-            .find(is_own)
+            .first()
             .context("this host has no usable address: set rtc.node_ip")?;
         if let Some((external, settings)) = external.zip(config.addresses.external_ip.as_ref()) {
             let is_replaced =
@@ -74,7 +68,7 @@ impl Addresses {
             candidates.retain(|ip| *ip != external && !is_replaced(ip));
             candidates.insert(0, external);
         }
-        let fixed: Vec<_> = candidates.iter().filter(is_own).copied().collect();
+
         let best = external.unwrap_or(internal);
         let cluster_bind = ports.cluster.local_addr()?;
         let cluster_ip = if cluster_bind.ip().is_unspecified() {
@@ -88,12 +82,6 @@ impl Addresses {
         } else {
             http_bind.ip()
         };
-        if let Some(floating) = &config.floating {
-            candidates.retain(|candidate| *candidate != floating.address);
-            // List the floating IP first, so that clients prefer it: it survives a failover.
-            // Traffic between nodes must not use it.
-            candidates.insert(0, floating.address);
-        }
         let client_url = config
             .client_url
             .clone()
@@ -104,7 +92,9 @@ impl Addresses {
             cluster.unwrap_or_else(|| SocketAddr::new(cluster_ip, cluster_bind.port()).to_string());
         let relay_ip = match config.relay_ip {
             Some(given) => given,
-            None => relay_ip(config, &cluster, &fixed).await.unwrap_or(internal),
+            None => relay_ip(config, &cluster, &candidates)
+                .await
+                .unwrap_or(internal),
         };
         Ok(Self {
             cluster,
@@ -116,7 +106,6 @@ impl Addresses {
             client_url,
             relay_ip,
             candidates,
-            fixed,
             ice_tcp_port: ports.clients.ice,
             stun: ports
                 .media

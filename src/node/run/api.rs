@@ -110,7 +110,10 @@ impl Api<'_> {
     }
 
     fn start_turn(&self, config: &TurnConfig, tasks: &mut Tasks) -> Arc<TurnServer> {
-        let (sessions, own) = (&self.region.sessions, self.start.addresses.fixed.clone());
+        let (sessions, own) = (
+            &self.region.sessions,
+            self.start.addresses.candidates.clone(),
+        );
         if !own.iter().any(|ip| config.permits(*ip)) {
             warn!(addresses = ?own, "TURN may reach no address of this node; see turn.allow_restricted_peer_cidrs");
         }

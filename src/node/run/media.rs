@@ -19,9 +19,6 @@ use crate::shard::{ShardCommand, ShardEvent, Shards};
 /// The value is well below the clients' 400 ms retransmission timeout. The limit does not apply
 /// while this node may be partitioned.
 const ACK_HOLD_MAX: Duration = Duration::from_millis(100);
-/// Interval between takeover checkpoints on a node with a floating IP. It bounds how stale a
-/// restored connection's send state is.
-const FLOATING_IP_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The running shards.
 pub(super) struct Media {
@@ -66,7 +63,7 @@ impl Media {
         if let Some(port) = addresses.ice_tcp_port {
             engine.candidates.extend(
                 addresses
-                    .fixed
+                    .candidates
                     .iter()
                     .map(|ip| Candidate::Tcp(SocketAddr::new(*ip, port))),
             );
@@ -91,10 +88,6 @@ impl Media {
         }
         engine.data.hold_max = ACK_HOLD_MAX;
         engine.data.reachability = Some(lease.reachability().clone());
-        if config.floating.is_some() {
-            engine.has_floating_ip = true;
-            engine.checkpoint_interval = FLOATING_IP_CHECKPOINT_INTERVAL;
-        }
         let (shards, events) = Shards::start(
             sockets,
             &engine,
@@ -105,7 +98,7 @@ impl Media {
         for (shard, socket) in secondary {
             shards.handles()[shard].offer(ShardCommand::Open(Box::new(socket)));
         }
-        member.paths.start(&addresses.fixed, shards.handles());
+        member.paths.start(&addresses.candidates, shards.handles());
         let shards = Arc::new(shards);
         Ok(Self { shards, events })
     }

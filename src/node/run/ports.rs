@@ -62,7 +62,7 @@ impl Ports {
                     }
                 }
             };
-            if config.floating.is_some() || !further.is_empty() {
+            if !further.is_empty() {
                 socket.allow_secondary()?;
             }
             for (ip, local) in further.iter().zip(FIXED) {

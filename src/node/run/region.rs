@@ -12,8 +12,9 @@ use flotilla_config::Config;
 use flotilla_control::load::LoadLimiter;
 use flotilla_media::path::PathKind;
 use flotilla_media::stats::TrackSource;
-use flotilla_model::cluster::{Node as NodeRecord, NodeState};
+use flotilla_model::cluster::{Node as NodeRecord, NodeState, ShardAddresses};
 use flotilla_model::id::NodeId;
+use flotilla_model::limit::STANDBY_ADDRESSES_MAX;
 use flotilla_model::region::Report;
 use flotilla_model::room::RoomOptions;
 use flotilla_raft::Group;
@@ -27,14 +28,12 @@ use crate::budget::{WriteRate, WriteRates};
 use crate::control::fence::{Fence, FenceConfig};
 use crate::control::health::{self, JoinOutcomes};
 use crate::control::regions::RegionLeader;
-use crate::control::{
-    Follower, detector, detours, drain, floating_ip, orphans, rebalance, register,
-};
+use crate::control::{Follower, detector, detours, drain, orphans, rebalance, register};
 use crate::mesh::{FORMATS, Mesh, REMOTE_FAILURE_TIMEOUT};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 use crate::session::Sessions;
-use crate::shard::Shards;
+use crate::shard::{ShardHandle, Shards};
 use crate::telemetry::Metrics;
 
 /// Interval for copying the Raft group's status into the metrics, and for sampling the load.
@@ -74,7 +73,9 @@ impl Region {
         member
             .hub
             .with_rooms(|rooms, _| rooms.limit_broadcasts(per_second));
+        member.takeover.start(&shards);
         let outcomes = JoinOutcomes::default();
+        let forwarding = member.forwarding.clone();
         let follower = Follower {
             node: start.id,
             boot: start.boot,
@@ -83,6 +84,8 @@ impl Region {
             mesh: member.mesh.clone(),
             shards: shards.clone(),
             shard_events: media.events,
+            sessions: sessions.clone(),
+            close_forwarded: Box::new(move |state| forwarding.close_lost(state)),
             takeover: member.takeover.clone(),
             outcomes: outcomes.clone(),
             metrics: metrics.clone(),
@@ -195,7 +198,8 @@ impl Region {
             self.sessions.group.clone(),
             start.config.services.webhooks.clone(),
         );
-        let poster = webhooks::Poster::new(self.sessions.clone(), &config, &start.addresses.fixed);
+        let poster =
+            webhooks::Poster::new(self.sessions.clone(), &config, &start.addresses.candidates);
         if !webhooks::configure(id, &group, &config.all).await {
             tracing::warn!("cannot configure webhooks; retrying");
         }
@@ -264,20 +268,6 @@ impl Region {
     fn watch_participants(&self, start: &Start, member: &Member, tasks: &mut Tasks) {
         let (id, config, sessions) = (start.id, &start.config, &self.sessions);
         let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
-        if let Some(floating) = &config.floating {
-            let context = floating_ip::FloatingIpContext {
-                plan: flotilla_control::floating_ip::Plan {
-                    node: id,
-                    boot: start.boot,
-                    own: floating.address,
-                },
-                method: floating.method.clone(),
-                group: group(),
-                sessions: sessions.clone(),
-                lease: sessions.shards.lease().clone(),
-            };
-            tasks.spawn(infallible(floating_ip::watch(context)));
-        }
         let (moves, move_queue) = mpsc::channel(drain::MOVE_QUEUE_MAX);
         let mut plan =
             flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
@@ -294,7 +284,14 @@ impl Region {
         plan.colocate_up_to = config.services.colocate_up_to;
         tasks.spawn(infallible(rebalance::watch(plan, group(), hub())));
         let timeout = sessions.config.resume_timeout;
-        let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
+        let orphans = orphans::watch(
+            id,
+            group(),
+            hub(),
+            sessions.takeover.clone(),
+            timeout,
+            start.metrics.clone(),
+        );
         tasks.spawn(infallible(orphans));
         tasks.spawn(infallible(sessions.audience.clone().leave_vacant_rooms()));
     }
@@ -311,6 +308,13 @@ fn record(start: &Start, member: &Member, shards: &Shards) -> NodeRecord {
             .map(|first| first.saturating_add(shard.index as u16));
         advertised.unwrap_or(shard.address.port())
     });
+    let addresses_of = |shard: &ShardHandle| {
+        let ips = addresses.candidates.iter().take(STANDBY_ADDRESSES_MAX);
+        ShardAddresses(
+            ips.map(|ip| SocketAddr::new(*ip, shard.address.port()))
+                .collect(),
+        )
+    };
     NodeRecord {
         id: start.id,
         region: config.region.as_str().into(),
@@ -328,11 +332,11 @@ fn record(start: &Start, member: &Member, shards: &Shards) -> NodeRecord {
         returns: 0,
         zone: config.zone.clone(),
         voting: member.voting,
-        floating_ips: config
-            .floating
-            .iter()
-            .map(|floating| floating.address)
-            .collect(),
+        standby_addresses: if config.has_standby_candidate && !config.connectivity.force_tcp {
+            shards.handles().iter().map(addresses_of).collect()
+        } else {
+            Vec::new()
+        },
     }
 }
 
@@ -439,7 +443,7 @@ fn session_config(start: &Start) -> SessionConfig {
     let defaults = SessionConfig::new(NodeId(config.node_id), start.keys.clone());
     SessionConfig {
         region: config.region.clone(),
-        ice_servers: config.connectivity.ice_servers(&start.addresses.fixed),
+        ice_servers: config.connectivity.ice_servers(&start.addresses.candidates),
         own_stun_url: start
             .addresses
             .stun

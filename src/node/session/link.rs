@@ -38,6 +38,7 @@ pub(super) enum Link {
 }
 
 /// The HTTP requests that wait for a response.
+#[derive(Default)]
 pub(super) struct Requests {
     waiting: BTreeMap<u32, HttpResponder>,
     last_id: u32,

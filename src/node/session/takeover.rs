@@ -11,17 +11,18 @@ use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
-use flotilla_model::placement::shard_of;
-use flotilla_signal::connect::Connect;
+
+use flotilla_signal::connect::{Connect, JoinParameters};
 use flotilla_signal::media::{self, Channel, Target};
 use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
+use flotilla_signal::token::Claims;
 use tracing::info;
 
 use super::{Link, PendingClaim, Sessions, Task};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::receipt::Pending;
-use crate::takeover::checkpoint::CheckpointSender;
+
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
@@ -119,6 +120,11 @@ impl Sessions {
             .shard
             .filter(|_| former == self.config.node && !participant.presence.awaits_client);
         let now = Instant::now();
+        let link = if participant.has_signalling() {
+            Link::upgrading(now)
+        } else {
+            Link::Http(Default::default())
+        };
         let session = Session::adopt(now, self.adopting(connect, participant));
         let (room, sid) = (session.room(), session.sid());
         if !self
@@ -128,13 +134,28 @@ impl Sessions {
             return None;
         }
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
-        let restored = self.takeover.adopt_restored(sid);
-        let mut task = self.task(session, single, inbox.clone(), Link::upgrading(now));
+        let mut task = self.task(session, single, inbox.clone(), link);
         task.shard = self.shards.assign(task.session.room(), shard);
-        task.key = restored.unwrap_or(task.key);
+
         task.former = (former, former_epoch);
         task.spawn(receiver);
         Some(inbox)
+    }
+
+    /// Starts the session of a restored participant if it is an encoder, which cannot resume.
+    pub fn continue_encoder(self: &Arc<Self>, room: &RoomName, participant: &Arc<Participant>) {
+        if !participant.has_signalling() {
+            // The claims grant nothing. The participant's record has its permissions.
+            let mut claims = Claims::default();
+            claims.video.get_or_insert_default().room = room.to_string();
+            self.adopt(
+                Connect {
+                    claims,
+                    parameters: JoinParameters::default(),
+                },
+                participant.clone(),
+            );
+        }
     }
 
     /// Continues the session of a viewer that has no session on this node. Returns its inbox, or
@@ -206,6 +227,8 @@ impl Task {
     /// Starts the takeover claim, which collects the session's state from the other nodes.
     pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> PendingClaim {
         self.adopted = Some(epoch);
+        let restored = self.node.takeover.adopt_restored(self.session.sid()).await;
+        self.key = restored.unwrap_or(self.key);
         self.attach().await;
         let (previous_home, previous_epoch) = self.former;
         let claim = Claim {
@@ -213,6 +236,7 @@ impl Task {
             previous_home,
             previous_epoch,
             replaced,
+            is_restored: restored.is_some(),
         };
         Box::pin(self.node.takeover.clone().claim_session(claim))
     }
@@ -228,24 +252,40 @@ impl Task {
         }
     }
 
-    pub(super) fn has_synced_standbys(&self) -> bool {
-        let epoch = self.session.epoch();
-        epoch.is_some_and(|epoch| self.checkpoints.is_synced(&self.session_ref(epoch)))
+    /// Tells the engine which standby candidate the client gets.
+    pub(super) async fn update_standby(&mut self) {
+        if let Some(participant) = self.session.movable()
+            && self.session.takes_standby_candidate()
+        {
+            let session = self.session_ref(participant.epoch);
+            self.checkpoints.update_standby(&session, participant).await;
+        }
     }
 
-    pub(super) fn checkpoint_connection(
+    pub(super) async fn checkpoint_connection(
         &mut self,
         target: Target,
-        snapshot: ConnectionSnapshot,
+        snapshot: Box<ConnectionSnapshot>,
         credit: SendCredit,
+        is_routine: bool,
     ) {
-        if self.session.is_viewer() || !self.can_be_taken_over() {
-            CheckpointSender::grant_to_viewer(&self.shard.handle, self.key.peer(target), credit);
-        } else if let Some(epoch) = self.session.epoch() {
-            let session = self.session_ref(epoch);
+        let Some(epoch) = self.session.movable().and(self.session.epoch()) else {
+            return;
+        };
+        let session = self.session_ref(epoch);
+        if !is_routine {
             self.checkpoints
-                .send_connection(&session, target, snapshot, credit);
+                .send_connection(&session, target, *snapshot, credit);
+        } else if !self.checkpoints.is_synced(&session) {
+            // A routine checkpoint lacks the path.
+            self.shard
+                .handle
+                .command(Command::Export {
+                    peer: self.key.peer(target),
+                })
+                .await;
         }
+        self.update_standby().await;
     }
 
     /// Sends the first checkpoints of a viewer that has been promoted.
@@ -266,6 +306,26 @@ impl Task {
     /// If the participant has a new home, closes the local peer connections and forwards the
     /// client's packets to that home.
     pub(super) async fn start_proxy(&mut self, receiver: &mut InboxReceiver) {
+        if self.link.is_http() {
+            // An encoder that has followed its standby must get no `close_notify` from this node.
+            if self.session.takes_standby_candidate()
+                && self
+                    .node
+                    .takeover
+                    .new_home(&self.session_ref(Epoch::default()))
+                    .is_some()
+            {
+                let peer = self.key.peer(Target::Publisher);
+                self.shard
+                    .handle
+                    .command(Command::SetSuspended {
+                        peer,
+                        suspended: true,
+                    })
+                    .await;
+            }
+            return;
+        }
         let Some(epoch) = self.session.last_epoch().filter(|_| self.attached) else {
             return;
         };
@@ -273,12 +333,7 @@ impl Task {
         if let Some(new_home) = takeover.new_home(&session) {
             let snapshots = proxy::start(&session, new_home).await;
             self.flush_reliable(receiver);
-            // Relay links connect shards of the same index.
-            let state = self.node.group.state();
-            let shards = state.node(new_home).map(|node| node.relay_addresses.len());
-            if shards.is_none_or(|shards| shard_of(&session.room, shards) == session.shard.index) {
-                takeover.offer_proxy(&session, new_home, &snapshots);
-            }
+            takeover.offer_proxy(&session, new_home, &snapshots);
         }
     }
 

@@ -116,15 +116,7 @@ impl PathService {
                 .map(|(id, (_, reply))| (*id, reply))
                 .chain([(self.node, own)])
             {
-                let floating = state
-                    .node(id)
-                    .into_iter()
-                    .flat_map(|node| node.floating_ips.iter().copied());
-                let ips = reply
-                    .ips
-                    .iter()
-                    .filter_map(|ip| ip.parse().ok())
-                    .chain(floating);
+                let ips = reply.ips.iter().filter_map(|ip| ip.parse().ok());
                 for ip in ips.filter(|ip| config.permits(*ip)) {
                     let ports = reply.ports.iter().zip(0..shards.len());
                     all.extend(ports.map(|(port, shard)| ((ip, *port as u16), (id, shard))));

@@ -4,19 +4,20 @@
 //! A checkpoint has only the snapshots that changed. A new or restarted standby receives all of
 //! them.
 //!
-//! On a floating IP, a checkpoint also reserves further SRTP indexes, called send credit. The
-//! connection may use them only after the node that would inherit the IP acknowledges the
-//! checkpoint.
+//! With a standby candidate, a checkpoint also reserves further SRTP indexes, called send credit.
+//! The connection may use them only after the standby acknowledges the checkpoint.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use flotilla_control::takeover::credit::CreditTracker;
-use flotilla_media::command::{Command, PeerId};
+use flotilla_media::command::{Command, Standby};
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
+use flotilla_model::participant::Participant;
+use flotilla_model::placement::shard_of;
 use flotilla_signal::media::Target;
 use flotilla_signal::session::SessionSnapshot;
 use tracing::debug;
@@ -24,7 +25,7 @@ use tracing::debug;
 use super::{SessionRef, TARGETS, Takeover};
 use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, proto};
-use crate::shard::{ShardCommand, ShardHandle};
+use crate::shard::ShardCommand;
 
 /// Sends one session's takeover checkpoints to its standbys.
 pub(crate) struct CheckpointSender {
@@ -32,6 +33,8 @@ pub(crate) struct CheckpointSender {
     /// The standbys that were already sent a full checkpoint. They now get only incremental
     /// checkpoints.
     synced: Vec<(NodeId, Option<BootId>)>,
+    /// The standby that the engine knows, if it was told.
+    standby: Option<Option<Box<Standby>>>,
 }
 
 /// Identifies a standby's process. A standby that restarts has lost its checkpoints.
@@ -39,12 +42,55 @@ fn process(state: &State, standby: NodeId) -> (NodeId, Option<BootId>) {
     (standby, state.node(standby).map(|node| node.boot))
 }
 
+/// Returns the participant's standby, if both nodes offer standby candidates.
+fn standby_of(state: &State, room: &RoomName, participant: &Participant) -> Option<Box<Standby>> {
+    state
+        .nodes
+        .get(&participant.home)?
+        .standby_addresses
+        .first()?;
+    let node = state.nodes.get(&state.standby(participant)?)?;
+    let shard = node
+        .standby_addresses
+        .get(shard_of(room, node.standby_addresses.len()))?;
+    Some(Box::new(Standby {
+        id: (node.id, node.liveness_epoch()),
+        addresses: shard.0.clone(),
+    }))
+}
+
 impl CheckpointSender {
     pub(crate) const fn new(takeover: Arc<Takeover>) -> Self {
         Self {
             takeover,
             synced: Vec::new(),
+            standby: None,
         }
+    }
+
+    /// Tells the engine the standby of a client that takes its candidate, if that has changed.
+    pub(crate) async fn update_standby(&mut self, session: &SessionRef, participant: &Participant) {
+        let standby = standby_of(&self.takeover.group.state(), &session.room, participant);
+        let moves = participant.presence.moves;
+        let is_known = self
+            .standby
+            .as_ref()
+            .map_or(standby.is_none() && moves == 0, |known| *known == standby);
+        if is_known {
+            return;
+        }
+        for peer in session.key.peers() {
+            let standby = standby.clone();
+            session
+                .shard
+                .command(Command::SetStandby {
+                    peer,
+                    moves,
+                    standby,
+                })
+                .await;
+        }
+        self.standby = Some(standby);
     }
 
     /// Whether each of the participant's present standbys was sent its last checkpoint.
@@ -64,14 +110,6 @@ impl CheckpointSender {
         credit: SendCredit,
     ) {
         let state = self.takeover.group.state();
-        // Keep the client's network path in the snapshot only if the path uses a floating IP. A new
-        // home cannot send from this node's fixed addresses.
-        snapshot.path = snapshot.path.and_then(|mut path| {
-            path.floating_ip = Some(self.takeover.floating_ips.address(path.local()?)?);
-            let successor = state.node(state.successor(session.participant(&state)?)?)?;
-            path.successor = Some((successor.id, successor.liveness_epoch()));
-            Some(path)
-        });
         let successor = snapshot.path.as_ref().and_then(|path| path.successor);
         let (cipher, sid, wall) = (&self.takeover.cipher, &session.sid, wall_clock_ms());
         // SDP descriptions are large and rarely change. Encrypt them separately, so that later
@@ -89,7 +127,7 @@ impl CheckpointSender {
         }
         let mut checkpoint = self.store(session, parts);
         let mut successors = Vec::new();
-        if !credit.is_empty() {
+        if self.standby.is_some() {
             self.takeover.store.with_credits(sid, target, |credits| {
                 let tracker = credits
                     .take()
@@ -121,14 +159,6 @@ impl CheckpointSender {
         self.send(&state, session, &checkpoint, &successors);
     }
 
-    /// Lets a viewer's connection use the SRTP indexes in `credit` at once. No other node ever gets
-    /// its keys.
-    pub(crate) fn grant_to_viewer(shard: &ShardHandle, peer: PeerId, credit: SendCredit) {
-        if !credit.is_empty() {
-            shard.offer(ShardCommand::Engine(Command::GrantCredit { peer, credit }));
-        }
-    }
-
     pub(crate) fn send_session(&mut self, session: &SessionRef, snapshot: &SessionSnapshot) {
         let cipher = &self.takeover.cipher;
         let parts = proto::Checkpoint {
@@ -152,7 +182,7 @@ impl CheckpointSender {
     }
 
     /// Sends a takeover checkpoint to the participant's standbys and to `successors`. Successors
-    /// are the nodes that may inherit the floating IP, and must acknowledge the checkpoint.
+    /// are the nodes that may continue the streams, and must acknowledge the checkpoint.
     fn send(
         &mut self,
         state: &State,
@@ -188,13 +218,17 @@ impl CheckpointSender {
 }
 
 /// Grants a connection new ranges of SRTP indices. Each range belongs to a takeover checkpoint. The
-/// node that would inherit the floating IP must acknowledge that checkpoint first.
+/// standby must acknowledge that checkpoint first.
 pub(super) struct Credits {
     session: SessionRef,
     tracker: CreditTracker<SendCredit>,
 }
 
 impl Credits {
+    pub(super) fn successors(&self) -> impl Iterator<Item = NodeId> {
+        self.tracker.successors()
+    }
+
     fn grant(&mut self, target: Target) {
         if let Some(credit) = self.tracker.poll() {
             let peer = self.session.key.peer(target);
@@ -216,9 +250,13 @@ impl Takeover {
         // Store the checkpoint first, and only then check that its sender is still the home. A
         // takeover reads the home first and the store second, so it sees every checkpoint
         // acknowledged here.
-        if self.store.put(Instant::now(), checkpoint)
-            && let Some(ack) = ack.filter(|ack| is_from_current_home(&self.group.state(), ack))
-        {
+        if !self.store.put(Instant::now(), checkpoint.clone()) {
+            return;
+        }
+        if ack.is_some() {
+            self.keep_alive(&checkpoint);
+        }
+        if let Some(ack) = ack.filter(|ack| is_from_current_home(&self.group.state(), ack)) {
             let _ = self.hub.mesh().send(from, Body::CheckpointAck(ack), true);
         }
     }

@@ -4,7 +4,11 @@
 //! The layout is: key rotation period number (8 bytes), random nonce (12), ciphertext, tag. The
 //! associated data binds a snapshot to its type and its participant.
 
+use std::io::Read as _;
+
 use bytes::Bytes;
+use flate2::Compression;
+use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, Descriptions, decode, encode};
 use flotilla_model::id::ParticipantSid;
 use flotilla_signal::session::SessionSnapshot;
@@ -15,10 +19,15 @@ use crate::secret::Secrets;
 /// Rotation period of the snapshot encryption key, in milliseconds.
 const PERIOD_MS: u64 = 3_600_000;
 
+/// Maximum size of a snapshot after decompression, in bytes.
+const INFLATED_BYTES_MAX: u64 = 4 << 20;
+
 /// A part of a takeover checkpoint that [`SnapshotCipher`] can encrypt.
 pub(super) trait Snapshot: Encode<()> + for<'b> Decode<'b, ()> {
     /// Identifies the snapshot type in the AEAD associated data.
     const KIND: u8;
+    /// Whether the encoding is deflated.
+    const IS_COMPRESSED: bool = false;
 }
 
 impl Snapshot for ConnectionSnapshot {
@@ -27,6 +36,7 @@ impl Snapshot for ConnectionSnapshot {
 
 impl Snapshot for Descriptions {
     const KIND: u8 = 1;
+    const IS_COMPRESSED: bool = true;
 }
 
 impl Snapshot for SessionSnapshot {
@@ -53,7 +63,14 @@ impl SnapshotCipher {
     ) -> Bytes {
         let period = wall_ms / PERIOD_MS;
         let associated = associated_data::<T>(sid);
-        let sealed = (self.secrets).seal(&purpose(period), &associated, encode(snapshot));
+        let mut plain = encode(snapshot);
+        if T::IS_COMPRESSED {
+            let encoded = std::mem::take(&mut plain);
+            DeflateEncoder::new(&encoded[..], Compression::fast())
+                .read_to_end(&mut plain)
+                .expect("reading a slice cannot fail");
+        }
+        let sealed = (self.secrets).seal(&purpose(period), &associated, plain);
         [&period.to_be_bytes()[..], &sealed].concat().into()
     }
 
@@ -62,12 +79,17 @@ impl SnapshotCipher {
     pub(super) fn open<T: Snapshot>(&self, sid: &ParticipantSid, sealed: &[u8]) -> Option<T> {
         let (period, rest) = sealed.split_first_chunk()?;
         let purpose = purpose(u64::from_be_bytes(*period));
-        decode(
-            &self
-                .secrets
-                .open(&purpose, &associated_data::<T>(sid), rest)?,
-        )
-        .ok()
+        let mut plain = self
+            .secrets
+            .open(&purpose, &associated_data::<T>(sid), rest)?;
+        if T::IS_COMPRESSED {
+            let compressed = std::mem::take(&mut plain);
+            DeflateDecoder::new(&compressed[..])
+                .take(INFLATED_BYTES_MAX)
+                .read_to_end(&mut plain)
+                .ok()?;
+        }
+        decode(&plain).ok()
     }
 }
 

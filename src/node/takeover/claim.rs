@@ -31,6 +31,8 @@ const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for a takeover claim sent to a node that is declared lost. Such a node may still run and
 /// have the newest checkpoint.
 const LOST_TIMEOUT: Duration = Duration::from_millis(20);
+/// Timeout for a claim that the previous home passes to its standby.
+const STANDBY_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a local session may take to end when another node claims it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -45,6 +47,8 @@ pub(crate) struct Claim {
     /// The participant's epoch just before the move, if the session received the `ParticipantMoved`
     /// event.
     pub(crate) replaced: Option<Epoch>,
+    /// Whether the session has adopted connections that this node restored as the standby.
+    pub(crate) is_restored: bool,
 }
 
 impl Claim {
@@ -81,7 +85,10 @@ impl Takeover {
             let Some((node, mut reply)) = response else {
                 continue;
             };
-            let offer = reply.proxy.take().filter(|_| !is_proxied);
+            let offer = reply
+                .proxy
+                .take()
+                .filter(|_| !is_proxied && !claim.is_restored);
             replies.push(reply);
             if let Some(offer) = offer {
                 is_proxied = self
@@ -115,7 +122,9 @@ impl Takeover {
             last_sequence: last_sequence(&replies),
             acknowledged: acknowledged(&replies),
         };
-        let mode = if is_proxied {
+        let mode = if claim.is_restored {
+            Mode::Standby
+        } else if is_proxied {
             Mode::Proxied
         } else {
             decision.mode
@@ -217,6 +226,27 @@ impl Takeover {
         true
     }
 
+    /// Passes another region's claim to the nodes that could continue the streams of `epoch`. No
+    /// log orders that move and the loss of this node. Returns whether none of them has done or will do so.
+    async fn exclude_standbys(
+        &self,
+        sid: &ParticipantSid,
+        request: &ClaimRequest,
+        epoch: u64,
+    ) -> bool {
+        for standby in self.store.successors(sid) {
+            let reply = self
+                .hub
+                .mesh()
+                .claim(standby, request.clone(), STANDBY_TIMEOUT)
+                .await;
+            if reply.is_none_or(|reply| reply.served || reply.epoch > epoch) {
+                return false;
+            }
+        }
+        true
+    }
+
     fn local_reply(&self, room: &RoomName, sid: &ParticipantSid) -> ClaimReply {
         self.store
             .complete_reply(sid, self.hub.claim_reply(room, sid))
@@ -226,10 +256,16 @@ impl Takeover {
 #[tonic::async_trait]
 impl Claims for Takeover {
     async fn claim(&self, request: ClaimRequest) -> ClaimReply {
-        let (room, sid) = (RoomName(request.room), ParticipantSid(request.sid));
+        let (room, sid) = (
+            RoomName(request.room.clone()),
+            ParticipantSid(request.sid.clone()),
+        );
         let (new_home, epoch) = (NodeId(request.new_home), Epoch(request.epoch));
         self.store.put_claim(Instant::now(), &sid, new_home, epoch);
-        self.close_restored(&sid, Some(new_home)).await;
+        let restored = self.store.restored(&sid);
+        if let Some(restored) = &restored {
+            self.close_restored(restored, Some(new_home)).await;
+        }
         let (done, released) = oneshot::channel();
         let served = self.hub.release(&room, &sid, epoch, done);
         if served {
@@ -237,9 +273,16 @@ impl Claims for Takeover {
             // limits how long a stuck session can send.
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, released).await;
         }
+        let mut proxy = self.store.take_offer(Instant::now(), &sid, new_home);
+        if let Some(offer) = &proxy
+            && !self.group.state().nodes.contains_key(&new_home)
+            && !self.exclude_standbys(&sid, &request, offer.epoch).await
+        {
+            proxy = None;
+        }
         ClaimReply {
-            served,
-            proxy: self.store.take_offer(Instant::now(), &sid, new_home),
+            served: served || restored.is_some(),
+            proxy,
             ..self.local_reply(&room, &sid)
         }
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot};
 use flotilla_model::id::{NodeId, ParticipantSid};
+use flotilla_model::placement::shard_of;
 use flotilla_signal::media::Target;
 use tokio::sync::oneshot;
 use tracing::info;
@@ -57,7 +58,15 @@ impl Takeover {
         new_home: NodeId,
         snapshots: &[(Target, ConnectionSnapshot)],
     ) {
-        if snapshots.is_empty() {
+        // Relay links connect shards of the same index.
+        let shards = self
+            .group
+            .state()
+            .node(new_home)
+            .map(|node| node.relay_addresses.len());
+        if snapshots.is_empty()
+            || shards.is_some_and(|shards| shard_of(&session.room, shards) != session.shard.index)
+        {
             return;
         }
         let sid = &session.sid;

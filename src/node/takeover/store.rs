@@ -1,9 +1,9 @@
 //! In-memory store for each participant's takeover state. It is not replicated through Raft.
 //!
-//! Local sessions and other nodes add encrypted checkpoints. Takeover claims and floating IP
-//! failovers read them, and the `Follower` task removes them. Callers pass in the current time.
+//! Local sessions and other nodes add encrypted checkpoints. Takeover claims and the standby
+//! read them, and the `Follower` task removes them. Callers pass in the current time.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use flotilla_model::participant::Participant;
 use flotilla_signal::media::Target;
 
 use super::checkpoint::Credits;
-use super::floating::Restored;
+use super::standby::{Reservation, Restored};
 use crate::mesh::proto;
 
 #[cfg(test)]
@@ -48,7 +48,9 @@ struct Entry {
     /// SRTP indexes that the publisher and subscriber connections may use once their checkpoint is
     /// acknowledged.
     credits: [Option<Box<Credits>>; 2],
-    /// Connections on a floating IP whose client has not resumed yet.
+    /// Set while a shard keeps the client's path to this node open.
+    reservation: Option<Reservation>,
+    /// Restored connections whose client has not resumed yet.
     awaiting_resume: Option<Arc<Restored>>,
 }
 
@@ -68,8 +70,6 @@ pub(super) struct StoredCheckpoint {
     pub(super) parts: proto::Checkpoint,
     /// When the snapshots of the publisher and subscriber connections arrived.
     pub(super) received_at: [Option<Instant>; 2],
-    /// The last epoch at which another node may have become the home.
-    pub(super) moved_elsewhere: Epoch,
     /// When this node stopped being the participant's home or standby.
     unneeded_since: Option<Instant>,
 }
@@ -158,29 +158,27 @@ impl Store {
         }
     }
 
-    /// Updates the store for participants that changed home or left. Call it in Raft log order,
-    /// with the state before the events.
-    pub fn handle_events(&self, before: &State, events: &[Event]) {
+    /// Updates the store for participants that changed home or left. Call it in Raft log order.
+    pub fn handle_events(&self, events: &[Event]) {
         for event in events {
-            let Event::Room { room, change, .. } = event else {
+            let Event::Room { change, .. } = event else {
                 continue;
             };
             match change {
-                RoomEvent::ParticipantMoved { participant, .. }
-                    if participant.home != self.node =>
-                {
-                    if let Some(room) = before.rooms.get(room)
-                        && let Some(previous) = room.participants.get(&participant.identity)
-                        && previous.home != participant.home
-                        && let Some(entry) = self.lock().get_mut(&participant.sid)
-                        && let Some(stored) = &mut entry.checkpoint
+                RoomEvent::ParticipantMoved { participant, .. } => {
+                    if let Some(entry) = self.lock().get_mut(&participant.sid)
+                        && entry
+                            .checkpoint
+                            .as_ref()
+                            .is_none_or(|stored| stored.parts.epoch < participant.epoch.0)
                     {
-                        stored.moved_elsewhere = participant.epoch;
+                        entry.reservation = None;
                     }
                 }
                 RoomEvent::ParticipantLeft { participant, .. } if !participant.is_forwarded() => {
                     if let Some(entry) = self.lock().get_mut(&participant.sid) {
                         entry.checkpoint = None;
+                        entry.reservation = None;
                     }
                 }
                 _ => {}
@@ -188,18 +186,36 @@ impl Store {
         }
     }
 
-    /// Resynchronizes the store after this node missed committed changes. Assumes that any
-    /// participant may have had another home in the meantime.
+    /// Drops the checkpoints of participants that left while this node missed committed changes.
     pub fn handle_gap(&self, state: &State) {
-        let epochs: HashMap<_, _> = participants(state)
-            .map(|one| (&one.sid, one.epoch))
-            .collect();
+        let present: HashSet<_> = participants(state).map(|one| &one.sid).collect();
         for (sid, entry) in self.lock().iter_mut() {
-            match (&mut entry.checkpoint, epochs.get(sid)) {
-                (Some(stored), Some(epoch)) => stored.moved_elsewhere = *epoch,
-                _ => entry.checkpoint = None,
+            if !present.contains(sid) {
+                entry.checkpoint = None;
             }
         }
+    }
+
+    /// Runs `update` on the reservation of a participant that has a checkpoint here.
+    pub(super) fn with_reservation<T>(
+        &self,
+        sid: &ParticipantSid,
+        update: impl FnOnce(&mut Option<Reservation>) -> T,
+    ) -> Option<T> {
+        Some(update(&mut self.lock().get_mut(sid)?.reservation))
+    }
+
+    /// Returns the nodes that may continue the streams of a local session.
+    pub(super) fn successors(&self, sid: &ParticipantSid) -> BTreeSet<NodeId> {
+        let entries = self.lock();
+        let credits = entries
+            .get(sid)
+            .into_iter()
+            .flat_map(|entry| &entry.credits);
+        credits
+            .flatten()
+            .flat_map(|credits| credits.successors())
+            .collect()
     }
 
     /// Removes expired state. Call it every few seconds.
@@ -222,7 +238,11 @@ impl Store {
                 stored.unneeded_since = (!is_needed).then_some(since);
                 !is_needed && since + RETENTION <= now
             });
-            entry.claim.take_if(|(_, at)| *at + RETENTION <= now);
+            // A claim forbids the restore of older checkpoints for as long as they exist.
+            if entry.checkpoint.is_none() {
+                entry.claim.take_if(|(_, at)| *at + RETENTION <= now);
+                entry.reservation = None;
+            }
             entry.proxy.take_if(|proxy| proxy.expires <= now);
             entry.checkpoint.is_some()
                 || is_needed
@@ -297,16 +317,17 @@ impl Store {
         is_allowed
     }
 
-    pub(super) fn take_restored(&self, sid: &ParticipantSid) -> Option<Arc<Restored>> {
-        self.lock().get_mut(sid)?.awaiting_resume.take()
+    /// Returns the restored connections of a client that has not resumed.
+    pub(super) fn restored(&self, sid: &ParticipantSid) -> Option<Arc<Restored>> {
+        self.lock().get(sid)?.awaiting_resume.clone()
     }
 
-    /// All restored connections whose clients have not resumed.
-    pub(super) fn awaiting_resume(&self) -> Vec<Arc<Restored>> {
-        self.lock()
-            .values()
-            .filter_map(|entry| entry.awaiting_resume.clone())
-            .collect()
+    pub(super) fn remove_restored(&self, restored: &Arc<Restored>) {
+        if let Some(entry) = self.lock().get_mut(&restored.session.sid) {
+            entry
+                .awaiting_resume
+                .take_if(|known| Arc::ptr_eq(known, restored));
+        }
     }
 }
 
@@ -334,16 +355,23 @@ impl StoredCheckpoint {
         }
         let is_complete = new.publisher.len().max(new.subscriber.len()) <= PART_BYTES_MAX;
         if new.epoch > parts.epoch {
-            // Keep only the session snapshot, because connection snapshots are invalid in a new
-            // epoch.
-            *parts = proto::Checkpoint {
-                session: std::mem::take(&mut parts.session),
-                ..proto::Checkpoint::default()
-            };
+            // Connection snapshots are invalid in a new epoch.
+            parts.publisher.clear();
+            parts.subscriber.clear();
             (self.received_at, self.unneeded_since) = ([None; 2], None);
         }
         (parts.room, parts.sid, parts.epoch) = (new.room, new.sid, new.epoch);
         parts.number = new.number;
+        // Outdated descriptions must not be restored.
+        if new
+            .publisher_descriptions
+            .len()
+            .max(new.subscriber_descriptions.len())
+            > PART_BYTES_MAX
+        {
+            parts.publisher_descriptions.clear();
+            parts.subscriber_descriptions.clear();
+        }
         let is_accepted = |part: &[u8]| (1..=PART_BYTES_MAX).contains(&part.len());
         for (at, part) in self
             .received_at

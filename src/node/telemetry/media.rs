@@ -27,6 +27,11 @@ const GAUGES: &[Definition<usize>] = &[
         |stats| stats.paths_proxied,
     ),
     (
+        "flotilla_media_standby_paths",
+        "Connections of other nodes whose clients have reached this node as their standby",
+        |stats| stats.standby_paths,
+    ),
+    (
         "flotilla_media_tracks",
         "Local and relayed tracks",
         |stats| stats.router.tracks.len(),

@@ -55,8 +55,9 @@ impl Cache {
     /// How long data messages stay cached for joining participants. A participant whose join takes
     /// longer than this can miss messages.
     pub const JOIN_AGE_MAX: Duration = Duration::from_secs(10);
-    /// How long data messages stay cached for participants that move to another node.
-    pub const TAKEOVER_AGE_MAX: Duration = Duration::from_secs(20);
+    /// How long data messages stay cached for participants that move to another node. That is
+    /// the longest time that a standby waits for a resume.
+    pub const TAKEOVER_AGE_MAX: Duration = Duration::from_secs(45);
 
     /// Creates a cache for replay to joining participants.
     #[must_use]
@@ -287,7 +288,7 @@ mod tests {
         cache.forget(&"PA_b".into());
         assert_eq!(numbers(&mut cache, end), [9]);
         assert_eq!((cache.bytes, cache.numbers.len()), (10, 1));
-        assert!(cache.is_empty_by(end + Duration::from_secs(21)));
+        assert!(cache.is_empty_by(end + Cache::TAKEOVER_AGE_MAX + Duration::from_secs(1)));
     }
 
     #[test]

@@ -233,7 +233,8 @@ impl Fallback {
     }
 
     fn has_recent_signal(&self, core: &Core) -> bool {
-        let silence_max = core.config.ping_interval * 2;
+        // A short ping interval must not make a client with throttled timers count as silent.
+        let silence_max = (core.config.ping_interval * 2).max(Duration::from_secs(10));
         self.signal
             .last_request
             .is_some_and(|at| core.now < at + silence_max)

@@ -49,7 +49,6 @@ impl Pending {
         let client = convert::client(&parameters);
         core.set_client(&client, &parameters.client.device_model);
         if let Some(http) = &parameters.http {
-            core.quirks.has_no_signalling = true;
             core.quirks.needs_close_notify = !http.ends_by_consent;
             core.quirks.needs_dependency_descriptor = client.browser == "Chrome";
         }

@@ -155,7 +155,7 @@ impl Session {
         Flow::Stay
     }
 
-    /// Whether the client publishes over WHIP. No other node can continue its session.
+    /// Whether the client publishes over WHIP. It cannot be asked to move.
     #[must_use]
     pub fn is_whip_publisher(&self) -> bool {
         matches!(&self.phase, Phase::Live(live) if live.resource.is_some() && !live.is_player())

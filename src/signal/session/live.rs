@@ -224,6 +224,11 @@ impl Live {
                 self.fallback.expect_check(now);
                 negotiate::send_offer(core, id, sdp, mid_to_track);
             }
+            Event::Candidate {
+                target,
+                section: (index, mid),
+                candidate,
+            } => negotiate::send_candidate(core, target, (index, &mid), &candidate),
             Event::SectionsNeeded { audio, video } => {
                 use livekit_protocol::{MediaSectionsRequirement, signal_response::Message};
                 core.reply(Message::MediaSectionsRequirement(

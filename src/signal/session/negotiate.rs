@@ -191,18 +191,35 @@ fn take_candidates(sdp: &mut String) -> Vec<proto::TrickleRequest> {
         mid = attribute.strip_prefix("mid:").unwrap_or(mid);
         if attribute.starts_with("candidate:") {
             let index = sections.saturating_sub(1);
-            let init = json!({ "candidate": attribute, "sdpMid": mid, "sdpMLineIndex": index });
-            trickles.push(proto::TrickleRequest {
-                candidate_init: init.to_string(),
-                target: proto::SignalTarget::Publisher as i32,
-                ..proto::TrickleRequest::default()
-            });
+            trickles.push(trickle(Target::Publisher, (index, mid), attribute));
         } else if attribute != "end-of-candidates" {
             rest.push_str(line);
         }
     }
     *sdp = rest;
     trickles
+}
+
+fn trickle(target: Target, (index, mid): (u32, &str), candidate: &str) -> proto::TrickleRequest {
+    let init = json!({ "candidate": candidate, "sdpMid": mid, "sdpMLineIndex": index });
+    let target = match target {
+        Target::Publisher => proto::SignalTarget::Publisher,
+        Target::Subscriber => proto::SignalTarget::Subscriber,
+    };
+    proto::TrickleRequest {
+        candidate_init: init.to_string(),
+        target: target as i32,
+        ..proto::TrickleRequest::default()
+    }
+}
+
+pub(super) fn send_candidate(
+    core: &mut Core,
+    target: Target,
+    section: (u32, &str),
+    candidate: &str,
+) {
+    core.reply(Message::Trickle(trickle(target, section, candidate)));
 }
 
 pub(super) fn send_offer(

@@ -1,7 +1,7 @@
 //! The part of a session that serves a WHIP or WHEP client, which has no signal connection.
 //!
 //! Such a client gets one SDP answer. Afterwards it can only restart ICE (RFC 9725 §4.3), so its
-//! tracks are fixed and no other node can take it over. See `docs/adr/2026-12-30-whip.md`.
+//! tracks are fixed and only a standby candidate can move it. See `docs/adr/2026-12-30-whip.md`.
 
 use std::time::Instant;
 
@@ -32,7 +32,7 @@ const FRAGMENT_LINES: [&str; 8] = [
 ];
 
 /// The state behind the URL of a WHIP or WHEP session.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Resource {
     /// The offer of the POST. An ICE restart repeats it with other credentials.
     offer: String,
@@ -63,6 +63,16 @@ impl Live {
             played: played.iter().map(|track| track.sid.clone()).collect(),
         }));
         Ok(())
+    }
+
+    /// Continues the session of an encoder whose connection this node has restored as its standby.
+    pub(super) fn continue_resource(&mut self, core: &mut Core, now: Instant) -> Flow {
+        core.connected = true;
+        self.resource = Some(Box::default());
+        self.leave_reason = LeaveReason::MediaFailure;
+        self.wait_for_resume(now + core.config.resume_timeout);
+        self.create_peers(core, None);
+        Flow::Stay
     }
 
     pub(super) fn handle_patch(&mut self, core: &mut Core, id: u32, patch: &Patch) {
@@ -117,6 +127,10 @@ impl Live {
                     return Some(Flow::Leave(LeaveReason::JoinFailure));
                 }
             }
+            Event::Connected { .. } => {
+                self.resume_by = None;
+                return None;
+            }
             // Wait for the client's DELETE, which would otherwise get 404.
             Event::Closed { .. } => {
                 self.leave_reason = LeaveReason::ClientInitiated;
@@ -154,6 +168,12 @@ impl Live {
 impl Resource {
     /// Returns the offer that restarts ICE, or `None` if the request only adds candidates.
     fn restart_offer(&mut self, id: u32, patch: &Patch) -> Result<Option<String>, HttpError> {
+        if self.offer.is_empty() {
+            return Err(HttpError::new(
+                422,
+                "this session has moved to another node; start a new one with POST to restart ICE",
+            ));
+        }
         let tag = patch.if_match.trim().trim_matches('"');
         if tag != "*" && tag != self.own_ufrag {
             let text = "If-Match is not the ETag of the current ICE session";

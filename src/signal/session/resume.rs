@@ -125,9 +125,8 @@ impl Live {
         self.resend_published(core);
         self.resend_stream_states(core);
         self.qualities.repeat(core);
-        if !core.single {
-            // The ICE restart has no effect directly after a takeover, because the peer connections
-            // do not exist yet.
+        // Directly after a takeover, the session has no peer connections yet.
+        if !core.peers_pending {
             core.media(media::Command::RestartIce);
         }
         if disconnect == Some(Disconnect::AfterMessages) {

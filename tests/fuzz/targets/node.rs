@@ -142,7 +142,7 @@ impl LocalNode {
             before,
             state: Arc::new(self.state.clone()),
         });
-        self.store.handle_events(&change.before, &change.events);
+        self.store.handle_events(&change.events);
         self.rooms.dispatch_change(self.now, WALL, &change);
     }
 

@@ -6,8 +6,10 @@
 import { readFile } from 'node:fs/promises';
 import { createServer } from 'node:http';
 import { createInterface } from 'node:readline';
+import { json } from 'node:stream/consumers';
 
 import { launch } from './chromium.mjs';
+import { FirefoxPage } from './firefox_page.mjs';
 
 const now = () => Number(process.hrtime.bigint() / 1000n) / 1000;
 const here = (path) => new URL(path, import.meta.url);
@@ -15,37 +17,62 @@ const client = process.env.FLOTILLA_LIVEKIT_CLIENT ?? 'livekit-client';
 const files = {
   '/agent_page.mjs': here('agent_page.mjs'),
   '/agent_code.mjs': here('agent_code.mjs'),
+  '/agent_elements.mjs': here('agent_elements.mjs'),
   '/livekit-client.esm.mjs': here(`node_modules/${client}/dist/livekit-client.esm.mjs`),
 };
 const html = '<!doctype html><title>agent</title><script type="module" src="/agent_page.mjs"></script>';
-const server = createServer(async (request, response) => {
+async function serve(request, response) {
   const file = files[request.url];
   if (file) {
     response.setHeader('content-type', 'text/javascript');
     response.end(await readFile(file));
+  } else if (request.url === '/report') {
+    report(await json(request));
+    response.end();
   } else {
     response.statusCode = request.url === '/' ? 200 : 404;
     response.setHeader('content-type', 'text/html');
     response.end(request.url === '/' ? html : '');
   }
-});
-await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
+}
 
 /** Milliseconds to add to a page timestamp to convert it to CLOCK_MONOTONIC. */
 let offset = 0;
 const emit = (line) => process.stdout.write(`${JSON.stringify(line)}\n`);
 const translate = (at) => Math.round((at + offset) * 10) / 10;
-// These flags give the headless page the timers and CPU priority of a foreground tab.
-const browser = await launch([
-  '--disable-background-timer-throttling',
-  '--disable-renderer-backgrounding',
-  '--disable-backgrounding-occluded-windows',
-]);
-const page = await browser.newPage();
-page.on('pageerror', (error) => emit({ kind: 'event', at: now(), name: 'page_error', text: String(error) }));
-await page.exposeFunction('report', (lines) => {
+
+function report(lines) {
   for (const line of lines) emit({ ...line, at: Array.isArray(line.at) ? line.at.map(translate) : translate(line.at) });
-});
+}
+
+async function openChromium() {
+  const server = createServer(serve);
+  await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
+  // These flags give the headless page the timers and CPU priority of a foreground tab.
+  const browser = await launch([
+    '--disable-background-timer-throttling',
+    '--disable-renderer-backgrounding',
+    '--disable-backgrounding-occluded-windows',
+  ]);
+  const page = await browser.newPage();
+  page.on('pageerror', (error) => emit({ kind: 'event', at: now(), name: 'page_error', text: String(error) }));
+  await page.exposeFunction('report', report);
+  await page.goto(`http://127.0.0.1:${server.address().port}/`);
+  await page.waitForFunction(() => window.agent);
+  return { browser, page };
+}
+
+async function openFirefox() {
+  const page = await FirefoxPage.open(serve);
+  await page.evaluate(async () => {
+    let posted = Promise.resolve();
+    window.report = (lines) => (posted = posted.then(() => fetch('/report', { method: 'POST', body: JSON.stringify(lines) })));
+    await import('/agent_page.mjs');
+  });
+  return { browser: page, page };
+}
+
+const { browser, page } = await (process.env.FLOTILLA_BROWSER === 'firefox' ? openFirefox() : openChromium());
 
 /** Estimates the page's clock offset from the sample with the lowest RTT. Returns that RTT. */
 async function synchronise(rounds) {
@@ -59,8 +86,6 @@ async function synchronise(rounds) {
   return best;
 }
 
-await page.goto(`http://127.0.0.1:${server.address().port}/`);
-await page.waitForFunction(() => window.agent);
 let bestRtt = await synchronise(10);
 setInterval(async () => {
   // Use the clock offset from the sample with the lowest RTT. Old samples stay valid, because the page and host

@@ -4,6 +4,8 @@ import { Room, RoomEvent, Track, version } from './livekit-client.esm.mjs';
 
 import { ToneTracker, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
 
+const elements = window.MediaStreamTrackGenerator ? null : await import('./agent_elements.mjs');
+
 /** Pending output lines. They are sent in batches, because each call to Playwright costs two round trips. */
 const lines = [];
 function emit(line) {
@@ -119,6 +121,10 @@ async function join({ url, token, hears, pause }) {
   room.on(RoomEvent.TrackSubscribed, (track, _publication, participant) => {
     // Attach the track, because Chromium decodes remote audio only while a media element plays it.
     if (track.kind === Track.Kind.Audio) track.attach();
+    if (elements) {
+      const stamp = () => reporter.stamps(track.kind, participant.identity, [reporter.now()]);
+      return (track.kind === Track.Kind.Audio ? elements.listen : elements.watch)(track, stamp);
+    }
     const follow = track.kind === Track.Kind.Audio ? listen : watch;
     follow(track.mediaStreamTrack, participant.identity).catch((failure) =>
       reporter.event('stream_failed', { subject: participant.identity, text: String(failure) }),
@@ -144,14 +150,14 @@ async function join({ url, token, hears, pause }) {
     for (const participant of room.remoteParticipants.values()) {
       for (const publication of participant.trackPublications.values()) choose(publication, participant);
     }
-    session.audio = makeAudio();
+    session.audio = await (elements?.makeAudio ?? makeAudio)();
     await room.localParticipant.publishTrack(session.audio.track, {
       name: 'code',
       source: Track.Source.Microphone,
       dtx: false,
       red: false,
     });
-    await room.localParticipant.publishTrack(makeVideo(abort.signal), video);
+    await room.localParticipant.publishTrack((elements?.makeVideo ?? makeVideo)(abort.signal), video);
   } catch (failure) {
     reporter.event('join_failed', { text: String(failure) });
     return;

@@ -26,6 +26,8 @@ const ON_LOOPBACK = {
   'network.proxy.socks': '127.0.0.1',
   'network.proxy.socks_port': 1,
   'network.proxy.failover_direct': false,
+  // The network namespaces of `chaos failover`.
+  'network.proxy.no_proxies_on': '10.79.0.0/16',
 };
 
 /** Opens `address` with the profile in the directory `profile`. Returns a function that kills the browser. */
@@ -58,6 +60,7 @@ async function obey() {
 export class FirefoxPage {
   #events = new EventEmitter();
   #response;
+  #idle = Promise.resolve();
 
   /** `serve` handles the page's requests for scripts. */
   static async open(serve) {
@@ -80,7 +83,13 @@ export class FirefoxPage {
     return page;
   }
 
-  async evaluate(code, argument) {
+  evaluate(code, argument) {
+    const result = this.#idle.then(() => this.#evaluate(code, argument));
+    this.#idle = result.catch(() => {});
+    return result;
+  }
+
+  async #evaluate(code, argument) {
     this.#response.end(`(${code})(${JSON.stringify(argument)})`);
     const [{ value, error }] = await once(this.#events, 'result');
     if (error) throw new Error(`Firefox: ${error}`);

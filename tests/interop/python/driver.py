@@ -1,6 +1,7 @@
 """Drives SDK clients that run in their own processes: agent.py and its JavaScript counterparts."""
 
 import asyncio
+import itertools
 import json
 import os
 import pathlib
@@ -33,6 +34,7 @@ class Agent:
         self.events = []
         self.first = {}
         self.last = {}
+        self.longest_gaps = {}
         self.numbers = {}
 
     async def start(self):
@@ -55,11 +57,19 @@ class Agent:
             if report["kind"] == "event":
                 self.events.append(report)
             elif report["kind"] == "stamps":
-                self.first.setdefault((report["media"], report["sender"]), report["at"][0])
-                self.last[report["media"], report["sender"]] = report["at"][-1]
+                self.record((report["media"], report["sender"]), report["at"])
             elif report["kind"] == "data":
                 self.last["data", report["sender"]] = report["at"][-1]
                 self.numbers.setdefault(report["sender"], []).extend(report["n"])
+
+    def record(self, stream, times):
+        self.first.setdefault(stream, times[0])
+        gaps = (later - earlier for earlier, later in itertools.pairwise([self.last.get(stream, times[0]), *times]))
+        self.longest_gaps[stream] = max(self.longest_gaps.get(stream, 0), *gaps)
+        self.last[stream] = times[-1]
+
+    def named(self, name, since=0):
+        return [event for event in self.events if event["name"] == name and event["at"] >= since]
 
     async def send(self, what, **more):
         sent_at = time.monotonic() * 1000

@@ -101,10 +101,10 @@ def ffmpeg(url, *arguments, kill=False):
     return publishing([*ENCODER, url, *arguments], kill)
 
 
-def write_clip(folder):
+def write_clip(folder, *arguments):
     """Encodes one group of pictures with its audio, and returns the file's path."""
     clip = folder / "clip.json"
-    clip.write_bytes(subprocess.check_output(ENCODER, timeout=60))
+    clip.write_bytes(subprocess.check_output([*ENCODER, *arguments], timeout=60))
     return clip
 
 

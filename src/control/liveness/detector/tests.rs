@@ -177,7 +177,6 @@ fn node_is_not_declared_lost_for_pings_that_it_missed_before_it_recovered() {
         boot: epoch.boot,
         returns: Some(epoch.returns),
         cause,
-        successor: None,
     });
     assert_eq!(refused, Rejection::StaleEpoch);
     let steps = detector.decide(&view(now, &liveness, &voters, &world.state), suspicion);

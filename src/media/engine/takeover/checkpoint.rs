@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::event::Event;
-use crate::peer::credit::SendCredit;
+
 use crate::peer::snapshot::ConnectionSnapshot;
 use crate::tick::{TICK, last_tick};
 
@@ -36,26 +36,19 @@ impl Engine {
             peer.checkpoint.sent = Some(peer.transport.progress());
         }
         let transport = transport.with_bandwidth(peer.checkpoint.bandwidth);
-        let (mut path, mut descriptions) = (None, None);
-        let mut credit = SendCredit::default();
-        if self.config.has_floating_ip {
-            path = peer.path_snapshot(now, id, &self.router);
-            descriptions = peer.described.take_new();
-            let streams = peer.sent_streams(now, id, &self.router);
-            if let Some(sender) = peer.transport.sender() {
-                credit = SendCredit::reserve(sender, &streams);
-                // Force another takeover checkpoint if a stream is blocked at its SRTP index limit.
-                // The stream appears idle, but only a checkpoint can raise its limit.
-                peer.checkpoint.is_urgent |= self
-                    .router
-                    .block_streams(id, |ssrc| sender.is_blocked(ssrc));
-            }
-        }
         peer.checkpoint.made = Some((now, peer.transport.progress()));
         peer.checkpoint.due = Some(next);
         if let Some(receiver) = peer.transport.receiver() {
             receiver.take_roc_changed();
         }
+        let (path, credit) = if is_routine {
+            Default::default()
+        } else {
+            self.checkpoint_path(now, id).unwrap_or_default()
+        };
+        let descriptions = path
+            .as_ref()
+            .and_then(|_| self.peers.get_mut(&id)?.described.take_new());
         let snapshot = Box::new(ConnectionSnapshot {
             transport,
             path,
@@ -100,22 +93,25 @@ impl Engine {
     /// Emits a takeover checkpoint if one is due at or before `by`. Does nothing if the peer
     /// connection is unchanged.
     pub(crate) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
+        let due = self.peers.get(&id).and_then(|peer| peer.checkpoint.due);
+        if due.is_none_or(|due| by < due) {
+            return;
+        }
         let next = self.next_checkpoint(by);
+        let is_standby_behind = self.is_standby_behind(now, id);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        if peer.checkpoint.due.is_none_or(|due| by < due) {
-            return;
-        }
         let progress = peer.transport.progress();
         let is_known = peer.checkpoint.made.is_some_and(|(_, at)| at == progress);
         let stored = peer.checkpoint.bandwidth;
         let is_outdated = |newer| stored.is_none_or(|stored| stored.is_outdated_by(&newer));
         let is_needed = std::mem::take(&mut peer.checkpoint.is_urgent)
+            || is_standby_behind
             || self.router.bandwidth(now, id).is_some_and(is_outdated);
         if is_needed || !is_known {
             let is_close = (peer.checkpoint.sent).is_some_and(|sent| progress.is_close_to(sent));
-            let is_routine = is_close && !is_needed && !self.config.has_floating_ip;
+            let is_routine = is_close && !is_needed;
             peer.checkpoint.due = None;
             self.checkpoint_before(now, next, id, is_routine);
         } else {

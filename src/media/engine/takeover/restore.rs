@@ -1,7 +1,7 @@
-//! Restores a peer connection on its existing ICE candidate pair, before the client resumes. Either
-//! the floating IP has moved to this node, or the previous home forwards the client's packets.
+//! Restores a peer connection in its existing ICE session, before the client resumes. Either this
+//! node is the standby, or the previous home forwards the client's packets.
 //!
-//! `RestorePeer` restores media in both directions, with the same 5-tuple, keys, m-lines and SSRCs.
+//! `RestorePeer` restores media in both directions, with the same keys, m-lines and SSRCs.
 //! When the client resumes, `CreatePeer` with the same id restores the data channels.
 
 use std::time::Instant;
@@ -45,6 +45,10 @@ impl Engine {
                 return;
             };
             from.path.kind = kind;
+        } else {
+            let client = self.standbys.remove(id).unwrap_or(from.path.client.into());
+            from.path.client = client.remote();
+            from.path.kind = client.kind;
         }
         let parts = (&from.transport, &from.path);
         let peer = Peer::restore(
@@ -67,7 +71,10 @@ impl Engine {
             self.ufrags.insert(ufrag.to_owned(), id);
         }
         let client = from.path.path();
-        peer.add_address(id, client, &mut self.addresses);
+        // A check that only the standby has seen may have a forged source.
+        if proxy.is_some() || self.addresses.get(client).is_none() {
+            peer.add_address(id, client, &mut self.addresses);
+        }
         if proxy.is_some() {
             self.proxies.insert_restored(id, client);
         }
@@ -94,6 +101,8 @@ impl Engine {
             self.subscribe(now, id, track, stream, settings);
         }
         self.sync(now, id);
+        // The first checkpoint of an epoch replaces the keys of both connections, connected or not.
+        self.checkpoint(now, id);
         self.advance(now, id);
     }
 
@@ -138,7 +147,10 @@ impl Engine {
                 .restore_channels(&restore.channels, restore.sequence);
             peer.transport.resume_channels(now);
         }
-        self.push_event(Event::Connected { peer: id });
+        peer.transport.restart_ice_timeout(now);
+        if peer.transport.is_connected() {
+            self.push_event(Event::Connected { peer: id });
+        }
         self.advance(now, id);
         None
     }

@@ -1,22 +1,48 @@
-//! Tests of `FloatingIp` takeover. The client's 5-tuple, keys and SSRCs stay the same, and no SRTP
+//! Tests of a takeover by the standby. The client's ICE session, keys and SSRCs stay the same, and no SRTP
 //! index is reused.
 
 use super::takeover::{Call, Protocol};
 use super::*;
+use crate::command::Standby;
 use crate::peer::snapshot::SRTP_INDEX_SKIP;
+use flotilla_model::media::CandidateDelivery;
 
 impl Call {
-    /// Kills engine `from`, moves its floating IP to engine `to`, and restores the last checkpoints
-    /// there.
-    fn move_floating_ip(&mut self, from: usize, to: usize) {
+    fn with_standby(protocol: Protocol) -> Self {
+        let mut world = World::new(3);
+        world.quirks.standby_candidate = Some(CandidateDelivery::Trickle);
+        let mut call = Self::within(protocol, world);
+        call.set_standby(0);
+        call
+    }
+
+    /// Makes the engine after `home` the standby of both clients.
+    fn set_standby(&mut self, home: usize) {
+        let node = flotilla_model::fixture::node(home as u64 + 2);
+        for client in [self.alice, self.bob] {
+            let standby = Standby {
+                id: (node.id, node.liveness_epoch()),
+                addresses: vec![world::engine_address(home + 1)],
+            };
+            self.world.command(
+                home,
+                Command::SetStandby {
+                    peer: peer(client),
+                    moves: home as u32,
+                    standby: Some(Box::new(standby)),
+                },
+            );
+        }
+    }
+
+    /// Kills engine `from`, and restores the last checkpoints on engine `to`.
+    fn restore_on_standby(&mut self, from: usize, to: usize) {
         let snapshots = [self.alice, self.bob].map(|client| {
             let snapshot = self.world.standby_snapshot(client);
             (client, snapshot.expect("a complete snapshot"))
         });
         self.world.dead.push(from);
-        for address in 0..to {
-            self.world.moved.insert(address, to);
-        }
+
         for (client, snapshot) in snapshots {
             let role = if client == self.alice {
                 self.protocol.publisher()
@@ -24,13 +50,14 @@ impl Call {
                 self.protocol.subscriber()
             };
             let command = Command::RestorePeer {
-                quirks: Default::default(),
+                quirks: self.world.quirks,
                 peer: PeerId(client as u64),
                 role,
                 negotiated_channels: false,
                 proxy: None,
                 from: Box::new(snapshot),
             };
+            self.world.clients[client].engine = to;
             self.world.command(to, command);
         }
         self.publish(to, &["TR_AM", "TR_VC"]);
@@ -65,67 +92,64 @@ impl Call {
 }
 
 fn a_call_is_restored(protocol: Protocol) {
-    let mut call = Call::within(protocol, World::with_floating_ips(3));
+    let mut call = Call::with_standby(protocol);
     call.play(0..100);
-    let mut played = call.world.now;
+    let played = call.world.now;
     call.assert_media();
     call.assert_data_exchange(call.alice, 0, 0);
     let hellos = call.hellos();
 
-    for (hop, (from, to)) in [(0, 1), (1, 2)].into_iter().enumerate() {
-        let before = call.received();
-        let clock = call.last_audio_timestamp();
-        call.world.clients[call.bob].rtp.clear();
-        let requests = call.world.clients[call.alice].rtcp.len();
-        call.move_floating_ip(from, to);
-        call.world.run(Duration::from_millis(30));
-        let wanted = super::takeover::key_frame_requests(&call.world, call.alice, requests);
-        assert!(!wanted.is_empty(), "key frames are asked for at once");
-        let begin = 100 + 100 * hop as u16;
-        let begun = call.world.now;
-        call.play(begin..begin + 100);
-        // Check that the audio RTP timestamp advanced by the elapsed time, regardless of the
-        // takeover checkpoint's age.
-        let step = call.first_audio_timestamp().wrapping_sub(clock);
-        let passed = begun.saturating_duration_since(played).as_millis() as u32 * 48;
+    let before = call.received();
+    let clock = call.last_audio_timestamp();
+    call.world.clients[call.bob].rtp.clear();
+    let requests = call.world.clients[call.alice].rtcp.len();
+    call.restore_on_standby(0, 1);
+    call.world.run(Duration::from_millis(30));
+    let wanted = super::takeover::key_frame_requests(&call.world, call.alice, requests);
+    assert!(!wanted.is_empty(), "key frames are asked for at once");
+
+    let begun = call.world.now;
+    call.play(100..300);
+    // Check that the audio RTP timestamp advanced by the elapsed time, regardless of the
+    // takeover checkpoint's age.
+    let step = call.first_audio_timestamp().wrapping_sub(clock);
+    let passed = begun.saturating_duration_since(played).as_millis() as u32 * 48;
+    assert!(
+        (passed..passed + 960 * 3).contains(&step),
+        "{passed} {step}"
+    );
+    // Check that SSRCs and SDP media sections are unchanged. Sequence numbers must jump ahead,
+    // because the client would reject a reused SRTP index.
+    call.assert_media();
+    let after = call.received();
+    assert_eq!(
+        before.keys().collect::<Vec<_>>(),
+        after.keys().collect::<Vec<_>>(),
+        "SSRCs are unchanged"
+    );
+    for (ssrc, numbers) in &after {
+        let last = *before[ssrc].last().expect("packets arrived");
+        let step = numbers[0].wrapping_sub(last);
         assert!(
-            (passed..passed + 960 * 3).contains(&step),
-            "{passed} {step}"
+            step > (SRTP_INDEX_SKIP as u16) / 2 && step < 1 << 15,
+            "{ssrc}: {step}"
         );
-        played = call.world.now;
-        // Check that SSRCs and SDP media sections are unchanged. Sequence numbers must jump ahead,
-        // because the client would reject a reused SRTP index.
-        call.assert_media();
-        let after = call.received();
-        assert_eq!(
-            before.keys().collect::<Vec<_>>(),
-            after.keys().collect::<Vec<_>>(),
-            "SSRCs are unchanged"
-        );
-        for (ssrc, numbers) in &after {
-            let last = *before[ssrc].last().expect("packets arrived");
-            let step = numbers[0].wrapping_sub(last);
-            assert!(
-                step > (SRTP_INDEX_SKIP as u16) / 2 && step < 1 << 15,
-                "{ssrc}: {step}"
-            );
-        }
-        let failed = call
-            .world
-            .count_events(|e| matches!(e, Event::Failed { .. }));
-        assert_eq!(failed, 0);
     }
+    let failed = call
+        .world
+        .count_events(|e| matches!(e, Event::Failed { .. }));
+    assert_eq!(failed, 0);
     assert_eq!(call.hellos(), hellos, "no handshake");
 
     // Resume signalling, then check that media continues and the data channels are restored.
     call.world.clients[call.bob].rtp.clear();
     let sources = call.world.ssrc_senders.len();
-    call.move_all(2, true);
+    call.move_all(1, true);
     call.world.run(Duration::from_millis(200));
     call.play(300..400);
     call.assert_media();
-    call.assert_data_exchange(call.alice, 2, 1);
-    call.assert_data_exchange(call.bob, 2, 1);
+    call.assert_data_exchange(call.alice, 1, 1);
+    call.assert_data_exchange(call.bob, 1, 1);
     assert_eq!(call.hellos(), hellos, "no handshake");
     assert_eq!(call.world.ssrc_senders.len(), sources, "no new SSRCs");
     assert_eq!(
@@ -141,18 +165,18 @@ fn a_call_is_restored(protocol: Protocol) {
 }
 
 #[test]
-fn call_survives_floating_ip_takeover_in_single_peer_connection_mode() {
+fn call_survives_standby_takeover_in_single_peer_connection_mode() {
     a_call_is_restored(Protocol::V1);
 }
 
 #[test]
-fn call_survives_floating_ip_takeover_in_dual_peer_connection_mode() {
+fn call_survives_standby_takeover_in_dual_peer_connection_mode() {
     a_call_is_restored(Protocol::V0);
 }
 
 #[test]
-fn rtp_pauses_when_the_standbys_checkpoint_falls_too_far_behind() {
-    let mut call = Call::within(Protocol::V1, World::with_floating_ips(1));
+fn rtp_pauses_without_send_credit_if_the_client_does_not_renegotiate() {
+    let mut call = Call::with_standby(Protocol::V1);
     call.play(0..60);
     // Simulate a standby that receives the current takeover checkpoint and misses all later
     // checkpoints.
@@ -170,25 +194,65 @@ fn rtp_pauses_when_the_standbys_checkpoint_falls_too_far_behind() {
         );
     }
 
-    let bob = PeerId(call.bob as u64);
-    let grant = call
-        .world
-        .events
-        .iter()
-        .rev()
-        .find_map(|(_, event)| match event {
-            Event::Checkpoint { peer, credit, .. } if *peer == bob => Some(Command::GrantCredit {
-                peer: bob,
+    call.world.clients[call.bob].rtp.clear();
+    // The first acknowledgement ends the starvation, and the second brings credit.
+    for _ in 0..2 {
+        let mut events = call.world.events.iter().rev();
+        let grant = events.find_map(|(_, event)| match event {
+            Event::Checkpoint {
+                peer: id,
+                credit,
+                is_routine: false,
+                ..
+            } if *id == peer(call.bob) => Some(Command::GrantCredit {
+                peer: *id,
                 credit: credit.clone(),
             }),
             _ => None,
         });
-    call.world.clients[call.bob].rtp.clear();
-    call.world.command(0, grant.expect("a checkpoint"));
+        call.world.command(0, grant.expect("a checkpoint"));
+        call.world.run(Duration::from_millis(100));
+    }
     call.play(end..end + 200);
     let after = call.received();
     for (ssrc, before) in before {
         let gap = after[&ssrc][0].wrapping_sub(before[before.len() - 1]);
         assert!(gap < 100, "a paused stream used {gap} sequence numbers");
     }
+}
+
+#[test]
+fn streams_without_send_credit_continue_on_ssrcs_that_no_checkpoint_names() {
+    let mut call = Call::with_standby(Protocol::V1);
+    call.world.events.clear();
+    let end = SRTP_INDEX_SKIP as u16 - 100;
+    call.play(0..end);
+    assert!(
+        call.world
+            .count_events(|event| matches!(event, Event::SectionsNeeded { .. }))
+            > 0
+    );
+    let before = call.received();
+    call.world.offer(call.bob, captures::PY_V1_JOIN);
+    call.world.run(Duration::from_millis(100));
+    call.world.clients[call.bob].rtp.clear();
+    call.play(end..2 * end + 1_000);
+    let after = call.received();
+    assert_eq!(after.len(), 2, "audio and video");
+    for (ssrc, packets) in after {
+        assert!(!before.contains_key(&ssrc) && packets.len() as u64 > SRTP_INDEX_SKIP + 500);
+    }
+    assert!(call.world.standby_snapshot(call.bob).is_none());
+}
+
+#[test]
+fn standby_sends_no_media_before_the_client_answers() {
+    let mut call = Call::with_standby(Protocol::V1);
+    call.play(0..100);
+    call.restore_on_standby(0, 1);
+    call.world.clients[call.bob].engine = 0;
+    call.world.run(Duration::from_millis(30));
+    call.world.clients[call.bob].rtp.clear();
+    call.play(100..200);
+    assert!(call.received().is_empty());
 }

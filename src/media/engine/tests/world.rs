@@ -17,7 +17,7 @@ use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
 use crate::command::{Command, PeerId, PeerRole, Quirks, Restore, Settings};
 use crate::engine::{Engine, EngineConfig};
 use crate::event::Event;
-use crate::path::{Local, Path, PathKind};
+
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::{self, Certificate, Fingerprint};
 use crate::peer::ice::{self, Credentials};
@@ -43,9 +43,6 @@ const DTLS_PEER: SocketAddr = SocketAddr::new(
     9,
 );
 
-/// Index of the UDP socket on which an engine serves a floating IP that it has taken over.
-pub(super) const FLOATING_IP_LOCAL: Local = 2;
-
 pub(super) fn engine_address(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1 + index as u8], 7882))
 }
@@ -65,8 +62,8 @@ pub(super) struct World {
     pub(super) relay_losses: usize,
     /// Crashed engines, which neither send nor receive.
     pub(super) dead: Vec<usize>,
-    /// Maps an engine to the engine that has taken over its floating IP.
-    pub(super) moved: BTreeMap<usize, usize>,
+    /// The quirks of all clients.
+    pub(super) quirks: Quirks,
     /// For each stream (client address, is RTCP, SSRC), the indices of the engines that sent
     /// packets on it.
     pub(super) ssrc_senders: BTreeMap<(SocketAddr, bool, u32), BTreeSet<usize>>,
@@ -75,11 +72,6 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(engines: usize) -> Self {
         Self::with(engines, |_| ())
-    }
-
-    /// Creates engines with floating IPs.
-    pub(super) fn with_floating_ips(engines: usize) -> Self {
-        Self::with(engines, |config| config.has_floating_ip = true)
     }
 
     /// Creates engines whose configuration is adjusted by `change`.
@@ -113,7 +105,8 @@ impl World {
             timeouts: 0,
             relay_losses: 0,
             dead: Vec::new(),
-            moved: BTreeMap::new(),
+            quirks: Quirks::default(),
+
             ssrc_senders: BTreeMap::new(),
         }
     }
@@ -138,7 +131,7 @@ impl World {
                 peer,
                 role,
                 negotiated_channels,
-                quirks: Quirks::default(),
+                quirks: self.quirks,
                 restore: None,
             },
         );
@@ -198,7 +191,7 @@ impl World {
             peer: PeerId(client as u64),
             role,
             negotiated_channels: false,
-            quirks: Quirks::default(),
+            quirks: self.quirks,
             restore: Some(Box::new(restore)),
         };
         self.command(engine, command);
@@ -219,15 +212,18 @@ impl World {
     pub(super) fn standby_snapshot(&self, client: usize) -> Option<ParsedSnapshot> {
         let events = self.events.iter().zip(&self.event_times).rev();
         let mut of_client = events.filter_map(|((_, event), at)| match event {
-            Event::Checkpoint { peer, snapshot, .. } if *peer == PeerId(client as u64) => {
-                Some((at, snapshot))
-            }
+            Event::Checkpoint {
+                peer,
+                snapshot,
+                is_routine: false,
+                ..
+            } if *peer == PeerId(client as u64) => Some((at, snapshot)),
             _ => None,
         });
         let (at, newest) = of_client.clone().next()?;
         let mut snapshot: ConnectionSnapshot = decode(&encode(newest)).expect("decodes");
         let age = self.now.saturating_duration_since(*at);
-        snapshot.path = Some(snapshot.path?.with_local(FLOATING_IP_LOCAL).aged(age));
+        snapshot.path = Some(snapshot.path?.aged(age));
         snapshot.descriptions = of_client.find_map(|(_, earlier)| earlier.descriptions.clone());
         snapshot.parse()
     }
@@ -311,13 +307,10 @@ impl World {
                 break;
             };
             if let Some(index) = (0..self.engines.len()).find(|i| engine_address(*i) == to) {
-                let owner = self.moved.get(&index).copied().unwrap_or(index);
-                if self.dead.contains(&owner) {
+                if self.dead.contains(&index) {
                     continue;
                 }
-                let local = if owner == index { 0 } else { FLOATING_IP_LOCAL };
-                let from = Path::new(from, PathKind::Udp(local));
-                self.engines[owner].handle_datagram(self.now, from, &mut bytes);
+                self.engines[index].handle_datagram(self.now, from, &mut bytes);
             } else if let Some(client) = self.clients.iter_mut().find(|c| c.address == to) {
                 client.handle(self.now, &bytes);
             }
@@ -504,6 +497,17 @@ impl Client {
 
     fn handle(&mut self, now: Instant, bytes: &[u8]) {
         match classify(bytes) {
+            Class::Stun if ice::request_ufrag(bytes).is_some() => {
+                let (offer, answer) = self.agreed.as_ref().expect("negotiated");
+                let own = if offer.contains("a=ice-lite") {
+                    answer
+                } else {
+                    offer
+                };
+                let pwd = sdp::parse(own).expect("valid").bundle_transport().pwd;
+                self.out
+                    .push_back(ice::tests::respond(bytes, &pwd.expect("a password")).to_vec());
+            }
             Class::Stun => {
                 self.checked = true;
                 self.take_dtls(now);

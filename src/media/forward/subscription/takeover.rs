@@ -5,14 +5,12 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::TrackSid;
 
 use super::Subscription;
-use crate::codec::Codec;
+use crate::peer::snapshot::path::{PICTURE_SKIP, TL0_SKIP};
 use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
 
 /// How far a new home advances each frame counter, because the previous home continued after its
 /// checkpoint. libwebrtc drops a key frame whose dependency descriptor has an old frame number.
 const FRAME_SKIP: u16 = 1 << 12;
-const VP9_PICTURE_SKIP: u16 = 1 << 10;
-const VP9_TL0_SKIP: u8 = 1 << 6;
 
 impl Subscription {
     /// Returns the outbound RTP state for a takeover checkpoint, or `None` if no SDP media section
@@ -51,13 +49,9 @@ impl Subscription {
             return;
         };
         self.last_timestamp = from.timestamp;
-        self.last_picture = from.picture;
-        self.last_tl0 = from.tl0;
+        self.last_picture = from.picture.wrapping_add(PICTURE_SKIP);
+        self.last_tl0 = from.tl0.wrapping_add(TL0_SKIP);
         self.last_frame = from.frame.wrapping_add(FRAME_SKIP);
-        if self.accepts(Codec::Vp9) {
-            self.last_picture = from.picture.wrapping_add(VP9_PICTURE_SKIP);
-            self.last_tl0 = from.tl0.wrapping_add(VP9_TL0_SKIP);
-        }
         let age = Duration::from_millis(age_ms.into());
         self.last_arrived = now.checked_sub(age).unwrap_or(now);
         self.is_restored = true;

@@ -12,7 +12,9 @@ use rtc_stun::attributes::{
     ATTR_FINGERPRINT, ATTR_ICE_CONTROLLED, ATTR_ICE_CONTROLLING, ATTR_MESSAGE_INTEGRITY,
     ATTR_PRIORITY, ATTR_USE_CANDIDATE, ATTR_USERNAME, AttrType, RawAttribute,
 };
-use rtc_stun::error_code::{CODE_ROLE_CONFLICT, CODE_UNKNOWN_ATTRIBUTE, ErrorCodeAttribute};
+use rtc_stun::error_code::{
+    CODE_FORBIDDEN, CODE_ROLE_CONFLICT, CODE_UNKNOWN_ATTRIBUTE, ErrorCodeAttribute,
+};
 use rtc_stun::fingerprint::FINGERPRINT;
 use rtc_stun::integrity::MessageIntegrity;
 use rtc_stun::message::{
@@ -282,6 +284,15 @@ impl Request {
         let error = ErrorCodeAttribute {
             code: CODE_ROLE_CONFLICT,
             reason: b"Role Conflict".to_vec(),
+        };
+        self.response(BINDING_ERROR, &[&error], pwd)
+    }
+
+    /// Builds a 403 (Forbidden) response, after which the client does not use the pair (RFC 7675 §5.2).
+    pub(super) fn forbidden(&self, pwd: &str) -> Result<Bytes, Discard> {
+        let error = ErrorCodeAttribute {
+            code: CODE_FORBIDDEN,
+            reason: b"Forbidden".to_vec(),
         };
         self.response(BINDING_ERROR, &[&error], pwd)
     }

@@ -80,6 +80,12 @@ impl<'a> Check<'a> {
     }
 }
 
+/// Returns a client's success response to a check of the node.
+pub(crate) fn respond(check: &[u8], pwd: &str) -> Bytes {
+    let request = Request::parse(check).expect("a check");
+    request.success(address(1).remote(), pwd).expect("builds")
+}
+
 fn address(port: u16) -> Path {
     SocketAddr::from(([192, 0, 2, 7], port)).into()
 }
@@ -383,7 +389,7 @@ proptest! {
 }
 
 #[test]
-fn ice_credentials_and_nominated_candidate_pair_survive_a_floating_ip_takeover() {
+fn ice_credentials_and_nominated_candidate_pair_survive_a_proxied_takeover() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     let now = crate::test_epoch();
     let timeouts = IceTimeouts::default();
@@ -399,9 +405,10 @@ fn ice_credentials_and_nominated_candidate_pair_survive_a_floating_ip_takeover()
     let path = before.path_snapshot().expect("a path");
     assert_eq!((path.client, path.local()), (client, Some(1)));
 
-    // Simulate a new home on which the floating IP has a different index among the local addresses.
-    let mut after = IceAgent::restore(now, timeouts, &path.with_local(3));
-    let new_path = Path::new(client, PathKind::Udp(3));
+    let kind = PathKind::Proxied { proxy: 0, local: 1 };
+    let mut after = IceAgent::new(timeouts, &mut rng);
+    after.restore(now, &PathSnapshot { kind, ..path });
+    let new_path = Path::new(client, kind);
     assert_eq!(after.remote(), Some(new_path));
     assert!(after.is_validated(new_path) && !after.is_validated(client.into()));
     assert_eq!(
@@ -453,7 +460,7 @@ fn agent_with_checks_nominates_for_a_controlled_client_and_refreshes_consent() {
     for is_controlled in [true, false] {
         let start = crate::test_epoch();
         let (mut agent, local, mut rng) = agent(start);
-        agent.enable_checks(&mut rng);
+        agent.enable_checks(CheckMode::Full, &mut rng);
         agent.set_remote(start, "them", "their password");
         let (from, mut request) = (address(5000), Check::new(&local, !is_controlled));
         if is_controlled {
@@ -477,4 +484,47 @@ fn agent_with_checks_nominates_for_a_controlled_client_and_refreshes_consent() {
         }
         assert_eq!(agent.state(), IceState::Failed);
     }
+}
+
+#[test]
+fn resume_restarts_the_ice_timeout() {
+    let start = crate::test_epoch();
+    let at = |seconds| start + Duration::from_secs(seconds);
+    let (mut agent, local, _) = agent(start);
+    agent
+        .handle(start, address(1), &Check::new(&local, true).bytes())
+        .expect("valid");
+    agent.handle_timeout(at(10));
+    agent.restart_timeout(at(14));
+    assert_eq!(
+        [15, 24, 29].map(|seconds| agent.handle_timeout(at(seconds))),
+        [None, None, Some(IceChange::Failed)]
+    );
+}
+
+#[test]
+fn home_nominates_for_a_controlled_client_only_until_a_pair_is_nominated() {
+    let now = crate::test_epoch();
+    let (mut agent, local, mut rng) = agent(now);
+    agent.enable_checks(CheckMode::Nomination, &mut rng);
+    let nominates = |agent: &mut IceAgent| {
+        agent.set_remote(now, "them", "their password");
+        let local = agent.local().clone();
+        let check = Check {
+            extra: vec![(ATTR_ICE_CONTROLLED, vec![1; 8])],
+            ..Check::new(&local, false)
+        };
+        agent
+            .handle(now, address(1), &check.bytes())
+            .expect("no role conflict");
+        agent.handle_timeout(now);
+        std::iter::from_fn(|| agent.poll_transmit())
+            .any(|(_, bytes)| request_ufrag(&bytes).is_some())
+    };
+    agent
+        .handle(now, address(1), &Check::new(&local, true).bytes())
+        .expect("valid");
+    assert!(!nominates(&mut agent), "the standby has the client");
+    agent.restart(now, &mut rng);
+    assert!(nominates(&mut agent));
 }

@@ -463,8 +463,8 @@ impl Negotiation {
                 None => missing[usize::from(sub.kind == Kind::Video)] += 1,
             }
         }
-        let is_late = self.has_unapplied_preference();
-        if !is_pending && !self.is_draining() && !is_late {
+        let is_outdated = self.has_unapplied_preference() || self.needs_new_ssrcs;
+        if !is_pending && !self.is_draining() && !is_outdated {
             return None;
         }
         let room = self.limits.sections_max.saturating_sub(self.sections.len());
@@ -474,7 +474,7 @@ impl Negotiation {
             && missing[0] + missing[1] > 0
             && !claimed.contains(&true)
             && !self.is_draining()
-            && !is_late
+            && !is_outdated
         {
             // The section limit is reached, so another offer would not help.
             return None;

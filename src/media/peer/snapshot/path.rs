@@ -3,7 +3,7 @@
 //! This state lets a new home keep the client's ICE candidate pair and SSRCs, without an ICE
 //! restart.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use flotilla_model::cluster::LivenessEpoch;
@@ -30,6 +30,11 @@ pub const SRTP_INDEX_SKIP: u64 = 1 << 13;
 /// Number of SRTCP indices that a new home skips, because the previous home may have used them.
 pub const SRTCP_INDEX_SKIP: u32 = 1 << 16;
 
+/// How far a new home advances the picture id of VP8 and VP9.
+pub(crate) const PICTURE_SKIP: u16 = 1 << 10;
+/// How far a new home advances their TL0PICIDX.
+pub(crate) const TL0_SKIP: u8 = 1 << 6;
+
 /// A client's network path, its ICE credentials, and the RTP state of each stream sent to it.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PathSnapshot {
@@ -48,14 +53,14 @@ pub struct PathSnapshot {
     /// The streams that the client receives.
     #[n(4)]
     pub(crate) streams: Vec<SentStream>,
-    /// The floating IP that the client sends to. The node fills it in after the engine emits a
-    /// checkpoint.
-    #[n(5)]
-    pub floating_ip: Option<IpAddr>,
+    // Number 5 is retired.
     /// The only node that may restore this ICE and RTP state from a takeover checkpoint. That node
     /// must still have the given liveness epoch.
     #[n(6)]
     pub successor: Option<(NodeId, LivenessEpoch)>,
+    /// The client's ICE password, with which a standby signs its checks.
+    #[n(7)]
+    pub(crate) client_pwd: Option<String>,
 }
 
 /// The outbound RTP state of one subscription.
@@ -97,6 +102,21 @@ pub struct SentStream {
     pub frame: u16,
 }
 
+impl SentStream {
+    /// Whether a new home that has only `before` can still continue the stream, with ample send
+    /// credit left. Its frame counters must start above the present ones.
+    pub(crate) fn is_close_to(&self, before: &Self) -> bool {
+        const PACKETS_MAX: u64 = SRTP_INDEX_SKIP / 8;
+        self.ssrc == before.ssrc
+            && self.settings == before.settings
+            && self.age_ms.is_some() == before.age_ms.is_some()
+            && self.index.wrapping_sub(before.index) < PACKETS_MAX
+            && self.repair_index.wrapping_sub(before.repair_index) < PACKETS_MAX
+            && self.picture.wrapping_sub(before.picture) < PICTURE_SKIP / 2
+            && self.tl0.wrapping_sub(before.tl0) < TL0_SKIP / 2
+    }
+}
+
 impl PathSnapshot {
     /// Returns the client's nominated ICE candidate pair.
     #[must_use]
@@ -109,14 +129,6 @@ impl PathSnapshot {
     #[must_use]
     pub const fn local(&self) -> Option<Local> {
         self.kind.local()
-    }
-
-    /// Replaces the index of the local UDP socket. The new home may use a different index for the
-    /// same floating IP.
-    #[must_use]
-    pub fn with_local(mut self, local: Local) -> Self {
-        self.kind = PathKind::Udp(local);
-        self
     }
 
     /// Adds the snapshot's age `by` to each stream's idle time.

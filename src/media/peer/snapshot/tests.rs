@@ -67,7 +67,7 @@ fn snapshot() -> ConnectionSnapshot {
             client: SocketAddr::from(([192, 0, 2, 7], 300)),
             kind: PathKind::Udp(2),
             streams: vec![stream],
-            floating_ip: Some([192, 0, 2, 1].into()),
+            client_pwd: Some("p".into()),
             successor: None,
         }),
         descriptions: Some(Descriptions {
@@ -144,7 +144,9 @@ fn peer_connection_snapshot_encodes_to_and_decodes_from_golden_cbor_bytes() {
         &[0x82, 0, 0x82, 0x44, 192, 0, 2, 7, 0x19, 0x01, 0x2c],
         &[2],
         &[vec![0x81], stream].concat(),
-        &[0x82, 0, 0x44, 192, 0, 2, 1],
+        NULL,
+        NULL,
+        b"\x61p",
     ]);
     let expected = record(&[
         &encoded_transport(None),
@@ -159,7 +161,6 @@ fn peer_connection_snapshot_encodes_to_and_decodes_from_golden_cbor_bytes() {
         !text.contains("secret"),
         "Debug must hide passwords: {text}"
     );
-    assert_eq!(path.with_local(3).local(), Some(3));
 }
 
 #[test]
@@ -173,12 +174,7 @@ fn takeover_snapshot_decodes_with_unknown_fields_added_or_optional_fields_omitte
     transport[0] += 1;
     transport.extend(NULL);
     let transport = with_new_field(transport);
-    // Append a null for the omitted `successor` field, so that the unknown field gets the next
-    // array index.
-    let mut path = encode(&snapshot().path);
-    path[0] += 1;
-    path.extend(NULL);
-    let path = with_new_field(path);
+    let path = with_new_field(encode(&snapshot().path));
     let descriptions = with_new_field(encode(&snapshot().descriptions));
     let newer = with_new_field(record(&[&transport, &path, &descriptions]));
     assert_eq!(decode(&newer), Ok(snapshot()));

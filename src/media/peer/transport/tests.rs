@@ -26,7 +26,7 @@ fn config(channels: ChannelPlan) -> TransportConfig {
         static CERTIFICATE: Arc<Certificate> = Arc::new(Certificate::generate().expect("generates"));
     }
     TransportConfig {
-        sends_ice_checks: false,
+        ice_checks: None,
         rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
         certificate: CERTIFICATE.with(Clone::clone),
         timeouts: IceTimeouts::default(),

@@ -69,7 +69,6 @@ fn node_lost_command_is_refused_if_the_node_has_recovered_since() {
         boot: epoch.boot,
         returns: Some(epoch.returns),
         cause: LossCause::Unreachable,
-        successor: None,
     };
     let returns = |boot| Command::NodeReturns {
         node: NodeId(1),
@@ -100,103 +99,62 @@ fn node_lost_command_is_refused_if_the_node_has_recovered_since() {
     assert_eq!(epoch(&replica, 1).returns, 0, "a new boot resets the count");
 }
 
-fn put_with_ips(id: u64, boot: u64, addresses: &[[u8; 4]]) -> Command {
-    Command::PutNode(Node {
-        floating_ips: addresses.iter().map(|ip| (*ip).into()).collect(),
-        ..node(id, boot)
-    })
+fn add_standbys(replica: &mut Replica, ids: std::ops::RangeInclusive<u64>) {
+    for id in ids {
+        replica.done(Command::PutNode(crate::fixture::as_standby(node(id, 1))));
+    }
 }
 
-fn addresses(replica: &Replica, id: u64) -> Vec<std::net::IpAddr> {
-    let node = replica
-        .state
-        .nodes
-        .get(&NodeId(id))
-        .expect("the node exists");
-    node.floating_ips.clone()
-}
-
-#[test]
-fn all_participants_of_a_lost_node_move_to_the_node_that_takes_its_floating_ip() {
-    let mut replica = Replica::new();
-    for id in 1..=3 {
-        replica.done(put_with_ips(id, 1, &[[10, 0, 0, id as u8]]));
-    }
-    for name in ["a", "b", "c", "d"] {
-        replica.done(join("r", name, 1));
-    }
-    let successor = replica
-        .state
-        .floating_ip_successor(NodeId(1))
-        .expect("two others serve");
-    let a = replica.participant("r", "a").clone();
-    assert_eq!(replica.state.successor(&a), Some(successor));
-    let lost_to = |node, successor| Command::NodeLost {
-        node: NodeId(node),
-        boot: BootId(1),
-        returns: None,
-        cause: LossCause::Crashed,
-        successor: Some(successor),
-    };
-    let (_, events) = replica.done(lost_to(1, successor));
-    assert_eq!(
-        describe(&events)[..2],
-        [
-            "node 1 changed".to_owned(),
-            format!("node {successor} changed")
-        ]
-    );
-    for name in ["a", "b", "c", "d"] {
-        assert_eq!(replica.participant("r", name).home, successor);
-    }
-    let own: std::net::IpAddr = [10, 0, 0, successor.0 as u8].into();
-    let first: std::net::IpAddr = [10, 0, 0, 1].into();
-    assert_eq!(addresses(&replica, successor.0), [own, first]);
-    assert!(addresses(&replica, 1).is_empty());
-
-    // Node 1 recovers. Both nodes' records list its floating IP until the successor releases the
-    // address.
-    replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
-    assert_eq!(addresses(&replica, 1), [first]);
-    let release = |boot| Command::ReleaseAddresses {
-        node: successor,
-        boot: BootId(boot),
-        addresses: vec![first],
-    };
-    assert_eq!(replica.refused(release(7)), Rejection::StaleEpoch);
-    replica.done(release(1));
-    assert_eq!(addresses(&replica, successor.0), [own]);
-    let (_, events) = replica.done(release(1));
-    assert_eq!(describe(&events), [""; 0]);
-
-    // Floating IPs are passed on again when the successor itself is lost. If `NodeLost` names an
-    // invalid successor, participants move to their standbys.
-    replica.done(lost_to(1, successor));
-    let last = replica
-        .state
-        .floating_ip_successor(successor)
-        .expect("one other serves");
-    replica.done(lost_to(successor.0, last));
-    assert_eq!(addresses(&replica, last.0).len(), 3);
-    assert_eq!(replica.participant("r", "a").home, last);
-    replica.done(put_with_ips(successor.0, 1, &[]));
-    replica.done(lost_to(last.0, NodeId(9)));
-    assert_eq!(replica.participant("r", "a").home, successor);
-    assert_eq!(
-        addresses(&replica, last.0).len(),
-        3,
-        "the floating IPs have no successor"
-    );
+fn lose(replica: &mut Replica, id: NodeId) {
+    replica.done(Command::node_lost(
+        id,
+        node(1, 1).boot,
+        LossCause::Unreachable,
+    ));
 }
 
 #[test]
-fn floating_ip_has_no_failover_target_if_no_other_node_is_configured_with_one() {
+fn small_room_keeps_one_standby_while_nodes_are_added() {
     let mut replica = Replica::new();
-    replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
+    add_standbys(&mut replica, 1..=3);
     replica.done(join("r", "a", 1));
-    assert_eq!(replica.state.floating_ip_successor(NodeId(1)), None);
-    let a = replica.participant("r", "a").clone();
-    assert_eq!(replica.state.successor(&a), replica.state.standby(&a));
+    let standby = replica
+        .participant("r", "a")
+        .presence
+        .standby
+        .expect("assigned");
+    add_standbys(&mut replica, 4..=40);
+    assert_ne!(
+        replica.state.data_standby(&"r".into(), NodeId(1)),
+        Some(standby)
+    );
+    replica.done(join("r", "b", 1));
+    lose(&mut replica, NodeId(1));
+    let [a, b] = ["a", "b"].map(|name| replica.participant("r", name).clone());
+    assert_eq!((a.home, b.home), (standby, standby));
+    assert_eq!(a.presence.standby, b.presence.standby);
+    lose(&mut replica, a.presence.standby.expect("assigned"));
+    assert_eq!(replica.state.standby(&a), replica.state.standby(&b));
+}
+
+#[test]
+fn encoder_leaves_a_silent_home_only_if_it_knows_its_standby() {
+    let mut replica = Replica::new();
+    add_standbys(&mut replica, 1..=3);
+    for (name, browser) in [("obs", "libdatachannel"), ("ffmpeg", "")] {
+        let Command::Join(mut join) = join("r", name, 1) else {
+            unreachable!()
+        };
+        join.client.uses_http = Some(true);
+        join.client.browser = browser.to_owned();
+        replica.done(Command::Join(join));
+    }
+    lose(&mut replica, NodeId(1));
+    assert_eq!(replica.participant("r", "ffmpeg").home, NodeId(1));
+    let second = replica.participant("r", "obs").home;
+    assert_ne!(second, NodeId(1));
+    lose(&mut replica, second);
+    assert_eq!(replica.participant("r", "obs").home, second);
 }
 
 #[test]

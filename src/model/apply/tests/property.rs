@@ -214,28 +214,11 @@ fn of_nodes_and_rooms() -> impl Strategy<Value = Command> {
         1 => (homes(), states()).prop_map(|(node, state)| Command::SetNodeState { node, state }),
         1 => homes().prop_map(|node| Command::RemoveNode { node }),
         3 => (homes(), boot(), causes()).prop_map(|(node, boot, cause)| Command::node_lost(node, boot, cause)),
-        1 => (homes(), boot()).prop_map(|(id, boot)| {
-            let address = [10, 0, 0, id.0 as u8].into();
-            Command::PutNode(Node { floating_ips: vec![address], ..node(id.0, boot.0) })
-        }),
-        2 => (homes(), boot(), causes(), homes()).prop_map(|(node, boot, cause, successor)| {
-            Command::NodeLost { node, boot, returns: None, cause, successor: Some(successor) }
-        }),
-        2 => (homes(), boot(), 0u32..3, causes(), prop::option::of(homes())).prop_map(
-            |(node, boot, returns, cause, successor)| Command::NodeLost {
-                node,
-                boot,
-                returns: Some(returns),
-                cause,
-                successor,
-            }
+        3 => (homes(), boot()).prop_map(|(id, boot)| Command::PutNode(crate::fixture::as_standby(node(id.0, boot.0)))),
+        2 => (homes(), boot(), 0u32..3, causes()).prop_map(
+            |(node, boot, returns, cause)| Command::NodeLost { node, boot, returns: Some(returns), cause }
         ),
         2 => (homes(), boot()).prop_map(|(node, boot)| Command::NodeReturns { node, boot }),
-        1 => (homes(), boot(), homes()).prop_map(|(node, boot, of)| Command::ReleaseAddresses {
-            node,
-            boot,
-            addresses: vec![[10, 0, 0, of.0 as u8].into()],
-        }),
         1 => rooms().prop_map(|room| Command::CreateRoom(create(room.as_str()))),
         1 => (rooms(), 0u64..3, 0u64..3).prop_map(|(room, empty, left)| Command::PutRoom { create: create(room.as_str()), options: RoomOptions {
                 empty_timeout_ms: empty * 10_000,
@@ -385,27 +368,8 @@ fn present(state: &State) -> BTreeMap<(RoomName, Identity), (ParticipantSid, Vec
 /// participant must stay in its room and have a live home. Moved participants must have a higher
 /// epoch.
 fn check_takeover(before: &State, after: &State, entry: &LoggedCommand) {
-    let mut named = None;
     let node = match &entry.command {
-        Command::NodeLost {
-            node,
-            successor: None,
-            ..
-        }
-        | Command::RemoveNode { node } => *node,
-        Command::NodeLost {
-            node,
-            successor: Some(successor),
-            ..
-        } => {
-            let serves = |other: &Arc<Node>| other.state == NodeState::Serving && other.id != *node;
-            named = before
-                .nodes
-                .get(successor)
-                .filter(|successor| serves(successor))
-                .map(|successor| successor.id);
-            *node
-        }
+        Command::NodeLost { node, .. } | Command::RemoveNode { node } => *node,
         Command::PutNode(node) => node.id,
         _ => return,
     };
@@ -426,7 +390,8 @@ fn check_takeover(before: &State, after: &State, entry: &LoggedCommand) {
             let moved = earlier.home != participant.home;
             assert!(!moved || earlier.home == node);
             assert!(!moved || participant.epoch > earlier.epoch);
-            let expected = named.or_else(|| before.standby(earlier));
+            assert_ne!(participant.presence.standby, Some(participant.home));
+            let expected = before.standby(earlier);
             assert!(!moved || Some(participant.home) == expected);
         }
         let is_lost = after

@@ -203,7 +203,7 @@ fn command_is_encoded_with_the_lowest_format_version_that_can_represent_it() {
 fn every_new_cbor_field_is_tagged_with_its_encoding_version() {
     /// Number of fields and variants that exist in [`VERSION_MIN`], and so need no version tag.
     /// It includes eight newer fields of `media::Settings`, which no log entry or Raft snapshot holds.
-    const UNTAGGED: usize = 665;
+    const UNTAGGED: usize = 660;
     let files = std::fs::read_dir(env!("CARGO_MANIFEST_DIR")).expect("the crate's folder exists");
     let sources: String = files
         .filter_map(|file| std::fs::read_to_string(file.ok()?.path()).ok())

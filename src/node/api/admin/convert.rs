@@ -63,7 +63,7 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
             .iter()
             .map(ToString::to_string)
             .collect(),
-        floating_ips: node.floating_ips.iter().map(ToString::to_string).collect(),
+
         capacity: node.capacity,
         zone: node.zone.clone().unwrap_or_default(),
         may_vote: node.voting != Some(flotilla_model::cluster::Voting::Never),

@@ -8,7 +8,7 @@ use crate::receipt::Receipt;
 async fn data_messages_are_copied_to_the_senders_standby_if_the_whole_room_is_on_one_node() {
     let mut world = World::new();
     let _anna = world.join("anna");
-    let standby = world.state.successor(world.participant("anna"));
+    let standby = world.state.standby(world.participant("anna"));
     let standby = standby.expect("two others serve");
     let mut rooms = world.rooms_at(NodeId(1));
     let now = Instant::now();
@@ -18,7 +18,7 @@ async fn data_messages_are_copied_to_the_senders_standby_if_the_whole_room_is_on
     // Find a participant whose standby differs from anna's.
     let other = ["b", "c", "d", "e", "f", "g"].into_iter().find(|name| {
         let _ = world.join(name);
-        world.state.successor(world.participant(name)) != Some(standby)
+        world.state.standby(world.participant(name)) != Some(standby)
     });
     let other = other.expect("standbys are spread");
     let mut rooms = world.rooms_at(NodeId(1));
@@ -107,7 +107,7 @@ async fn data_messages_are_copied_to_the_standby_when_the_only_node_that_receive
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
-    let standby = world.state.successor(world.participant("anna"));
+    let standby = world.state.standby(world.participant("anna"));
     let standby = standby.expect("two others serve");
     let other = if standby == NodeId(2) { 3 } else { 2 };
     let moves = vec![world.to("bert", other)];
@@ -122,7 +122,7 @@ async fn data_messages_are_copied_to_the_standby_when_the_only_node_that_receive
     let moves = vec![world.to("bert", other)];
     rooms.dispatch_change(now, WALL, &world.apply(Command::Rehome { moves }));
     data_sent(&mut rooms);
-    let lost = world.state.successor(world.participant("bert"));
+    let lost = world.state.standby(world.participant("bert"));
     let change = world.apply(Command::node_lost(
         NodeId(other),
         BootId(other),

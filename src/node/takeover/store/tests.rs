@@ -7,7 +7,6 @@ use flotilla_model::fixture;
 
 use super::*;
 use crate::takeover::claim::checkpoints;
-use crate::takeover::floating::may_restore;
 
 fn sid() -> ParticipantSid {
     "PA_a".into()
@@ -49,7 +48,7 @@ fn partial_checkpoint_is_merged_into_the_stored_one_unless_it_has_an_older_epoch
     store.put(now, checkpoint(3, "", ""));
     assert_eq!(parts(), Some(checkpoint(3, "", "settings")));
     let left = world().apply(fixture::leave("r", "a"));
-    store.handle_events(&world().state, &left);
+    store.handle_events(&left);
     assert_eq!(parts(), None);
 }
 
@@ -109,34 +108,6 @@ fn checkpoint_expires_after_10_seconds_on_nodes_other_than_the_home_and_standby(
             assert_eq!(reply(&store).publisher.is_empty(), !is_stored);
         }
     }
-}
-
-/// Node 3 stores a checkpoint from node 1, and receives no checkpoints from the participant's later
-/// homes.
-#[test]
-fn standby_refuses_to_restore_a_checkpoint_after_the_participant_moved_to_a_third_node() {
-    let is_superseded = |homes: &[u64], misses_events: bool| {
-        let (store, mut world) = (Store::new(NodeId(3)), world());
-        let epoch = participant(&world).epoch;
-        store.put(Instant::now(), checkpoint(epoch.0, "keys", ""));
-        for home in homes {
-            let before = world.state.clone();
-            let events = world.rehome(*home);
-            if !misses_events {
-                store.handle_events(&before, &events);
-            }
-        }
-        if misses_events {
-            store.handle_gap(&world.state);
-        }
-        let stored = store.checkpoint(&sid()).expect("is stored");
-        !may_restore(&stored, Epoch(u64::MAX), Duration::ZERO)
-    };
-    assert!(!is_superseded(&[3], false));
-    assert!(!is_superseded(&[1, 3], false), "node 1 had a new epoch");
-    assert!(is_superseded(&[2, 3], false));
-    assert!(is_superseded(&[2, 3], true));
-    assert!(!is_superseded(&[], true));
 }
 
 #[test]

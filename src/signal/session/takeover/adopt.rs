@@ -165,6 +165,21 @@ impl Session {
         })
     }
 
+    /// Returns the participant's record, if it is in the log and standbys need its checkpoints.
+    #[must_use]
+    pub fn movable(&self) -> Option<&Participant> {
+        let (Phase::Live(live) | Phase::Ended(Some(live))) = &self.phase else {
+            return None;
+        };
+        (!self.core.is_viewer && live.me.client.can_be_taken_over()).then_some(&live.me)
+    }
+
+    /// Whether the client follows a nomination by its standby.
+    #[must_use]
+    pub const fn takes_standby_candidate(&self) -> bool {
+        self.core.quirks.standby_candidate.is_some()
+    }
+
     /// Returns whether [`Self::snapshot`] changed since the last call.
     pub fn take_snapshot_changed(&mut self) -> bool {
         match &mut self.phase {
@@ -383,7 +398,11 @@ impl Adoption {
         let mut live = Live::new(core, now, room, me);
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.reorder_buffer = Some(ReorderBuffer::new(now));
-        let flow = live.resume(core, now, self.resuming.clone());
+        let flow = if core.quirks.has_no_signalling {
+            live.continue_resource(core, now)
+        } else {
+            live.resume(core, now, self.resuming.clone())
+        };
         live.confirm_presence(core);
         Err((Box::new(live), flow))
     }

@@ -1,0 +1,229 @@
+//! The home's part of a standby candidate: it tells the client about the standby, adds the path to
+//! checkpoints, and stays within its send credit.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use flotilla_model::media::{CandidateDelivery, CandidateProtocol};
+
+use crate::command::Standby;
+use crate::engine::peer::Peer;
+use crate::engine::{Engine, EngineConfig};
+use crate::event::Event;
+use crate::id::PeerId;
+use crate::path::PathKind;
+use crate::peer::credit::SendCredit;
+use crate::peer::ice::{Candidate, candidate};
+use crate::peer::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
+
+/// A stream with less send credit than this gets new SSRCs, in packets.
+const CREDIT_MIN: u64 = SRTP_INDEX_SKIP / 4;
+/// How long the engine waits for credit before it does so.
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection's standby, and what the last checkpoint told it.
+#[derive(Default)]
+pub(crate) struct StandbyState {
+    moves: u32,
+    standby: Option<Box<Standby>>,
+    /// The ICE session, without streams.
+    path: Option<PathSnapshot>,
+    streams: Vec<SentStream>,
+    /// When the oldest checkpoint without a grant was made.
+    awaits_credit: Option<Instant>,
+    /// Whether the streams get SSRCs that no checkpoint names, and thus need no credit.
+    is_starved: bool,
+}
+
+impl StandbyState {
+    /// Returns the standby's candidates. Hosts may share an address, such as that of a container bridge.
+    fn candidates<'a>(
+        &'a self,
+        config: &'a EngineConfig,
+        is_wanted: impl Fn(&SocketAddr) -> bool + Copy,
+    ) -> impl Iterator<Item = Candidate> {
+        self.standby.iter().flat_map(move |standby| {
+            let (_, liveness) = standby.id;
+            let addresses = standby.addresses.iter().copied().filter(is_wanted);
+            addresses
+                .filter(|address| !config.candidates.contains(&Candidate::Udp(*address)))
+                .map(move |address| Candidate::Ranked {
+                    address,
+                    rank: self.moves.saturating_mul(2) | 1,
+                    salt: liveness.boot.0 as u32 ^ liveness.returns,
+                })
+        })
+    }
+}
+
+impl Peer {
+    /// Returns the candidates of the next description.
+    pub(crate) fn candidates(&self, config: &EngineConfig) -> Vec<Candidate> {
+        let protocol = self.transport.protocol();
+        let is_tcp = |one: &Candidate| matches!(one, Candidate::Tcp(_));
+        let mut all = config.candidates.clone();
+        // TURN needs the UDP candidates, so only a fallback to TCP omits them.
+        if protocol == CandidateProtocol::Tcp && all.iter().any(is_tcp) {
+            all.retain(is_tcp);
+        }
+        let Some(state) = &self.standby else {
+            return all;
+        };
+        // After an ICE restart, libwebrtc keeps the old pair if that has the higher priority.
+        for one in &mut all {
+            if let Candidate::Udp(address) = *one {
+                *one = Candidate::Ranked {
+                    address,
+                    rank: state.moves.saturating_mul(2),
+                    salt: 0,
+                };
+            }
+        }
+        if self.negotiation.quirks().standby_candidate == Some(CandidateDelivery::Description)
+            && protocol == CandidateProtocol::Udp
+            && !self.transport.is_inherited()
+        {
+            all.extend(state.candidates(config, |_| true));
+        }
+        all
+    }
+
+    /// Returns the ICE session, if the standby can continue it.
+    fn standby_path(&self) -> Option<PathSnapshot> {
+        let state = self.standby.as_ref()?;
+        let successor = Some(state.standby.as_ref()?.id);
+        let path = self.ice_snapshot()?;
+        let is_settled = path.credentials.len() == 1 && !self.transport.is_inherited();
+        let is_direct = matches!(path.kind, PathKind::Udp(_));
+        (is_settled && is_direct && !state.is_starved).then_some(PathSnapshot { successor, ..path })
+    }
+}
+
+impl Engine {
+    pub(crate) fn set_standby(
+        &mut self,
+        now: Instant,
+        id: PeerId,
+        moves: u32,
+        standby: Option<Box<Standby>>,
+    ) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        let state = peer.standby.get_or_insert_default();
+        state.moves = moves;
+        state.standby = standby;
+        if peer.transport.is_connected() {
+            self.checkpoint_soon(now, id);
+        }
+    }
+
+    /// Whether the standby needs another checkpoint to continue the connection's media.
+    pub(super) fn is_standby_behind(&self, now: Instant, id: PeerId) -> bool {
+        let Some((peer, state)) = self
+            .peers
+            .get(&id)
+            .and_then(|peer| Some((peer, peer.standby.as_ref()?)))
+        else {
+            return false;
+        };
+        let streams = peer.sent_streams(now, id, &self.router);
+        peer.standby_path() != state.path
+            || state.path.is_some() && peer.described.is_new()
+            || streams.len() != state.streams.len()
+            || streams
+                .iter()
+                .zip(&state.streams)
+                .any(|(stream, before)| !stream.is_close_to(before))
+    }
+
+    /// Returns the path and the send credit of a checkpoint.
+    pub(super) fn checkpoint_path(
+        &mut self,
+        now: Instant,
+        id: PeerId,
+    ) -> Option<(Option<PathSnapshot>, SendCredit)> {
+        let peer = self
+            .peers
+            .get_mut(&id)
+            .filter(|peer| peer.standby.is_some())?;
+        let streams = peer.sent_streams(now, id, &self.router);
+        let state = peer.standby.as_mut()?;
+        let sender = peer.transport.sender()?;
+        let mut ssrcs = streams
+            .iter()
+            .flat_map(|stream| [stream.ssrc, stream.repair_ssrc]);
+        let is_low = ssrcs.any(|ssrc| {
+            sender
+                .credit(ssrc)
+                .is_some_and(|credit| credit < CREDIT_MIN)
+        });
+        // Only a checkpoint pauses a stream at its limit.
+        peer.checkpoint.is_urgent |= is_low;
+        if *state.awaits_credit.get_or_insert(now) + CREDIT_TIMEOUT <= now
+            && !state.is_starved
+            && is_low
+        {
+            tracing::info!(
+                peer = id.0,
+                "the standby acknowledges no checkpoint; negotiating new SSRCs"
+            );
+            state.is_starved = true;
+            peer.negotiation.renew_ssrcs(now);
+            peer.deadline = Some(now);
+        }
+        let credit = if state.is_starved {
+            SendCredit::default()
+        } else {
+            SendCredit::reserve(sender, &streams)
+        };
+        // A blocked stream appears idle, but only another checkpoint can raise its limit.
+        peer.checkpoint.is_urgent |= self
+            .router
+            .block_streams(id, |ssrc| sender.is_blocked(ssrc));
+        state.streams.clone_from(&streams);
+        let path = peer.standby_path();
+        if std::mem::replace(&mut peer.standby.as_mut()?.path, path.clone()) != path {
+            for event in self.trickle_standby(id).unwrap_or_default() {
+                self.push_event(event);
+            }
+        }
+        Some((path.map(|path| PathSnapshot { streams, ..path }), credit))
+    }
+
+    fn trickle_standby(&self, id: PeerId) -> Option<Vec<Event>> {
+        let peer = self.peers.get(&id)?;
+        if peer.negotiation.quirks().standby_candidate != Some(CandidateDelivery::Trickle) {
+            return None;
+        }
+        let state = peer.standby.as_ref()?;
+        let client = state.path.as_ref()?.client;
+        let section = peer.negotiation.transport_section()?;
+        let candidates = state.candidates(&self.config, |address| {
+            address.is_ipv4() == client.ip().to_canonical().is_ipv4()
+        });
+        let events = candidates.enumerate().map(|(index, one)| Event::Candidate {
+            peer: id,
+            section: section.clone(),
+            candidate: candidate(index, one),
+        });
+        Some(events.collect())
+    }
+
+    /// Raises a peer's SRTP packet index limits, and resumes the streams that were blocked at their
+    /// limit.
+    pub(crate) fn grant_credit(&mut self, now: Instant, id: PeerId, credit: SendCredit) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        if let Some((state, sender)) = peer.standby.as_mut().zip(peer.transport.sender()) {
+            credit.grant(sender);
+            self.router
+                .block_streams(id, |ssrc| sender.is_blocked(ssrc));
+            state.awaits_credit = None;
+            if std::mem::take(&mut state.is_starved) {
+                self.checkpoint_soon(now, id);
+            }
+        }
+    }
+}
