@@ -1,18 +1,21 @@
 """A standby continues the media of a silent node before its clients resume."""
 
 import asyncio
+import base64
 import contextlib
+import json
 import sys
-import time
 from urllib.request import urlopen
 
 import pytest
-from backend import server_api
+from agent import now_ms
+from backend import restart, server_api
 from balancer import Balancer
-from cluster import Cluster
-from driver import DISTURBANCES, JS, PYTHON, Agent, assert_undisturbed, wait_for_media
+from cluster import Cluster, placement_weight
+from driver import JS, PYTHON, Agent, assert_undisturbed, wait_for_media
 from livekit import api
 from media import Client, together, token, until
+from networks import Networks
 from test_versions import OLDEST
 from whip import libdatachannel, participants, plays, write_clip
 
@@ -25,84 +28,148 @@ AGENTS = {
     "old-chromium": (["node", JS / "agent_chromium.mjs"], {"FLOTILLA_LIVEKIT_CLIENT": "livekit-client-oldest"}),
     "firefox": (["node", JS / "agent_firefox.mjs"], {}),
 }
+RESTORED = "session restored on its standby"
+SEND_CREDIT = 8192
+
+
+@contextlib.contextmanager
+def running(standby_candidate=True):
+    # With this ping timeout, a direct client cannot notice a frozen node during a test.
+    settings = {"rtc": {"standby_candidate": standby_candidate}, "signal": {"ping_timeout": 120}}
+    with Cluster.running(metrics=True, settings=settings) as cluster:
+        try:
+            yield cluster
+        finally:
+            # A drain would add seconds to each test.
+            for node in cluster.nodes:
+                node.kill()
 
 
 @pytest.fixture
 def cluster():
-    # With this ping timeout, a direct client cannot notice a frozen node during a test.
-    with Cluster.running(metrics=True, settings={"rtc": {"standby_candidate": True}, "signal": {"ping_timeout": 120}}) as running:
-        yield running
+    with running() as started:
+        yield started
 
 
-def now():
-    return time.monotonic() * 1000
+def paths(node):
+    with urlopen(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=5) as lines:
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(b"flotilla_media_standby_paths"))
 
 
 async def await_standby(cluster, count):
-    """Waits until `count` peer connections have reached their standby. Returns that node."""
-
-    def paths(node):
-        with urlopen(f"http://127.0.0.1:{node.metrics_port}/metrics") as lines:
-            return sum(float(line.split()[-1]) for line in lines if line.startswith(b"flotilla_media_standby_paths"))
-
-    standby = await until(lambda: next((node for node in cluster.nodes if paths(node) >= count), None), 20, "a standby")
+    """Waits until `count` peer connections have reached their standbys. Returns the node with the most."""
+    await until(lambda: sum(map(paths, cluster.nodes)) >= count, 20, f"{count} connections reach a standby")
     # The checkpoints of the newest streams follow within a second.
     await asyncio.sleep(1.5)
-    return standby
+    return max(cluster.nodes, key=paths)
 
 
 @contextlib.asynccontextmanager
-async def call(cluster, room, *names):
-    """Starts a call of direct clients of node 1, which may resume anywhere."""
-    balancer = Balancer([cluster.node(1).port])
+async def call(cluster, room, *names, through=1):
+    """Starts a call of clients that connect to one node, and may resume at the others."""
+    balancer = Balancer([cluster.node(through).port])
     await balancer.start()
     agents = [Agent(name, AGENTS[name][0], **AGENTS[name][1]) for name in names]
     await asyncio.gather(*(agent.start() for agent in agents))
     try:
         await asyncio.gather(*(agent.join(balancer.url, room) for agent in agents))
         await wait_for_media(agents, "at first")
-        for number in (2, 3):
+        for number in {2, 3} - {through}:
             balancer.add(cluster.node(number).port)
         yield agents
     finally:
         await asyncio.gather(*(agent.end() for agent in agents))
 
 
+def encoder(cluster, room, clip):
+    return libdatachannel(f"{cluster.url(2)}/whip/v1", token(room, "obs"), clip)
+
+
+async def see_encoder(agents):
+    since = now_ms() + 500
+    for agent in agents:
+        await until(lambda agent=agent: agent.has_all("obs", since, ["video"]), 15, f"{agent.identity} sees the encoder")
+
+
 async def stops(agent, kind, sender):
-    await until(lambda: agent.last[kind, sender] < now() - 1500, 10, f"{kind} of {sender} stops at {agent.identity}")
+    await until(lambda: agent.last[kind, sender] < now_ms() - 1500, 10, f"{kind} of {sender} stops at {agent.identity}")
 
 
-def test_standby_continues_media_and_enforces_permissions_before_the_resume(cluster, room):
+async def microphone(cluster, room, identity):
+    tracks = (await participants(cluster.url(2), room))[identity].tracks
+    return next(track for track in tracks if track.type == api.TrackType.AUDIO)
+
+
+async def mute(cluster, room, identity):
+    sid = (await microphone(cluster, room, identity)).sid
+    async with server_api(cluster.url(2)) as server:
+        await server.room.mute_published_track(api.MuteRoomTrackRequest(room=room, identity=identity, track_sid=sid, muted=True))
+
+
+def assert_no_resume(agents, since):
+    assert not [agent.identity for agent in agents if agent.named("reconnecting", since) or agent.named("signal_reconnecting", since)]
+
+
+@contextlib.asynccontextmanager
+async def on_standby(cluster, home, agents):
+    """Freezes the home during the block, which starts once all media flows again."""
+
+    def restores():
+        return sum(node.log.read_text().count(RESTORED) for node in cluster.nodes)
+
+    before = restores()
+    with cluster.node(home).frozen():
+        await until(lambda: restores() >= before + len(agents), 20, "the standby restores all sessions")
+        await wait_for_media(agents, f"while node {home} is frozen", MEDIA)
+        yield
+
+
+async def resumed(agents, since):
+    for agent in agents:
+        # The oldest JavaScript SDK reports no resume, but its messages need one.
+        if agent.identity != "old-chromium":
+            await agent.event("reconnected", since)
+    await wait_for_media(agents, "after the resume")
+    assert_undisturbed(agents, since)
+
+
+@pytest.mark.parametrize(("name", "has_encoder"), [("node", False), pytest.param("chromium", True, marks=pytest.mark.long)])
+def test_standby_continues_media_and_enforces_permissions_before_the_resume(cluster, room, tmp_path, name, has_encoder):
     room = cluster.room_on(1, room)
 
+    async def restrict():
+        await mute(cluster, room, name)
+        permission = api.ParticipantPermission(can_publish=True, can_publish_data=True)
+        async with server_api(cluster.url(2)) as server:
+            await server.room.update_participant(api.UpdateParticipantRequest(room=room, identity=name, permission=permission))
+
     async def scenario():
-        async with call(cluster, room, "python", "node") as agents, server_api(cluster.url(2)) as server:
-            python, node = agents
-            await await_standby(cluster, 2)
-            since = now()
-            with cluster.node(1).frozen():
-                await asyncio.sleep(1)
-                await wait_for_media(agents, "on the standby", MEDIA)
-                tracks = (await participants(cluster.url(2), room))["node"].tracks
-                sid = next(track.sid for track in tracks if track.type == api.TrackType.AUDIO)
-                mute = api.MuteRoomTrackRequest(room=room, identity="node", track_sid=sid, muted=True)
-                await server.room.mute_published_track(mute)
-                permission = api.ParticipantPermission(can_publish=True, can_publish_data=True)
-                await server.room.update_participant(api.UpdateParticipantRequest(room=room, identity="node", permission=permission))
-                await asyncio.gather(stops(python, "audio", "node"), stops(node, "video", "python"))
-                assert python.has_all("node", now() - 1500, ["video"])
-                assert not [event for agent in agents for event in agent.events if event["name"] == "reconnecting"]
-            await wait_for_media(agents, "after the resume", ["data"])
+        stream = encoder(cluster, room, write_clip(tmp_path)) if has_encoder else contextlib.nullcontext()
+        async with call(cluster, room, "python", name) as agents, stream:
+            python, other = agents
+            subscribers = agents if has_encoder else []
+            await see_encoder(subscribers)
+            await await_standby(cluster, 2 + has_encoder)
+            since = now_ms()
+            async with on_standby(cluster, 1, agents):
+                await see_encoder(subscribers)
+                await restrict()
+                await asyncio.gather(stops(python, "audio", name), *(stops(other, kind, "python") for kind in MEDIA))
+                assert python.has_all(name, now_ms() - 1500, ["video"])
+                assert_no_resume(agents, since)
+            for agent in agents:
+                await agent.event("reconnected", since)
+            await asyncio.gather(wait_for_media(agents, "after the resume", ["data"]), see_encoder(subscribers[:1]))
             assert_undisturbed(agents, since)
 
     asyncio.run(scenario())
 
 
-def test_libdatachannel_stream_continues_on_its_standby(cluster, room, tmp_path):
+def test_forwarded_client_resumes_and_libdatachannel_stream_continues(cluster, room, tmp_path):
     room = cluster.room_on(1, room)
 
     async def scenario():
-        async with libdatachannel(f"{cluster.url(2)}/whip/v1", token(room, "obs"), write_clip(tmp_path)) as encoder:
+        async with encoder(cluster, room, write_clip(tmp_path)) as process:
             async with together(Client(cluster.url(3), room, "anna")) as (anna,):
                 await plays(anna, "obs")
                 standby = await await_standby(cluster, 2)
@@ -113,53 +180,185 @@ def test_libdatachannel_stream_continues_on_its_standby(cluster, room, tmp_path)
                 await plays(anna, "obs")
                 assert cluster.homes(room)["obs"] == standby.number
                 assert not anna.named("track_unpublished")
-        assert encoder.returncode == 0
+        assert process.returncode == 0
 
     asyncio.run(scenario())
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("names", [("python", "chromium", "firefox"), ("old-python", "old-chromium")], ids=["newest", "oldest"])
-def test_call_survives_a_restart_of_its_standby_and_two_silent_failures(cluster, room, names):
+@pytest.mark.parametrize(
+    ("names", "connections"),
+    [(("python", "chromium"), 2), (("python", "firefox"), 2), (("old-python", "old-chromium"), 4)],
+    ids=["chromium", "firefox", "oldest"],
+)
+def test_call_survives_two_silent_failures(cluster, room, names, connections):
     room = cluster.room_on(1, room)
 
     async def scenario():
         async with call(cluster, room, *names) as agents:
-            standby = await await_standby(cluster, len(names))
-            standby.kill()
-            standby.start()
-            await until(standby.healthy, 20, "the standby returns")
-            start = now()
+            start = now_ms()
             for _ in range(2):
-                await asyncio.sleep(5)
-                await await_standby(cluster, 2)
-                with cluster.node(cluster.homes(room)[names[0]]).frozen():
-                    await asyncio.sleep(1)
-                    await wait_for_media(agents, "on the standby", MEDIA)
-                await wait_for_media(agents, "after the resume")
-            assert not [event for agent in agents for event in agent.events if event["at"] > start and event["name"] in DISTURBANCES]
+                await await_standby(cluster, connections)
+                since = now_ms()
+                (home,) = set(cluster.homes(room).values())
+                async with on_standby(cluster, home, agents):
+                    assert_undisturbed(agents, start)
+                await resumed(agents, since)
+                await until(cluster.node(home).healthy, 20, "the node returns")
 
     asyncio.run(scenario())
 
 
 @pytest.mark.long
-def test_media_continues_for_minutes_without_standby_and_quorum(cluster, room):
+def test_media_continues_after_a_restart_of_the_standby(cluster, room):
     room = cluster.room_on(1, room)
 
     async def scenario():
-        agents = [Agent(name, AGENTS[name][0]) for name in ("python", "chromium")]
-        for agent in agents:
-            await agent.start()
-            await agent.join(cluster.url(1), room)
-        await wait_for_media(agents, "at first")
-        await await_standby(cluster, 2)
-        since = now()
-        for number in (2, 3):
-            cluster.node(number).kill()
-        # The send credit of audio lasts 164 s.
-        while now() < since + 180_000:
-            await asyncio.wait_for(wait_for_media(agents, "without a quorum", MEDIA), 10)
-        assert "negotiating new SSRCs" in cluster.node(1).log.read_text()
-        await asyncio.gather(*(agent.end() for agent in agents))
+        async with call(cluster, room, "python", "node", "chromium") as agents:
+            standby = await await_standby(cluster, 3)
+            since = now_ms()
+            standby.kill()
+            await restart(cluster, standby.number)
+            await await_standby(cluster, 3)
+            async with on_standby(cluster, 1, agents):
+                assert_no_resume(agents, since)
+            await resumed(agents, since)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("browser", ["chromium", "firefox"])
+def test_forwarded_browser_resumes_while_its_home_is_frozen(cluster, room, browser):
+    room = cluster.room_on(1, room)
+
+    async def scenario():
+        async with call(cluster, room, "python", browser, through=2) as agents:
+            await await_standby(cluster, 2)
+            since = now_ms()
+            with cluster.node(1).frozen():
+                await resumed(agents, since)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_mute_before_the_resume_holds_after_it(cluster, room):
+    room = cluster.room_on(1, room)
+
+    async def scenario():
+        async with call(cluster, room, "python", "chromium") as agents:
+            await await_standby(cluster, 2)
+            since = now_ms()
+            async with on_standby(cluster, 1, agents):
+                for agent in agents:
+                    await mute(cluster, room, agent.identity)
+            for agent in agents:
+                await agent.event("reconnected", since)
+            await wait_for_media(agents, "after the resume", ["video", "data"])
+            assert not [agent.identity for agent in agents if not (await microphone(cluster, room, agent.identity)).muted]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_removal_before_the_resume_stops_media_and_disconnects(cluster, room):
+    room = cluster.room_on(1, room)
+
+    async def scenario():
+        async with call(cluster, room, "python", "node") as agents, server_api(cluster.url(2)) as server:
+            python, node = agents
+            await await_standby(cluster, 2)
+            since = now_ms()
+            async with on_standby(cluster, 1, agents):
+                assert_no_resume(agents, since)
+                await server.room.remove_participant(api.RoomParticipantIdentity(room=room, identity="node"))
+                for kind in MEDIA:
+                    await asyncio.gather(stops(python, kind, "node"), stops(node, kind, "python"))
+            await python.event("participant_disconnected", since)
+            await until(lambda: node.named("disconnected") or node.named("reconnected"), 60, "the resume ends")
+            assert list(await participants(cluster.url(2), room)) == ["python"]
+
+    asyncio.run(scenario())
+
+
+async def assert_only_a_resume_restores_media(cluster, agents):
+    since = now_ms()
+    assert not any(map(paths, cluster.nodes))
+    with cluster.node(1).frozen():
+        await asyncio.sleep(5)
+        assert max(at for agent in agents for at in agent.last.values()) < since + 2000
+    await resumed(agents, since)
+
+
+@pytest.mark.long
+def test_without_the_setting_media_waits_for_the_resume(room):
+    async def scenario(cluster):
+        async with call(cluster, cluster.room_on(1, room), "python", "chromium") as agents:
+            await asyncio.sleep(3)
+            await assert_only_a_resume_restores_media(cluster, agents)
+        assert not [node.number for node in cluster.nodes if RESTORED in node.log.read_text()]
+
+    with running(standby_candidate=False) as cluster:
+        asyncio.run(scenario(cluster))
+
+
+@pytest.mark.long
+def test_unreachable_standby_harms_neither_call_nor_resume(room, tmp_path):
+    networks = Networks(tmp_path)
+
+    async def scenario(cluster, room):
+        standby = max(cluster.nodes[1:], key=lambda node: placement_weight(room, node.number))
+        chain = f"type filter hook input priority 0; udp dport {standby.udp_port} counter drop;"
+        networks.run("host", "nft", f"table inet wall {{ chain inbound {{ {chain} }}; }}")
+        async with call(cluster, room, "python", "chromium", "firefox") as agents:
+            since = now_ms()
+            # libwebrtc checks a silent candidate for up to 30 s.
+            while now_ms() < since + 35_000:
+                await asyncio.wait_for(wait_for_media(agents, "with an unreachable standby"), 5)
+            assert "packets 0 " not in networks.run("host", "nft", "list ruleset")
+            assert_no_resume(agents, since)
+            for agent in agents:
+                await agent.send("simulate", scenario="signal-reconnect")
+            await resumed(agents, since)
+            assert not paths(standby)
+
+    def inside():
+        with running() as cluster:
+            asyncio.run(scenario(cluster, cluster.room_on(1, room)))
+
+    try:
+        networks.add("host")
+        # Browsers gather no candidate without a default route.
+        networks.ip("host", "link add eth0 up type veth peer name eth1", "link set eth1 up")
+        networks.ip("host", "address add 198.18.0.1/24 dev eth0", "route add default dev eth0")
+        networks.call("host", inside)
+    finally:
+        networks.stop()
+
+
+@pytest.mark.long
+def test_media_continues_for_minutes_without_standby_and_quorum(cluster, room, tmp_path):
+    room = cluster.room_on(1, room)
+    # The send credit of audio lasts 164 s.
+    seconds = 180
+    clip = write_clip(tmp_path, "--kbps=2500")
+    packets_per_second = sum(len(base64.b64decode(frame)) for frame in json.loads(clip.read_text())["video"]) / 1200
+    assert packets_per_second * seconds > 3 * SEND_CREDIT
+
+    async def scenario():
+        async with call(cluster, room, "python", "chromium") as agents, encoder(cluster, room, clip):
+            await see_encoder(agents)
+            await await_standby(cluster, 3)
+            since = now_ms()
+            for number in (2, 3):
+                cluster.node(number).kill()
+            while now_ms() < since + seconds * 1000:
+                await asyncio.gather(wait_for_media(agents, "without a quorum", MEDIA), see_encoder(agents))
+            assert "negotiating new SSRCs" in cluster.node(1).log.read_text()
+            for agent in agents:
+                gaps = {stream: gap for stream, gap in agent.longest_gaps.items() if stream != ("audio", "obs")}
+                assert max(gaps.values()) < 5000, (agent.identity, gaps)
+            assert_undisturbed(agents, since)
 
     asyncio.run(scenario())
