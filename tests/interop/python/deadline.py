@@ -1,9 +1,13 @@
-"""A pytest plugin that aborts the run when a test exceeds its deadline, and prints each thread's stack."""
+"""A pytest plugin that aborts the run when a test exceeds its deadline, and prints where each thread and task waits."""
 
+import asyncio
 import contextlib
 import faulthandler
+import gc
 import os
+import sys
 import threading
+import traceback
 
 import psutil
 import pytest
@@ -20,9 +24,24 @@ def pytest_configure(config):
     config.stash[STDERR] = os.dup(2)
 
 
+def awaits(coroutine):
+    """Yields the position of each coroutine in a chain of `await`s."""
+    while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "ag_frame", None):
+        yield f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "ag_await", None)
+        # The awaitable of an asynchronous generator has no attribute that leads to it.
+        if type(coroutine).__name__.startswith("async_generator_"):
+            coroutine = gc.get_referents(coroutine)[0]
+
+
 def abort_run(test, seconds, stderr):
-    os.write(stderr, f"\n{test} FAILED: timed out after {seconds:g} s\n".encode())
     faulthandler.dump_traceback(stderr)
+    # The summary comes last, because the end of a log is often all that one sees.
+    tasks = {" > ".join(awaits(one.get_coro())) for one in gc.get_objects() if type(one) is asyncio.Task and not one.done()}
+    main = traceback.extract_stack(sys._current_frames()[threading.main_thread().ident], 6)
+    lines = [f"task: {task}" for task in sorted(tasks, key=len)]
+    lines.append("main thread: " + " > ".join(f"{os.path.basename(frame.filename)}:{frame.lineno}" for frame in main))
+    os.write(stderr, "\n".join([*lines, f"{test} FAILED: timed out after {seconds:g} s\n"]).encode())
     # Kill the nodes and browsers here, because aborting the run skips fixture teardown.
     for child in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):

@@ -11,12 +11,16 @@ import pytest
 from cluster import Cluster
 
 ENDLESS = """
-import pathlib, subprocess, time
+import asyncio, contextlib, pathlib, subprocess
+
+@contextlib.asynccontextmanager
+async def endless():
+    yield await asyncio.sleep(60)
 
 def test_fixture_hangs_to_trigger_the_test_timeout():
     child = subprocess.Popen(["sleep", "60"])
     pathlib.Path(__file__).with_name("child").write_text(str(child.pid))
-    time.sleep(60)
+    asyncio.run(endless().__aenter__())
 """
 
 
@@ -32,8 +36,9 @@ def test_timed_out_test_is_reported_and_its_child_processes_are_killed(tmp_path)
     command = [sys.executable, "-m", "pytest", "-p", "deadline", "-p", "no:cacheprovider", "--deadline=2", tmp_path]
     done = subprocess.run(command, cwd=pathlib.Path(__file__).parent, capture_output=True, text=True, check=False)
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
-    assert "test_fixture_hangs_to_trigger_the_test_timeout FAILED: timed out after 2 s" in done.stderr
-    assert "line 7 in test_fixture_hangs_to_trigger_the_test_timeout" in done.stderr
+    assert done.stderr.endswith("test_fixture_hangs_to_trigger_the_test_timeout FAILED: timed out after 2 s\n")
+    assert " > test_endless.py:6 > " in done.stderr
+    assert "line 11 in test_fixture_hangs_to_trigger_the_test_timeout" in done.stderr
     Cluster.wait(lambda: has_ended(int((tmp_path / "child").read_text())), 10, "the test's process has ended")
 
 
