@@ -77,6 +77,8 @@ pub struct Options {
     pub url: String,
     /// LiveKit access token (JWT) for joining the room.
     pub token: String,
+    /// The SDK that the client reports. A node's work for a client depends on it.
+    pub sdk: &'static str,
     /// Subscribes to all tracks automatically.
     pub auto_subscribe: bool,
     /// Local address on which ICE candidates are gathered, e.g. `127.0.0.1:0`.
@@ -111,6 +113,7 @@ impl Options {
         Self {
             url: url.to_owned(),
             token,
+            sdk: "rust",
             auto_subscribe: true,
             bind: "127.0.0.1:0".to_owned(),
             feedback: true,

@@ -405,6 +405,15 @@ impl LeaveReason {
             .unwrap_or(Self::ClientInitiated)
     }
 
+    /// Whether the server API or a newer session ended the session. Its client must not join again by itself.
+    #[must_use]
+    pub const fn is_removal(self) -> bool {
+        matches!(
+            self,
+            Self::DuplicateIdentity | Self::ParticipantRemoved | Self::RoomDeleted
+        )
+    }
+
     /// Whether the client asked to leave.
     #[must_use]
     pub fn is_client_initiated(self) -> bool {

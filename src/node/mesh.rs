@@ -368,6 +368,12 @@ impl Mesh {
         })
     }
 
+    /// Returns this node's id.
+    #[must_use]
+    pub fn own_id(&self) -> NodeId {
+        self.shared.own.node
+    }
+
     /// Returns the node's process incarnation, as of its last response.
     #[must_use]
     pub fn boot_of(&self, node: NodeId) -> Option<BootId> {

@@ -629,7 +629,11 @@ impl Task {
         if self.link.take_connection().is_none() && self.link.deadline().is_some() {
             self.link = Link::Closed { last: 0 };
         }
-        self.session.handle(now, Input::SignalClosed);
+        let input = match self.session.forwarder() {
+            Some(node) if self.node.hub.mesh().is_unreachable(node) => Input::ForwarderLost,
+            _ => Input::SignalClosed,
+        };
+        self.session.handle(now, input);
         if !self.node.shards.lease().holds(now) {
             self.session.handle(now, Input::LeaseExpired);
         }

@@ -12,7 +12,7 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use flate2::read::GzDecoder;
 use flotilla_model::command::Rejection;
-use flotilla_model::id::{ParticipantSid, UnixMillis};
+use flotilla_model::id::{NodeId, ParticipantSid, UnixMillis};
 use livekit_protocol::{
     AddTrackRequest, ClientInfo, JoinRequest, SessionDescription, SyncState, WrappedJoinRequest,
     client_info, wrapped_join_request,
@@ -145,8 +145,8 @@ pub struct JoinParameters {
     pub sync_state: Option<SyncState>,
     /// Set for a WHIP or WHEP client, which has no signal connection.
     pub http: Option<HttpClient>,
-    /// Whether another node has passed the connection on.
-    pub is_forwarded: bool,
+    /// The node that has passed the connection on, if any.
+    pub forwarder: Option<NodeId>,
 }
 
 /// A parsed and authenticated WebSocket upgrade request.
@@ -371,7 +371,7 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
         }),
         sync_state: request.sync_state,
         http: None,
-        is_forwarded: false,
+        forwarder: None,
     }
 }
 

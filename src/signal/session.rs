@@ -69,7 +69,7 @@ use takeover::rejoin;
 pub use departures::{Departure, Departures};
 pub use fallback::SignalActivity;
 pub use leave::RESUME_SETTLE;
-pub use resume::refusal as resume_refusal;
+pub use resume::{refusal as resume_refusal, removal as resume_removal};
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
 pub use takeover::rejoin::may_rejoin;
 pub use viewer::{ViewerChange, viewer_of_token};
@@ -168,6 +168,9 @@ pub enum Input<'a> {
     Claimed(Box<Claimed>),
     /// The current signal connection closed. Not sent for a connection that a resume replaced.
     SignalClosed,
+    /// Like [`Self::SignalClosed`], but the [forwarder](Session::forwarder) has failed. The client may
+    /// notice that only at its ping timeout.
+    ForwarderLost,
     /// The node is draining. The client is asked to resume, which moves it to another node. The
     /// session runs until that node takes it over.
     Drain,
@@ -394,6 +397,7 @@ impl Session {
             Input::Timeout => self.handle_timeout(now),
             Input::Event { change, room } => self.handle_event(now, change, room),
             Input::SignalClosed => self.handle_signal_closed(now),
+            Input::ForwarderLost => self.handle_signal_closed(now + self.core.config.ping_timeout),
             Input::Drain => self.handle_drain(now),
             Input::LeaseExpired => {
                 self.core.lease_expired = true;

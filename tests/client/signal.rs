@@ -96,9 +96,10 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
     let base = url.trim_end_matches('/');
     let base = (base.strip_prefix("http")).map_or(base.to_owned(), |rest| format!("ws{rest}"));
     let full = format!(
-        "{base}/rtc?access_token={}&auto_subscribe={}&protocol=16&sdk=rust&version=1.0.0{more}",
+        "{base}/rtc?access_token={}&auto_subscribe={}&protocol=16&sdk={}&version=1.0.0{more}",
         options.token,
         u8::from(options.auto_subscribe),
+        options.sdk,
     );
     let Server {
         address: server,

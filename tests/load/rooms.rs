@@ -15,7 +15,7 @@ use testkit::token::{KEY, SECRET};
 use crate::Arguments;
 use crate::calibration::Calibration;
 use crate::network::{End, Network, SERVER_ADDRESS, SERVER_CORE};
-use crate::runner::{Kind, LIVEKIT, OURS, Server};
+use crate::runner::{BEFORE, Kind, LIVEKIT, OURS, Server};
 
 /// The profiles and their numbers of rooms. LiveKit's server delivers them on one slow core.
 const LOADS: [(&str, u32); 2] = [("voice", 40), ("meeting", 3)];
@@ -33,6 +33,7 @@ struct Run {
 pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
     let binary = testkit::cluster::binary()?;
     let mut setups = vec![(OURS, &binary, 1), (OURS, &binary, 3)];
+    setups.extend(arguments.against.iter().map(|binary| (BEFORE, binary, 3)));
     setups.extend(arguments.livekit.iter().map(|binary| (LIVEKIT, binary, 1)));
     println!(
         "| load | server | nodes | packets per core-second | against LiveKit | delivered, % | latency p50 / p99, ms | outcome |"
@@ -87,7 +88,7 @@ fn kind((name, binary): (&'static str, &Path), node: u16, nodes: u16, folder: &P
         "rtc": { "udp_port": port(node) + 2, "tcp_port": port(node) + 1, "node_ip": SERVER_ADDRESS },
     });
     let mut arguments = Vec::new();
-    if name == OURS {
+    if name != LIVEKIT {
         arguments.push("start".to_owned());
         config["development"] = json!(true);
         config["admin"] = json!({ "bind": format!("127.0.0.1:{}", port(node) + 11) });

@@ -6,6 +6,10 @@ metadata:
   annotations: {{- toYaml .Values.service.annotations | nindent 4 }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if eq .Values.service.type "LoadBalancer" }}
+  # The cloud's balancer then checks each machine itself. Kubernetes needs 40 s or more to notice a dead one.
+  externalTrafficPolicy: Local
+  {{- end }}
   selector: {{- include "flotilla.selector" . | nindent 4 }}
   ports:
     - { name: http, port: {{ .Values.service.port }}, targetPort: http }

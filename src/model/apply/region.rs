@@ -9,7 +9,7 @@ use crate::cluster::Node;
 use crate::command::{Command, CreateRoom, Rejection, Reply};
 use crate::deadline::Due;
 use crate::event::{Event, RoomEvent};
-use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis, Version};
+use crate::id::{Identity, NodeId, ParticipantSid, Region, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant};
 use crate::region::{
@@ -318,7 +318,7 @@ impl State {
         events: &[Event],
     ) {
         let Some(own) = self.regions.own_name().cloned() else {
-            return;
+            return self.record_missed_removals(at, events);
         };
         let began_here = match command {
             Command::Region(command) => matches!(
@@ -360,6 +360,40 @@ impl State {
         if let Command::SetRoomMetadata { room, .. } = command {
             self.stamp(room, (&own, at), |all| &mut all.metadata);
         }
+    }
+
+    /// A single region needs tombstones only for clients that learn of their removal when they resume.
+    fn record_missed_removals(&mut self, at: UnixMillis, events: &[Event]) {
+        for event in events {
+            if let Event::Room { room, change, .. } = event
+                && let RoomEvent::ParticipantLeft {
+                    participant,
+                    reason,
+                } = change
+                && participant.presence.awaits_client
+                && reason.is_removal()
+            {
+                self.put_session_tombstone(at, room, participant, *reason);
+            }
+        }
+    }
+
+    /// Returns why a session was [removed](LeaveReason::is_removal), while its tombstone exists.
+    #[must_use]
+    pub fn removal_reason(
+        &self,
+        room: RoomName,
+        identity: Identity,
+        sid: ParticipantSid,
+    ) -> Option<LeaveReason> {
+        let subject = Subject::Session {
+            room,
+            identity,
+            sid,
+            term: None,
+        };
+        let reason = self.regions.tombstones.get(&subject)?.reason;
+        reason.is_removal().then_some(reason)
     }
 
     fn stamp_request(
@@ -407,13 +441,7 @@ impl State {
         participant: &Participant,
         reason: LeaveReason,
     ) {
-        let is_final = reason.is_client_initiated()
-            || matches!(
-                reason,
-                LeaveReason::DuplicateIdentity
-                    | LeaveReason::ParticipantRemoved
-                    | LeaveReason::RoomDeleted
-            );
+        let is_final = reason.is_client_initiated() || reason.is_removal();
         if is_final || participant.presence.imported_from.is_none() {
             let term = (!is_final).then(|| participant.epoch.term());
             let tombstone = Tombstone {

@@ -44,6 +44,19 @@ const LINGER: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy)]
 pub(super) struct Forwarded;
 
+impl Forwarded {
+    /// The header with the id of the forwarding node. That node replaces any value from the client.
+    const HEADER: &str = "flotilla-forwarder";
+
+    /// Returns the node that has passed the request on, or id 0 if it does not say.
+    pub(super) fn node(self, headers: &http::HeaderMap) -> NodeId {
+        let id = headers
+            .get(Self::HEADER)
+            .and_then(|id| id.to_str().ok()?.parse().ok());
+        NodeId(id.unwrap_or(0))
+    }
+}
+
 /// Both ends of forwarded connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Forwarding {
@@ -138,6 +151,8 @@ impl Forwarding {
         *copy.method_mut() = request.method.clone();
         *copy.uri_mut() = request.uri.clone();
         *copy.headers_mut() = request.headers.clone();
+        copy.headers_mut()
+            .insert(Forwarded::HEADER, self.mesh.own_id().0.into());
         let mut response = timeout(RESPONSE_TIMEOUT, sender.send_request(copy)).await??;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = request.extensions.remove().context("no upgrade")?;

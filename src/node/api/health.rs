@@ -19,7 +19,7 @@ use crate::proposal::can_change;
 pub const STARTING: &str = "this node is starting";
 /// How long a linearizable read counts as proof that this node replicates the log.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
-/// Timeout of that read. A busy node may need longer than an election.
+/// Timeout of that read, and of the whole check. A load balancer takes a later answer for a dead node.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// When a linearizable read last succeeded on this node.
@@ -30,6 +30,7 @@ impl Confirmation {
     /// Returns whether a quorum confirms the leader, and this node has applied its log. Waits for a
     /// running election, because a load balancer would otherwise find no ready node.
     pub(super) async fn replicates(&self, group: &Group) -> bool {
+        let deadline = tokio::time::Instant::now() + CONFIRMATION_TIMEOUT;
         let confirmed_at = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !wait_until(ELECTION_WAIT_MAX, || can_change(&group.status())).await {
             return false;
@@ -37,7 +38,7 @@ impl Confirmation {
         if confirmed_at().is_some_and(|at| at.elapsed() < CONFIRMATION_LIFETIME) {
             return true;
         }
-        let read = tokio::time::timeout(CONFIRMATION_TIMEOUT, group.read()).await;
+        let read = tokio::time::timeout_at(deadline, group.read()).await;
         let is_confirmed = matches!(read, Ok(Ok(_)));
         *confirmed_at() = is_confirmed.then(Instant::now);
         is_confirmed

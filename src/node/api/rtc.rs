@@ -15,9 +15,10 @@ use axum::routing::{any, get};
 use axum::{Extension, Router};
 use flotilla_model::command::Rejection;
 use flotilla_model::id::{Identity, RoomName, UnixMillis};
+use flotilla_model::participant::LeaveReason;
 use flotilla_signal::connect::{Connect, Endpoint, HttpError, connect};
 use flotilla_signal::quirks::apply_user_agent;
-use flotilla_signal::session::{Resuming, resume_refusal};
+use flotilla_signal::session::{Resuming, resume_refusal, resume_removal};
 
 use super::forward::Forwarded;
 use super::inflate::Compression;
@@ -198,7 +199,8 @@ async fn open(
             &shared,
             parse(&shared, endpoint, query.as_deref(), headers)?,
         )?;
-        connect.parameters.is_forwarded = forwarded.is_some();
+        connect.parameters.forwarder =
+            forwarded.map(|Extension(forwarded)| forwarded.node(headers));
         admit(&shared, connect).await
     };
     match admission.await {
@@ -221,8 +223,12 @@ async fn open(
             inbox.deliver(Message::Resume(resuming, connection));
         }),
         // The session is unknown: tell the client to join again, and close.
-        Ok(Admission::Unknown) => upgrade
-            .on_upgrade(async move |socket| send_and_close(socket, &resume_refusal(), limit).await),
+        Ok(Admission::Unknown) => upgrade.on_upgrade(async move |socket| {
+            send_and_close(socket, &[resume_refusal()], limit).await
+        }),
+        Ok(Admission::Removed(reason)) => upgrade.on_upgrade(async move |socket| {
+            send_and_close(socket, &resume_removal(reason), limit).await
+        }),
         Err(refusal) => {
             shared
                 .metrics
@@ -301,6 +307,7 @@ impl RequestLimit {
 enum Admission {
     Joined(Inbox),
     Resumed(Inbox, Box<Resuming>),
+    Removed(LeaveReason),
     Unknown,
 }
 
@@ -337,7 +344,8 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
         return Ok(Admission::Joined(inbox));
     }
     let Some(participant) = shared.sessions.find_elsewhere(&connect).await else {
-        return Ok(Admission::Unknown);
+        let reason = sid.and_then(|sid| shared.group.state().removal_reason(room, identity, sid));
+        return Ok(reason.map_or(Admission::Unknown, Admission::Removed));
     };
     if let Some(inbox) = shared.sessions.adopt(connect.clone(), participant) {
         return Ok(Admission::Joined(inbox));

@@ -248,10 +248,12 @@ impl ConnectionIds {
     }
 }
 
-/// Sends one signalling response and closes the WebSocket, without creating a session.
-pub async fn send_and_close(mut socket: WebSocket, response: &SignalResponse, bytes_max: usize) {
-    let frame = to_frame(Codec::new(bytes_max).encode(response));
-    let _ = tokio::time::timeout(WRITE_TIMEOUT, socket.send(frame)).await;
+/// Sends signalling responses and closes the WebSocket, without creating a session.
+pub async fn send_and_close(mut socket: WebSocket, responses: &[SignalResponse], bytes_max: usize) {
+    for response in responses {
+        let frame = to_frame(Codec::new(bytes_max).encode(response));
+        let _ = tokio::time::timeout(WRITE_TIMEOUT, socket.send(frame)).await;
+    }
     close(&mut socket, NORMAL, "").await;
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use flotilla_model::command::Command;
-use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Client;
 use livekit_protocol as proto;
 use proto::request_response::{Reason, Request};
@@ -47,8 +47,8 @@ pub(super) struct Core {
     /// Whether the node's liveness lease has expired, so that another node may take over the
     /// client.
     pub(super) lease_expired: bool,
-    /// Whether the signal connection passes through another node.
-    pub(super) is_forwarded: bool,
+    /// The node through which the signal connection passes, if any.
+    pub(super) forwarder: Option<NodeId>,
     /// Whether the media engine has yet to create this session's peer connections. Media commands
     /// are dropped until then.
     pub(super) peers_pending: bool,
@@ -107,7 +107,7 @@ impl Core {
             quirks: Quirks::default(),
             connected: true,
             lease_expired: false,
-            is_forwarded: false,
+            forwarder: None,
             peers_pending: false,
             replays_pending: false,
             departures: None,

@@ -52,7 +52,7 @@ impl Pending {
             core.quirks.needs_close_notify = !http.ends_by_consent;
             core.quirks.needs_dependency_descriptor = client.browser == "Chrome";
         }
-        core.is_forwarded = parameters.is_forwarded;
+        core.forwarder = parameters.forwarder;
         core.allows_pause = parameters.allow_pause.unwrap_or(core.config.allow_pause);
         if !parameters.metadata.is_empty() {
             core.claims.metadata.clone_from(&parameters.metadata);

@@ -177,7 +177,7 @@ impl Session {
     pub(super) fn suspend_if_fenced(&mut self) {
         if let Phase::Live(live) = &mut self.phase
             && self.core.lease_expired
-            && (!self.core.connected || self.core.is_forwarded)
+            && (!self.core.connected || self.core.forwarder.is_some())
         {
             live.set_suspended(&mut self.core, true);
         }

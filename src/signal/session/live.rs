@@ -198,6 +198,7 @@ impl Live {
             | Input::LeaseRenewed
             | Input::ReplaysPending(_)
             | Input::SignalClosed
+            | Input::ForwarderLost
             | Input::Shutdown
             | Input::Timeout => Flow::Stay,
         }

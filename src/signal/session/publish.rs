@@ -4,7 +4,7 @@
 //! track to the media engine without waiting for Raft. Other participants see the track once the
 //! engine has reported its codecs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,6 +37,8 @@ pub(super) struct Published {
     /// Tracks that an earlier client published under the same participant sid. This client must
     /// republish each track before its deadline.
     inherited: BTreeMap<TrackSid, Instant>,
+    /// Whether [`Self::muted_by_client`] changed since the last `take_changed`.
+    changed: bool,
 }
 
 #[derive(Debug)]
@@ -50,6 +52,8 @@ struct PublishedTrack {
     /// Whether the media engine blocks the track. It does so while the client or the replicated
     /// state has the track muted, so an unmute takes effect only once it is committed.
     is_blocked: bool,
+    /// The mute state that the client last reported. SDKs also report a mute by the server API.
+    is_muted_by_client: bool,
     /// Whether `TrackSubscribed` was sent to the client.
     subscribed_sent: bool,
     /// What subscribers want of the primary and of the backup codec.
@@ -69,6 +73,7 @@ impl PublishedTrack {
     fn new(track: Track, cid: String, committed: bool) -> Self {
         Self {
             is_blocked: track.muted,
+            is_muted_by_client: track.muted,
             track,
             cid,
             committed,
@@ -128,18 +133,42 @@ impl Published {
     }
 
     /// Restores the tracks from the participant's replicated record after a takeover.
-    pub(super) fn of(me: &Participant) -> Self {
+    pub(super) fn of(me: &Participant, muted_by_client: &BTreeSet<TrackSid>) -> Self {
         let own = |track: &Arc<Track>| {
             let mut cids = track.codecs.iter().map(|codec| &codec.cid);
             let cid = cids.find(|cid| !cid.is_empty()).cloned();
-            PublishedTrack::new(Track::clone(track), cid.unwrap_or_default(), true)
+            PublishedTrack {
+                is_muted_by_client: muted_by_client.contains(&track.sid),
+                ..PublishedTrack::new(Track::clone(track), cid.unwrap_or_default(), true)
+            }
         };
         let tracks = me.tracks.values();
         Self {
             tracks: tracks
                 .map(|track| (track.sid.clone(), own(track)))
                 .collect(),
-            inherited: BTreeMap::new(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the tracks that the client knows to be muted.
+    pub(super) fn muted_by_client(&self) -> BTreeSet<TrackSid> {
+        let muted = self.tracks.values().filter(|own| own.is_muted_by_client);
+        muted.map(|own| own.track.sid.clone()).collect()
+    }
+
+    pub(super) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Repeats the server API's mutes that the client has not confirmed. They must precede its
+    /// participant update, or the JavaScript SDK unmutes those tracks.
+    pub(super) fn resend_mutes(&self, core: &mut Core) {
+        for own in self.tracks.values() {
+            if own.track.muted && !own.is_muted_by_client {
+                let sid = own.track.sid.to_string();
+                core.reply(Message::Mute(proto::MuteTrackRequest { sid, muted: true }));
+            }
         }
     }
 
@@ -233,6 +262,7 @@ impl Live {
     }
 
     fn begin_track(&mut self, core: &mut Core, track: Track, cid: String, committed: bool) {
+        self.published.changed |= track.muted;
         let mut own = PublishedTrack::new(track, cid, committed);
         own.publish(core, &self.me, self.epoch);
         self.published.tracks.insert(own.track.sid.clone(), own);
@@ -422,6 +452,8 @@ impl Live {
             return;
         };
         own.track.muted = request.muted;
+        self.published.changed |= own.is_muted_by_client != request.muted;
+        own.is_muted_by_client = request.muted;
         own.apply_mute(core, &self.me);
         let command = Command::SetTrackMuted {
             room: core.room.clone(),

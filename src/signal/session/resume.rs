@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use flotilla_model::id::{ParticipantSid, TrackSid};
+use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
 use flotilla_model::participant::{LeaveReason, ParticipantState};
 use livekit_protocol as proto;
 use proto::SignalResponse;
@@ -44,10 +44,35 @@ pub fn refusal() -> SignalResponse {
     }
 }
 
+/// Returns the responses to a resume of a participant that was removed for `reason`.
+///
+/// The first accepts the resume, because the JavaScript SDK joins again after any refusal.
+#[must_use]
+pub fn removal(reason: LeaveReason) -> [SignalResponse; 2] {
+    let leave = proto::LeaveRequest {
+        reason: reason as i32,
+        action: Action::Disconnect as i32,
+        ..Default::default()
+    };
+    [
+        Message::Reconnect(Default::default()),
+        Message::Leave(leave),
+    ]
+    .map(|message| SignalResponse {
+        message: Some(message),
+    })
+}
+
 impl Session {
-    /// Starts the resume timeout after the signal connection closed. An incomplete join cannot be
-    /// resumed.
-    pub(super) fn handle_signal_closed(&mut self, now: Instant) -> Flow {
+    /// Returns the node through which the signal connection passes, if any.
+    #[must_use]
+    pub const fn forwarder(&self) -> Option<NodeId> {
+        self.core.forwarder
+    }
+
+    /// Starts the resume timeout from the time at which the client notices that its signal connection
+    /// is closed. An incomplete join cannot be resumed.
+    pub(super) fn handle_signal_closed(&mut self, noticed_at: Instant) -> Flow {
         self.core.connected = false;
         if let Phase::Adopting(_) = &self.phase {
             // Abort the takeover. The next node that the client contacts can restore the session
@@ -64,7 +89,7 @@ impl Session {
                 ParticipantState::Active if live.me.job.is_none() => config.resume_timeout,
                 _ => config.media_failed_timeout,
             };
-            live.wait_for_resume(now + wait);
+            live.wait_for_resume(noticed_at + wait);
         }
         Flow::Stay
     }
@@ -92,7 +117,7 @@ impl Live {
     pub(super) fn resume(&mut self, core: &mut Core, now: Instant, resuming: Resuming) -> Flow {
         core.connected = true;
         self.resume_by = None;
-        core.is_forwarded = resuming.parameters.is_forwarded;
+        core.forwarder = resuming.parameters.forwarder;
         self.resumed_at = Some(now);
         self.set_suspended(core, false);
         self.drain_at = self.drain_at.map(|_| now + leave::RESUME_SETTLE);
@@ -119,6 +144,7 @@ impl Live {
             server_info: Some(convert::server_info(&core.config)),
             last_message_seq: self.channels.last_sequence(),
         }));
+        self.published.resend_mutes(core);
         self.send_all_participants(core);
         self.send_room_update(core, now);
         self.refresh_token(core, now);

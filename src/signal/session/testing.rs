@@ -278,7 +278,7 @@ impl World {
     pub(crate) fn input(&mut self, client_id: usize, input: Input<'_>) {
         let now = self.now;
         match input {
-            Input::SignalClosed => self.clients[client_id].connected = false,
+            Input::SignalClosed | Input::ForwarderLost => self.clients[client_id].connected = false,
             Input::Resume(_) => self.clients[client_id].connected = true,
             _ => {}
         }

@@ -34,8 +34,7 @@ from media import KEY, SECRET, token
 from networks import Networks
 
 NODES = {number: f"198.18.1.{number}" for number in (1, 2, 3)}
-# `standby` is Flotilla with `rtc.standby_candidate`. The others have their default settings.
-PRODUCTS = ("flotilla", "standby", "livekit")
+PRODUCTS = ("flotilla", "livekit")
 FAULTS = ("kill", "freeze", "cut")
 ROUTES = ("direct", "forwarded")
 MEDIA = ("audio", "video")
@@ -103,8 +102,6 @@ class Site:
         config |= {"bind_addresses": [NODES[number]], "rtc": rtc}
         if self.product == "livekit":
             return config | {"redis": {"address": f"{SERVERS}:6379"}}
-        if self.product == "standby":
-            rtc["standby_candidate"] = True
         seeds = [f"{address}:7890" for address in NODES.values()]
         cluster = {"node_id": number, "data_dir": f"n{number}", "secret": CLUSTER_SECRET, "bind": seeds[number - 1]}
         return config | {"cluster": cluster | {"seeds": seeds, "bootstrap_expect": len(seeds)}}
@@ -247,7 +244,7 @@ def main():
     parser.add_argument("--rtt", type=int, default=40, help="round-trip time in milliseconds")
     parser.add_argument("--rounds", type=int, default=5, help="rounds for each fault and server")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS)
-    parser.add_argument("--servers", nargs="+", choices=PRODUCTS, default=PRODUCTS, help="`standby` sets rtc.standby_candidate")
+    parser.add_argument("--servers", nargs="+", choices=PRODUCTS, default=PRODUCTS)
     parser.add_argument("--timeout", type=int, default=60, help="seconds for the media to return")
     options = parser.parse_args()
     print(f"Medians of {options.rounds} rounds at {options.rtt} ms RTT. A ratio is LiveKit's gap divided by the row's.\n")

@@ -198,6 +198,30 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
     asyncio.run(scenario())
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("home", [1, 2], ids=["direct", "forwarded"])
+def test_agent_keeps_its_job_when_its_node_is_frozen(own_cluster, room, home):
+    cluster, room = own_cluster, own_cluster.room_on(home, room)
+
+    async def scenario():
+        front = Balancer([cluster.node(1).port])
+        await front.start()
+        async with Worker("python").running(front.url, "patient") as worker:
+            async with call(cluster.url(3), room, agentName="patient") as (anna, server):
+                job = await answered(anna, worker)
+                await asyncio.sleep(2)
+                front.add(cluster.node(3).port)
+                with cluster.node(1).frozen():
+                    # The agent resumes at its ping timeout. The other timeouts follow.
+                    for seconds in (5, 45):
+                        await asyncio.sleep(seconds)
+                        assert await asyncio.wait_for(answered(anna, worker), 4) == job
+                    assert (await listed_job(server, room, agent.JS_RUNNING)).id == job["job"]
+                assert not anna.named("participant_disconnected")
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_agent_job_restarts_when_its_worker_is_killed(cluster, room, framework):
     async def scenario():

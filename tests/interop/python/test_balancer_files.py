@@ -10,9 +10,12 @@ import sys
 import time
 import urllib.request
 
+import aiohttp
 import pytest
 from cluster import ROOT, Cluster, free_port
 from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
+from media import token
+from test_agents import BareWorker
 
 
 def adapt(name, changes):
@@ -92,5 +95,54 @@ def test_call_behind_a_balancer_survives_a_graceful_stop_and_a_kill(url, own_clu
             node.start()
             await asyncio.to_thread(Cluster.wait, node.healthy, 20, "the node is back")
         await asyncio.gather(*(client.end() for client in clients))
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_call_behind_a_balancer_survives_a_freeze(request, url, own_cluster, room, tmp_path):
+    balancer, room = request.node.callspec.params["url"], own_cluster.room_on(1, room)
+
+    async def join(http, identity):
+        address = f"{url}/rtc?protocol=16&access_token={token(own_cluster.room_on(2, 'other'), identity)}"
+        async with http.ws_connect(address, ssl=False) as line:
+            await line.receive_bytes()
+
+    async def scenario():
+        program, trust = [sys.executable, PYTHON / "agent.py"], str(tmp_path / "ca.pem")
+        clients = [Agent(name, program, SSL_CERT_FILE=trust) for name in ("anna", "ben", "carl")]
+        await asyncio.gather(*(client.start() for client in clients))
+        for client in clients:
+            await client.join(url, room)
+        await wait_for_media(clients, "at first")
+        await asyncio.sleep(2)
+        since = time.monotonic() * 1000
+        with own_cluster.node(1).frozen():
+            # nginx cannot avoid a frozen node. The others do so before their health check fails.
+            if balancer is not nginx:
+                async with aiohttp.ClientSession() as http, asyncio.timeout(8):
+                    await asyncio.gather(*(join(http, f"guest-{number}") for number in range(6)))
+            await wait_for_media(clients, "during the freeze", ("audio", "video"))
+            if balancer is not nginx:
+                began = [(await client.event("reconnecting", since))["at"] - since for client in clients]
+                print(f"the resumes began after {began} ms")
+                # Without a reset, the ping timeout takes at least 10 s.
+                assert balancer is not haproxy or max(began) < 9000
+                await wait_for_media(clients, "after the resume")
+                assert_undisturbed(clients, since)
+        await asyncio.gather(*(client.end() for client in clients))
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_balancer_keeps_the_connections_of_a_node_that_is_not_ready(url, own_cluster, room):
+    async def scenario():
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http:
+            workers = [await BareWorker().register(http, url, agent_name=room) for _ in range(3)]
+            for number in (2, 3):
+                own_cluster.node(number).kill()
+            outcomes = await asyncio.gather(*(worker.keep_alive(8) for worker in workers), return_exceptions=True)
+            assert None in outcomes and not own_cluster.node(1).healthy()
 
     asyncio.run(scenario())

@@ -33,9 +33,9 @@ SEND_CREDIT = 8192
 
 
 @contextlib.contextmanager
-def running(standby_candidate=True):
+def running(**rtc):
     # With this ping timeout, a direct client cannot notice a frozen node during a test.
-    settings = {"rtc": {"standby_candidate": standby_candidate}, "signal": {"ping_timeout": 120}}
+    settings = {"rtc": rtc, "signal": {"ping_timeout": 120}}
     with Cluster.running(metrics=True, settings=settings) as cluster:
         try:
             yield cluster
@@ -262,21 +262,22 @@ def test_mute_before_the_resume_holds_after_it(cluster, room):
 
 
 @pytest.mark.long
-def test_removal_before_the_resume_stops_media_and_disconnects(cluster, room):
+@pytest.mark.parametrize("name", ["node", "chromium"])
+def test_removal_before_the_resume_stops_media_and_disconnects(cluster, room, name):
     room = cluster.room_on(1, room)
 
     async def scenario():
-        async with call(cluster, room, "python", "node") as agents, server_api(cluster.url(2)) as server:
-            python, node = agents
+        async with call(cluster, room, "python", name) as agents, server_api(cluster.url(2)) as server:
+            python, other = agents
             await await_standby(cluster, 2)
             since = now_ms()
             async with on_standby(cluster, 1, agents):
                 assert_no_resume(agents, since)
-                await server.room.remove_participant(api.RoomParticipantIdentity(room=room, identity="node"))
+                await server.room.remove_participant(api.RoomParticipantIdentity(room=room, identity=name))
                 for kind in MEDIA:
-                    await asyncio.gather(stops(python, kind, "node"), stops(node, kind, "python"))
+                    await asyncio.gather(stops(python, kind, name), stops(other, kind, "python"))
             await python.event("participant_disconnected", since)
-            await until(lambda: node.named("disconnected") or node.named("reconnected"), 60, "the resume ends")
+            await until(lambda: other.named("disconnected"), 30, "the client learns of its removal")
             assert list(await participants(cluster.url(2), room)) == ["python"]
 
     asyncio.run(scenario())

@@ -104,6 +104,8 @@ impl Load {
             tap: Some(self.tap.clone()),
             sends_transport_cc: true,
             timeout: JOIN_TIMEOUT,
+            // Like most real clients, this SDK gets a standby candidate, which costs checkpoints.
+            sdk: "python",
             ..Options::new(url, token)
         }
     }

@@ -378,3 +378,20 @@ fn participant_without_signalling_cannot_move_to_another_room() {
         Rejection::NotPermitted(_)
     ));
 }
+
+#[test]
+fn single_region_records_a_removal_only_for_a_client_that_has_yet_to_resume() {
+    let mut replica = Replica::new();
+    replica.done(join("r", "a", 1));
+    replica.done(join("r", "b", 2));
+    lose(&mut replica, NodeId(1));
+    replica.done(Command::DeleteRoom { room: "r".into() });
+    let reason = |identity: &str, sid: &str| {
+        replica
+            .state
+            .removal_reason("r".into(), identity.into(), sid.into())
+    };
+    assert_eq!(reason("a", "PA_a"), Some(LeaveReason::RoomDeleted));
+    assert_eq!(reason("a", "PA_later"), None);
+    assert_eq!(reason("b", "PA_b"), None);
+}

@@ -77,6 +77,9 @@ pub struct SessionSnapshot {
     /// The forwarded tracks, if a subscription limit keeps others pending.
     #[n(1)]
     admitted: Option<BTreeSet<TrackSid>>,
+    /// The published tracks that the client knows to be muted.
+    #[n(2)]
+    muted_by_client: Option<BTreeSet<TrackSid>>,
 }
 
 /// Returns whether a client with this token may resume this participant's session on a new home.
@@ -162,6 +165,7 @@ impl Session {
         Some(SessionSnapshot {
             track_settings: live.subscribed.track_settings().clone(),
             admitted: live.subscribed.admitted(),
+            muted_by_client: Some(live.published.muted_by_client()),
         })
     }
 
@@ -183,7 +187,7 @@ impl Session {
     /// Returns whether [`Self::snapshot`] changed since the last call.
     pub fn take_snapshot_changed(&mut self) -> bool {
         match &mut self.phase {
-            Phase::Live(live) => live.subscribed.take_changed(),
+            Phase::Live(live) => live.subscribed.take_changed() | live.published.take_changed(),
             _ => false,
         }
     }
@@ -411,7 +415,7 @@ impl Adoption {
 impl Live {
     fn take_over(&mut self, claimed: Claimed, data: VecDeque<Arc<DataOut>>, bytes: usize) {
         let snapshot = claimed.snapshot.unwrap_or_default();
-        self.published = Published::of(&self.me);
+        self.published = Published::of(&self.me, &snapshot.muted_by_client.unwrap_or_default());
         self.subscribed.set_track_settings(snapshot.track_settings);
         self.subscribed.inherit(snapshot.admitted);
         // Restore only the sequence numbers of messages from the client. Messages to the client may

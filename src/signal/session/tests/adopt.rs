@@ -731,7 +731,7 @@ fn takeover_preserves_whether_data_channels_are_prenegotiated() {
 fn node_with_an_expired_lease_sends_no_media_to_a_forwarded_client() {
     let mut world = World::new();
     let mut forwarded = parameters(true);
-    forwarded.is_forwarded = true;
+    forwarded.forwarder = Some(NodeId(3));
     let alice = world.join(claims("alice"), forwarded.clone());
     for (input, expected) in [
         (Input::LeaseExpired, true),

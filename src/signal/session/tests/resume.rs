@@ -345,3 +345,67 @@ fn client_must_fully_reconnect_if_the_media_engine_cannot_restore_its_peer_conne
     assert_eq!(sent.action, Action::Reconnect as i32);
     assert!(world.room().participants.is_empty());
 }
+
+#[test]
+fn resume_timeout_starts_after_the_ping_timeout_if_the_forwarder_fails() {
+    let mut world = World::new();
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    world.input(alice, Input::ForwarderLost);
+    world.input(bob, Input::SignalClosed);
+    while world.room().participants.len() == 2 {
+        world.advance(Duration::from_secs(1));
+    }
+    world.advance(Duration::from_secs(14));
+    assert!(
+        world
+            .room()
+            .participants
+            .contains_key(&Identity::from("alice"))
+    );
+    world.advance(Duration::from_secs(1));
+    assert!(world.room().participants.is_empty());
+}
+
+#[test]
+fn resume_on_any_node_repeats_only_a_mute_that_the_client_has_not_confirmed() {
+    for (is_takeover, is_confirmed) in [(false, false), (false, true), (true, false), (true, true)]
+    {
+        let mut world = World::new();
+        let mut alice = world.join_default("alice");
+        let track = world.publish(alice, microphone());
+        let mute = proto::MuteTrackRequest {
+            sid: track.to_string(),
+            muted: true,
+        };
+        world.command(Command::SetTrackMuted {
+            room: "room".into(),
+            identity: "alice".into(),
+            track,
+            muted: true,
+        });
+        if is_confirmed {
+            world.send_request(alice, ClientMessage::Mute(mute.clone()));
+            assert!(world.clients[alice].session.take_snapshot_changed());
+        }
+        world.clients[alice].take();
+        if is_takeover {
+            let claimed = crate::session::Claimed {
+                snapshot: world.clients[alice].session.snapshot(),
+                last_sequence: 0,
+                acknowledged: 0,
+            };
+            alice = world.begin_adopt("alice", parameters(true));
+            world.run();
+            world.input(alice, Input::Claimed(Box::new(claimed)));
+        } else {
+            world.resume(alice, parameters(true));
+        }
+        let mute = Message::Mute(mute);
+        let position = world.clients[alice]
+            .take()
+            .iter()
+            .position(|reply| *reply == mute);
+        assert_eq!(position, (!is_confirmed).then_some(1));
+    }
+}
