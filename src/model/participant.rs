@@ -229,6 +229,12 @@ pub struct Presence {
 }
 
 impl Client {
+    /// Whether the client runs in Firefox.
+    #[must_use]
+    pub fn is_firefox(&self) -> bool {
+        self.browser.to_ascii_lowercase().contains("firefox")
+    }
+
     /// The value of [`Self::browser`] for a WHIP encoder on libdatachannel, such as OBS.
     pub const LIBDATACHANNEL: &str = "libdatachannel";
 

@@ -122,7 +122,7 @@ impl SessionRef {
         for (target, mut snapshot) in connections {
             snapshot
                 .transport
-                .select_record_range(participant.presence.moves);
+                .select_record_range(participant.presence.moves, participant.client.is_firefox());
             let peer = self.key.peer(target);
             media.subscribed.extend(
                 snapshot

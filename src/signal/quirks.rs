@@ -44,7 +44,7 @@ pub fn apply_user_agent(client: &mut ClientInfo, user_agent: &str) {
 pub fn quirks(client: &Client, device: &str) -> Quirks {
     let browser = client.browser.to_ascii_lowercase();
     let os = client.os.to_ascii_lowercase();
-    let is_firefox = browser.contains("firefox");
+    let is_firefox = client.is_firefox();
     let is_safari = browser.contains("safari");
     let is_android = os == "android";
     let has_weak_h264 = NO_H264.contains(&device.to_ascii_lowercase().as_str());

@@ -107,9 +107,10 @@ impl Takeover {
             .filter(|one| one.home == self.node);
         let open = |sealed: &[u8]| {
             let mut snapshot: ConnectionSnapshot = self.cipher.open(sid, sealed)?;
-            snapshot
-                .transport
-                .select_record_range(participant?.presence.moves);
+            snapshot.transport.select_record_range(
+                participant?.presence.moves,
+                participant?.client.is_firefox(),
+            );
             Some(Box::new(snapshot.transport))
         };
         let newest = decision.checkpoint.map(|index| &replies[index]);

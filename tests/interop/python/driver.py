@@ -118,5 +118,5 @@ def assert_undisturbed(participants, since):
         disturbed = [e for e in participant.events if e["at"] >= since and e["name"] in DISTURBANCES]
         assert not disturbed, (participant.identity, disturbed)
         for sender, numbers in participant.numbers.items():
-            expected = list(range(numbers[0], numbers[0] + len(numbers)))
-            assert numbers == expected, f"messages of {sender} at {participant.identity}"
+            jumps = [pair for pair in itertools.pairwise(numbers) if pair[1] != pair[0] + 1]
+            assert not jumps, f"messages of {sender} at {participant.identity} jump: {jumps}"

@@ -15,6 +15,8 @@ use super::passive::CIPHER_SUITE;
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// The size of each home's range of record sequence numbers: 19 days at 10,000 records a second.
 pub(super) const RECORDS_PER_HOME: u64 = 1 << 34;
+/// The size of each later home's range for Firefox, which fails at record number 90 × 2²⁸. It permits 104 moves.
+const RECORDS_PER_HOME_SHORT: u64 = 1 << 26;
 /// The DTLS epoch after the handshake. Renegotiation is not supported.
 const EPOCH: u16 = 1;
 
@@ -42,6 +44,9 @@ pub struct DtlsSnapshot {
     /// Whether the node has the DTLS client role.
     #[n(7)]
     is_active: bool,
+    /// The first sequence number of the next home's range, once the session has moved.
+    #[n(8)]
+    range_end: Option<u64>,
 }
 
 impl Drop for DtlsSnapshot {
@@ -95,6 +100,7 @@ impl DtlsSnapshot {
             sequence: 1,
             client: client.0,
             is_active: false,
+            range_end: None,
         }
     }
 
@@ -121,6 +127,7 @@ impl DtlsSnapshot {
             sequence: state.sequence_number,
             client: client.0,
             is_active: state.is_client,
+            range_end: None,
         })
     }
 
@@ -181,15 +188,24 @@ impl DtlsSnapshot {
     }
 
     /// Advances the sequence number to the range of the participant's home after `moves` moves.
-    pub(crate) fn select_range(&mut self, moves: u32) {
-        self.sequence = self
-            .sequence
-            .max(u64::from(moves).saturating_mul(RECORDS_PER_HOME));
+    pub(crate) fn select_range(&mut self, moves: u32, is_short: bool) {
+        let len = if is_short {
+            RECORDS_PER_HOME_SHORT
+        } else {
+            RECORDS_PER_HOME
+        };
+        let end = |moves: u32| {
+            u64::from(moves)
+                .saturating_mul(len)
+                .saturating_add(RECORDS_PER_HOME)
+        };
+        self.sequence = self.sequence.max(moves.checked_sub(1).map_or(0, end));
+        self.range_end = Some(end(moves));
     }
 
     /// Returns the first sequence number of the next home's range.
-    pub(super) const fn range_end(&self) -> u64 {
-        (self.sequence / RECORDS_PER_HOME + 1).saturating_mul(RECORDS_PER_HOME)
+    pub(super) fn range_end(&self) -> u64 {
+        self.range_end.unwrap_or(RECORDS_PER_HOME)
     }
 }
 

@@ -720,7 +720,7 @@ fn rsa_key_below_the_bound_is_refused_in_both_roles() {
 fn connection_fails_before_it_uses_a_record_number_of_the_next_home() {
     let net = connected(&BOTH, 1200);
     let mut session = net.server.export().expect("connected");
-    session.select_range(1);
+    session.select_range(1, false);
     let end = 2 * snapshot::RECORDS_PER_HOME;
     let mut home = Dtls::import(net.now, certificate(), &session.at(end - 5), 2).expect("imports");
     while home.send(net.now, b"data").is_ok() {
@@ -822,4 +822,15 @@ proptest! {
             let _ = server.handle(now, &datagram);
         }
     }
+}
+
+#[test]
+fn short_record_ranges_are_disjoint_and_stay_below_the_limit_of_firefox() {
+    let mut session = connected(&BOTH, 1200).server.export().expect("connected");
+    for moves in 1..=104 {
+        let previous_end = session.range_end();
+        session.select_range(moves, true);
+        assert_eq!(session.sequence(), previous_end);
+    }
+    assert_eq!(session.range_end(), 90 << 28);
 }

@@ -116,8 +116,10 @@ impl TransportSnapshot {
     /// Advances the DTLS record sequence number to the range reserved for the new home. `moves`
     /// counts the participant's changes of home. No home leaves its range, so two homes that
     /// restore the same snapshot use different nonces.
-    pub fn select_record_range(&mut self, moves: u32) {
-        self.0.dtls.select_range(moves);
+    ///
+    /// `is_short` keeps the numbers low enough for Firefox. It must be equal on all homes.
+    pub fn select_record_range(&mut self, moves: u32, is_short: bool) {
+        self.0.dtls.select_range(moves, is_short);
     }
 
     /// Returns the fingerprint of the certificate presented to the client.

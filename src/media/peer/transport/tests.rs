@@ -575,7 +575,7 @@ fn nodes_restoring_the_same_snapshot_use_different_dtls_sequence_numbers() {
     let checkpoint = call.server.export().expect("connected");
     for moves in [1, 2] {
         let mut snapshot = checkpoint.clone();
-        snapshot.select_record_range(moves);
+        snapshot.select_record_range(moves, false);
         let skip = Skip {
             records: 1 << 24,
             rtcp: 1000,
