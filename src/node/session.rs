@@ -66,6 +66,8 @@ use link::Link;
 const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of responses buffered before the WebSocket opens.
 const EARLY_RESPONSES_MAX: usize = 256;
+/// A forwarding node counts as failed after this silence. Its connections end after at least 1.5 s.
+const FORWARDER_SILENCE: Duration = Duration::from_millis(1400);
 
 /// Starts sessions and holds their shared components. There is one per node.
 pub struct Sessions {
@@ -630,7 +632,9 @@ impl Task {
             self.link = Link::Closed { last: 0 };
         }
         let input = match self.session.forwarder() {
-            Some(node) if self.node.hub.mesh().is_unreachable(node) => Input::ForwarderLost,
+            Some(node) if !self.node.hub.mesh().is_alive(node, FORWARDER_SILENCE) => {
+                Input::ForwarderLost
+            }
             _ => Input::SignalClosed,
         };
         self.session.handle(now, input);
@@ -828,7 +832,7 @@ impl Task {
             }
         }
         if creates_peers {
-            self.update_standby().await;
+            self.update_standby(true).await;
         }
     }
 

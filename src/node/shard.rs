@@ -83,6 +83,8 @@ pub enum ShardCommand {
     Connection(Box<Connection>),
     /// Queries whether a peer connection on this shard has this ICE ufrag.
     HasUfrag(String, oneshot::Sender<bool>),
+    /// Queries whether the client of a reserved publisher connection reaches this shard as its standby.
+    HasStandbyPath(SessionKey, oneshot::Sender<bool>),
     /// Unregisters a session and closes its peer connections.
     Detach(SessionKey),
     /// Closes a session's peer connections and starts forwarding the client's packets to the new
@@ -505,6 +507,9 @@ impl Shard {
                 Ok(ShardCommand::Connection(connection)) => self.connections.add(now, connection),
                 Ok(ShardCommand::HasUfrag(ufrag, answer)) => {
                     _ = answer.send(engine.has_ufrag(&ufrag))
+                }
+                Ok(ShardCommand::HasStandbyPath(session, answer)) => {
+                    _ = answer.send(engine.has_standby_path(session.peer(Target::Publisher)))
                 }
                 Ok(ShardCommand::Detach(session)) => {
                     self.sessions.remove(&session);

@@ -299,8 +299,8 @@ pub struct Negotiation {
     resubscribe_deadline: Option<Instant>,
     /// SSRCs that a previous home used with this connection's SRTP keys.
     reserved_ssrcs: Vec<u32>,
-    /// Whether the next description gives all subscribed tracks new SSRCs.
-    needs_new_ssrcs: bool,
+    /// The subscribed tracks that get new SSRCs in the next description.
+    needs_new_ssrcs: Vec<TrackSid>,
     quirks: Quirks,
     /// MIME types of the codecs that the client does not support, according to its SDP answers.
     missing_codecs: Vec<&'static str>,
@@ -333,7 +333,7 @@ impl Negotiation {
             awaiting_resume: false,
             resubscribe_deadline: None,
             reserved_ssrcs: Vec::new(),
-            needs_new_ssrcs: false,
+            needs_new_ssrcs: Vec::new(),
             quirks: Quirks::default(),
             missing_codecs: Vec::new(),
             unsupported: VecDeque::new(),
@@ -445,9 +445,11 @@ impl Negotiation {
         }
     }
 
-    /// Schedules a negotiation that gives all subscribed tracks new SSRCs.
-    pub fn renew_ssrcs(&mut self, now: Instant) {
-        self.needs_new_ssrcs = true;
+    /// Schedules a negotiation that gives a subscribed track new SSRCs.
+    pub fn renew_ssrcs(&mut self, now: Instant, track: &TrackSid) {
+        if !self.needs_new_ssrcs.contains(track) {
+            self.needs_new_ssrcs.push(track.clone());
+        }
         self.schedule_negotiation(now);
     }
 
@@ -604,10 +606,12 @@ impl Negotiation {
     /// that have been free the longest. This order gives the client time to remove a section's
     /// previous track.
     fn assign(&mut self, rng: &mut impl Rng) {
-        if std::mem::take(&mut self.needs_new_ssrcs) {
-            for index in 0..self.sections.len() {
-                let ssrcs = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
-                if let Slot::Bound(assignment) = &mut self.sections[index].slot {
+        for track in std::mem::take(&mut self.needs_new_ssrcs) {
+            let ssrcs = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
+            for section in &mut self.sections {
+                if let Slot::Bound(assignment) = &mut section.slot
+                    && assignment.track == track
+                {
                     (assignment.ssrc, assignment.rtx_ssrc) = ssrcs;
                     assignment.is_negotiated = false;
                 }

@@ -192,12 +192,11 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Whether a participant stays on its lost home. A client without signalling can move only to
-    /// the standby that it knows.
+    /// Whether a participant stays on its lost home. A client without signalling moves only if
+    /// its standby reaches it, and proposes that.
     #[must_use]
     pub fn awaits_home(&self, participant: &Participant) -> bool {
         !participant.has_signalling()
-            && self.assigned_standby(participant).is_none()
             && self
                 .nodes
                 .get(&participant.home)

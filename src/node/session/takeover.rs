@@ -253,12 +253,14 @@ impl Task {
     }
 
     /// Tells the engine which standby candidate the client gets.
-    pub(super) async fn update_standby(&mut self) {
+    pub(super) async fn update_standby(&mut self, has_new_peers: bool) {
         if let Some(participant) = self.session.movable()
             && self.session.takes_standby_candidate()
         {
             let session = self.session_ref(participant.epoch);
-            self.checkpoints.update_standby(&session, participant).await;
+            self.checkpoints
+                .update_standby(&session, participant, has_new_peers)
+                .await;
         }
     }
 
@@ -285,7 +287,7 @@ impl Task {
                 })
                 .await;
         }
-        self.update_standby().await;
+        self.update_standby(false).await;
     }
 
     /// Sends the first checkpoints of a viewer that has been promoted.

@@ -68,14 +68,22 @@ impl CheckpointSender {
         }
     }
 
-    /// Tells the engine the standby of a client that takes its candidate, if that has changed.
-    pub(crate) async fn update_standby(&mut self, session: &SessionRef, participant: &Participant) {
+    /// Tells the engine the standby of a client that takes its candidate, if that has changed
+    /// or the peer connections are new.
+    pub(crate) async fn update_standby(
+        &mut self,
+        session: &SessionRef,
+        participant: &Participant,
+        has_new_peers: bool,
+    ) {
         let standby = standby_of(&self.takeover.group.state(), &session.room, participant);
         let moves = participant.presence.moves;
         let is_known = self
             .standby
             .as_ref()
-            .map_or(standby.is_none() && moves == 0, |known| *known == standby);
+            .map_or(standby.is_none() && moves == 0, |known| {
+                !has_new_peers && *known == standby
+            });
         if is_known {
             return;
         }

@@ -263,7 +263,10 @@ impl Claims for Takeover {
         );
         let (new_home, epoch) = (NodeId(request.new_home), Epoch(request.epoch));
         self.store.put_claim(Instant::now(), &sid, new_home, epoch);
-        let restored = self.store.restored(&sid);
+        let restored = self
+            .store
+            .restored(&sid)
+            .filter(|restored| restored.session.epoch < epoch);
         if let Some(restored) = &restored {
             self.close_restored(restored, Some(new_home)).await;
         }

@@ -13,6 +13,7 @@ use flotilla_control::takeover::{CheckpointInfo, Mode, Trigger, choose_mode};
 use flotilla_media::command::Command;
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot, PathSnapshot};
 use flotilla_model::State;
+use flotilla_model::command::{self, Rehome};
 use flotilla_model::event::{self, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
@@ -27,6 +28,7 @@ use super::{SessionRef, TARGETS, Takeover, proxy};
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::mesh::proto;
 use crate::peers::SessionKey;
+use crate::proposal::new_request;
 use crate::shard::{ShardCommand, ShardHandle};
 
 /// Assumed network delay of a takeover checkpoint, used to estimate the checkpoint's age.
@@ -104,13 +106,16 @@ impl Takeover {
     ) -> Vec<(&'a RoomName, &'a Arc<Participant>)> {
         let mut restored = Vec::new();
         for event in events {
+            if let event::Event::NodeChanged(node) = event {
+                self.move_encoders(*node);
+            }
             if let event::Event::Room { room, change, .. } = event
                 && let RoomEvent::ParticipantMoved {
                     participant,
                     replaced,
                 } = change
                 && participant.home == self.node
-                && participant.presence.awaits_client
+                && (participant.presence.awaits_client || !participant.has_signalling())
                 && self.start_restore(room, participant, *replaced).is_some()
             {
                 restored.push((room, participant));
@@ -118,6 +123,52 @@ impl Takeover {
         }
         self.store.handle_events(events);
         restored
+    }
+
+    /// If `home` is silent, proposes to take over those of its encoders that reach this node. The others
+    /// wait for their home, because a move would end their streams.
+    fn move_encoders(&self, home: NodeId) {
+        let state = self.group.state();
+        if !state
+            .nodes
+            .get(&home)
+            .is_some_and(|node| node.state.may_return())
+        {
+            return;
+        }
+        for room in state.rooms.values() {
+            for encoder in room
+                .participants
+                .at(home)
+                .filter(|one| state.awaits_home(one))
+            {
+                let reserved = self.store.with_reservation(&encoder.sid, |reservation| {
+                    reservation.as_ref().map(|one| (one.key, one.shard.clone()))
+                });
+                let Some((key, shard)) = reserved.flatten() else {
+                    continue;
+                };
+                let moves = vec![Rehome {
+                    room: room.name.clone(),
+                    identity: encoder.identity.clone(),
+                    sid: encoder.sid.clone(),
+                    epoch: encoder.epoch,
+                    home: self.node,
+                }];
+                let group = self.group.clone();
+                tokio::spawn(async move {
+                    let (answer, has_path) = oneshot::channel();
+                    shard.send(ShardCommand::HasStandbyPath(key, answer)).await;
+                    if has_path.await == Ok(true)
+                        && let Err(error) = group
+                            .propose(new_request(), command::Command::Rehome { moves })
+                            .await
+                    {
+                        info!(%error, "cannot take over an encoder; it waits for its home");
+                    }
+                });
+            }
+        }
     }
 
     fn start_restore(

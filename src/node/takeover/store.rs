@@ -263,7 +263,7 @@ impl Store {
     ) {
         let mut entries = self.lock();
         let entry = entries.entry(sid.clone()).or_default();
-        entry.claim = Some((epoch, now));
+        entry.claim = entry.claim.max(Some((epoch, now)));
         if entry.proxy_target(now) != Some(new_home) {
             entry.set_proxy(now, new_home, None);
         }

@@ -56,8 +56,9 @@ impl Cache {
     /// longer than this can miss messages.
     pub const JOIN_AGE_MAX: Duration = Duration::from_secs(10);
     /// How long data messages stay cached for participants that move to another node. That is
-    /// the longest time that a standby waits for a resume.
-    pub const TAKEOVER_AGE_MAX: Duration = Duration::from_secs(45);
+    /// the longest time that a standby waits for a resume. Some SDKs resume only when a load
+    /// balancer ends their old connection, commonly 60 s after their ping timeout.
+    pub const TAKEOVER_AGE_MAX: Duration = Duration::from_secs(90);
 
     /// Creates a cache for replay to joining participants.
     #[must_use]

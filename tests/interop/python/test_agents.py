@@ -212,12 +212,15 @@ def test_agent_keeps_its_job_when_its_node_is_frozen(own_cluster, room, home):
                 await asyncio.sleep(2)
                 front.add(cluster.node(3).port)
                 with cluster.node(1).frozen():
-                    # The agent resumes at its ping timeout. The other timeouts follow.
+                    # The agent does not resume while its old connection is open.
                     for seconds in (5, 45):
                         await asyncio.sleep(seconds)
                         assert await asyncio.wait_for(answered(anna, worker), 4) == job
                     assert (await listed_job(server, room, agent.JS_RUNNING)).id == job["job"]
+                await asyncio.sleep(8)
                 assert not anna.named("participant_disconnected")
+                await anna.room.local_participant.publish_data(b"finish")
+                await until(lambda: worker.events("ended", room), 20, "the agent receives data")
 
     asyncio.run(scenario())
 

@@ -35,7 +35,7 @@ SEND_CREDIT = 8192
 @contextlib.contextmanager
 def running(**rtc):
     # With this ping timeout, a direct client cannot notice a frozen node during a test.
-    settings = {"rtc": rtc, "signal": {"ping_timeout": 120}}
+    settings = {"rtc": rtc, "signal": {"ping_timeout": 120}, "room": {"enable_remote_unmute": True}}
     with Cluster.running(metrics=True, settings=settings) as cluster:
         try:
             yield cluster
@@ -130,6 +130,10 @@ async def resumed(agents, since):
         if agent.identity != "old-chromium":
             await agent.event("reconnected", since)
     await wait_for_media(agents, "after the resume")
+    for agent in agents:
+        # The oldest SDKs do not number their messages, so no node can replay them.
+        if agent.identity.startswith("old-"):
+            agent.numbers.clear()
     assert_undisturbed(agents, since)
 
 
@@ -312,11 +316,19 @@ def test_unreachable_standby_harms_neither_call_nor_resume(room, tmp_path):
         standby = max(cluster.nodes[1:], key=lambda node: placement_weight(room, node.number))
         chain = f"type filter hook input priority 0; udp dport {standby.udp_port} counter drop;"
         networks.run("host", "nft", f"table inet wall {{ chain inbound {{ {chain} }}; }}")
+        async with encoder(cluster, room, write_clip(tmp_path)):
+            await asyncio.sleep(2)
+            with cluster.node(1).frozen():
+                await asyncio.sleep(4)
+            await until(cluster.node(1).healthy, 20, "the node returns")
+            async with together(Client(cluster.url(1), room, "anna")) as (anna,):
+                await plays(anna, "obs")
         async with call(cluster, room, "python", "chromium", "firefox") as agents:
             since = now_ms()
             # libwebrtc checks a silent candidate for up to 30 s.
             while now_ms() < since + 35_000:
-                await asyncio.wait_for(wait_for_media(agents, "with an unreachable standby"), 5)
+                await wait_for_media(agents, "with an unreachable standby")
+            assert not {(agent.identity, *stream): gap for agent in agents for stream, gap in agent.longest_gaps.items() if gap > 5000}
             assert "packets 0 " not in networks.run("host", "nft", "list ruleset")
             assert_no_resume(agents, since)
             for agent in agents:
@@ -361,5 +373,29 @@ def test_media_continues_for_minutes_without_standby_and_quorum(cluster, room, t
                 gaps = {stream: gap for stream, gap in agent.longest_gaps.items() if stream != ("audio", "obs")}
                 assert max(gaps.values()) < 5000, (agent.identity, gaps)
             assert_undisturbed(agents, since)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_tracks_that_are_muted_during_four_failures_play_again(cluster, room):
+    async def set_muted(muted):
+        async with server_api(cluster.url(2)) as server:
+            for track in (await participants(cluster.url(2), room))["node"].tracks:
+                request = api.MuteRoomTrackRequest(room=room, identity="node", track_sid=track.sid, muted=muted)
+                await server.room.mute_published_track(request)
+
+    async def scenario():
+        async with call(cluster, room, "python", "node") as agents:
+            await set_muted(True)
+            for _ in range(4):
+                await asyncio.sleep(5)
+                home, since = cluster.node(cluster.homes(room)["python"]), now_ms()
+                with home.frozen():
+                    await asyncio.sleep(4)
+                await agents[0].event("reconnected", since)
+                await until(home.healthy, 20, "the node returns")
+            await set_muted(False)
+            await wait_for_media(agents, "after the unmute")
 
     asyncio.run(scenario())

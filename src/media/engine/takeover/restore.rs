@@ -67,6 +67,14 @@ impl Engine {
             }
         };
         peer.negotiation.set_quirks(quirks);
+        for stream in from
+            .path
+            .streams
+            .iter()
+            .filter(|stream| stream.needs_new_ssrcs())
+        {
+            peer.negotiation.renew_ssrcs(now, &stream.track);
+        }
         for ufrag in peer.transport.ufrags() {
             self.ufrags.insert(ufrag.to_owned(), id);
         }

@@ -100,6 +100,12 @@ impl Peer {
 }
 
 impl Engine {
+    /// Whether the client of a connection that this node may restore has answered or checked this node.
+    #[must_use]
+    pub fn has_standby_path(&self, id: PeerId) -> bool {
+        self.standbys.is_reachable(id)
+    }
+
     pub(crate) fn set_standby(
         &mut self,
         now: Instant,
@@ -169,7 +175,9 @@ impl Engine {
                 "the standby acknowledges no checkpoint; negotiating new SSRCs"
             );
             state.is_starved = true;
-            peer.negotiation.renew_ssrcs(now);
+            for stream in &streams {
+                peer.negotiation.renew_ssrcs(now, &stream.track);
+            }
             peer.deadline = Some(now);
         }
         let credit = if state.is_starved {

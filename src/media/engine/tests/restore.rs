@@ -256,3 +256,27 @@ fn standby_sends_no_media_before_the_client_answers() {
     call.play(100..200);
     assert!(call.received().is_empty());
 }
+
+#[test]
+fn streams_that_are_idle_across_two_restores_get_new_ssrcs_at_the_resume() {
+    for protocol in [Protocol::V0, Protocol::V1] {
+        let mut call = Call::with_standby(protocol);
+        call.play(0..100);
+        let before = call.received();
+        for home in [1, 2] {
+            call.restore_on_standby(home - 1, home);
+            call.world.run(Duration::from_millis(200));
+            call.move_all(home, true);
+            call.set_standby(home);
+            call.world.run(Duration::from_secs(2));
+        }
+        call.world.clients[call.bob].rtp.clear();
+        call.play(100..300);
+        call.assert_media();
+        assert!(
+            call.received()
+                .keys()
+                .all(|ssrc| !before.contains_key(ssrc))
+        );
+    }
+}

@@ -12,6 +12,32 @@ use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
 /// checkpoint. libwebrtc drops a key frame whose dependency descriptor has an old frame number.
 const FRAME_SKIP: u16 = 1 << 12;
 
+/// The restores of an RTP stream between which no packet was sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Skips {
+    count: u8,
+    /// The sequence number after the last of them.
+    sequence: u16,
+}
+
+impl Skips {
+    const fn after(earlier: u8, sequence: u16) -> Self {
+        Self {
+            count: earlier.saturating_add(1),
+            sequence,
+        }
+    }
+
+    /// Returns their number, or 0 if the stream has advanced since.
+    const fn count_at(self, sequence: u16) -> u8 {
+        if sequence == self.sequence {
+            self.count
+        } else {
+            0
+        }
+    }
+}
+
 impl Subscription {
     /// Returns the outbound RTP state for a takeover checkpoint, or `None` if no SDP media section
     /// is negotiated. The returned packet indices lack the rollover counter, which only the SRTP
@@ -33,6 +59,8 @@ impl Subscription {
             tl0: self.last_tl0,
             frame: self.last_frame,
             settings: self.settings,
+            idle_restores: self.cold.skips.count_at(self.last_sent as u16),
+            repair_idle_restores: self.cold.repair_skips.count_at(self.cold.repair_sequence),
         })
     }
 
@@ -45,6 +73,11 @@ impl Subscription {
         // Keep only the 16-bit sequence number. The SRTP context tracks the rollover counter.
         self.last_sent = (1 << 16) + (from.index + SRTP_INDEX_SKIP) % (1 << 16);
         self.cold.repair_sequence = ((from.repair_index + SRTP_INDEX_SKIP) as u16).wrapping_add(1);
+        self.cold.skips = Skips::after(from.idle_restores, self.last_sent as u16);
+        if self.cold.repair.is_some() {
+            self.cold.repair_skips =
+                Skips::after(from.repair_idle_restores, self.cold.repair_sequence);
+        }
         let Some(age_ms) = from.age_ms else {
             return;
         };

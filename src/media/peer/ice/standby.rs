@@ -132,6 +132,13 @@ impl StandbyTable {
         Some(session.path())
     }
 
+    /// Whether the session's client has reached this node.
+    pub(crate) fn is_reachable(&self, id: PeerId) -> bool {
+        self.sessions
+            .get(&id)
+            .is_some_and(|session| !session.sources.is_empty())
+    }
+
     /// Returns the number of sessions whose client has reached this node.
     pub(crate) fn reachable_count(&self) -> usize {
         self.sessions
@@ -191,6 +198,9 @@ impl StandbyTable {
             .ok_or(Discard::StunRefused)?;
         OwnCheck::verify_response(bytes, session.transaction, &session.remote.pwd)?;
         session.heard_at = now;
+        if session.sources.is_empty() {
+            session.sources.push(session.path());
+        }
         Ok(())
     }
 

@@ -463,7 +463,7 @@ impl Negotiation {
                 None => missing[usize::from(sub.kind == Kind::Video)] += 1,
             }
         }
-        let is_outdated = self.has_unapplied_preference() || self.needs_new_ssrcs;
+        let is_outdated = self.has_unapplied_preference() || !self.needs_new_ssrcs.is_empty();
         if !is_pending && !self.is_draining() && !is_outdated {
             return None;
         }

@@ -100,15 +100,28 @@ pub struct SentStream {
     /// Last frame number sent in a dependency descriptor.
     #[cbor(n(10), default)]
     pub frame: u16,
+    /// Number of restores since the last media packet.
+    #[cbor(n(11), default)]
+    pub idle_restores: u8,
+    /// Number of restores since the last packet of the retransmission stream.
+    #[cbor(n(12), default)]
+    pub repair_idle_restores: u8,
 }
 
 impl SentStream {
+    /// Whether a new home must negotiate new SSRCs. The skips of an idle stream add up, until the
+    /// client takes its next packet for an old one.
+    pub(crate) const fn needs_new_ssrcs(&self) -> bool {
+        self.idle_restores >= 1 || self.repair_idle_restores >= 3
+    }
+
     /// Whether a new home that has only `before` can still continue the stream, with ample send
     /// credit left. Its frame counters must start above the present ones.
     pub(crate) fn is_close_to(&self, before: &Self) -> bool {
         const PACKETS_MAX: u64 = SRTP_INDEX_SKIP / 8;
         self.ssrc == before.ssrc
             && self.settings == before.settings
+            && self.needs_new_ssrcs() == before.needs_new_ssrcs()
             && self.age_ms.is_some() == before.age_ms.is_some()
             && self.index.wrapping_sub(before.index) < PACKETS_MAX
             && self.repair_index.wrapping_sub(before.repair_index) < PACKETS_MAX

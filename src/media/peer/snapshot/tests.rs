@@ -48,6 +48,8 @@ fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
 fn snapshot() -> ConnectionSnapshot {
     let stream = SentStream {
         frame: 9,
+        idle_restores: 1,
+        repair_idle_restores: 2,
         track: "TR_1".into(),
         ssrc: 7,
         repair_ssrc: 8,

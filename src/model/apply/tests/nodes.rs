@@ -138,7 +138,7 @@ fn small_room_keeps_one_standby_while_nodes_are_added() {
 }
 
 #[test]
-fn encoder_leaves_a_silent_home_only_if_it_knows_its_standby() {
+fn encoder_waits_for_a_silent_home_and_has_a_standby_only_if_it_can_move() {
     let mut replica = Replica::new();
     add_standbys(&mut replica, 1..=3);
     for (name, browser) in [("obs", "libdatachannel"), ("ffmpeg", "")] {
@@ -150,11 +150,11 @@ fn encoder_leaves_a_silent_home_only_if_it_knows_its_standby() {
         replica.done(Command::Join(join));
     }
     lose(&mut replica, NodeId(1));
-    assert_eq!(replica.participant("r", "ffmpeg").home, NodeId(1));
-    let second = replica.participant("r", "obs").home;
-    assert_ne!(second, NodeId(1));
-    lose(&mut replica, second);
-    assert_eq!(replica.participant("r", "obs").home, second);
+    for name in ["obs", "ffmpeg"] {
+        let encoder = replica.participant("r", name);
+        assert_eq!(encoder.home, NodeId(1));
+        assert_eq!(encoder.presence.standby.is_some(), name == "obs");
+    }
 }
 
 #[test]

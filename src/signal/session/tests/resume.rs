@@ -347,7 +347,7 @@ fn client_must_fully_reconnect_if_the_media_engine_cannot_restore_its_peer_conne
 }
 
 #[test]
-fn resume_timeout_starts_after_the_ping_timeout_if_the_forwarder_fails() {
+fn resume_timeout_is_90_seconds_longer_if_the_forwarder_fails() {
     let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
@@ -356,7 +356,7 @@ fn resume_timeout_starts_after_the_ping_timeout_if_the_forwarder_fails() {
     while world.room().participants.len() == 2 {
         world.advance(Duration::from_secs(1));
     }
-    world.advance(Duration::from_secs(14));
+    world.advance(Duration::from_secs(89));
     assert!(
         world
             .room()
