@@ -140,8 +140,9 @@ class Client:
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
+        # The SDK has no timeout of its own for this.
         with contextlib.suppress(Exception):
-            await self.room.disconnect()
+            await asyncio.wait_for(self.room.disconnect(), 20)
 
     def named(self, name):
         """Returns the arguments of every recorded event with this name."""

@@ -55,7 +55,7 @@ class Worker:
             yield self
         finally:
             self.kill()
-            await asyncio.gather(reading, self.process.wait())
+            await asyncio.wait_for(asyncio.gather(reading, self.process.wait()), 30)
 
     async def read(self):
         async for line in self.process.stdout:
@@ -351,7 +351,7 @@ def test_agent_dispatch_tolerates_declining_and_faulty_workers(room):
                 with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
                     await http.ws_connect(f"{cluster.url(1)}/{path}?access_token={jwt}")
             await faulty.line.send_str("nonsense")
-            assert "could not be decoded" in (await faulty.line.receive()).extra
+            assert "could not be decoded" in (await faulty.line.receive(timeout=30)).extra
             await healthy.send(ping={"timestamp": 7})
             assert (await healthy.expect("pong")).last_timestamp == 7
 
