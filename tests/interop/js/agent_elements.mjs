@@ -18,13 +18,19 @@ async function poll(track, interval, read, stamp) {
 /** Follows the RTP timestamp of the last played packet, which concealment does not advance. */
 export const listen = (track, stamp) => poll(track, 20, () => track.receiver.getSynchronizationSources()[0]?.rtpTimestamp, stamp);
 
-export function watch(track, stamp) {
+export function watch(track, stamp, report) {
   const element = track.attach();
   const canvas = context();
   const read = () => {
     canvas.drawImage(element, 0, 0, WIDTH, HEIGHT);
     return readCounter(new Uint8Array(new Uint32Array(canvas.getImageData(0, 0, WIDTH, HEIGHT).data.buffer)), WIDTH, HEIGHT);
   };
+  // Tells missing packets from a failed decoder or element.
+  setTimeout(async () => {
+    if (!track.receiver || track.mediaStreamTrack.readyState !== 'live' || read() !== null) return;
+    const stats = [...(await track.receiver.getStats()).values()].find((one) => one.type === 'inbound-rtp');
+    report(JSON.stringify({ paused: element.paused, readyState: element.readyState, streamState: track.streamState, stats }));
+  }, 8000);
   return poll(track, 1000 / FPS, read, stamp);
 }
 

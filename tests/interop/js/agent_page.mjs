@@ -123,7 +123,8 @@ async function join({ url, token, hears, pause }) {
     if (track.kind === Track.Kind.Audio) track.attach();
     if (elements) {
       const stamp = () => reporter.stamps(track.kind, participant.identity, [reporter.now()]);
-      return (track.kind === Track.Kind.Audio ? elements.listen : elements.watch)(track, stamp);
+      const report = (text) => reporter.event('no_picture', { subject: participant.identity, text });
+      return (track.kind === Track.Kind.Audio ? elements.listen : elements.watch)(track, stamp, report);
     }
     const follow = track.kind === Track.Kind.Audio ? listen : watch;
     follow(track.mediaStreamTrack, participant.identity).catch((failure) =>
