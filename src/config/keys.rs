@@ -240,7 +240,7 @@ const KEYS: &[Key] = &[
         "rtc.standby_candidate",
         "true or false",
         "true",
-        "Give tested clients an ICE candidate of their standby. Their media then continues about a second after a node fails silently, behind any load balancer. Home and standby both need it. See docs/takeover.md.",
+        "Give the Python and Node SDKs, desktop Chromium and Firefox, and libdatachannel an ICE candidate of their standby. Their media then continues about a second after a node fails silently, behind any load balancer. Home and standby both need it. See docs/takeover.md.",
     ),
     node(
         "rtc.enable_loopback_candidate",
@@ -774,7 +774,7 @@ const KEYS: &[Key] = &[
         "drain.notice",
         "duration",
         "2s",
-        "How long a draining node answers health checks with 406 before the first participant moves. It must exceed the load balancer's detection time, or resuming clients return to this node.",
+        "How long a draining node fails its health checks before the first participant moves. It must exceed the load balancer's detection time, or resuming clients return to this node.",
     ),
     node(
         "drain.participants_per_second",

@@ -151,9 +151,9 @@ mod tests {
     #[test]
     fn an_unknown_field_of_a_session_snapshot_is_skipped() {
         let mut newer = encode(&SessionSnapshot::default());
-        // Simulate a newer version by appending null for the optional field, then an unknown field.
-        newer[0] += 2;
-        newer.extend([0xf6, 1]);
+        // Simulate a newer version by appending null for each optional field, then an unknown field.
+        newer[0] += 3;
+        newer.extend([0xf6, 0xf6, 1]);
         assert_eq!(decode(&newer), Ok(SessionSnapshot::default()));
     }
 }

@@ -360,6 +360,6 @@ mod tests {
             }
             queue.clear();
         }
-        assert_eq!(sent, [10, 20, 30, 40, 50]);
+        assert_eq!(sent, [10, 20, 30, 40, 42, 44, 46, 48, 50]);
     }
 }

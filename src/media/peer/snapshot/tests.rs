@@ -139,6 +139,8 @@ fn peer_connection_snapshot_encodes_to_and_decodes_from_golden_cbor_bytes() {
         &[12],
         &settings,
         &[9],
+        &[1],
+        &[2],
     ]);
     let path = record(&[
         b"\x81\x82\x62us\x66secret",

@@ -319,6 +319,13 @@ fn check_invariants(state: &State) {
             .values()
             .map(|revocation| revocation.until),
     );
+    deadlines.extend(
+        state
+            .regions
+            .tombstones
+            .values()
+            .map(|tombstone| tombstone.until),
+    );
     assert_eq!(state.next_deadline(), deadlines.into_iter().min());
 }
 

@@ -76,8 +76,10 @@ fn takeover_restores_the_session_without_notifying_other_clients() {
     let replies = world.clients[next].take();
     assert!(matches!(&replies[0], Message::Reconnect(reconnect)
         if reconnect.server_info.is_some() && reconnect.last_message_seq == 7));
-    let Message::Update(update) = &replies[1] else {
-        panic!("expected a participant update, got {:?}", replies[1]);
+    // Without a checkpoint, the new home cannot tell whether the client knows of the mute.
+    assert!(matches!(&replies[1], Message::Mute(mute) if mute.muted));
+    let Message::Update(update) = &replies[2] else {
+        panic!("expected a participant update, got {:?}", replies[2]);
     };
     let mut names: Vec<_> = update.participants.iter().map(|p| &p.identity).collect();
     names.sort_unstable();
