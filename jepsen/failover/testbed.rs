@@ -195,7 +195,20 @@ impl Testbed {
         self.analyze_settled(scope, at, end).await
     }
 
-    /// Waits until all media streams flow steadily, but at most `WINDOW_MAX` after `healed`.
+    /// Whether a client has yet to finish its resume. With a standby, its media flows meanwhile.
+    fn is_any_resuming(&self) -> bool {
+        self.agents.iter().any(|agent| {
+            agent.with(|seen| {
+                let mut names = seen.events.iter().map(|event| event.name.as_str());
+                names
+                    .rfind(|name| name.contains("reconnect") || *name == "disconnected")
+                    .is_some_and(|name| name.ends_with("reconnecting"))
+            })
+        })
+    }
+
+    /// Waits until all clients have resumed and all media streams flow steadily, but at most
+    /// `WINDOW_MAX` after `healed`.
     async fn wait_for_recovery(&self, healed: Ms) {
         let mut flowing_since = None;
         while now_ms() < healed + WINDOW_MAX {
@@ -205,7 +218,9 @@ impl Testbed {
             } else {
                 None
             };
-            if flowing_since.is_some_and(|since| now_ms() > since + STABLE_FLOW_MIN) {
+            if flowing_since.is_some_and(|since| now_ms() > since + STABLE_FLOW_MIN)
+                && !self.is_any_resuming()
+            {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -5,18 +5,24 @@ import { FPS, HEIGHT, RATE, WIDTH, cycle, drawCounter, readCounter } from './age
 const context = () =>
   Object.assign(document.createElement('canvas'), { width: WIDTH, height: HEIGHT }).getContext('2d', { willReadFrequently: true });
 
-/** Stamps each change of `read()` until the track ends. */
-async function poll(track, interval, read, stamp) {
-  for (let last = null; track.mediaStreamTrack.readyState === 'live'; ) {
+/** Stamps each change of `read()` while the track is subscribed. Reports the receiver's state after 5 s without one. */
+async function poll(track, interval, read, stamp, report) {
+  for (let last = null, idle = 0; track.receiver; ) {
     const value = read() ?? last;
     if (value !== last) stamp();
+    idle = value === last ? idle + 1 : 0;
+    if (idle === Math.round(5000 / interval)) {
+      const stats = [...(await track.receiver.getStats()).values()].filter((one) => one.type === 'inbound-rtp');
+      report(JSON.stringify({ kind: track.kind, state: track.mediaStreamTrack.readyState, value, stats }));
+    }
     last = value;
     await new Promise((resolve) => setTimeout(resolve, interval));
   }
 }
 
 /** Follows the RTP timestamp of the last played packet, which concealment does not advance. */
-export const listen = (track, stamp) => poll(track, 20, () => track.receiver.getSynchronizationSources()[0]?.rtpTimestamp, stamp);
+export const listen = (track, stamp, report) =>
+  poll(track, 20, () => track.receiver.getSynchronizationSources()[0]?.rtpTimestamp, stamp, report);
 
 export function watch(track, stamp, report) {
   const element = track.attach();
@@ -25,13 +31,7 @@ export function watch(track, stamp, report) {
     canvas.drawImage(element, 0, 0, WIDTH, HEIGHT);
     return readCounter(new Uint8Array(new Uint32Array(canvas.getImageData(0, 0, WIDTH, HEIGHT).data.buffer)), WIDTH, HEIGHT);
   };
-  // Tells missing packets from a failed decoder or element.
-  setTimeout(async () => {
-    if (!track.receiver || track.mediaStreamTrack.readyState !== 'live' || read() !== null) return;
-    const stats = [...(await track.receiver.getStats()).values()].find((one) => one.type === 'inbound-rtp');
-    report(JSON.stringify({ paused: element.paused, readyState: element.readyState, streamState: track.streamState, stats }));
-  }, 8000);
-  return poll(track, 1000 / FPS, read, stamp);
+  return poll(track, 1000 / FPS, read, stamp, report);
 }
 
 export async function makeAudio() {

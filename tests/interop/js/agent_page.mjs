@@ -123,7 +123,7 @@ async function join({ url, token, hears, pause }) {
     if (track.kind === Track.Kind.Audio) track.attach();
     if (elements) {
       const stamp = () => reporter.stamps(track.kind, participant.identity, [reporter.now()]);
-      const report = (text) => reporter.event('no_picture', { subject: participant.identity, text });
+      const report = (text) => reporter.event('stream_stalled', { subject: participant.identity, text });
       return (track.kind === Track.Kind.Audio ? elements.listen : elements.watch)(track, stamp, report);
     }
     const follow = track.kind === Track.Kind.Audio ? listen : watch;
