@@ -19,7 +19,7 @@ use crate::proposal::can_change;
 pub const STARTING: &str = "this node is starting";
 /// How long a linearizable read counts as proof that this node replicates the log.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
-/// Timeout of that read, and of the whole check. A load balancer takes a later answer for a dead node.
+/// Timeout of that read, and of the whole check. After a later answer, HAProxy counts the node as dead.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// When a linearizable read last succeeded on this node.

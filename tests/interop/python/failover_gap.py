@@ -21,7 +21,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.request
 
@@ -29,9 +28,8 @@ from agent import now_ms
 from backend import signed
 from cluster import CLUSTER_SECRET, Cluster, binary, placement_weight
 from driver import PYTHON, Agent, wait_for_media
-from join_latency import CLIENTS, SDKS, SERVERS, add_namespace, forward
+from join_latency import SDKS, SERVERS, delayed_link
 from media import KEY, SECRET, token
-from networks import Networks
 
 NODES = {number: f"198.18.1.{number}" for number in (1, 2, 3)}
 PRODUCTS = ("flotilla", "livekit")
@@ -210,21 +208,13 @@ async def measure(site, fault, timeout):
 
 def run_round(product, fault, options):
     with tempfile.TemporaryDirectory() as folder:
-        networks, stop, threads = Networks(pathlib.Path(folder)), threading.Event(), []
         try:
-            ends = add_namespace(networks, "router", SERVERS), add_namespace(networks, "clients", CLIENTS)
-            for source, sink in (ends, reversed(ends)):
-                threads.append(threading.Thread(target=forward, args=(source, sink, options.rtt / 2000, stop)))
-                threads[-1].start()
-            site = Site(networks, product)
-            site.start(options.livekit)
-            return asyncio.run(measure(site, fault, options.timeout))
+            with delayed_link(pathlib.Path(folder), "router", options.rtt) as networks:
+                site = Site(networks, product)
+                site.start(options.livekit)
+                return asyncio.run(measure(site, fault, options.timeout))
         finally:
-            stop.set()
-            for thread in threads:
-                thread.join()
-            networks.stop()
-            for log in sorted(networks.folder.glob("*.txt")):
+            for log in sorted(pathlib.Path(folder).glob("*.txt")):
                 print(f"log of {log.stem}:\n{log.read_text()}", file=sys.stderr)
 
 

@@ -7,6 +7,7 @@ with a fixed delay. They use their SDK's defaults, and join the two servers in t
 import argparse
 import asyncio
 import collections
+import contextlib
 import fcntl
 import json
 import os
@@ -54,6 +55,23 @@ def forward(source, sink, delay, stop):
             queue.append((time.monotonic() + delay, os.read(source, 65536)))
         while queue and queue[0][0] <= time.monotonic():
             os.write(sink, queue.popleft()[1])
+
+
+@contextlib.contextmanager
+def delayed_link(folder, servers, rtt):
+    """Yields the namespaces `servers` and "clients", with a round trip of `rtt` milliseconds between them."""
+    networks, stop, threads = Networks(folder), threading.Event(), []
+    try:
+        ends = add_namespace(networks, servers, SERVERS), add_namespace(networks, "clients", CLIENTS)
+        for source, sink in (ends, reversed(ends)):
+            threads.append(threading.Thread(target=forward, args=(source, sink, rtt / 2000, stop)))
+            threads[-1].start()
+        yield networks
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+        networks.stop()
 
 
 def start_server(networks, name, program, port):
@@ -108,21 +126,10 @@ def main():
     parser.add_argument("--rounds", type=int, default=11, help="joins for each SDK and server")
     parser.add_argument("--sdks", nargs="+", choices=SDKS, default=list(SDKS))
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        networks, stop, threads = Networks(pathlib.Path(folder)), threading.Event(), []
-        try:
-            ends = add_namespace(networks, "servers", SERVERS), add_namespace(networks, "clients", CLIENTS)
-            for source, sink in (ends, reversed(ends)):
-                threads.append(threading.Thread(target=forward, args=(source, sink, options.rtt / 2000, stop)))
-                threads[-1].start()
-            ours = start_server(networks, "flotilla", binary(), 7880)
-            theirs = start_server(networks, "livekit", options.livekit, 8880)
-            asyncio.run(measure(networks, [ours, theirs], options))
-        finally:
-            stop.set()
-            for thread in threads:
-                thread.join()
-            networks.stop()
+    with tempfile.TemporaryDirectory() as folder, delayed_link(pathlib.Path(folder), "servers", options.rtt) as networks:
+        ours = start_server(networks, "flotilla", binary(), 7880)
+        theirs = start_server(networks, "livekit", options.livekit, 8880)
+        asyncio.run(measure(networks, [ours, theirs], options))
 
 
 if __name__ == "__main__":
