@@ -43,7 +43,7 @@ test: need-rust+node+python test-build unit sdk-smoke ## run the Rust tests, a f
 
 test-system: need-root+rust+node+python+go setup build unit-system test-light failover-smoke chaos-smoke abuse-smoke ## run browsers, chaos and LiveKit's suite; needs root, installs packages
 
-test-long: need-root+rust+node+python setup build interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
+test-long: need-root+rust+node+python setup build properties interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
 	$(MAKE) failover-smoke FAILOVER_ARGS=--spread
 
 lint: need-rust page ## run rustfmt, clippy, rustdoc and tsc
@@ -82,7 +82,10 @@ help-all: ## list all targets
 ## Parts and longer runs without root
 
 unit: build-unprivileged ## run only the Rust tests of `make test` (ONLY=pattern)
-	cargo test $(UNPRIVILEGED) --tests --no-fail-fast -- --skip system:: $(ONLY)
+	PROPTEST_RNG_SEED=1 cargo test $(UNPRIVILEGED) --tests --no-fail-fast -- --skip system:: $(ONLY)
+
+properties: need-rust page ## repeat the cores' unit tests with new property test seeds (ROUNDS=20)
+	for _ in $$(seq $(or $(ROUNDS),20)); do cargo test --config .cargo/optimised.toml --quiet --lib $(addprefix --package flotilla-,model signal media control); done
 
 sdk-smoke: test-build ## kill a node during a call between Python SDK clients
 	$(PYTEST) -v tests/interop/python/test_smoke.py

@@ -73,7 +73,11 @@ proptest! {
                 continue;
             };
             let readers = replica.state.nodes.values().map(|node| node.formats.log);
-            let lowest = readers.min().unwrap_or(VERSION_MIN);
+            let first_node = match &entry.command {
+                Command::PutNode(node) => node.formats.log,
+                _ => VERSION_MIN,
+            };
+            let lowest = readers.min().unwrap_or(first_node);
             prop_assert!(frame[0] <= lowest);
             replica.state.apply(&entry);
             let after = replica.state.log_version();
