@@ -62,7 +62,8 @@ pub enum Lane {
     Mesh,
     /// Liveness pings between nodes. They never use a detour.
     Ping,
-    /// Client connections that one node forwards to another.
+    /// Client connections that one node forwards to another. A change of the detour applies only to
+    /// new clients.
     Clients,
 }
 
@@ -232,7 +233,7 @@ impl Channels {
             Transport::Tcp(_) => endpoint.connect_with_connector_lazy(Connector {
                 address: address.to_owned(),
                 routes: self.shared.routes.clone(),
-                is_direct: lane == Lane::Ping,
+                lane,
             }),
         };
         let channel = PeerChannel(channel);
@@ -255,10 +256,13 @@ impl Channels {
     }
 
     /// Routes connections to `address` through `tunnel`, or directly for `None`. Changing this
-    /// setting aborts open connections. [`Lane::Ping`] never uses the tunnel, because it tests the
-    /// direct link.
+    /// setting aborts open connections, except those of [`Lane::Clients`]. [`Lane::Ping`] never uses
+    /// the tunnel, because it tests the direct link.
     pub fn set_detour(&self, address: &str, tunnel: Option<Arc<dyn Tunnel>>) {
         self.shared.routes.set(address, tunnel);
+        if let Some(peer) = self.pool().peers.get_mut(address) {
+            peer.channels.remove(&Lane::Clients);
+        }
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, ChannelError> {

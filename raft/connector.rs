@@ -1,7 +1,8 @@
 //! Connects to other nodes directly, or tunnels through a third node while the direct link is down.
 //!
 //! Changing the network path aborts existing connections, so that callers reconnect immediately.
-//! HTTP/2 keepalive would take seconds to detect the failure.
+//! HTTP/2 keepalive would take seconds to detect the failure. Forwarded clients keep their path while
+//! it works, because an SDK that loses its connection right after a resume joins again.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -18,6 +19,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::codegen::http::Uri;
 use tower_service::Service;
+
+use crate::Lane;
 
 /// Timeout for opening a connection, without its TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -87,8 +90,7 @@ pub(crate) struct Connector {
     /// The peer's address, `host:port`.
     pub(crate) address: String,
     pub(crate) routes: RouteTable,
-    /// Whether to bypass tunnels. Set for pings, which test the direct link.
-    pub(crate) is_direct: bool,
+    pub(crate) lane: Lane,
 }
 
 impl Service<Uri> for Connector {
@@ -104,19 +106,22 @@ impl Service<Uri> for Connector {
         let Self {
             address,
             routes,
-            is_direct,
+            lane,
         } = self.clone();
         Box::pin(async move {
             let (tunnel, mut changes) = routes.lookup(&address);
-            let stream: Box<dyn Stream> = match tunnel.filter(|_| !is_direct) {
-                Some(tunnel) => Box::new(timeout(CONNECT_TIMEOUT, tunnel.open()).await??),
-                None => {
+            let stream: Box<dyn Stream> = match tunnel {
+                Some(tunnel) if lane != Lane::Ping => {
+                    Box::new(timeout(CONNECT_TIMEOUT, tunnel.open()).await??)
+                }
+                _ => {
                     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
                     stream.set_nodelay(true)?;
                     Box::new(stream)
                 }
             };
-            let route_changed: Pin<Box<dyn Future<Output = ()> + Send>> = if is_direct {
+            let keeps_path = matches!(lane, Lane::Ping | Lane::Clients);
+            let route_changed: Pin<Box<dyn Future<Output = ()> + Send>> = if keeps_path {
                 Box::pin(std::future::pending())
             } else {
                 Box::pin(async move {

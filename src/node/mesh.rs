@@ -416,7 +416,7 @@ impl Mesh {
     }
 
     /// Routes connections to `node` through `via`, or directly if `None`. Open connections are
-    /// re-established. Pings always stay direct.
+    /// re-established, except those of forwarded clients. Pings always stay direct.
     pub fn set_detour(&self, node: NodeId, via: Option<NodeId>) {
         let links = lock(&self.shared.links);
         let Some(link) = links.get(&node) else {

@@ -258,6 +258,54 @@ async fn detour_reaches_a_node_through_a_third_node() {
 }
 
 #[tokio::test]
+async fn stream_of_a_forwarded_client_outlives_the_start_and_the_end_of_a_detour() {
+    use tokio::io::AsyncWriteExt as _;
+
+    let home = TestNode::new(2).await;
+    let carrier = TestNode::new(3).await;
+    let pool = channels(SECRET);
+    let entry = Mesh::new(own(1), pool.clone(), metrics());
+    let nodes = BTreeMap::from([
+        (NodeId(2), home.address.clone()),
+        (NodeId(3), carrier.address.clone()),
+    ]);
+    entry.set_nodes(&nodes);
+    carrier.mesh.set_nodes(&nodes);
+    // A tunnel from the home node to this source stands for a client's long stream.
+    let source = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = source.local_addr().expect("bound").to_string();
+    home.mesh.set_nodes(&BTreeMap::from([(NodeId(4), address)]));
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = source.accept().await {
+            tokio::spawn(async move {
+                while socket.write_all(b"x").await.is_ok() {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            });
+        }
+    });
+    for via in [Some(NodeId(3)), None] {
+        let channel = pool.get(&home.address, flotilla_raft::Lane::Clients);
+        let (chunks, outgoing) = mpsc::channel(1);
+        let first = proto::TunnelChunk {
+            node: 4,
+            ..Default::default()
+        };
+        chunks.try_send(first).expect("room for one");
+        let mut incoming = MeshClient::new(channel.expect("an address"))
+            .tunnel(tokio_stream::wrappers::ReceiverStream::new(outgoing))
+            .await
+            .expect("a stream")
+            .into_inner();
+        entry.set_detour(NodeId(2), via);
+        for _ in 0..20 {
+            let chunk = incoming.message().await;
+            assert!(matches!(chunk, Ok(Some(_))), "via {via:?}: {chunk:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn rpc_through_a_detour_fails_if_the_intermediate_node_does_not_know_the_destination() {
     let carrier = TestNode::new(3).await;
     let pool = channels(SECRET);
