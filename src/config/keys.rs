@@ -239,7 +239,7 @@ const KEYS: &[Key] = &[
     node(
         "rtc.standby_candidate",
         "true or false",
-        "false",
+        "true",
         "Give the Python and Node SDKs, desktop Chromium and Firefox, and libdatachannel an ICE candidate of their standby. Their media then continues about a second after a node fails silently, behind any load balancer. Home and standby both need it. See docs/takeover.md.",
     ),
     node(

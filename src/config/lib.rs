@@ -574,7 +574,7 @@ impl Config {
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
             addresses,
-            has_standby_candidate: file.rtc.standby_candidate.unwrap_or(false),
+            has_standby_candidate: file.rtc.standby_candidate.unwrap_or(true),
             loopback_candidate: file
                 .rtc
                 .enable_loopback_candidate

@@ -21,8 +21,7 @@ const REMOVED: [&str; 3] = [
     "rtc.floating_interface",
     "rtc.floating_command",
 ];
-const REMOVED_BECAUSE: &str =
-    "floating IPs no longer exist: delete this key, and set rtc.standby_candidate to true";
+const REMOVED_BECAUSE: &str = "floating IPs no longer exist: delete this key; rtc.standby_candidate replaces them, and is on by default";
 
 /// Checks all keys and returns the ignored ones.
 ///

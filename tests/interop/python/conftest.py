@@ -58,11 +58,6 @@ def cluster(request, colocate):
 
 
 @pytest.fixture
-def standby_candidate(monkeypatch):
-    monkeypatch.setenv("FLOTILLA_RTC_STANDBY_CANDIDATE", "true")
-
-
-@pytest.fixture
 def own_cluster(colocate):
     """Three nodes for one test, which may stop or kill them."""
     with Cluster.running(colocate=colocate) as running:

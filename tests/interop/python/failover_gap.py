@@ -100,7 +100,6 @@ class Site:
         config |= {"bind_addresses": [NODES[number]], "rtc": rtc}
         if self.product == "livekit":
             return config | {"redis": {"address": f"{SERVERS}:6379"}}
-        rtc["standby_candidate"] = True
         seeds = [f"{address}:7890" for address in NODES.values()]
         cluster = {"node_id": number, "data_dir": f"n{number}", "secret": CLUSTER_SECRET, "bind": seeds[number - 1]}
         return config | {"cluster": cluster | {"seeds": seeds, "bootstrap_expect": len(seeds)}}

@@ -200,7 +200,6 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
 
 @pytest.mark.long
 @pytest.mark.parametrize("home", [1, 2], ids=["direct", "forwarded"])
-@pytest.mark.usefixtures("standby_candidate")
 def test_agent_keeps_its_job_when_its_node_is_frozen(own_cluster, room, home):
     cluster, room = own_cluster, own_cluster.room_on(home, room)
 

@@ -100,7 +100,6 @@ def test_call_behind_a_balancer_survives_a_graceful_stop_and_a_kill(url, own_clu
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("standby_candidate")
 def test_call_behind_a_balancer_survives_a_freeze(request, url, own_cluster, room, tmp_path):
     balancer, room = request.node.callspec.params["url"], own_cluster.room_on(1, room)
 

@@ -35,7 +35,7 @@ SEND_CREDIT = 8192
 @contextlib.contextmanager
 def running(**rtc):
     # With this ping timeout, a direct client cannot notice a frozen node during a test.
-    settings = {"rtc": {"standby_candidate": True, **rtc}, "signal": {"ping_timeout": 120}, "room": {"enable_remote_unmute": True}}
+    settings = {"rtc": rtc, "signal": {"ping_timeout": 120}, "room": {"enable_remote_unmute": True}}
     with Cluster.running(metrics=True, settings=settings) as cluster:
         try:
             yield cluster
