@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
@@ -19,9 +19,15 @@ use tracing::{debug, info};
 
 use super::forward::Forwarded;
 use super::{Shared, rtc, text};
+use crate::clock::wait_until;
 
 /// The status with which a node tells the forwarding node to try the next one (RFC 9110 §15.5.20).
 const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+/// How long a resume waits for a node without a lease to hear from a majority. It delays each resume in
+/// a minority, during which the client has no media.
+const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
+/// How long it then waits for the lease. Native SDKs give up after 5 s.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn place(
     State(shared): State<Arc<Shared>>,
@@ -96,6 +102,9 @@ impl Shared {
             let reason = fullness.or((!can_serve).then_some("this node is out of service"));
             return reason.map(|reason| text(DECLINED.as_u16(), reason));
         }
+        if connect.parameters.reconnect.is_some() {
+            self.await_return().await;
+        }
         let (room, identity) = (
             rtc::room_of(connect),
             Identity::from(connect.claims.identity()),
@@ -133,6 +142,22 @@ impl Shared {
             }
         }
         (fullness.is_some() && nodes.len() > 1).then(|| self.refuse_as_full(&room, &identity))
+    }
+
+    /// Waits for the lease if this node is returning from a pause or a partition. Until then it may have
+    /// the sessions of participants that have moved, and a client that resumed one would join again.
+    async fn await_return(&self) {
+        let holds_lease = || self.sessions.shards.lease().holds(Instant::now());
+        let hears_majority = || {
+            let (_, voters) = self.group.voters();
+            let heard = voters
+                .iter()
+                .filter(|one| **one == self.node || !self.mesh.is_unreachable(**one));
+            heard.count() > voters.len() / 2
+        };
+        if !holds_lease() && self.is_open() && wait_until(CONTACT_TIMEOUT, hears_majority).await {
+            wait_until(LEASE_TIMEOUT, holds_lease).await;
+        }
     }
 
     fn count_forwarded(&self, arrival: Arrival<'_>) {
