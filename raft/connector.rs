@@ -261,7 +261,7 @@ mod tests {
         let connector = |is_direct| Connector {
             address: address.clone(),
             routes: routes.clone(),
-            is_direct,
+            lane: if is_direct { Lane::Ping } else { Lane::Mesh },
         };
         let (usual, direct) = (connector(false), connector(true));
         let (mut connection, mut ping) = (connect(&usual).await, connect(&direct).await);

@@ -133,6 +133,13 @@ pub enum Event {
         /// The subscribed track.
         track: TrackSid,
     },
+    /// The publisher's next packets reach a visible subscriber, on any node. Emitted once per track.
+    TrackSubscribed {
+        /// The publisher's peer connection.
+        peer: PeerId,
+        /// The published track.
+        track: TrackSid,
+    },
     /// A video subscription has paused for lack of bandwidth, or is active again.
     StreamState {
         /// The subscriber's peer connection.

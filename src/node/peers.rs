@@ -297,6 +297,7 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
             codecs,
         } => (peer, Event::TrackDescribed { track, codecs }),
         From::TrackStarted { peer, track } => (peer, Event::TrackStarted { track }),
+        From::TrackSubscribed { peer, track } => (peer, Event::TrackSubscribed { track }),
         From::TrackEnded { peer, track } => (peer, Event::TrackEnded { track }),
         From::SubscriptionStarted { peer, track } => (peer, Event::SubscriptionStarted { track }),
         From::StreamState {

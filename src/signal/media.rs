@@ -248,6 +248,11 @@ pub enum Event {
         /// The track that the client stopped sending.
         track: TrackSid,
     },
+    /// The client's next packets of a published track reach a visible subscriber.
+    TrackSubscribed {
+        /// The track that has its first subscriber.
+        track: TrackSid,
+    },
     /// The first packet of a subscribed track was sent to the client.
     SubscriptionStarted {
         /// The track that is now being forwarded.

@@ -91,8 +91,7 @@ fn encode(participant: &Participant, region: &str) -> Bytes {
 pub enum Recipients<'a> {
     /// Every session.
     All,
-    /// The session of this participant, and the sessions of publishers, which report their first
-    /// subscriber.
+    /// The session of this participant.
     Subject(&'a ParticipantSid),
     /// No session.
     None,

@@ -239,6 +239,12 @@ impl Subscription {
         bit(self.layer) | bit(self.target)
     }
 
+    /// Returns whether the subscription is negotiated and connected.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
     /// Returns whether the subscription is negotiated, connected, enabled and not paused.
     #[must_use]
     pub fn is_active(&self) -> bool {

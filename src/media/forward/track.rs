@@ -109,6 +109,8 @@ pub struct Outbound {
     pub layers: u8,
     /// Highest quality that the downstream node needs of the primary and of the backup codec.
     pub qualities: [Quality; 2],
+    /// Whether the downstream node reports [`Track::has_subscriber`].
+    pub has_subscriber: bool,
     /// When the downstream node last requested layers of this track.
     pub last_request: Option<Instant>,
     /// When the next track status message to the downstream node is due.
@@ -157,6 +159,8 @@ pub struct Track {
     pub is_encrypted: bool,
     /// Whether a packet has arrived from the current source.
     pub is_started: bool,
+    /// Whether the current source was told of a subscriber.
+    pub is_subscriber_reported: bool,
     /// The track's current encodings.
     pub codecs: Vec<TrackCodec>,
     /// The backup codec, if the track has one that differs from its primary codec.
@@ -245,6 +249,7 @@ impl Track {
             is_muted: false,
             is_encrypted: false,
             is_started: false,
+            is_subscriber_reported: false,
             codecs: vec![],
             backup: None,
             layers: vec![],
@@ -297,6 +302,7 @@ impl Track {
         }
         self.source = source;
         self.is_started = false;
+        self.is_subscriber_reported = false;
         self.level.silence();
         self.set_kind(kind, reordering);
         self.inbound = match source {
@@ -568,6 +574,16 @@ impl Track {
         self.fan_out(started_at, &mut unbounded, events);
     }
 
+    /// Returns whether a visible subscriber, here or downstream, is connected and has negotiated the
+    /// track.
+    #[must_use]
+    pub fn has_subscriber(&self) -> bool {
+        self.subscriptions
+            .iter()
+            .any(|one| one.is_ready() && !one.settings.is_hidden)
+            || self.outbound.iter().any(|one| one.has_subscriber)
+    }
+
     /// Returns a bitmask of the layers that local subscribers or downstream nodes need.
     #[must_use]
     pub fn needed_layers(&self) -> u8 {
@@ -743,6 +759,7 @@ impl Outbound {
             node,
             layers: 0,
             qualities: [Quality::Off; 2],
+            has_subscriber: false,
             last_request: None,
             status_at: now,
             packets: 0,
@@ -756,6 +773,7 @@ impl Outbound {
     pub fn stop(&mut self) {
         self.layers = 0;
         self.qualities = [Quality::Off; 2];
+        self.has_subscriber = false;
         self.last_request = None;
     }
 

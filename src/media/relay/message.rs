@@ -85,13 +85,17 @@ pub const KEY_FRAME_URGENT: u8 = 1 << 7;
 /// bandwidth. The upstream node then sends no other layer in place of the requested ones.
 pub const LAYERS_PAUSED: u8 = 1 << 7;
 
+/// Flag in [`LayerRequest::layers`]: no visible subscriber at or below the downstream node can
+/// receive the track yet.
+pub const LAYERS_UNSUBSCRIBED: u8 = 1 << 6;
+
 /// A downstream node's request for simulcast layers of one relayed track. It is sent on change, and
 /// repeated periodically in case of loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LayerRequest {
     /// The requested track.
     pub track: TrackRef,
-    /// Bitmask of the layers to send, optionally with [`LAYERS_PAUSED`].
+    /// Bitmask of the layers to send, optionally with [`LAYERS_PAUSED`] and [`LAYERS_UNSUBSCRIBED`].
     pub layers: u8,
     /// Bitmask of the layers that need a key frame, optionally with [`KEY_FRAME_URGENT`].
     pub key_frames: u8,

@@ -259,6 +259,7 @@ impl Live {
             Event::TrackDescribed { track, codecs } => {
                 self.handle_track_described(core, &track, codecs);
             }
+            Event::TrackSubscribed { track } => self.handle_track_subscribed(core, &track),
             Event::TrackEnded { track } => self.handle_track_ended(core, &track),
             Event::TrackStarted { track } => {
                 tracing::debug!(room = %core.room, participant = %core.sid, %track, "track started");
@@ -401,8 +402,10 @@ impl Live {
 
     fn handle_change(&mut self, core: &mut Core, now: Instant, change: &RoomEvent) -> Flow {
         match change {
-            RoomEvent::Created(_) | RoomEvent::Closed(_) | RoomEvent::RoutesChanged => {}
-            RoomEvent::AudienceNodesChanged => self.notify_if_subscribed(core),
+            RoomEvent::Created(_)
+            | RoomEvent::Closed(_)
+            | RoomEvent::RoutesChanged
+            | RoomEvent::AudienceNodesChanged => {}
             RoomEvent::SubscriptionPermissionSet(publisher) => {
                 if core.is_viewer {
                     self.handle_permission_set(core, publisher);
@@ -411,7 +414,6 @@ impl Live {
             RoomEvent::Updated => self.send_room_update(core, now),
             RoomEvent::ParticipantJoined(participant) => {
                 self.notify_joined(core, now, participant);
-                self.notify_subscribed(core, participant);
             }
             RoomEvent::ParticipantUpdated {
                 participant,
@@ -462,9 +464,6 @@ impl Live {
             RoomEvent::SubscriptionsChanged { identity } => {
                 if *identity == core.identity {
                     self.subscribe_to_all(core);
-                } else if let Some(subscriber) = self.room.participants.get(identity) {
-                    let subscriber = Arc::clone(subscriber);
-                    self.notify_subscribed(core, &subscriber);
                 }
             }
             RoomEvent::SubscriptionPermissionChanged {

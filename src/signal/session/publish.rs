@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::id::{Epoch, TrackSid};
+use flotilla_model::limit;
 use flotilla_model::participant::Participant;
 use flotilla_model::track::{CodecRole, Kind, Quality, Track, TrackCodec};
 use flotilla_model::unit::Size;
-use flotilla_model::{limit, placement};
 use livekit_protocol as proto;
 use proto::request_response::{Reason, Request};
 use proto::signal_response::Message;
@@ -54,8 +54,8 @@ struct PublishedTrack {
     is_blocked: bool,
     /// The mute state that the client last reported. SDKs also report a mute by the server API.
     is_muted_by_client: bool,
-    /// Whether `TrackSubscribed` was sent to the client.
-    subscribed_sent: bool,
+    /// Whether `TrackSubscribed` waits for the client to resume.
+    is_subscribed_pending: bool,
     /// What subscribers want of the primary and of the backup codec.
     dynacast: [Dynacast; 2],
 }
@@ -77,7 +77,7 @@ impl PublishedTrack {
             track,
             cid,
             committed,
-            subscribed_sent: false,
+            is_subscribed_pending: false,
             dynacast: Default::default(),
         }
     }
@@ -107,6 +107,13 @@ impl PublishedTrack {
             let track = self.track.sid.clone();
             core.media(media::Command::SetMuted { track, muted });
         }
+    }
+
+    fn send_subscribed(&mut self, core: &mut Core) {
+        self.is_subscribed_pending = !core.connected;
+        core.reply(Message::TrackSubscribed(proto::TrackSubscribed {
+            track_sid: self.track.sid.to_string(),
+        }));
     }
 
     fn is_muted_for(&self, me: &Participant) -> bool {
@@ -486,7 +493,6 @@ impl Live {
             }));
         }
         own.apply_mute(core, &self.me);
-        self.notify_if_subscribed(core);
     }
 
     /// Reconciles all of the client's tracks with the replicated state after the session missed
@@ -508,45 +514,11 @@ impl Live {
         }
     }
 
-    /// Sends `TrackSubscribed` for each track whose first visible subscriber is `subscriber`.
-    pub(super) fn notify_subscribed(&mut self, core: &mut Core, subscriber: &Participant) {
-        if !subscriber.permission.hidden {
-            self.send_subscribed(core, |me, track| {
-                placement::is_subscribed(subscriber, me, track)
-            });
+    /// Tells the client that what it sends now arrives. Voice agents wait for this before they speak.
+    pub(super) fn handle_track_subscribed(&mut self, core: &mut Core, sid: &TrackSid) {
+        if let Some(own) = self.published.tracks.get_mut(sid) {
+            own.send_subscribed(core);
         }
-    }
-
-    fn send_subscribed(
-        &mut self,
-        core: &mut Core,
-        has_subscriber: impl Fn(&Participant, &Track) -> bool,
-    ) {
-        for (sid, own) in &mut self.published.tracks {
-            let Some(track) = self.me.tracks.get(sid).filter(|_| !own.subscribed_sent) else {
-                continue;
-            };
-            if has_subscriber(&self.me, track) {
-                own.subscribed_sent = true;
-                core.reply(Message::TrackSubscribed(proto::TrackSubscribed {
-                    track_sid: sid.to_string(),
-                }));
-            }
-        }
-    }
-
-    /// Sends `TrackSubscribed` for each track that has a visible subscriber. An audience counts as one.
-    pub(super) fn notify_if_subscribed(&mut self, core: &mut Core) {
-        let room = Arc::clone(&self.room);
-        self.send_subscribed(core, |me, track| {
-            let mut visible = room
-                .participants
-                .values()
-                .filter(|one| !one.permission.hidden);
-            track.announced
-                && (!room.audience_nodes().is_empty()
-                    || visible.any(|one| placement::is_subscribed(one, me, track)))
-        });
     }
 
     /// Publishes all of the client's tracks to the media engine under the current epoch.
@@ -601,7 +573,10 @@ impl Live {
 
     /// Resends the publish responses and quality updates that a resuming client may have missed.
     pub(super) fn resend_published(&mut self, core: &mut Core) {
-        for own in self.published.tracks.values() {
+        for own in self.published.tracks.values_mut() {
+            if own.is_subscribed_pending {
+                own.send_subscribed(core);
+            }
             if own.committed && !own.track.announced {
                 send_published(core, own.cid.clone(), &own.track);
             }

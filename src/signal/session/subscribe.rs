@@ -155,11 +155,18 @@ impl Subscribed {
         self.sent.keys()
     }
 
-    fn settings(&self, core: &Core, track: &Track, delay: Option<PlayoutDelay>) -> Settings {
+    fn settings(
+        &self,
+        core: &Core,
+        me: &Participant,
+        track: &Track,
+        delay: Option<PlayoutDelay>,
+    ) -> Settings {
         let base = Settings {
             playout_delay: delay.filter(|_| track.kind == Kind::Video),
             is_screen_share: track.source == Source::ScreenShare,
             never_pauses: !core.allows_pause,
+            is_hidden: me.permission.hidden,
             ..Settings::default()
         };
         match self.track_settings.get(&track.sid) {
@@ -339,7 +346,9 @@ impl Live {
         self.ensure_sent(core, publisher);
         let settings = Settings {
             not_before: self.permitted_since(core, publisher, track),
-            ..self.subscribed.settings(core, track, self.playout_delay())
+            ..self
+                .subscribed
+                .settings(core, &self.me, track, self.playout_delay())
         };
         let sent = LastSent {
             publisher: publisher.sid.clone(),
@@ -397,7 +406,9 @@ impl Live {
 
     /// Updates a subscription after its settings or the track's layers changed.
     fn adjust(&mut self, core: &mut Core, track: &Track) {
-        let settings = self.subscribed.settings(core, track, self.playout_delay());
+        let settings = self
+            .subscribed
+            .settings(core, &self.me, track, self.playout_delay());
         if let Some(sent) = self.subscribed.sent.get_mut(&track.sid)
             && let settings = (Settings {
                 not_before: sent.settings.not_before,

@@ -20,8 +20,8 @@ use crate::receive::report::SenderClock;
 use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::relay::keys;
 use crate::relay::message::{
-    self, KEY_FRAME_URGENT, LAYERS_PAUSED, LayerRequest, Media, Message, Sequences, Status,
-    TrackRef, write_media, write_pong,
+    self, KEY_FRAME_URGENT, LAYERS_PAUSED, LAYERS_UNSUBSCRIBED, LayerRequest, Media, Message,
+    Sequences, Status, TrackRef, write_media, write_pong,
 };
 use crate::relay::proxy::HEAD_LEN;
 use crate::relay::transit;
@@ -185,6 +185,7 @@ impl Router {
         outbound.last_request = Some(now);
         outbound.layers = layers;
         outbound.qualities = qualities;
+        outbound.has_subscriber = want.layers & LAYERS_UNSUBSCRIBED == 0;
         for (index, layer) in track.layers.iter_mut().enumerate() {
             let is_asked = (want.key_frames | added) & layers & 1 << index != 0;
             if added & 1 << index != 0 {

@@ -19,8 +19,8 @@ use crate::forward::track::cache::PACING_INTERVAL;
 use crate::forward::track::{Layer, RELAY_TIMEOUT, Track};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
-    Clock, Details, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LAYERS_PAUSED, LayerRequest, Status,
-    write_layer_requests, write_nack, write_status,
+    Clock, Details, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LAYERS_PAUSED, LAYERS_UNSUBSCRIBED,
+    LayerRequest, Status, write_layer_requests, write_nack, write_status,
 };
 use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, Writer};
 use crate::send::report::REPORT_INTERVAL;
@@ -208,6 +208,16 @@ impl Router {
                 self.timers.cache.get_or_insert(now);
             }
             track.report_desired_quality(now, &mut self.events);
+            if let TrackSource::Local(peer) = track.source
+                && !track.is_subscriber_reported
+                && track.has_subscriber()
+                && self.peers.get(&peer).is_some_and(|one| one.is_connected)
+            {
+                track.is_subscriber_reported = true;
+                let track = track.sid.clone();
+                self.events
+                    .push_back(Event::TrackSubscribed { peer, track });
+            }
             let status = (track.live_layers(), track.is_muted);
             if std::mem::replace(&mut track.last_status, status) != status {
                 for outbound in &mut track.outbound {
@@ -548,6 +558,8 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
             .subscriptions
             .iter()
             .any(|one| one.allocated.is_none());
+    let has_subscriber = track.has_subscriber();
+    let was_reported = std::mem::replace(&mut track.is_subscriber_reported, has_subscriber);
     let inbound = track.inbound.as_mut()?;
     let layers = match inbound.live {
         Some(_) => needed,
@@ -571,7 +583,7 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
         }
     }
     let is_periodic = now >= inbound.request_at;
-    let is_waiting = layers != 0 && !is_started;
+    let is_waiting = layers != 0 && !is_started && inbound.live != Some(0);
     if is_waiting && is_periodic {
         // Repeat pending key frame requests, because the upstream node ignores requests until it
         // has applied the route.
@@ -586,7 +598,8 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
             }
         }
     }
-    if layers == inbound.requested && key_frames == 0 && !is_periodic {
+    let is_known = layers == inbound.requested && has_subscriber == was_reported;
+    if is_known && key_frames == 0 && !is_periodic {
         return None;
     }
     inbound.request_at = now
@@ -608,13 +621,12 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
         };
         fraction_lost = fraction_lost.max(lost);
     }
+    let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
     Some(LayerRequest {
         track: track.reference,
-        layers: if is_paused {
-            layers | LAYERS_PAUSED
-        } else {
-            layers
-        },
+        layers: layers
+            | flag(is_paused, LAYERS_PAUSED)
+            | flag(!has_subscriber, LAYERS_UNSUBSCRIBED),
         key_frames,
         qualities,
         fraction_lost,

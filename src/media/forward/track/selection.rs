@@ -40,9 +40,11 @@ impl Track {
                 continue;
             }
             let own = &by_role[subscription.role as usize];
+            // Audio is selected before it flows, so that relays carry its first packet.
+            let is_audio = self.kind == Kind::Audio;
             let live = own
                 .clone()
-                .map(|index| (quality_of(index), layers[index].is_live));
+                .map(|index| (quality_of(index), layers[index].is_live || is_audio));
             // Keep the current target layer if the publisher is sending no layer.
             if let Some(target) = choose(live, subscription.wanted()) {
                 subscription.target = (own.start + target) as u8;

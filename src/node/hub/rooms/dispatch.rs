@@ -55,17 +55,9 @@ impl Rooms {
         match recipients {
             Recipients::All => local.sessions.values().for_each(|one| deliver(&one.inbox)),
             Recipients::Subject(sid) => {
-                let may_subscribe = matches!(
-                    event,
-                    RoomEvent::ParticipantJoined(_) | RoomEvent::SubscriptionsChanged { .. }
-                );
-                let publishers = room.filter(|_| may_subscribe).into_iter();
-                let publishers = publishers.flat_map(|room| room.participants.with_tracks());
-                let others = publishers.map(|one| &one.sid).filter(|other| *other != sid);
-                let sessions = others
-                    .chain([sid])
-                    .filter_map(|sid| local.sessions.get(sid));
-                sessions.for_each(|one| deliver(&one.inbox));
+                if let Some(session) = local.sessions.get(sid) {
+                    deliver(&session.inbox);
+                }
             }
             Recipients::None => {}
         }

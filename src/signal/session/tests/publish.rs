@@ -62,7 +62,15 @@ fn track_becomes_visible_to_other_clients_once_its_codecs_are_negotiated() {
     let media = world.clients[bob].take_media();
     let stream = format!("{}|{track}", world.clients[alice].session.sid());
     assert!(matches!(&media[..], [media::Command::Subscribe { stream: s, .. }] if *s == stream));
-    // Check that the publisher is notified of its first subscriber.
+    // Only the media engine knows when the subscriber can receive.
+    let is_subscribed = |reply: &Message| matches!(reply, Message::TrackSubscribed(_));
+    assert!(!world.clients[alice].take().iter().any(is_subscribed));
+    world.input(
+        alice,
+        Input::Media(media::Event::TrackSubscribed {
+            track: track.clone(),
+        }),
+    );
     let sent = world.clients[alice].take();
     assert!(sent.iter().any(
         |reply| matches!(reply, Message::TrackSubscribed(t) if t.track_sid == track.as_str())

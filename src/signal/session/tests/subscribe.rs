@@ -50,8 +50,7 @@ fn client_without_auto_subscribe_receives_only_requested_tracks() {
         world.clients[bob].take_media()[..],
         [media::Command::Subscribe { .. }]
     ));
-    let sent = world.clients[alice].take();
-    assert!(matches!(&sent[..], [Message::TrackSubscribed(_)]));
+    assert!(world.clients[alice].take().is_empty());
     world.send_request(bob, subscription(&track, false));
     assert!(matches!(
         world.clients[bob].take_media()[..],

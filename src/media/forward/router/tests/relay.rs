@@ -6,7 +6,7 @@ use flotilla_model::track::{Kind, Quality};
 
 use super::clients::{Publisher, Subscriber, track_info};
 use super::world::{Network, World, node_id};
-use crate::command::PeerId;
+use crate::command::{PeerId, Settings};
 use crate::discard::Discard;
 use crate::event::Event;
 
@@ -383,4 +383,41 @@ fn traffic_counters_survive_removal_of_subscriptions_relays_and_tracks() {
     router.remove_peer(now, PeerId(3));
     world.nodes[1].router.unpublish(now, &info.sid);
     assert_eq!(traffic(&world), before);
+}
+
+#[test]
+fn publisher_learns_once_of_a_visible_subscriber_that_can_receive_at_any_depth() {
+    for node in 0..3 {
+        let mut world = World::new(3, 41);
+        let publisher = Publisher::single(1, "TR_v");
+        let info = publisher.info.clone();
+        world.publish(0, publisher);
+        world.route(&info, 0, 1, 1);
+        world.route(&info, 1, 2, 1);
+        let reports = |world: &mut World| {
+            world.run_ms(1_000);
+            let events = world.events(0).iter();
+            events
+                .filter(|one| matches!(one, Event::TrackSubscribed { .. }))
+                .count()
+        };
+        let visible = Settings::default();
+        world.nodes[node]
+            .router
+            .subscribe(world.now, PeerId(9), &info.sid, visible);
+        assert_eq!(reports(&mut world), 0, "without a media section");
+        world.subscribe(node, Subscriber::new(2, "TR_v", Kind::Video, true));
+        for is_hidden in [true, false] {
+            let settings = Settings {
+                is_hidden,
+                ..visible
+            };
+            world.nodes[node]
+                .router
+                .set_settings(world.now, PeerId(2), &info.sid, settings);
+            assert_eq!(reports(&mut world), usize::from(!is_hidden));
+        }
+        world.subscribe(node, Subscriber::new(3, "TR_v", Kind::Video, true));
+        assert_eq!(reports(&mut world), 1);
+    }
 }
