@@ -10,6 +10,7 @@ pub mod h264;
 pub mod h265;
 pub mod opus;
 pub mod red;
+pub mod size;
 pub mod trailer;
 pub mod vp8;
 pub mod vp9;
@@ -194,6 +195,16 @@ pub struct Inspection {
     pub spatial: Option<SpatialFrame>,
     /// The stream's spatial layers, if this packet declares them.
     pub layers: Option<SpatialLayers>,
+}
+
+/// Returns the NAL units of an H.264 or H.265 aggregation packet, given the bytes after its header.
+fn aggregated_units(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (len, after) = rest.split_first_chunk()?;
+        let (unit, after) = after.split_at_checked(u16::from_be_bytes(*len).into())?;
+        rest = after;
+        Some(unit)
+    })
 }
 
 /// Parses the frame metadata of a payload. An empty payload is padding, and has none.

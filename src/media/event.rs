@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotilla_model::id::{NodeId, TrackSid};
 use flotilla_model::media::{ConnectionQuality, PathEvent};
 use flotilla_model::track::{CodecRole, Quality, TrackCodec};
+use flotilla_model::unit::Size;
 
 use crate::backlog::Share;
 use crate::codec::Codec;
@@ -135,6 +136,24 @@ pub enum Event {
     },
     /// The publisher's next packets reach a visible subscriber, on any node. Emitted once per track.
     TrackSubscribed {
+        /// The publisher's peer connection.
+        peer: PeerId,
+        /// The published track.
+        track: TrackSid,
+    },
+    /// A key frame shows a new picture size for a layer of a WHIP publisher.
+    LayerMeasured {
+        /// The publisher's peer connection.
+        peer: PeerId,
+        /// The published track.
+        track: TrackSid,
+        /// The layer's RID; empty without simulcast.
+        rid: String,
+        /// The picture size in pixels.
+        size: Size,
+    },
+    /// A published H.264 track has B-frames, which WebRTC decoders do not support. Emitted once.
+    BFrames {
         /// The publisher's peer connection.
         peer: PeerId,
         /// The published track.

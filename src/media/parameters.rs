@@ -2,7 +2,7 @@
 //! uses them to receive and send RTP.
 
 use flotilla_model::id::TrackSid;
-use flotilla_model::track::Kind;
+use flotilla_model::track::{Kind, Layer};
 
 /// RTP header extension ids, each `None` if not negotiated. With BUNDLE, all SDP media sections of
 /// a peer connection share the ids.
@@ -90,6 +90,8 @@ pub struct ReceiveSection {
     pub kind: Kind,
     /// Whether the section carries the track's backup codec.
     pub is_backup: bool,
+    /// Whether the publisher announces no picture sizes, so that the router reads them from key frames.
+    pub lacks_sizes: bool,
     /// Codecs in order of preference.
     pub codecs: Vec<ReceiveCodec>,
     /// The negotiated RTP header extension ids.
@@ -133,4 +135,18 @@ pub struct SendSection {
     pub fmtp: String,
     /// Whether to strip the frame metadata trailer ([`crate::codec::trailer`]).
     pub strips_trailer: bool,
+}
+
+/// Returns the RIDs of a section that become layers, at most one per quality. Among too many, the
+/// track's `announced` layers choose.
+pub fn forwarded_rids<'a>(
+    rids: &'a [String],
+    announced: &[Layer],
+) -> impl Iterator<Item = &'a String> {
+    const QUALITIES: usize = 3;
+    let is_announced = |rid: &String| announced.iter().any(|layer| layer.rid == *rid);
+    let has_choice = rids.len() > QUALITIES && rids.iter().any(is_announced);
+    rids.iter()
+        .filter(move |rid| !has_choice || is_announced(rid))
+        .take(QUALITIES)
 }

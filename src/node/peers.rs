@@ -298,6 +298,13 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
         } => (peer, Event::TrackDescribed { track, codecs }),
         From::TrackStarted { peer, track } => (peer, Event::TrackStarted { track }),
         From::TrackSubscribed { peer, track } => (peer, Event::TrackSubscribed { track }),
+        From::LayerMeasured {
+            peer,
+            track,
+            rid,
+            size,
+        } => (peer, Event::LayerMeasured { track, rid, size }),
+        From::BFrames { peer, track } => (peer, Event::BFrames { track }),
         From::TrackEnded { peer, track } => (peer, Event::TrackEnded { track }),
         From::SubscriptionStarted { peer, track } => (peer, Event::SubscriptionStarted { track }),
         From::StreamState {

@@ -11,6 +11,7 @@ pub use flotilla_model::media::{
     CandidateProtocol, Channel, ConnectionQuality, PathEvent, Quirks, Settings,
 };
 use flotilla_model::track::{Quality, Track, TrackCodec};
+use flotilla_model::unit::Size;
 
 /// Identifies one of a client's peer connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -256,6 +257,20 @@ pub enum Event {
     /// The first packet of a subscribed track was sent to the client.
     SubscriptionStarted {
         /// The track that is now being forwarded.
+        track: TrackSid,
+    },
+    /// A key frame shows a new picture size for a layer of a WHIP publisher.
+    LayerMeasured {
+        /// The published track.
+        track: TrackSid,
+        /// The layer's RID; empty without simulcast.
+        rid: String,
+        /// The picture size in pixels.
+        size: Size,
+    },
+    /// A published H.264 track has B-frames, which WebRTC decoders do not support. Emitted once.
+    BFrames {
+        /// The published track.
         track: TrackSid,
     },
     /// A video subscription has paused for lack of bandwidth, or is active again.

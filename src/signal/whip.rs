@@ -10,13 +10,17 @@ use flotilla_model::ingress::{ID_ATTRIBUTE, Ingress};
 use flotilla_model::media::OfferedSection;
 use flotilla_model::participant::{Participant, ParticipantState};
 use flotilla_model::room::Room;
-use flotilla_model::track::{Kind, Quality, Source, Track};
+use flotilla_model::track::{Kind, Source, Track};
 use livekit_protocol as proto;
 
 use crate::config::SessionConfig;
 use crate::connect::{self, Connect, HttpError, JoinParameters, Query};
 use crate::quirks::apply_user_agent;
 use crate::token::{self, Claims, VideoGrant};
+
+mod ranking;
+
+pub(crate) use ranking::Ranking;
 
 /// The signal protocol version that the session assumes: the last without negotiated data channels.
 const PROTOCOL: i32 = 17;
@@ -345,10 +349,16 @@ pub(crate) fn offer_description(id: u32, sdp: String) -> proto::SessionDescripti
     }
 }
 
-/// Returns the simulcast layers, lowest first. The order comes from `max-width` (RFC 8851 §5), or
-/// else from customary names. Otherwise it is that of the offer, as in LiveKit.
+/// Guesses the forwarded simulcast layers, lowest first, until key frames show their sizes. The order
+/// comes from `max-width` (RFC 8851 §5), or else from customary names, or else from the offer.
 fn layers(rids: &[String], sdp: &str) -> Vec<proto::VideoLayer> {
-    const NAMES: [[&str; 3]; 3] = [["q", "h", "f"], ["l", "m", "h"], ["low", "mid", "high"]];
+    const NAMES: [&[&str]; 4] = [
+        &["q", "h", "f"],
+        &["l", "m", "h"],
+        &["low", "mid", "high"],
+        // OBS
+        &["3", "2", "1", "0"],
+    ];
     let restriction = |rid: &str, name: &str| {
         let prefix = format!("a=rid:{rid} ");
         let line = sdp.lines().find_map(|line| line.strip_prefix(&prefix));
@@ -364,17 +374,18 @@ fn layers(rids: &[String], sdp: &str) -> Vec<proto::VideoLayer> {
             ..proto::VideoLayer::default()
         })
         .collect();
-    let has_all = |names: &&[&str; 3]| rids.iter().all(|rid| names.contains(&rid.as_str()));
+    let has_all = |names: &&&[&str]| rids.iter().all(|rid| names.contains(&rid.as_str()));
     if layers.iter().all(|layer| layer.width > 0) {
         layers.sort_by_key(|layer| layer.width);
     } else if let Some(names) = NAMES.iter().find(has_all) {
         layers.sort_by_key(|layer| names.iter().position(|name| *name == layer.rid));
     }
-    let qualities = [Quality::Low, Quality::Medium, Quality::High];
-    for (layer, quality) in layers.iter_mut().zip(qualities) {
-        layer.quality = quality as i32;
-    }
-    layers
+    ranking::forwarded(&layers)
+        .map(|(quality, layer)| proto::VideoLayer {
+            quality: quality as i32,
+            ..layer.clone()
+        })
+        .collect()
 }
 
 #[cfg(test)]

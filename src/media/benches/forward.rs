@@ -208,6 +208,7 @@ impl Bench {
 fn receive_section(mime: &str) -> ReceiveSection {
     ReceiveSection {
         is_backup: false,
+        lacks_sizes: false,
         mid: "0".to_owned(),
         track: "TR_v".into(),
         kind: Kind::Video,

@@ -10,6 +10,39 @@ const IS_CONTINUED: u8 = 0x80;
 /// The packet starts a coded video sequence (the N bit).
 const IS_NEW_SEQUENCE: u8 = 0x08;
 
+/// Returns the bytes from the body of the payload's sequence header OBU on.
+pub(super) fn sequence_header(payload: &[u8]) -> Option<&[u8]> {
+    const SEQUENCE_HEADER: u8 = 1;
+    let (header, mut rest) = payload.split_first()?;
+    if header & IS_NEW_SEQUENCE == 0 {
+        return None;
+    }
+    // A temporal delimiter may come first.
+    for number in 1..=2 {
+        let is_last = header >> 4 & 0x03 == number;
+        let len = if is_last {
+            rest.len()
+        } else {
+            take_leb128(&mut rest)?
+        };
+        let (head, body) = rest.split_off(..len)?.split_first()?;
+        if head >> 3 & 0x0f == SEQUENCE_HEADER {
+            let mut body = body.get(usize::from(head & 0x04 != 0)..)?;
+            if head & 0x02 != 0 {
+                take_leb128(&mut body)?;
+            }
+            return Some(body);
+        }
+    }
+    None
+}
+
+fn take_leb128(bytes: &mut &[u8]) -> Option<usize> {
+    let last = bytes.iter().take(4).position(|byte| byte & 0x80 == 0)?;
+    let digits = bytes.split_off(..=last)?.iter().rev();
+    Some(digits.fold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f)))
+}
+
 /// Parses the header. Returns `None` if nothing follows it, or if a new sequence starts with a
 /// continued element.
 #[must_use]

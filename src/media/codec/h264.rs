@@ -1,8 +1,9 @@
 //! Detects key frames in H.264 payloads (RFC 6184 §5): IDR slices and their parameter sets.
 //! Supports single NAL units, STAP-A aggregates and FU-A fragments.
 
-use crate::codec::Inspection;
+use crate::codec::{Inspection, aggregated_units};
 
+const SLICE: u8 = 1;
 const IDR: u8 = 5;
 const SEQUENCE_PARAMETERS: u8 = 7;
 const STAP_A: u8 = 24;
@@ -18,16 +19,8 @@ pub fn inspect(payload: &[u8]) -> Inspection {
     let mut inspection = Inspection::default();
     match first & 0x1f {
         STAP_A => {
-            let mut rest = &payload[1..];
-            while let Some((len, after)) = rest.split_first_chunk::<2>() {
-                let len = usize::from(u16::from_be_bytes(*len));
-                let Some((unit, after)) = after.split_at_checked(len) else {
-                    break;
-                };
-                if let Some(&head) = unit.first() {
-                    record_nal_type(&mut inspection, head & 0x1f);
-                }
-                rest = after;
+            for head in aggregated_units(&payload[1..]).filter_map(<[u8]>::first) {
+                record_nal_type(&mut inspection, head & 0x1f);
             }
         }
         FU_A => {
@@ -40,6 +33,30 @@ pub fn inspect(payload: &[u8]) -> Inspection {
         kind => record_nal_type(&mut inspection, kind),
     }
     inspection
+}
+
+/// Returns the bytes after the header of the first NAL unit of type `kind` that starts in `payload`.
+fn find_unit(payload: &[u8], kind: u8) -> Option<&[u8]> {
+    let (first, rest) = payload.split_first()?;
+    match first & 0x1f {
+        STAP_A => aggregated_units(rest)
+            .filter_map(<[u8]>::split_first)
+            .find_map(|(head, body)| (head & 0x1f == kind).then_some(body)),
+        FU_A => (rest.first()? & 0x9f == 0x80 | kind).then(|| &rest[1..]),
+        other => (other == kind).then_some(rest),
+    }
+}
+
+/// Returns the payload's sequence parameter set, without its NAL unit header.
+pub(super) fn sequence_parameters(payload: &[u8]) -> Option<&[u8]> {
+    find_unit(payload, SEQUENCE_PARAMETERS)
+}
+
+/// Returns whether the payload starts a B-frame. Its slice header then begins with the Exp-Golomb
+/// codes of macroblock 0, and of the slice type 1 or 6 (H.264 §7.3.3).
+#[must_use]
+pub fn starts_b_frame(payload: &[u8]) -> bool {
+    matches!(find_unit(payload, SLICE), Some([first, ..]) if first >> 4 == 0b1010 || first >> 2 == 0b10_0111)
 }
 
 fn record_nal_type(inspection: &mut Inspection, kind: u8) {
@@ -60,6 +77,27 @@ mod tests {
     fn key_and_start(payload: &[u8]) -> (bool, bool) {
         let inspection = inspect(payload);
         (inspection.is_key_frame, inspection.is_frame_start)
+    }
+
+    #[test]
+    fn only_the_first_slice_of_a_b_frame_starts_one() {
+        for payload in [
+            &[0x01, 0x9e][..],
+            &[0x41, 0xa8],
+            &[0x1c, 0x81, 0x9e],
+            &[24, 0, 1, 9, 0, 2, 1, 0x9f],
+        ] {
+            assert!(starts_b_frame(payload), "{payload:x?}");
+        }
+        for payload in [
+            &[0x41, 0x9a][..],
+            &[0x41, 0xe0],
+            &[0x65, 0x88],
+            &[0x1c, 0x01, 0x9e],
+            &[0x1c],
+        ] {
+            assert!(!starts_b_frame(payload), "{payload:x?}");
+        }
     }
 
     #[test]

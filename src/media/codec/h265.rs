@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::codec::Inspection;
+use crate::codec::{Inspection, aggregated_units};
 
 const RANDOM_ACCESS: RangeInclusive<u8> = 16..=21;
 const VIDEO_PARAMETERS: u8 = 32;
@@ -16,6 +16,19 @@ const FRAGMENT: u8 = 49;
 /// Returns the type in the first byte of a NAL unit.
 pub(super) fn unit_type(first: u8) -> u8 {
     first >> 1 & 0x3f
+}
+
+/// Returns the payload's sequence parameter set, without its NAL unit header.
+pub(super) fn sequence_parameters(payload: &[u8]) -> Option<&[u8]> {
+    let ([first, _], rest) = payload.split_first_chunk()?;
+    match unit_type(*first) {
+        AGGREGATION => aggregated_units(rest)
+            .filter_map(<[u8]>::split_first_chunk)
+            .find_map(|([head, _], body)| {
+                (unit_type(*head) == SEQUENCE_PARAMETERS).then_some(body)
+            }),
+        kind => (kind == SEQUENCE_PARAMETERS).then_some(rest),
+    }
 }
 
 /// Detects key frames and their starts. Returns `None` if a header or an aggregated unit is

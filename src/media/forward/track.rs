@@ -157,6 +157,8 @@ pub struct Track {
     pub is_muted: bool,
     /// Whether payloads are end-to-end encrypted.
     pub is_encrypted: bool,
+    /// Whether the local publisher has sent an H.264 B-frame.
+    pub has_b_frames: bool,
     /// Whether a packet has arrived from the current source.
     pub is_started: bool,
     /// Whether the current source was told of a subscriber.
@@ -248,6 +250,7 @@ impl Track {
             source: TrackSource::Pending,
             is_muted: false,
             is_encrypted: false,
+            has_b_frames: false,
             is_started: false,
             is_subscriber_reported: false,
             codecs: vec![],

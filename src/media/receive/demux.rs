@@ -5,9 +5,14 @@
 //! those extensions after the first RTCP feedback. Learned SSRCs are therefore kept across
 //! renegotiation, unless the section's track changes.
 
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use flotilla_model::id::TrackSid;
+use flotilla_model::unit::Size;
 
 use crate::codec::Codec;
+use crate::codec::size::picture_size;
 use crate::discard::Discard;
 use crate::index::IdMap;
 use crate::parameters::{ExtensionIds, ReceiveSection};
@@ -16,6 +21,8 @@ use crate::rtp::extension::ReceiveExtensions;
 /// Maximum number of SSRCs per peer. It is far above normal use, and limits the state that a
 /// malicious client can create.
 pub const STREAMS_MAX: usize = 256;
+/// Minimum interval between two reported sizes of one layer. Each report costs a log entry.
+const RESIZE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The media section and layer that an SSRC belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,6 +126,8 @@ pub struct Demux {
     sections: Vec<Section>,
     streams: IdMap<u32, Binding>,
     extensions: ExtensionIds,
+    /// The last reported picture size by section index and RID, with its time.
+    sizes: BTreeMap<(usize, String), (Size, Instant)>,
 }
 
 impl Demux {
@@ -214,12 +223,69 @@ impl Demux {
         track: usize,
         layers: impl Fn(&ReceiveSection) -> Vec<(String, usize)>,
     ) {
-        for section in &mut self.sections {
-            if section.negotiated.track == *sid {
-                section.track = track;
-                section.layers = layers(&section.negotiated);
+        for (index, section) in self.sections.iter_mut().enumerate() {
+            if section.negotiated.track != *sid {
+                continue;
             }
+            section.track = track;
+            let before = std::mem::replace(&mut section.layers, layers(&section.negotiated));
+            // Each SSRC follows its RID.
+            self.streams.retain(|_, binding| {
+                match before.iter().find(|(_, layer)| *layer == binding.layer) {
+                    Some((rid, _)) if binding.section == index && !rid.is_empty() => {
+                        let layer = section.layer_of_rid(rid.as_bytes());
+                        binding.layer = layer.unwrap_or(binding.layer);
+                        layer.is_some()
+                    }
+                    _ => true,
+                }
+            });
         }
+    }
+
+    /// Returns the track, the RID and the picture size if the packet declares a new size for a section
+    /// that lacks sizes. This includes the RIDs that are not forwarded.
+    pub fn measure(
+        &mut self,
+        now: Instant,
+        packet: &UnboundPacket<'_>,
+        payload: &[u8],
+    ) -> Option<(TrackSid, String, Size)> {
+        if !self.sections.iter().any(|one| one.negotiated.lacks_sizes) {
+            return None;
+        }
+        let binding = self.get(packet.ssrc);
+        let index = match binding {
+            Some(binding) => binding.section,
+            None => self.section_of(packet).ok()?,
+        };
+        let section = &self.sections[index];
+        let is_repair = section.has_repair(packet.payload_type);
+        let (codec, ..) = section.codec(packet.payload_type, is_repair)?;
+        let size = picture_size(codec, payload.get(2 * usize::from(is_repair)..)?)?;
+        let rids = &section.negotiated.rids;
+        let rid = match binding {
+            _ if rids.is_empty() => "",
+            Some(binding) => {
+                &section
+                    .layers
+                    .iter()
+                    .find(|(_, layer)| *layer == binding.layer)?
+                    .0
+            }
+            None => {
+                let named = packet.identity.repaired_rid.or(packet.identity.rid)?;
+                rids.iter().find(|rid| rid.as_bytes() == named)?
+            }
+        };
+        let key = (index, rid.to_owned());
+        if let Some((known, at)) = self.sizes.get(&key)
+            && (*known == size || now < *at + RESIZE_INTERVAL)
+        {
+            return None;
+        }
+        self.sizes.insert(key, (size, now));
+        Some((section.negotiated.track.clone(), rid.to_owned(), size))
     }
 
     /// Returns the publisher's media sections.
@@ -330,6 +396,7 @@ mod tests {
         };
         let negotiated = ReceiveSection {
             is_backup: false,
+            lacks_sizes: false,
             mid: mid.to_owned(),
             track: track.into(),
             kind: Kind::Video,

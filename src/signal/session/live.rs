@@ -260,6 +260,13 @@ impl Live {
                 self.handle_track_described(core, &track, codecs);
             }
             Event::TrackSubscribed { track } => self.handle_track_subscribed(core, &track),
+            Event::LayerMeasured { track, rid, size } => {
+                self.handle_layer_measured(core, &track, rid, size)
+            }
+            Event::BFrames { track } => {
+                tracing::warn!(room = %core.room, participant = %core.sid, %track,
+                    "the publisher sends H.264 with B-frames, so browsers show few of its frames; turn B-frames off in the encoder");
+            }
             Event::TrackEnded { track } => self.handle_track_ended(core, &track),
             Event::TrackStarted { track } => {
                 tracing::debug!(room = %core.room, participant = %core.sid, %track, "track started");

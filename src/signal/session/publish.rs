@@ -24,6 +24,7 @@ use super::proposals::Purpose;
 use super::{CommitError, rejoin};
 use crate::convert;
 use crate::media;
+use crate::whip::Ranking;
 
 /// How long a layer must have no subscriber before its publisher may pause it (LiveKit's
 /// `dynacast_pause_delay`). A lower value costs more key frames when subscribers change.
@@ -58,6 +59,8 @@ struct PublishedTrack {
     is_subscribed_pending: bool,
     /// What subscribers want of the primary and of the backup codec.
     dynacast: [Dynacast; 2],
+    /// The order of a WHIP publisher's layers.
+    ranking: Ranking,
 }
 
 /// The video quality that the server asks for in one codec.
@@ -79,6 +82,7 @@ impl PublishedTrack {
             committed,
             is_subscribed_pending: false,
             dynacast: Default::default(),
+            ranking: Ranking::default(),
         }
     }
 
@@ -400,6 +404,22 @@ impl Live {
             let primary = track.codecs.first().map_or(&[][..], |codec| &codec.layers);
             track.simulcast = primary.len() > 1 && primary.iter().any(|one| !one.rid.is_empty());
             own.track = track;
+            self.propose_track(core, sid, Purpose::Describe(sid.clone()));
+        }
+    }
+
+    /// Stores the picture size of a WHIP publisher's layer. The media engine then describes the track again.
+    pub(super) fn handle_layer_measured(
+        &mut self,
+        core: &mut Core,
+        sid: &TrackSid,
+        rid: String,
+        size: Size,
+    ) {
+        if let Some(own) = self.published.tracks.get_mut(sid)
+            && own.ranking.measure(&mut own.track, rid, size)
+        {
+            own.publish(core, &self.me, self.epoch);
             self.propose_track(core, sid, Purpose::Describe(sid.clone()));
         }
     }

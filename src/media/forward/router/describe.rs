@@ -11,7 +11,7 @@ use crate::command::PeerId;
 use crate::event::Event;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::track::{Track, quality_of};
-use crate::parameters::ReceiveSection;
+use crate::parameters::{ReceiveSection, forwarded_rids};
 use crate::receive::demux::Section;
 
 /// Merges the codecs from the publisher's `AddTrackRequest` into the track. Keeps values that the
@@ -37,6 +37,10 @@ pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
                 .iter_mut()
                 .find(|other| other.quality == layer.quality);
             match same {
+                // Another RID now has this quality.
+                Some(other)
+                    if !other.rid.is_empty() && !layer.rid.is_empty() && other.rid != layer.rid => {
+                }
                 Some(other) => {
                     if other.rid.is_empty() {
                         other.rid.clone_from(&layer.rid);
@@ -266,7 +270,7 @@ fn video_layers(announced: &[LayerInfo], section: &ReceiveSection) -> Vec<(Strin
             .unwrap_or(index)
     };
     let mut layers: Vec<(String, usize)> = vec![];
-    for (index, rid) in section.rids.iter().take(LAYERS_MAX).enumerate() {
+    for (index, rid) in forwarded_rids(&section.rids, announced).enumerate() {
         let mut layer = layer_index(index, rid);
         while layers.iter().any(|(_, taken)| *taken == layer) {
             layer = (layer + 1) % LAYERS_MAX;
@@ -285,6 +289,7 @@ mod tests {
     fn section(rids: &[&str], ssrcs: &[(u32, Option<u32>)]) -> ReceiveSection {
         ReceiveSection {
             is_backup: false,
+            lacks_sizes: false,
             mid: "3".to_owned(),
             track: "TR_a".into(),
             kind: Kind::Video,

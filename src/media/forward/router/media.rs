@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::codec::{Codec, opus, red};
+use crate::codec::{Codec, h264, opus, red};
 use crate::command::PeerId;
 use crate::discard::Discard;
 use crate::event::Event;
@@ -51,12 +51,29 @@ impl Router {
             let at = now.saturating_duration_since(self.started_at);
             arrivals.record(sequence, at.as_micros() as u64 + 1);
         }
+        let payload = &packet[header.payload.clone()];
+        let unbound = UnboundPacket {
+            ssrc: header.ssrc,
+            payload_type: header.payload_type,
+            identity: &identity,
+            original_sequence: payload
+                .first_chunk()
+                .map(|bytes| u16::from_be_bytes(*bytes)),
+        };
+        if let Some((track, rid, size)) = peer.demux.measure(now, &unbound, payload) {
+            self.events.push_back(Event::LayerMeasured {
+                peer: peer_id,
+                track,
+                rid,
+                size,
+            });
+        }
         let binding = match peer.demux.get(header.ssrc) {
             Some(binding) => binding,
-            None => self.learn_stream(peer_id, &header, &identity, packet)?,
+            None => self.learn_stream(peer_id, unbound)?,
         };
         let parsed = Parsed {
-            payload: &packet[header.payload.clone()],
+            payload,
             header,
             extensions,
             dependencies: identity.dependencies,
@@ -68,20 +85,11 @@ impl Router {
     fn learn_stream(
         &mut self,
         peer_id: PeerId,
-        header: &Header,
-        identity: &ReceiveExtensions<'_>,
-        packet: &[u8],
+        unknown: UnboundPacket<'_>,
     ) -> Result<Binding, Discard> {
         let peer = self.peers.get_mut(&peer_id).ok_or(Discard::UnknownPeer)?;
         let tracks = &self.tracks;
-        let unknown = UnboundPacket {
-            ssrc: header.ssrc,
-            payload_type: header.payload_type,
-            identity,
-            original_sequence: packet[header.payload.clone()]
-                .first_chunk()
-                .map(|bytes| u16::from_be_bytes(*bytes)),
-        };
+
         let has_gap_at = |section: &Section, layer: usize, sequence: u16| {
             tracks
                 .get(section.track)
@@ -95,7 +103,7 @@ impl Router {
                 track,
                 peer_id,
                 binding.layer,
-                header.ssrc,
+                unknown.ssrc,
                 binding.is_repair,
                 &mut self.events,
             );
@@ -134,6 +142,17 @@ impl Router {
         if !binding.is_repair && !payload.is_empty() {
             track.end_svc_unless(binding.layer, codec);
             describe::record_codec(track, peer_id, section, codec, &mut self.events);
+            if codec == Codec::H264
+                && !track.has_b_frames
+                && !track.is_encrypted
+                && h264::starts_b_frame(payload)
+            {
+                track.has_b_frames = true;
+                self.events.push_back(Event::BFrames {
+                    peer: peer_id,
+                    track: track.sid.clone(),
+                });
+            }
         }
         if payload.is_empty() && !track.receives_on(binding.layer) {
             return Err(Discard::Probe);

@@ -75,7 +75,7 @@ impl Offer {
                     .msid
                     .clone()
                     .map_or(String::new(), |msid| msid.track),
-                rids: section.rids.iter().take(LAYERS_MAX).cloned().collect(),
+                rids: section.rids.clone(),
                 is_stereo,
             })
         };
@@ -289,7 +289,11 @@ impl Negotiation {
             .get_mut(index)
             .filter(|old| old.mid == section.mid);
         if !rejected && kind.is_some() && offered.direction.sends() {
-            let rids = offered.rids.into_iter().take(LAYERS_MAX).collect();
+            let mut rids = offered.rids;
+            // OBS refuses to stream unless the answer lists all its layers.
+            if !self.quirks.has_no_signalling {
+                rids.truncate(LAYERS_MAX);
+            }
             let codecs = section.codecs.clone();
             let mut receive = Receive::new(now, offered.msid, rids, offered.ssrcs, codecs);
             if let Some(known) = old.as_ref().and_then(|old| old.receive.as_ref()) {

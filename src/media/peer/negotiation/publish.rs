@@ -14,7 +14,7 @@ use flotilla_model::unit::Size;
 
 use super::choice::OpusSettings;
 use super::{Negotiation, Section};
-use crate::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection};
+use crate::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection, forwarded_rids};
 use crate::peer::sdp::codec::{self, Accepted};
 use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Msid, SsrcPair};
@@ -613,6 +613,7 @@ fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a s
             .find(|layer| layer.rid == rid)
             .map(|layer| layer.quality)
     };
+    let rids: Vec<_> = forwarded_rids(rids, announced).collect();
     let known = |rid: &String| by_announcement(rid).or_else(|| by_name(rid));
     let mut found: Vec<(Quality, &str)> = if rids.iter().all(|rid| known(rid).is_some()) {
         rids.iter()
@@ -697,6 +698,7 @@ pub(super) fn receive_section(section: &Section, quirks: Quirks) -> Option<Recei
         track: binding.track.clone(),
         kind,
         is_backup: binding.codec > 0,
+        lacks_sizes: quirks.has_no_signalling && kind == Kind::Video,
         codecs: codecs.collect(),
         extensions: extension_ids(&section.extensions),
         rids: receive.rids.clone(),

@@ -15,7 +15,7 @@ const FORMATS_MAX: usize = 96;
 const PAYLOAD_TYPES: usize = 128;
 /// Maximum header extensions per section.
 const EXTENSIONS_MAX: usize = 32;
-/// Maximum rids parsed per section. The engine uses the first three.
+/// Maximum rids parsed per section. The engine forwards three.
 const RIDS_MAX: usize = 8;
 /// Maximum SSRCs per section.
 const SSRCS_MAX: usize = 32;

@@ -168,6 +168,7 @@ impl Publisher {
                 track: sid.into(),
                 kind,
                 is_backup: false,
+                lacks_sizes: false,
                 codecs: vec![codec],
                 extensions: IDS,
                 rids: vec![],
