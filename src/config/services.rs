@@ -37,8 +37,8 @@ pub struct Services {
     pub audience_after: u32,
     /// Number of participants up to which a room stays on one node of a region. 0 means never.
     pub colocate_up_to: u32,
-    /// Broadcasts per second that reach an audience from outside the stage. 0 means all.
-    pub audience_messages_per_second: u32,
+    /// Packets times recipients per second that a room's chat may cost one shard. 0 means no limit.
+    pub audience_deliveries_per_second: u32,
     /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
 }
@@ -86,7 +86,7 @@ struct RoomSection {
     restart_failed_agent_jobs: bool,
     audience_after: Option<u32>,
     colocate_up_to: Option<u32>,
-    audience_messages_per_second: Option<u32>,
+    audience_deliveries_per_second: Option<u32>,
     room_configurations: BTreeMap<String, RoomConfigClaim>,
 }
 
@@ -169,7 +169,10 @@ impl Services {
             restart_failed_agent_jobs: file.room.restart_failed_agent_jobs,
             audience_after: file.room.audience_after.unwrap_or(500),
             colocate_up_to: file.room.colocate_up_to.unwrap_or(16),
-            audience_messages_per_second: file.room.audience_messages_per_second.unwrap_or(5),
+            audience_deliveries_per_second: file
+                .room
+                .audience_deliveries_per_second
+                .unwrap_or(10_000),
             worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
                 Some(0) => usize::MAX,
                 given => given.unwrap_or(2 << 20),

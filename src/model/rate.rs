@@ -75,6 +75,12 @@ impl RateLimiter {
         self.full_at = Some(self.full_at.map_or(now, |at| at.max(now)) + cost);
     }
 
+    /// Whether at least half of the burst is available, so that a request of low priority may pass.
+    #[must_use]
+    pub fn has_headroom(&self, now: Instant) -> bool {
+        self.is_idle(now + self.burst / 2)
+    }
+
     /// Counts a request against the limit if it is allowed now.
     ///
     /// # Errors

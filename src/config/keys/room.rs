@@ -40,10 +40,10 @@ pub(super) const KEYS: &[Key] = &[
         "Once the log has this many participants of a room, further clients that may not publish join as viewers, outside the log. See audience.md. 0: never.",
     ),
     node(
-        "room.audience_messages_per_second",
+        "room.audience_deliveries_per_second",
         "number",
-        "5",
-        "Broadcasts a second that reach a room's viewers from all clients that may not publish. Further ones reach the stage. 0: no limit.",
+        "10000",
+        "Packets times recipients per second that broadcasts from outside the stage may cost one media thread, per room. Further ones reach the stage. 0: no limit.",
     ),
     node(
         "room.enable_full_room_in_webhooks",

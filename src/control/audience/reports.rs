@@ -30,13 +30,19 @@ const ENDED_MIN: usize = 100_000;
 /// A viewer's session on one node: that node, and [`Arrival::session`].
 pub type NodeSession = (NodeId, u64);
 
+/// Minimum rate of broadcast packets per second: one message of LiveKit's chat component.
+const PACKETS_PER_SECOND_MIN: u32 = 4;
+
+/// Numbers of broadcast packets: reliable ones, and lossy ones.
+pub type Packets = [u32; 2];
+
 /// What one node reports about one room.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
     /// The node's number of viewers, by shard.
     pub viewers: Vec<u32>,
     /// The broadcasts that the node's clients outside the stage sent in the last interval.
-    pub broadcasts: u32,
+    pub broadcasts: Packets,
     /// The joins and resumes since the last report.
     pub arrivals: Vec<Arrival>,
     /// The sessions that have ended since the last report. One of another node belongs to a viewer that
@@ -61,8 +67,10 @@ pub struct Reports {
     ended: [BTreeSet<NodeSession>; 2],
     /// The sums over `received`, as of the last tick or report.
     others: Totals,
-    /// Broadcasts that reached the audience in this interval.
-    admitted: u32,
+    /// The packets that reached the audience in this interval.
+    admitted: Packets,
+    /// The deliveries that one broadcast packet costs the busiest shard, as of the last tick.
+    fan_out: u32,
     /// Whether the count has changed since [`Self::take_changed`], even if it has changed back.
     has_changed: bool,
     /// Number of random draws so far.
@@ -80,7 +88,7 @@ struct Reservation {
 #[derive(Clone, Copy, Default, Debug)]
 struct Totals {
     viewers: u32,
-    broadcasts: u32,
+    broadcasts: Packets,
 }
 
 impl Report {
@@ -111,7 +119,8 @@ impl Reports {
             reserved: BTreeMap::new(),
             ended: Default::default(),
             others: Totals::default(),
-            admitted: 0,
+            admitted: [0; 2],
+            fan_out: 0,
             has_changed: false,
             draws: 0,
         }
@@ -263,7 +272,13 @@ impl Reports {
     }
 
     /// Stores the count and chat rate in another node's report.
-    pub fn handle_report(&mut self, now: Instant, from: NodeId, viewers: &[u32], broadcasts: u32) {
+    pub fn handle_report(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        viewers: &[u32],
+        broadcasts: Packets,
+    ) {
         let report = Report {
             viewers: viewers.to_vec(),
             broadcasts,
@@ -302,7 +317,9 @@ impl Reports {
             } = &mut self.others;
             if stays {
                 *viewers = viewers.saturating_add(report.total());
-                *broadcasts = broadcasts.saturating_add(report.broadcasts * u32::from(is_recent));
+                for (sum, count) in broadcasts.iter_mut().zip(report.broadcasts) {
+                    *sum = sum.saturating_add(count * u32::from(is_recent));
+                }
             }
             stays
         });
@@ -311,7 +328,14 @@ impl Reports {
     /// Ends an interval. Returns the report to send to [`recipients`], if one is due.
     pub fn tick(&mut self, now: Instant, state: &State, room: &Room) -> Option<Report> {
         self.retain(now, state, room);
-        self.admitted = 0;
+        self.admitted = [0; 2];
+        let viewers = self.by_node().flat_map(|(_, shards)| shards).max();
+        let logged = room.homes.values().max();
+        let nodes = room.audience_nodes().len() as u32;
+        self.fan_out = viewers
+            .into_iter()
+            .chain(logged)
+            .fold(nodes, |sum, one| sum.saturating_add(*one));
         let report = Report {
             viewers: self.own.viewers.clone(),
             broadcasts: std::mem::take(&mut self.own.broadcasts),
@@ -319,7 +343,7 @@ impl Reports {
             ended: std::mem::take(&mut self.own.ended),
         };
         let is_old = self.sent_at.is_none_or(|at| at + REPEAT_INTERVAL <= now);
-        if report == self.sent && report.broadcasts == 0 && !(is_old && report.total() > 0) {
+        if report == self.sent && report.broadcasts == [0; 2] && !(is_old && report.total() > 0) {
             return None;
         }
         self.sent.viewers.clone_from(&report.viewers);
@@ -333,18 +357,30 @@ impl Reports {
         self.received.is_empty() && self.sent.total() == 0 && self.seats() == 0
     }
 
-    /// Counts a broadcast from a client outside the stage, and returns whether it reaches the
-    /// audience. All nodes together admit about `per_second`, in proportion to their rates. 0 admits
-    /// all.
-    pub fn admit_broadcast(&mut self, per_second: u32) -> bool {
-        self.own.broadcasts = self.own.broadcasts.saturating_add(1);
+    /// Returns how many broadcast packets per second cost the busiest shard `deliveries_per_second`.
+    #[must_use]
+    pub fn packet_rate(&self, deliveries_per_second: u32) -> u32 {
+        (deliveries_per_second / self.fan_out.max(1)).max(PACKETS_PER_SECOND_MIN)
+    }
+
+    /// Counts a broadcast of `packets` from a client outside the stage, and returns whether it reaches the
+    /// audience. All nodes together admit about `per_second` packets, in proportion to their rates. Lossy
+    /// packets get what reliable ones leave.
+    pub fn admit_broadcast(&mut self, packets: u32, is_lossy: bool, per_second: u32) -> bool {
+        let class = usize::from(is_lossy);
+        self.own.broadcasts[class] = self.own.broadcasts[class].saturating_add(packets);
         self.draws += 1;
-        let own = self.own.broadcasts.max(self.sent.broadcasts);
-        let all = u64::from(own) + u64::from(self.others.broadcasts);
+        let offered = |class: usize| {
+            let own = self.own.broadcasts[class].max(self.sent.broadcasts[class]);
+            own.saturating_add(self.others.broadcasts[class])
+        };
+        let available = per_second.saturating_sub(if is_lossy { offered(0) } else { 0 });
         // Draw at random, because a node's share can be far below one message per interval.
-        let draw = mix(mix(self.node.0) ^ self.draws) % all;
-        let is_admitted = per_second == 0 || draw < per_second.into() && self.admitted < per_second;
-        self.admitted = self.admitted.saturating_add(is_admitted.into());
+        let draw = mix(mix(self.node.0) ^ self.draws) % u64::from(offered(class).max(1));
+        let is_admitted = draw < available.into() && self.admitted[class] < available;
+        if is_admitted {
+            self.admitted[class] = self.admitted[class].saturating_add(packets);
+        }
         is_admitted
     }
 }
@@ -401,12 +437,12 @@ mod tests {
     #[test]
     fn viewer_that_moves_between_nodes_counts_as_a_change() {
         let (mut reports, now) = (Reports::new(NodeId(1)), Instant::now());
-        reports.handle_report(now, NodeId(2), &[1], 0);
+        reports.handle_report(now, NodeId(2), &[1], [0; 2]);
         assert!(reports.take_changed());
-        reports.handle_report(now, NodeId(2), &[1], 0);
+        reports.handle_report(now, NodeId(2), &[1], [0; 2]);
         assert!(!reports.take_changed());
         reports.add(0, ARRIVAL);
-        reports.handle_report(now, NodeId(2), &[0], 0);
+        reports.handle_report(now, NodeId(2), &[0], [0; 2]);
         assert_eq!((reports.viewers(), reports.take_changed()), (1, true));
     }
 
@@ -416,8 +452,8 @@ mod tests {
         set_audience_node(&mut world, 2, true);
         let mut reports = Reports::new(NodeId(1));
         reports.add(0, ARRIVAL);
-        reports.handle_report(now, NodeId(2), &[10, 20], 0);
-        reports.handle_report(now, NodeId(2), &[10, 30], 0);
+        reports.handle_report(now, NodeId(2), &[10, 20], [0; 2]);
+        reports.handle_report(now, NodeId(2), &[10, 30], [0; 2]);
         let later = now + REPEAT_INTERVAL;
         reports.retain(later, &world.state, room(&world));
         assert_eq!(reports.viewers(), 41);
@@ -434,7 +470,9 @@ mod tests {
         for second in 0..200 {
             let now = start + INTERVAL * second;
             for (at, sent) in [100, 400].into_iter().enumerate() {
-                admitted[at] += (0..sent).filter(|_| nodes[at].admit_broadcast(5)).count();
+                admitted[at] += (0..sent)
+                    .filter(|_| nodes[at].admit_broadcast(1, false, 5))
+                    .count();
                 let report = nodes[at].tick(now, &world.state, room(&world));
                 let (from, rate) = (nodes[at].node, report.expect("has a rate").broadcasts);
                 nodes[1 - at].handle_report(now, from, &[], rate);
@@ -443,7 +481,32 @@ mod tests {
         assert!((160..250).contains(&admitted[0]), "{admitted:?}");
         assert!((640..880).contains(&admitted[1]), "{admitted:?}");
         let mut quiet = Reports::new(NodeId(1));
-        assert!((0..5).all(|_| quiet.admit_broadcast(5)));
-        assert!(!quiet.admit_broadcast(5) && quiet.admit_broadcast(0));
+        assert!((0..5).all(|_| quiet.admit_broadcast(1, false, 5)));
+        assert!(!quiet.admit_broadcast(1, false, 5));
+    }
+
+    #[test]
+    fn lossy_packets_get_only_the_rate_that_reliable_ones_leave() {
+        let (world, start) = (World::new(), Instant::now());
+        let mut reports = Reports::new(NodeId(1));
+        for second in 0..20 {
+            let lossy = (0..100)
+                .filter(|_| reports.admit_broadcast(1, true, 20))
+                .count();
+            assert!(second == 0 || lossy <= 4, "{lossy}");
+            assert!((0..4).all(|_| reports.admit_broadcast(4, false, 20)));
+            reports.tick(start + INTERVAL * second, &world.state, room(&world));
+        }
+    }
+
+    #[test]
+    fn packet_rate_follows_the_shard_with_the_most_viewers() {
+        let (world, now) = (World::new(), Instant::now());
+        let mut reports = Reports::new(NodeId(1));
+        for (shards, rate) in [([90, 90], 100..112), ([10, 980], 10..11), ([9000, 0], 4..5)] {
+            reports.handle_report(now, NodeId(2), &shards, [0; 2]);
+            reports.tick(now, &world.state, room(&world));
+            assert!(rate.contains(&reports.packet_rate(10_000)), "{shards:?}");
+        }
     }
 }

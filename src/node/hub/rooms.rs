@@ -302,9 +302,9 @@ impl Rooms {
         std::mem::take(&mut self.limited)
     }
 
-    /// Sets how many broadcasts per second reach an audience from outside the stage. 0 means all.
+    /// Sets `room.audience_deliveries_per_second`.
     pub fn limit_broadcasts(&mut self, per_second: u32) {
-        self.audiences.messages_per_second = per_second;
+        self.audiences.deliveries_per_second = per_second;
     }
 
     /// Sends the batches and reports that are due.

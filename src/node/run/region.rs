@@ -69,7 +69,7 @@ impl Region {
             (member.takeover.clone(), member.audience.clone()),
             metrics.clone(),
         );
-        let per_second = config.services.audience_messages_per_second;
+        let per_second = config.services.audience_deliveries_per_second;
         member
             .hub
             .with_rooms(|rooms, _| rooms.limit_broadcasts(per_second));

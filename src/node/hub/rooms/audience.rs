@@ -58,8 +58,8 @@ pub(super) struct Audiences {
     reset_at: BTreeMap<NodeId, UnixMillis>,
     /// For each unreachable region, the time at which this node first saw it so.
     unreachable_since: BTreeMap<Region, UnixMillis>,
-    /// Number of broadcasts per second that reach an audience from outside the stage. 0 means all.
-    pub(super) messages_per_second: u32,
+    /// Packets times recipients per second that a room's chat may cost one shard. 0 means no limit.
+    pub(super) deliveries_per_second: u32,
 }
 
 impl Audiences {
@@ -72,7 +72,7 @@ impl Audiences {
             detached: VecDeque::new(),
             reset_at: BTreeMap::new(),
             unreachable_since: BTreeMap::new(),
-            messages_per_second: 0,
+            deliveries_per_second: 0,
         }
     }
 

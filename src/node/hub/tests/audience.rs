@@ -204,7 +204,8 @@ fn leave_of_an_earlier_session_spares_the_viewer() {
 #[test]
 fn promoted_viewer_keeps_its_session_and_its_chat_limit_even_with_a_data_track() {
     let mut show = Show::new();
-    show.nodes[0].limit_broadcasts(5);
+    // A packet costs two viewers, the host and three nodes.
+    show.nodes[0].limit_broadcasts(5 * 6);
     let mut sender = show.join("v", 1);
     let mut reader = show.join("w", 1);
     show.promote(&sender);
@@ -309,4 +310,37 @@ fn token_claims_a_seat_once_and_none_after_its_viewer_has_left() {
     }
     assert!(show.is_full());
     assert_eq!(show.claim(2, "second"), Ok(()));
+}
+
+#[test]
+fn small_audience_gets_all_chat_and_long_streams_beside_a_flood_of_lossy_packets() {
+    use flotilla_signal::data::content::{STREAM_CHUNK, STREAM_HEADER, STREAM_TRAILER};
+    let mut show = Show::new();
+    show.nodes[0].limit_broadcasts(10_000);
+    show.join("v", 1);
+    let mut reader = show.join("w", 1);
+    let plain = message("v1", 0, &[]);
+    for chunks in [1, 1, 1, 1, 30] {
+        let lossy = std::iter::repeat_n((Channel::Lossy, plain.content), 1000);
+        let reliable = [
+            vec![STREAM_HEADER],
+            vec![STREAM_CHUNK; chunks],
+            vec![STREAM_TRAILER, plain.content],
+        ]
+        .concat();
+        for (channel, content) in lossy.chain(reliable.iter().map(|one| (Channel::Reliable, *one)))
+        {
+            let packet = Arc::new(DataOut {
+                channel,
+                content,
+                ..(*plain).clone()
+            });
+            show.nodes[0].distribute(show.now.instant, &show.room, packet, Pending::default());
+        }
+        let received = reader.messages().filter_map(|one| match one {
+            Message::Data(data, _) if data.channel == Channel::Reliable => Some(data.content),
+            _ => None,
+        });
+        assert_eq!(received.collect::<Vec<_>>(), reliable);
+    }
 }

@@ -1,16 +1,19 @@
 //! Limits the data messages of clients outside the stage, and delivers messages to viewers.
 //!
 //! One broadcast costs a full node a write per viewer. All clients outside the stage therefore share
-//! one rate of broadcasts to the audience. Their further broadcasts reach fewer participants.
+//! one rate of broadcast packets, which falls as the audience grows. Their further broadcasts reach
+//! fewer participants. Each limit drops lossy packets first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::audience::IdentityHash;
+use flotilla_control::audience::reports::Reports;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName};
 use flotilla_model::media::Channel;
 use flotilla_model::rate::{RateLimiter, cost};
+use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::{DataOut, content};
 
@@ -20,15 +23,17 @@ use crate::inbox::Message;
 use crate::mesh::proto::Reach;
 
 /// Data messages per second that one viewer may send.
-const VIEWER_PER_SECOND: u32 = 50;
+const VIEWER_PER_SECOND: u32 = 100;
 /// Data messages per second that the viewers of one room and node may send together.
 const NODE_PER_SECOND: u32 = 1000;
-/// Broadcasts per second with which one client may compete for the audience's rate.
-const SENDER_BROADCASTS_PER_SECOND: u32 = 2;
+
 /// For how long a sender may exceed its rates after a pause.
 const SENDER_BURST: Duration = Duration::from_secs(4);
-/// Number of chunks and trailers that follow the header of a data stream to the audience.
-const STREAM_PACKETS_MAX: u32 = 8;
+/// Number of packets that are admitted together with the header of a data stream: a chunk and the
+/// trailer.
+const STREAM_TAIL: u32 = 2;
+/// Payload bytes that count as one packet.
+const PACKET_BYTES: usize = 1200;
 /// A message with more destinations than this counts as a broadcast.
 const DESTINATIONS_MAX: usize = 16;
 
@@ -43,9 +48,10 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Forgets the logged senders that have been silent for a while.
-    pub(super) fn evict_idle(&mut self, now: Instant) {
-        self.logged.retain(|_, one| !one.messages.is_idle(now));
+    /// Forgets the logged senders that have left.
+    pub(super) fn evict_absent(&mut self, room: &Room) {
+        self.logged
+            .retain(|sid, _| room.participants.with_sid(sid).is_some());
     }
 }
 
@@ -53,8 +59,10 @@ impl Limits {
 pub(super) struct Sender {
     messages: RateLimiter,
     broadcasts: RateLimiter,
-    /// Number of packets of its admitted data streams that may still reach the audience.
-    stream_packets: u32,
+    /// Number of its admitted data streams that have no trailer yet.
+    open_streams: u32,
+    /// Number of their packets that were admitted with their headers.
+    prepaid: u32,
 }
 
 impl Default for Sender {
@@ -62,9 +70,54 @@ impl Default for Sender {
         Self {
             messages: RateLimiter::new(SENDER_BURST),
             broadcasts: RateLimiter::new(SENDER_BURST),
-            stream_packets: 0,
+            open_streams: 0,
+            prepaid: 0,
         }
     }
+}
+
+impl Sender {
+    /// Returns whether a broadcast reaches the audience, which takes `rate` packets per second.
+    fn admit(&mut self, now: Instant, message: &DataOut, reports: &mut Reports, rate: u32) -> bool {
+        let mut packets = packets_of(message);
+        if matches!(
+            message.content,
+            content::STREAM_CHUNK | content::STREAM_TRAILER
+        ) {
+            if self.open_streams == 0 {
+                return false;
+            }
+            self.open_streams -= u32::from(message.content == content::STREAM_TRAILER);
+            let prepaid = self.prepaid.min(packets);
+            self.prepaid -= prepaid;
+            packets -= prepaid;
+        }
+        let is_header = message.content == content::STREAM_HEADER;
+        packets += STREAM_TAIL * u32::from(is_header);
+        // One client may compete for half of the rate.
+        let is_admitted = packets == 0
+            || take(
+                &mut self.broadcasts,
+                now,
+                message,
+                cost(packets as usize, rate / 2),
+            ) && reports.admit_broadcast(packets, message.channel.is_lossy(), rate);
+        if is_header && is_admitted {
+            self.open_streams = self.open_streams.saturating_add(1);
+            self.prepaid = self.prepaid.saturating_add(STREAM_TAIL).min(rate);
+        }
+        is_admitted
+    }
+}
+
+fn packets_of(message: &DataOut) -> u32 {
+    1 + (message.payload.len() / PACKET_BYTES) as u32
+}
+
+/// Returns whether `limiter` passes a message. Lossy ones leave half of its burst to reliable ones.
+fn take(limiter: &mut RateLimiter, now: Instant, message: &DataOut, cost: Duration) -> bool {
+    (!message.channel.is_lossy() || limiter.has_headroom(now))
+        && limiter.try_take(now, cost).is_ok()
 }
 
 /// Counts of the data messages that the limits for audiences have affected.
@@ -101,8 +154,8 @@ impl Rooms {
         };
         let (sender, otherwise) = if let Some(viewer) = audience.viewers.get_mut(&message.from) {
             let (own, all) = (&mut viewer.chat.messages, &mut audience.chat.from_viewers);
-            if own.try_take(now, cost(1, VIEWER_PER_SECOND)).is_err()
-                || all.try_take(now, cost(1, NODE_PER_SECOND)).is_err()
+            if !take(own, now, message, cost(1, VIEWER_PER_SECOND))
+                || !take(all, now, message, cost(1, NODE_PER_SECOND))
             {
                 self.limited.dropped += 1;
                 return None;
@@ -119,8 +172,7 @@ impl Rooms {
                 .logged
                 .entry(message.from.clone())
                 .or_default();
-            // This only marks the sender as recent.
-            let _ = sender.messages.try_take(now, SENDER_BURST);
+
             (sender, Reach::Logged)
         } else {
             return Some(Reach::All);
@@ -128,26 +180,12 @@ impl Rooms {
         if (1..=DESTINATIONS_MAX).contains(&message.destinations.len()) {
             return Some(Reach::All);
         }
-        let per_second = self.audiences.messages_per_second;
-        let is_admitted = if per_second == 0 {
-            true
-        } else if matches!(
-            message.content,
-            content::STREAM_CHUNK | content::STREAM_TRAILER
-        ) {
-            let left = sender.stream_packets.checked_sub(1);
-            sender.stream_packets = left.unwrap_or(0);
-            left.is_some()
-        } else {
-            let own_rate = cost(1, SENDER_BROADCASTS_PER_SECOND.max(per_second / 2));
-            let is_admitted = sender.broadcasts.try_take(now, own_rate).is_ok()
-                && audience.reports.admit_broadcast(per_second);
-            if message.content == content::STREAM_HEADER && is_admitted {
-                let left = sender.stream_packets.min(STREAM_PACKETS_MAX);
-                sender.stream_packets = left + STREAM_PACKETS_MAX;
-            }
-            is_admitted
-        };
+        let deliveries = self.audiences.deliveries_per_second;
+        if deliveries == 0 {
+            return Some(Reach::All);
+        }
+        let rate = audience.reports.packet_rate(deliveries);
+        let is_admitted = sender.admit(now, message, &mut audience.reports, rate);
         self.limited.withheld += u64::from(!is_admitted);
         Some(if is_admitted { Reach::Chat } else { otherwise })
     }
@@ -192,16 +230,12 @@ impl Rooms {
         let Some(audience) = audience.filter(|one| one.len() > 0 && reaches_viewers(reach)) else {
             return;
         };
-        let packets_per_second = self
-            .audiences
-            .messages_per_second
-            .saturating_mul(1 + STREAM_PACKETS_MAX);
+        let deliveries = self.audiences.deliveries_per_second;
+        let rate = audience.reports.packet_rate(deliveries).saturating_mul(2);
+        let cost = cost(packets_of(message) as usize, rate);
         if reach == Reach::Chat
-            && audience
-                .chat
-                .to_viewers
-                .try_take(now, cost(1, packets_per_second))
-                .is_err()
+            && deliveries > 0
+            && !take(&mut audience.chat.to_viewers, now, message, cost)
         {
             self.limited.withheld += 1;
             return;

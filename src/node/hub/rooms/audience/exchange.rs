@@ -77,14 +77,15 @@ impl Rooms {
         let Some(audience) = &mut local.audience else {
             return;
         };
-        audience.chat.evict_idle(now);
+        audience.chat.evict_absent(room);
         if let Some(report) = audience.reports.tick(now, &self.state, room) {
             let mut arrivals = Vec::with_capacity(report.arrivals.len() * ARRIVAL_LEN);
             arrivals.extend(report.arrivals.iter().flat_map(write_arrival));
             let report = proto::AudienceReport {
                 room: name.0.clone(),
                 viewers: report.viewers,
-                broadcasts: report.broadcasts,
+                broadcasts: report.broadcasts[0],
+                lossy_broadcasts: report.broadcasts[1],
                 arrivals: arrivals.into(),
                 ended: report
                     .ended
@@ -132,7 +133,8 @@ impl Rooms {
         let name = RoomName(report.room.clone());
         if self.state.rooms.contains_key(&name) {
             let reports = &mut self.audience_or_new(now.instant, &name).reports;
-            reports.handle_report(now.instant, from, &report.viewers, report.broadcasts);
+            let broadcasts = [report.broadcasts, report.lossy_broadcasts];
+            reports.handle_report(now.instant, from, &report.viewers, broadcasts);
             for arrival in arrivals {
                 reports.handle_arrival(from, &read_arrival(arrival));
             }
