@@ -222,7 +222,8 @@ impl State {
 
     /// Whether all nodes of all regions read this encoding version. An older command may set a newer
     /// field only then.
-    fn all_read(&self, version: u8) -> bool {
+    #[must_use]
+    pub fn all_read(&self, version: u8) -> bool {
         self.all_nodes().all(|node| node.formats.log >= version)
     }
 

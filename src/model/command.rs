@@ -173,6 +173,9 @@ pub struct ParticipantUpdate {
     /// New permissions.
     #[n(3)]
     pub permission: Option<Permission>,
+    /// Set for a change by the server API, which viewers see too ([`Participant::featured_at`]).
+    #[cbor(n(4), tag(16))]
+    pub is_from_api: Option<bool>,
 }
 
 /// A change to the replicated state.

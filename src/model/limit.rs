@@ -20,6 +20,8 @@ pub const INGRESSES_MAX: usize = 1_000_000;
 pub const INGRESS_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: usize = 100_000;
+/// Maximum number of featured participants per room and region.
+pub const FEATURED_MAX: usize = 100;
 /// Maximum number of nodes in one region.
 pub const NODES_MAX: usize = 16_384;
 /// Maximum number of addresses per shard that clients get as standby candidates.

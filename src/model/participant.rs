@@ -201,6 +201,10 @@ pub struct Participant {
     /// The ingress through which the participant has joined.
     #[cbor(n(31), tag(15))]
     pub ingress: Option<IngressId>,
+    /// When the server API last changed the details of this participant outside the stage. Viewers see
+    /// the [`crate::limit::FEATURED_MAX`] most recent ones of each region.
+    #[cbor(n(32), tag(16))]
+    pub featured_at: Option<UnixMillis>,
 }
 
 /// The region that serves a participant, and the reconnection state of its client.
@@ -308,7 +312,13 @@ impl Participant {
         !self.tracks.is_empty() || !self.data_tracks.is_empty()
     }
 
-    /// Whether the audience sees the participant: it may publish or is no ordinary client. Only
+    /// Whether viewers see the participant, unless it is hidden.
+    #[must_use]
+    pub fn is_shown_to_viewers(&self) -> bool {
+        self.is_on_stage() || self.featured_at.is_some()
+    }
+
+    /// Whether the participant is on the stage: it may publish or is no ordinary client. Only
     /// its token and the server API decide that.
     #[must_use]
     pub fn is_on_stage(&self) -> bool {

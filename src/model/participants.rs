@@ -27,6 +27,7 @@ pub struct Participants {
 enum Group {
     Home(NodeId),
     Stage,
+    Featured,
     WithTracks,
 }
 
@@ -56,7 +57,11 @@ impl Keys {
         Self {
             groups: [
                 Some(Group::Home(one.home)),
-                one.is_on_stage().then_some(Group::Stage),
+                if one.is_on_stage() {
+                    Some(Group::Stage)
+                } else {
+                    one.featured_at.map(|_| Group::Featured)
+                },
                 one.has_tracks().then_some(Group::WithTracks),
             ],
             counted: [
@@ -89,7 +94,12 @@ impl Participants {
         self.group(Group::Home(node))
     }
 
-    /// Returns the participants that the audience sees, in order of identity.
+    /// Returns the participants outside the stage that viewers see, in order of identity.
+    pub fn featured(&self) -> impl Iterator<Item = &Arc<Participant>> {
+        self.group(Group::Featured)
+    }
+
+    /// Returns the participants on the stage, in order of identity.
     pub fn stage(&self) -> impl Iterator<Item = &Arc<Participant>> {
         self.group(Group::Stage)
     }

@@ -32,8 +32,10 @@ pub mod service;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the node checks for rooms without local viewers.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of logged participants from which only a grant, a move or a forward promotes a viewer.
+/// Number of logged participants from which a viewer's own request does not promote it.
 const PROMOTED_MAX: u32 = 1000;
+/// Number of logged participants from which only a grant, a move or a forward promotes a viewer.
+const PROMOTED_BY_API_MAX: u32 = 2000;
 /// Timeout for confirming a majority. It is longer than an election, and shorter than the native SDKs'
 /// 5 s resume timeout.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -237,6 +239,7 @@ impl Audience {
             let is_promoted = match command.promotion(&viewer) {
                 Promotion::None => Ok(false),
                 Promotion::IfSpace => self.promote(room, &viewer, Some(PROMOTED_MAX)).await,
+                Promotion::Featured => self.promote(room, &viewer, Some(PROMOTED_BY_API_MAX)).await,
                 Promotion::Requested => match self.promote(room, &viewer, Some(PROMOTED_MAX)).await
                 {
                     Ok(false) => {

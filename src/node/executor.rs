@@ -117,9 +117,15 @@ impl Executor {
     pub async fn execute(
         &self,
         request: RequestId,
-        command: Command,
+        mut command: Command,
         durability: Durability,
     ) -> Result<Reply, ExecuteError> {
+        // During an upgrade, the change still succeeds, and viewers do not see it.
+        if let Command::UpdateParticipant { update, .. } = &mut command
+            && !self.remote.group.state().all_read(16)
+        {
+            update.is_from_api = None;
+        }
         if !matches!(command, Command::Leave { sid: None, .. }) {
             return self.change(request, command, durability).await;
         }

@@ -195,10 +195,10 @@ impl Hub {
         self.lock().has_session(room, sid)
     }
 
-    /// Returns the recent departures from a room, newest first.
+    /// Returns the recent departures from a room.
     #[must_use]
     pub fn departures(&self, room: &RoomName) -> Vec<Departure> {
-        self.lock().departures.of(room)
+        self.lock().departures_of(room)
     }
 
     /// Links to other nodes.

@@ -16,7 +16,7 @@ use flotilla_signal::data::DataOut;
 use flotilla_signal::media::{self, Target};
 use flotilla_signal::proto::SignalRequest;
 use flotilla_signal::roster::Batch;
-use flotilla_signal::session::{Resuming, ViewerChange};
+use flotilla_signal::session::{Resuming, ViewerChange, senders};
 use flotilla_signal::whip;
 use tokio::sync::{mpsc, oneshot};
 
@@ -51,6 +51,8 @@ pub enum Message {
     Refresh(Arc<Room>, u32),
     /// The node has changed this session's viewer.
     Viewer(ViewerChange),
+    /// Senders of data messages have changed or left.
+    Senders(Arc<senders::Changes>),
     /// An event from the media engine.
     Media(media::Event),
     /// A data message from this session's client.

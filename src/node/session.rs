@@ -465,6 +465,7 @@ impl Task {
             Message::Refresh(ref room, viewers) => {
                 self.session.handle(now, Input::Refresh { room, viewers })
             }
+            Message::Senders(changes) => self.session.handle(now, Input::Senders(&changes)),
             Message::Viewer(change) => self.session.handle(now, Input::Viewer(change)),
             Message::Media(event) => {
                 trace!(event = variant(&event), "from media");

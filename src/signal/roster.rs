@@ -31,13 +31,13 @@ pub(crate) type List = Map<Identity, Arc<Participant>>;
 pub(crate) enum View {
     /// All participants in the log that are not hidden.
     Room,
-    /// Only those on the stage. This is the view of the audience.
+    /// Only those on the stage, and the featured ones. This is the view of the audience.
     Stage,
 }
 
 impl View {
     pub(crate) fn shows(self, participant: &Participant) -> bool {
-        !participant.permission.hidden && (self == Self::Room || participant.is_on_stage())
+        !participant.permission.hidden && (self == Self::Room || participant.is_shown_to_viewers())
     }
 }
 
@@ -84,6 +84,20 @@ fn has_same_info(one: &Arc<Participant>, other: &Arc<Participant>) -> bool {
 fn encode(participant: &Participant, region: &str) -> Bytes {
     let info = convert::participant_info(participant, region);
     info.encode_to_vec().into()
+}
+
+fn concerns_featured(event: &RoomEvent) -> bool {
+    match event {
+        RoomEvent::ParticipantJoined(one)
+        | RoomEvent::ParticipantLeft {
+            participant: one, ..
+        } => one.featured_at.is_some(),
+        RoomEvent::ParticipantUpdated {
+            participant,
+            before,
+        } => participant.featured_at.or(before.featured_at).is_some(),
+        _ => false,
+    }
 }
 
 /// The logged participants' sessions that need a room event at once.
@@ -138,6 +152,10 @@ impl Roster {
         room: Option<&'a Room>,
     ) -> Recipients<'a> {
         let is_large = room.is_some_and(|room| room.participants.len() > self.batch_above);
+        // Viewers learn of featured participants only from batches, which bounds what a change costs.
+        if concerns_featured(event) && room.is_some_and(|room| !room.audience_nodes().is_empty()) {
+            self.due.get_or_insert(now + BATCH_INTERVAL);
+        }
         let is_plain = |one: &Participant| !one.has_tracks() && !one.is_recorder();
         let subject = match event {
             // Each session of a closed room needs only its own departure.

@@ -48,6 +48,7 @@ mod publish;
 mod request;
 mod resource;
 mod resume;
+pub mod senders;
 mod stream_state;
 mod subscribe;
 mod takeover;
@@ -136,6 +137,8 @@ pub enum Input<'a> {
     },
     /// The node has changed this session's viewer.
     Viewer(ViewerChange),
+    /// Senders of data messages have changed or left.
+    Senders(&'a senders::Changes),
     /// Outcome of a [`Output::Propose`].
     Committed {
         /// The id of the proposal.

@@ -59,6 +59,7 @@ pub struct Reports {
     /// The last report sent, without its arrivals.
     sent: Report,
     sent_at: Option<Instant>,
+    is_requested: bool,
     /// The last report of each other node, without its arrivals.
     received: BTreeMap<NodeId, (Instant, Report)>,
     /// The seats of the viewers that lost nodes had.
@@ -115,6 +116,7 @@ impl Reports {
             own: Report::default(),
             sent: Report::default(),
             sent_at: None,
+            is_requested: false,
             received: BTreeMap::new(),
             reserved: BTreeMap::new(),
             ended: Default::default(),
@@ -325,6 +327,11 @@ impl Reports {
         });
     }
 
+    /// Makes the next tick return a report.
+    pub fn request_report(&mut self) {
+        self.is_requested = true;
+    }
+
     /// Ends an interval. Returns the report to send to [`recipients`], if one is due.
     pub fn tick(&mut self, now: Instant, state: &State, room: &Room) -> Option<Report> {
         self.retain(now, state, room);
@@ -343,7 +350,8 @@ impl Reports {
             ended: std::mem::take(&mut self.own.ended),
         };
         let is_old = self.sent_at.is_none_or(|at| at + REPEAT_INTERVAL <= now);
-        if report == self.sent && report.broadcasts == [0; 2] && !(is_old && report.total() > 0) {
+        let is_due = std::mem::take(&mut self.is_requested) || is_old && report.total() > 0;
+        if report == self.sent && report.broadcasts == [0; 2] && !is_due {
             return None;
         }
         self.sent.viewers.clone_from(&report.viewers);

@@ -170,6 +170,7 @@ impl State {
         let is_active = viewer.state == ParticipantState::Active;
         let promoted = Participant {
             epoch: edit.new_epoch(),
+            featured_at: None,
             activate_by: (!is_active).then(|| context.at.after(limit::ACTIVATION_MS)),
             ..viewer.clone()
         };
@@ -179,6 +180,22 @@ impl State {
 }
 
 impl Edit<'_> {
+    /// Keeps only the most recently featured participants of this region in the viewers' sight.
+    pub(super) fn limit_featured(&mut self) {
+        let featured = self.room.participants.featured();
+        let own =
+            featured.filter(|one| one.presence.imported_from.is_none() && !one.is_forwarded());
+        let mut own: Vec<_> = own.cloned().collect();
+        own.sort_by_key(|one| one.featured_at);
+        for before in own.into_iter().rev().skip(limit::FEATURED_MAX) {
+            let participant = self.participant(&before.identity, |one| one.featured_at = None);
+            self.push(RoomEvent::ParticipantUpdated {
+                participant,
+                before,
+            });
+        }
+    }
+
     fn set_audience_nodes(&mut self, nodes: BTreeSet<NodeId>) {
         let was_used = self.room.is_used();
         self.room.audience = (!nodes.is_empty()).then_some(nodes);
@@ -197,6 +214,8 @@ pub enum Promotion {
     None,
     /// Other participants should see the change, unless the log has too many participants.
     IfSpace,
+    /// Like [`Self::IfSpace`], for the server API. It has space that clients' own changes cannot take.
+    Featured,
     /// The client's own request needs the log, and fails if the log has too many participants.
     Requested,
     /// The server API's change has no meaning outside the log.
@@ -211,6 +230,7 @@ impl Command {
             Self::UpdateParticipant { update, .. } => match &update.permission {
                 Some(permission) if permission.is_for_stage() => Promotion::Required,
                 _ if super::noop::matches_details(viewer, update) => Promotion::None,
+                _ if update.is_from_api.is_some() => Promotion::Featured,
                 _ => Promotion::IfSpace,
             },
             Self::UpdateDataTracks {

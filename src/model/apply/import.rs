@@ -579,5 +579,6 @@ fn visible_fields(participant: &Participant) -> impl PartialEq + '_ {
         attributes,
         permission,
         &participant.data_tracks,
+        participant.featured_at,
     )
 }

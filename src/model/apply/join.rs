@@ -79,6 +79,7 @@ impl State {
             forwards: before.forwards.clone(),
             ingress: self.ingress_of(join),
             access_changed_at: before.access_changed_at,
+            featured_at: before.featured_at,
             ..participant(join, context.at, before.epoch)
         };
         after
@@ -242,6 +243,7 @@ pub(super) fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Particip
         forwarded_from: None,
         owner: join.owner.clone(),
         access_changed_at: None,
+        featured_at: None,
         ingress: None,
     }
 }

@@ -130,6 +130,16 @@ impl State {
         if after.permission.can_subscribe && !before.permission.can_subscribe {
             after.access_changed_at = self.access_change(context);
         }
+        if after.is_on_stage() || after.permission.hidden {
+            after.featured_at = None;
+        } else if update.is_from_api.is_some() && !super::noop::matches_details(before, update) {
+            let newest = present
+                .participants
+                .featured()
+                .filter_map(|one| one.featured_at)
+                .max();
+            after.featured_at = Some(context.at.above(newest));
+        }
         let before = Arc::clone(before);
         let mut edit = self.edit(room, context.at);
         for track in no_longer_allowed(&before, &after.permission) {
@@ -142,6 +152,7 @@ impl State {
             participant.attributes = after.attributes;
             participant.permission = after.permission;
             participant.access_changed_at = after.access_changed_at;
+            participant.featured_at = after.featured_at;
             if !participant.permission.can_publish_data {
                 participant.data_tracks.clear();
             }
@@ -150,6 +161,9 @@ impl State {
             participant: Arc::clone(&participant),
             before: Arc::clone(&before),
         });
+        if participant.featured_at > before.featured_at {
+            edit.limit_featured();
+        }
         if before.permission.can_subscribe != may_subscribe {
             if may_subscribe {
                 edit.add_subscriber(&participant);

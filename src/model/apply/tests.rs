@@ -432,6 +432,7 @@ fn commands_that_change_nothing_are_answered_without_a_log_entry() {
     let (room, identity) = (RoomName::from("r"), Identity::from("a"));
     let track = TrackSid::from("TR_1");
     let update = ParticipantUpdate {
+        is_from_api: None,
         name: Some("Ann".to_owned()),
         metadata: Some("m".to_owned()),
         attributes: BTreeMap::from([("k".to_owned(), "v".to_owned())]),
@@ -622,4 +623,30 @@ fn state_machine_does_not_reapply_a_command_retried_with_the_same_request_id() {
     let first = replica.state.apply(&refused);
     replica.done(join("r", "b", 1));
     assert_eq!(replica.state.apply(&refused), first);
+}
+
+#[test]
+fn viewers_see_the_participants_that_the_server_api_has_changed_last() {
+    let mut replica = Replica::new();
+    for number in (0..=limit::FEATURED_MAX + 1).rev() {
+        let mut join = join_of("r", &format!("v{number:03}"), 1);
+        join.permission.can_publish = false;
+        let update = Command::UpdateParticipant {
+            room: "r".into(),
+            identity: join.identity.clone(),
+            update: ParticipantUpdate {
+                metadata: Some("hand".into()),
+                is_from_api: (number > 0).then_some(true),
+                ..ParticipantUpdate::default()
+            },
+        };
+        replica.done(Command::Join(Box::new(join)));
+        replica.done(update);
+    }
+    let room = replica.state.rooms.values().next().expect("one room");
+    let featured = room
+        .participants
+        .featured()
+        .map(|one| one.identity.to_string());
+    assert!(featured.eq((1..=limit::FEATURED_MAX).map(|number| format!("v{number:03}"))));
 }

@@ -745,7 +745,8 @@ impl Rooms {
                     sender.add(from, message.payload.len())
                 });
                 self.missed += deliver((local, room), (&message, reach), sent_at, share.as_ref());
-                self.deliver_to_viewers(now, &name, &message, reach);
+                let home = is_from_viewer.then_some(from);
+                self.deliver_to_viewers(now, &name, &message, reach, home);
                 self.update_backpressure(now, &name, &message.from);
                 if let Some(sent) = late {
                     self.replay_late(now, &name, &sent);
@@ -806,7 +807,8 @@ impl Rooms {
             self.missed += deliver((local, room), (&message, reach), revision, share.as_ref());
             local.cache.push(sent.clone());
             local.record(origin, sent.clone());
-            self.deliver_to_viewers(now, name, &message, reach);
+            let home = is_from_viewer.then_some(self.node);
+            self.deliver_to_viewers(now, name, &message, reach, home);
         }
         let reliable = message.channel == Channel::Reliable;
         for node in elsewhere.union(&audience_nodes) {

@@ -331,6 +331,7 @@ pub(super) fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
             metadata: some(body.metadata),
             attributes: body.attributes.into_iter().collect(),
             permission: body.permission.as_ref().map(convert::permission),
+            is_from_api: Some(true),
         },
     };
     Ok(request.propose(command, ResponseKind::Participant))

@@ -18,7 +18,7 @@ use prost::Message as _;
 use super::core::Core;
 use super::live::Live;
 use super::update::{send_speakers, speaker};
-use crate::roster::List;
+use crate::roster::{List, View};
 
 /// How long a departure is kept, in milliseconds. It exceeds the ping and resume timeouts together.
 const AGE_MS_MAX: u64 = 120_000;
@@ -35,7 +35,7 @@ pub struct Departure {
     version: u32,
     reason: LeaveReason,
     at: UnixMillis,
-    was_on_stage: bool,
+    was_shown_to_viewers: bool,
 }
 
 impl Departure {
@@ -46,7 +46,19 @@ impl Departure {
             version: participant.version,
             reason,
             at,
-            was_on_stage: participant.is_on_stage(),
+            was_shown_to_viewers: participant.is_shown_to_viewers(),
+        }
+    }
+
+    /// Returns the departure of a sender of data messages, which any client may list.
+    pub(super) fn of_sender(info: &proto::ParticipantInfo, at: UnixMillis) -> Self {
+        Self {
+            sid: info.sid.as_str().into(),
+            identity: info.identity.as_str().into(),
+            version: info.version,
+            reason: LeaveReason::Unknown,
+            at,
+            was_shown_to_viewers: true,
         }
     }
 }
@@ -70,7 +82,10 @@ impl Departures {
             RoomEvent::ParticipantUpdated {
                 participant,
                 before,
-            } if participant.permission.hidden && !before.permission.hidden => {
+            } if [View::Room, View::Stage]
+                .iter()
+                .any(|view| view.shows(before) && !view.shows(participant)) =>
+            {
                 (participant, LeaveReason::Unknown)
             }
             _ => return,
@@ -78,7 +93,10 @@ impl Departures {
         if self.0.len() == KEPT_MAX {
             self.0.pop_front();
         }
-        let departure = Departure::of(participant, reason, at);
+        let mut departure = Departure::of(participant, reason, at);
+        if let RoomEvent::ParticipantUpdated { before, .. } = event {
+            departure.was_shown_to_viewers = before.is_shown_to_viewers();
+        }
         self.0.push_back((room.clone(), departure));
     }
 
@@ -109,8 +127,9 @@ impl Live {
         let is_missed =
             |departure: &Departure| match self.room.participants.get(&departure.identity) {
                 _ if departure.at < self.me.joined_at => false,
+                _ if self.introduced.has(&departure.identity) => false,
                 _ if core.is_viewer
-                    && (!departure.was_on_stage || departure.identity == core.identity) =>
+                    && (!departure.was_shown_to_viewers || departure.identity == core.identity) =>
                 {
                     false
                 }

@@ -186,6 +186,10 @@ impl Live {
                 self.refresh(core, room);
                 Flow::Stay
             }
+            Input::Senders(changes) => {
+                self.handle_senders(core, changes);
+                Flow::Stay
+            }
             Input::Viewer(change) => self.handle_viewer_change(core, change),
             // `Session` handles these inputs.
             Input::Event { .. }

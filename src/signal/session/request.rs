@@ -92,6 +92,7 @@ impl Live {
             metadata: some(&request.metadata),
             attributes: request.attributes.clone().into_iter().collect(),
             permission: None,
+            is_from_api: None,
         };
         let command = Command::UpdateParticipant {
             room: core.room.clone(),

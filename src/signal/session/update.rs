@@ -122,7 +122,7 @@ impl Live {
             is_other.then(|| infos.of(one, &core.config.region))
         };
         if core.is_viewer {
-            all.stage().filter_map(info).collect()
+            all.stage().chain(all.featured()).filter_map(info).collect()
         } else {
             all.values().filter_map(info).collect()
         }
@@ -324,6 +324,7 @@ impl Live {
         let list = std::mem::take(&mut self.sent.list);
         let mut infos = self.missed_departures(core, &list);
         infos.extend(self.others(core));
+        infos.extend(self.repeat_introductions(core));
         let own = convert::participant_info(&self.me, &core.config.region);
         infos.push(own.encode_to_vec().into());
         send_updates(core, &infos);

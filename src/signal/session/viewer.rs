@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_model::State;
 use flotilla_model::command::Rejection;
-use flotilla_model::id::{NodeId, TrackSid, UnixMillis, fnv1a};
+use flotilla_model::id::{Identity, NodeId, TrackSid, UnixMillis};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::placement;
 use flotilla_model::room::Room;
@@ -20,18 +20,17 @@ use prost::Message as _;
 
 use super::core::{Core, Flow};
 use super::live::Live;
+use super::senders::{self, Changes, INTRODUCED_MAX, key_of};
 use super::update::send_updates;
 use super::{Adopting, Departure, Phase, Session, join, leave};
 use crate::connect::Connect;
-use crate::convert;
+
 use crate::data::DataOut;
 use crate::media::Channel;
 use crate::token::ViewerClaim;
 
-/// Number of chat senders that a client lists although it does not otherwise see them.
-const INTRODUCED_MAX: usize = 200;
-/// Size above which an introduction omits the sender's metadata and attributes, in bytes.
-const INTRODUCTION_BYTES_MAX: usize = 4096;
+/// Maximum number of departures per second for a client whose list of senders is unknown.
+const UNLISTED_DEPARTURES_MAX: usize = 64;
 
 /// How long a new sender's messages wait behind its introduction. The two take different
 /// connections, and no SDK acknowledges a participant update.
@@ -88,6 +87,7 @@ impl Session {
         (core.is_viewer, core.viewers) = (true, viewers);
         let mut live = Live::new(&core, now, room, adopting.participant);
         core.departures = Some(departures);
+        live.introduced.is_incomplete = true;
         live.update_claims(&mut core);
         let flow = live.resume(&mut core, now, adopting.resuming);
         let mut session = Self {
@@ -111,6 +111,8 @@ pub(super) struct Introduced {
     /// The hash of each sender's identity and its `ParticipantInfo`, the most recent sender last.
     senders: VecDeque<(u64, Bytes)>,
     delayed: VecDeque<Delayed>,
+    /// Whether a previous home may have introduced further senders.
+    pub(super) is_incomplete: bool,
 }
 
 /// A data message that waits behind its sender's introduction.
@@ -123,6 +125,11 @@ struct Delayed {
 }
 
 impl Introduced {
+    pub(super) fn has(&self, identity: &Identity) -> bool {
+        let key = key_of(identity.as_str());
+        self.senders.iter().any(|(other, _)| *other == key)
+    }
+
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.delayed.front().map(|message| message.due)
     }
@@ -187,18 +194,56 @@ impl Live {
         if !has_audience || self.me.is_on_stage() || self.me.permission.hidden {
             return Bytes::new();
         }
-        let mut info = convert::participant_info(&self.me, &core.config.region);
-        if info.encoded_len() > INTRODUCTION_BYTES_MAX {
-            info.metadata.clear();
-            info.attributes.clear();
+        senders::introduction(&self.me, &core.config.region)
+            .encode_to_vec()
+            .into()
+    }
+
+    /// Passes on the changes and departures of the senders that the client lists.
+    pub(super) fn handle_senders(&mut self, core: &mut Core, changes: &Changes) {
+        let mut senders = std::mem::take(&mut self.introduced.senders);
+        let is_member = |identity: &Identity| {
+            self.listed(core, identity).is_some() || *identity == core.identity
+        };
+        let mut infos = Vec::new();
+        if self.introduced.is_incomplete {
+            let unlisted = changes.departures().filter(|(key, change)| {
+                senders.iter().all(|(other, _)| other != key) && !is_member(&change.identity)
+            });
+            infos.extend(
+                unlisted
+                    .take(UNLISTED_DEPARTURES_MAX)
+                    .map(|(_, change)| change.info.clone()),
+            );
         }
-        info.encode_to_vec().into()
+        senders.retain_mut(|(key, info)| {
+            let Some(change) = changes.after(*key, info) else {
+                return true;
+            };
+            if is_member(&change.identity) {
+                return false;
+            }
+            info.clone_from(&change.info);
+            infos.push(change.info.clone());
+            !change.has_left
+        });
+        self.introduced.senders = senders;
+        send_updates(core, &infos);
+    }
+
+    /// Returns the introduced senders for a complete participant list. Native SDKs remove the participants
+    /// that the list after a resume lacks.
+    pub(super) fn repeat_introductions(&self, core: &Core) -> Vec<Bytes> {
+        let unlisted = self
+            .introduced()
+            .filter(|info| self.listed(core, &info.identity.as_str().into()).is_none());
+        unlisted.map(|info| info.encode_to_vec().into()).collect()
     }
 
     /// Sends a message whose sender the client does not see as a member of the room, after that
     /// sender's introduction.
     pub(super) fn send_with_introduction(&mut self, core: &mut Core, message: &DataOut) {
-        let sender = fnv1a(message.from_identity.as_str().as_bytes());
+        let sender = key_of(message.from_identity.as_str());
         let earlier = self
             .introduced
             .delayed

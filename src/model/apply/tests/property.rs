@@ -109,6 +109,7 @@ fn of_participants() -> impl Strategy<Value = Command> {
                 room,
                 identity,
                 update: ParticipantUpdate {
+                    is_from_api: Some(true),
                     metadata: Some(text.clone()),
                     attributes: BTreeMap::from([("key".to_owned(), text)]),
                     permission,

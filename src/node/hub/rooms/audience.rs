@@ -20,9 +20,12 @@ use flotilla_model::map::changes;
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::room::Room;
 use flotilla_model::webhook::Notice;
-use flotilla_signal::session::ViewerChange;
+use flotilla_signal::proto::ParticipantInfo;
+use flotilla_signal::session::senders::{self, Senders};
+use flotilla_signal::session::{Departure, ViewerChange};
 use tokio::sync::oneshot;
 
+use super::dispatch::region_of;
 use super::{LocalRoom, Rooms};
 use crate::inbox::{Inbox, Message};
 
@@ -87,6 +90,9 @@ pub(super) struct Audience {
     sids: HashMap<IdentityHash, ParticipantSid>,
     reports: Reports,
     chat: chat::Limits,
+    senders: Senders,
+    /// The updates of local senders that the next reports carry, by sid.
+    unreported: BTreeMap<String, ParticipantInfo>,
     /// When this node last had a viewer of the room, or began to serve it.
     used_at: Instant,
     /// Whether this node is removing itself from the room's audience nodes.
@@ -102,6 +108,8 @@ struct Viewer {
     inbox: Option<Inbox>,
     lock: ChangeLock,
     chat: chat::Sender,
+    /// Whether other clients may list the viewer, because it has sent data here or has had another home.
+    may_be_listed: bool,
     /// When a drain last asked the client to resume elsewhere.
     drained_at: Option<Instant>,
 }
@@ -204,6 +212,8 @@ impl Rooms {
                 sids: HashMap::new(),
                 reports: Reports::new(self.node),
                 chat: chat::Limits::default(),
+                senders: Senders::default(),
+                unreported: BTreeMap::new(),
                 used_at: now,
                 is_leaving: false,
                 announced: (0, now),
@@ -428,9 +438,12 @@ impl Rooms {
             inbox: Some(inbox),
             lock: ChangeLock::default(),
             chat: chat::Sender::default(),
+            may_be_listed: record.state == ParticipantState::Active && !record.permission.hidden,
             drained_at: None,
         };
+        let node = self.node;
         let audience = self.audience_or_new(now.instant, name);
+        audience.senders.handle_arrival(arrival.session, node);
         audience.reports.add(viewer.shard(), arrival);
         audience.sids.insert(arrival.identity, record.sid.clone());
         audience.viewers.insert(record.sid.clone(), viewer);
@@ -488,8 +501,28 @@ impl Rooms {
     ) {
         if let Some(viewer) = self.take_viewer(now, &room.name, sid) {
             viewer.notify(ViewerChange::Removed(reason));
+            if viewer.may_be_listed {
+                self.report_sender(now, &room.name, senders::departure(&viewer.record, reason));
+            }
             self.queue_webhook(now, room, &departure_of(&viewer.record, reason));
         }
+    }
+
+    /// Tells all nodes that a local viewer, which their clients may list, has changed or left.
+    fn report_sender(&mut self, now: Now, name: &RoomName, info: ParticipantInfo) {
+        let audience = self.audience_or_new(now.instant, name);
+        audience.senders.handle_update(now.instant, info.clone());
+        audience.unreported.insert(info.sid.clone(), info);
+    }
+
+    /// Returns the recent departures that a resuming client of a room may have missed.
+    #[must_use]
+    pub fn departures_of(&self, name: &RoomName) -> Vec<Departure> {
+        let senders = self
+            .audience(name)
+            .into_iter()
+            .flat_map(|one| one.senders.departures());
+        senders.chain(self.departures.of(name)).collect()
     }
 
     fn queue_webhook(&mut self, now: Now, room: &Room, notice: &Notice) {
@@ -543,6 +576,11 @@ impl Rooms {
         if before.version != record.version {
             let webhooks = &mut self.audiences.webhooks;
             webhooks.put(&self.state, &room, viewer.arrival, &record);
+            if viewer.may_be_listed {
+                viewer.may_be_listed = !record.permission.hidden;
+                let info = senders::introduction(&record, region_of(&self.state, self.node));
+                self.report_sender(now, name, info);
+            }
         }
         if before.state != record.state && record.state == ParticipantState::Active {
             self.queue_webhook(now, &room, &Notice::Joined(record));
@@ -629,6 +667,15 @@ impl Rooms {
 
     /// Updates the local viewers for a room event, before the sessions receive it.
     pub(super) fn handle_audience_event(&mut self, now: Now, name: &RoomName, event: &RoomEvent) {
+        if let Some(audience) = self
+            .rooms
+            .get_mut(name)
+            .and_then(|one| one.audience.as_mut())
+        {
+            audience
+                .senders
+                .handle_event(now.instant, event, region_of(&self.state, self.node));
+        }
         match event {
             RoomEvent::ParticipantJoined(logged) => self.handle_logged(now, name, logged),
             RoomEvent::AudienceNodesChanged => self.check_audience_nodes(now, name),
@@ -691,6 +738,9 @@ impl Rooms {
         let node = self.node;
         let audience = self.audience_or_new(now.instant, name);
         audience.reports.retain(now.instant, &state, room);
+        audience.senders.expire(now.instant + RESERVATION, |home| {
+            !room.audience_nodes().contains(&home)
+        });
         if is_listed {
             return;
         }

@@ -149,7 +149,7 @@ impl Rooms {
     }
 }
 
-fn region_of(state: &State, node: NodeId) -> &str {
+pub(super) fn region_of(state: &State, node: NodeId) -> &str {
     state.node(node).map_or("", |node| node.region.as_str())
 }
 

@@ -344,3 +344,55 @@ fn small_audience_gets_all_chat_and_long_streams_beside_a_flood_of_lossy_packets
         assert_eq!(received.collect::<Vec<_>>(), reliable);
     }
 }
+
+#[test]
+fn sessions_learn_that_a_sender_has_left_in_any_way_but_not_that_it_has_moved() {
+    type Step = fn(&mut Show, &Viewer);
+    let leaves: Step = |show, sender| {
+        show.nodes[2].change_viewer(show.now, &show.room, &sender.record.sid, &leave(None, None));
+    };
+    let leaves_the_log: Step = |show, sender| {
+        show.promote(sender);
+        show.apply(leave(None, None));
+    };
+    let is_lost: Step = |show, _| show.kill_node_3();
+    let moves: Step = |show, sender| {
+        show.kill_node_3();
+        show.resume(sender).expect("resumes");
+    };
+    for (step, seconds, has_left) in [
+        (leaves, 2, true),
+        (leaves_the_log, 1, true),
+        (is_lost, 44, false),
+        (is_lost, 45, true),
+        (moves, 60, false),
+    ] {
+        let mut show = Show::new();
+        let sender = show.join("v", 3);
+        let mut reader = show.join("w", 2);
+        let chat = DataOut {
+            sender: "info".into(),
+            ..(*message("v3", 0, &[])).clone()
+        };
+        show.nodes[2].distribute(
+            show.now.instant,
+            &show.room,
+            Arc::new(chat),
+            Pending::default(),
+        );
+        show.run(1);
+        step(&mut show, &sender);
+        show.run(seconds);
+        assert_eq!(
+            reader
+                .messages()
+                .any(|one| matches!(one, Message::Senders(_))),
+            has_left,
+            "{seconds}"
+        );
+        assert_eq!(
+            !show.nodes[1].departures_of(&show.room).is_empty(),
+            has_left
+        );
+    }
+}

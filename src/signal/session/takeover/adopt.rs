@@ -400,6 +400,7 @@ impl Adoption {
             return Ok(leave::hand_over(core));
         }
         let mut live = Live::new(core, now, room, me);
+        live.introduced.is_incomplete = true;
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.reorder_buffer = Some(ReorderBuffer::new(now));
         let flow = if core.quirks.has_no_signalling {

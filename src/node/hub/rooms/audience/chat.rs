@@ -160,6 +160,7 @@ impl Rooms {
                 self.limited.dropped += 1;
                 return None;
             }
+            viewer.may_be_listed |= !message.sender.is_empty();
             (&mut viewer.chat, Reach::Stage)
         } else if room
             .participants
@@ -216,20 +217,26 @@ impl Rooms {
     }
 
     /// Delivers a data message to its recipients among the local viewers. They never pause the sender.
+    /// `home` is the node of a sender that is a viewer.
     pub(in crate::hub::rooms) fn deliver_to_viewers(
         &mut self,
         now: Instant,
         name: &RoomName,
         message: &Arc<DataOut>,
         reach: Reach,
+        home: Option<NodeId>,
     ) {
         let audience = self
             .rooms
             .get_mut(name)
             .and_then(|local| local.audience.as_mut());
-        let Some(audience) = audience.filter(|one| one.len() > 0 && reaches_viewers(reach)) else {
+        let Some(audience) = audience else {
             return;
         };
+        audience.senders.handle_message(now, message, home);
+        if audience.len() == 0 || !reaches_viewers(reach) {
+            return;
+        }
         let deliveries = self.audiences.deliveries_per_second;
         let rate = audience.reports.packet_rate(deliveries).saturating_mul(2);
         let cost = cost(packets_of(message) as usize, rate);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::audience::reports::{INTERVAL, recipients};
+use flotilla_control::audience::reports::{INTERVAL, RESERVATION, recipients};
 use flotilla_control::audience::webhooks::{Change, Presence, Process};
 use flotilla_control::audience::{Arrival, IdentityHash};
 use flotilla_control::drain;
@@ -11,6 +11,7 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::webhook::{Outbox, QueuedEvent, Receiver};
+use flotilla_signal::proto::ParticipantInfo;
 use prost::Message as _;
 
 use super::super::{Outgoing, Rooms};
@@ -26,6 +27,8 @@ const LINGER: Duration = Duration::from_secs(20);
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Size above which the changes for a standby are split into several frames, in bytes.
 const BACKUP_BYTES_MAX: usize = 256 << 10;
+/// Size above which the senders' further updates wait for the next report, in bytes.
+const SENDERS_BYTES_MAX: usize = 128 << 10;
 
 impl Rooms {
     /// Sends the reports, and ends what has timed out.
@@ -78,6 +81,15 @@ impl Rooms {
             return;
         };
         audience.chat.evict_absent(room);
+        let mut senders = Vec::new();
+        let mut bytes = 0;
+        while bytes < SENDERS_BYTES_MAX
+            && let Some((_, info)) = audience.unreported.pop_first()
+        {
+            bytes += info.encoded_len();
+            senders.push(info.encode_to_vec().into());
+            audience.reports.request_report();
+        }
         if let Some(report) = audience.reports.tick(now, &self.state, room) {
             let mut arrivals = Vec::with_capacity(report.arrivals.len() * ARRIVAL_LEN);
             arrivals.extend(report.arrivals.iter().flat_map(write_arrival));
@@ -87,6 +99,7 @@ impl Rooms {
                 broadcasts: report.broadcasts[0],
                 lossy_broadcasts: report.broadcasts[1],
                 arrivals: arrivals.into(),
+                senders,
                 ended: report
                     .ended
                     .iter()
@@ -98,6 +111,18 @@ impl Rooms {
                     Outgoing::new(&self.state, to, Body::AudienceReport(report.clone()), true)
                 }));
         }
+        let wall = self.audiences.wall;
+        for (region, since) in &self.audiences.unreachable_since {
+            if since.after(RESERVATION.as_millis() as u64) < wall {
+                audience.senders.expire(now, |home| {
+                    self.state
+                        .node(home)
+                        .is_some_and(|home| home.region == *region)
+                });
+            }
+        }
+        let changes = audience.senders.tick(now, wall, room).map(Arc::new);
+        let has_senders = !audience.senders.is_idle() || !audience.unreported.is_empty();
         let viewers = audience.reports.viewers();
         let count = viewers.saturating_add(room.participants.counts().seats);
         let (announced, at) = audience.announced;
@@ -109,7 +134,12 @@ impl Rooms {
                 inbox.deliver(Message::Refresh(Arc::clone(room), viewers));
             }
         }
-        if is_over {
+        if let Some(changes) = changes {
+            for inbox in local.inboxes() {
+                inbox.deliver(Message::Senders(Arc::clone(&changes)));
+            }
+        }
+        if is_over && !has_senders {
             local.audience = None;
             self.audiences.rooms.remove(name);
         }
@@ -132,11 +162,21 @@ impl Rooms {
         }
         let name = RoomName(report.room.clone());
         if self.state.rooms.contains_key(&name) {
-            let reports = &mut self.audience_or_new(now.instant, &name).reports;
+            let super::Audience {
+                reports, senders, ..
+            } = self.audience_or_new(now.instant, &name);
+            for info in report
+                .senders
+                .iter()
+                .flat_map(|one| ParticipantInfo::decode(&one[..]))
+            {
+                senders.handle_update(now.instant, info);
+            }
             let broadcasts = [report.broadcasts, report.lossy_broadcasts];
             reports.handle_report(now.instant, from, &report.viewers, broadcasts);
-            for arrival in arrivals {
-                reports.handle_arrival(from, &read_arrival(arrival));
+            for arrival in arrivals.iter().map(read_arrival) {
+                reports.handle_arrival(from, &arrival);
+                senders.handle_arrival(arrival.session, from);
             }
             for [node, session] in report.ended.as_chunks().0 {
                 reports.handle_ended(from, (NodeId(*node), *session));
