@@ -450,7 +450,7 @@ impl Session {
             live.start_pending_subscriptions(&mut self.core);
             live.blob_reads.send_next(&mut self.core);
             live.reconcile_data_tracks(&mut self.core);
-            let flow = match live.check_playback() {
+            let flow = match live.check_playback(&mut self.core) {
                 Flow::Stay => live.handle_room_move(&mut self.core),
                 ended => ended,
             };

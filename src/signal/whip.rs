@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use flotilla_model::id::{Identity, UnixMillis};
+use flotilla_model::id::{Identity, UnixMillis, fnv1a};
 use flotilla_model::ingress::{ID_ATTRIBUTE, Ingress};
 use flotilla_model::media::OfferedSection;
 use flotilla_model::participant::{Participant, ParticipantState};
@@ -63,7 +63,7 @@ pub struct Offer<'a> {
 pub struct HttpClient {
     /// The sections on which it receives. Each gets at most one track.
     sections: Vec<OfferedSection>,
-    publisher: Option<Identity>,
+    pub(crate) publisher: Option<Identity>,
     /// Whether the client finds the end of its session by its own consent timer (RFC 7675).
     pub(crate) ends_by_consent: bool,
 }
@@ -330,6 +330,22 @@ impl HttpClient {
         }
         Ok(chosen)
     }
+}
+
+/// Returns the suffix of a resource's URL that names the client's ICE session in an offer or fragment.
+/// It is no secret.
+#[must_use]
+pub fn ice_suffix(sdp: &str) -> Option<String> {
+    let ufrag = sdp
+        .lines()
+        .find_map(|line| line.strip_prefix("a=ice-ufrag:"))?;
+    Some(format!(".{:08x}", fnv1a(ufrag.as_bytes()) as u32))
+}
+
+/// Returns whether a fragment only adds candidates to the first ICE session of `resource`.
+#[must_use]
+pub fn is_trickle(resource: &str, fragment: &str) -> bool {
+    ice_suffix(fragment).is_none_or(|suffix| resource.ends_with(&suffix))
 }
 
 /// Returns a WHEP offer in which no section sends. Some players offer `sendrecv`, or no direction.

@@ -329,8 +329,12 @@ impl Engine {
     }
 
     fn unpublish(&mut self, now: Instant, track: &TrackSid) {
+        let entry = self.tracks.remove(track);
+        for (id, _) in entry.iter().flat_map(|entry| &entry.subscribers) {
+            self.keep_streams(now, *id);
+        }
         self.router.unpublish(now, track);
-        let Some(entry) = self.tracks.remove(track) else {
+        let Some(entry) = entry else {
             return;
         };
         if let Some(id) = entry.publisher
@@ -374,14 +378,30 @@ impl Engine {
         }
         peer.negotiation.set_stereo(&track, is_stereo);
         self.router.subscribe(now, id, &track, settings);
+        if peer.negotiation.quirks().has_no_signalling {
+            self.router
+                .set_send(now, id, peer.negotiation.send_sections());
+        }
         self.tracks.subscribe(&track, id, stream);
         self.advance(now, id);
     }
 
     fn unsubscribe(&mut self, now: Instant, id: PeerId, track: &TrackSid) {
+        self.keep_streams(now, id);
         self.tracks.unsubscribe(track, id);
         self.router.unsubscribe(now, id, track);
         self.stop_sending(now, id, track);
+    }
+
+    /// Lets the next tracks of a WHEP player continue its RTP streams. Call it before a subscription ends.
+    fn keep_streams(&mut self, now: Instant, id: PeerId) {
+        if self
+            .peers
+            .get(&id)
+            .is_some_and(|peer| peer.negotiation.quirks().has_no_signalling)
+        {
+            self.router.keep_streams(now, id);
+        }
     }
 
     fn stop_sending(&mut self, now: Instant, id: PeerId, track: &TrackSid) {

@@ -44,6 +44,8 @@ pub struct Peer {
     pub restored_streams: Vec<SentStream>,
     /// When the connection was restored on this node.
     pub restored_at: Option<Instant>,
+    /// By SSRC, the last state of each outbound stream that another track may continue, and its time.
+    pub kept_streams: IdMap<u32, (Instant, SentStream)>,
     /// The bandwidth estimate, from the first video section on.
     pub estimator: Option<Box<Estimator>>,
     /// The id of the transport-cc extension on outbound video, if negotiated.
@@ -75,6 +77,7 @@ impl Peer {
             sent: IdMap::default(),
             restored_streams: Vec::new(),
             restored_at: None,
+            kept_streams: IdMap::default(),
             estimator: None,
             transport_cc: None,
             stall: Stall::default(),

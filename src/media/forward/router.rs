@@ -244,7 +244,13 @@ impl Router {
             return;
         };
         if let Some(subscription) = track.subscription_mut(peer) {
+            let was_bound = subscription.ssrc().is_some();
             subscription.set_section(section, start);
+            if !was_bound
+                && let Some((at, kept)) = section.and_then(|one| state.kept_streams.get(&one.ssrc))
+            {
+                subscription.continue_stream(*at, kept);
+            }
             let mut others = state.sections.iter().filter(|other| other.track != *sid);
             subscription.cold.has_other_video = others.any(|other| other.kind == Kind::Video);
             let from = state
@@ -272,6 +278,16 @@ impl Router {
             track.subscriptions[index].sent(now, &section.track)
         });
         streams.take(STREAMS_MAX).collect()
+    }
+
+    /// Saves the state of a peer's outbound streams. A later subscription with the same SSRC continues there.
+    pub fn keep_streams(&mut self, now: Instant, peer: PeerId) {
+        let streams = self.sent(now, peer).into_iter();
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state
+                .kept_streams
+                .extend(streams.map(|one| (one.ssrc, (now, one))));
+        }
     }
 
     /// Pauses the client's RTP streams for which `is_blocked(ssrc)` is true, and resumes the

@@ -122,6 +122,8 @@ pub struct Cold {
     pub retransmissions: Retransmissions,
     /// Whether the client showed the track before a takeover.
     pub has_resumed: bool,
+    /// Whether another track began this RTP stream.
+    follows_other_track: bool,
     /// Whether a key frame was requested for the time at which the client connects.
     pub has_prefetched: bool,
     /// Whether the client also receives another video track.
@@ -206,6 +208,7 @@ impl Subscription {
                 switches: 0,
                 retransmissions: Retransmissions::default(),
                 has_resumed: false,
+                follows_other_track: false,
                 has_prefetched: false,
                 repeats: 0,
                 has_other_video: false,

@@ -392,11 +392,30 @@ impl Negotiation {
                 section.slot = Slot::Draining;
             }
         }
+        if self.quirks.has_no_signalling && !self.is_assigned(track) {
+            self.replace_ended_track(track, kind);
+        }
         self.check_codecs(now);
         if self.pending().any(|sub| sub.track == *track) {
             self.schedule_negotiation(now);
         }
         true
+    }
+
+    /// Gives `track` the section and the SSRCs of an unsubscribed track, without a negotiation.
+    fn replace_ended_track(&mut self, track: &TrackSid, kind: Kind) {
+        for section in &mut self.sections {
+            if section.media.kind() == Some(kind)
+                && let Slot::Bound(assignment) = &mut section.slot
+                && self
+                    .subscriptions
+                    .iter()
+                    .all(|sub| sub.track != assignment.track)
+            {
+                assignment.track = track.clone();
+                return;
+            }
+        }
     }
 
     /// Sets whether a subscribed track is stereo. Takes effect in the next description.
@@ -433,6 +452,10 @@ impl Negotiation {
     /// Removes a subscription and schedules a negotiation that frees its media section.
     pub fn unsubscribe(&mut self, now: Instant, track: &TrackSid) {
         self.subscriptions.retain(|sub| sub.track != *track);
+        // The section keeps its SSRCs for the next track, because this client cannot negotiate.
+        if self.quirks.has_no_signalling {
+            return;
+        }
         let mut is_sent = false;
         for section in &mut self.sections {
             if matches!(&section.slot, Slot::Bound(assignment) if assignment.track == *track) {

@@ -41,6 +41,8 @@ const SDP: &str = "application/sdp";
 const FRAGMENT: &str = "application/trickle-ice-sdpfrag";
 /// Maximum size of an offer or fragment. A browser's offer has about 7 kB.
 const BODY_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of a fragment without a credential.
+const CANDIDATES_BYTES_MAX: usize = 16 << 10;
 /// Timeout for a session's response to a PATCH.
 const PATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -107,6 +109,10 @@ async fn handle(
     let respond = async {
         let caller = match authenticate(&shared, &credential).await {
             Ok(caller) => caller,
+            Err(error) if credential.is_empty() && parts.method == Method::PATCH => {
+                let resource = segments.resource.unwrap_or_default();
+                return ignore_candidates(&resource, body).await.ok_or(error);
+            }
             Err(error) => {
                 discard(body);
                 return Err(error);
@@ -129,6 +135,15 @@ async fn handle(
         }
         Err(error) => text(error.status, error.text),
     }
+}
+
+/// Accepts a PATCH without a credential if it only trickles candidates, which the node never uses.
+/// MediaMTX's web clients send such requests, and start again if one fails.
+async fn ignore_candidates(resource: &str, body: Body) -> Option<Response> {
+    let reading = axum::body::to_bytes(body, CANDIDATES_BYTES_MAX);
+    let bytes = timeout(PATCH_TIMEOUT, reading).await.ok()?.ok()?;
+    whip::is_trickle(resource, str::from_utf8(&bytes).ok()?)
+        .then(|| StatusCode::NO_CONTENT.into_response())
 }
 
 async fn authenticate(shared: &Shared, credential: &str) -> Result<Caller, HttpError> {
@@ -175,6 +190,7 @@ async fn create(
     let checked = negotiation.read_offer(&sdp);
     let checked =
         checked.map_err(|why| HttpError::bad_request(format!("malformed offer: {why}")))?;
+    let suffix = whip::ice_suffix(&sdp).unwrap_or_default();
     let offer = Offer {
         sdp,
         sections: checked.sections(),
@@ -196,7 +212,8 @@ async fn create(
     let query = parameters
         .token
         .map(|token| format!("?access_token={token}"));
-    let location = |resource: &str| format!("{base}/{resource}{}", query.unwrap_or_default());
+    let location =
+        |resource: &str| format!("{base}/{resource}{suffix}{}", query.unwrap_or_default());
     Ok(write(shared.sessions.join_http(connect).await?, location))
 }
 
@@ -236,6 +253,7 @@ struct Target {
 
 impl Target {
     fn of(caller: &Caller, resource: &str) -> Self {
+        let resource = resource.split('.').next().unwrap_or_default();
         let (sid, node) = resource.split_once('-').unwrap_or((resource, ""));
         let video = caller.claims.video.as_ref();
         Self {

@@ -592,6 +592,7 @@ impl Live {
             self.offers.deadline(),
             self.fallback.deadline(),
             self.introduced.deadline(),
+            self.resource.as_ref().and_then(|one| one.stream_by),
             self.reorder_buffer
                 .as_ref()
                 .map(|reorder_buffer| reorder_buffer.deadline(core)),

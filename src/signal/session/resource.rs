@@ -1,13 +1,15 @@
 //! The part of a session that serves a WHIP or WHEP client, which has no signal connection.
 //!
 //! Such a client gets one SDP answer. Afterwards it can only restart ICE (RFC 9725 §4.3), so its
-//! tracks are fixed and only a standby candidate can move it. See `docs/adr/2026-12-30-whip.md`.
+//! sections are fixed and only a standby candidate can move it. See `docs/adr/2026-12-30-whip.md`.
 
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use flotilla_model::id::TrackSid;
-use flotilla_model::participant::LeaveReason;
+use flotilla_model::id::{Identity, TrackSid, UnixMillis};
+use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::placement::is_subscribed;
+use flotilla_model::track::{Kind, Track};
 
 use super::Output;
 use super::core::{Core, Flow};
@@ -16,6 +18,9 @@ use super::negotiate::REJOIN_GRACE;
 use crate::connect::HttpError;
 use crate::media::Event;
 use crate::whip::{HttpClient, Patch, Response, offer_description};
+
+/// How long a player waits for its stream to return.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 const UFRAG: &str = "a=ice-ufrag:";
 const PWD: &str = "a=ice-pwd:";
@@ -42,7 +47,30 @@ pub(super) struct Resource {
     /// The request whose offer the media engine has, and the client's ufrag in it.
     negotiating: (u32, String),
     /// The tracks that have a section.
-    pub(super) played: Vec<TrackSid>,
+    played: Vec<Played>,
+    /// Whether the player has named its publisher.
+    has_named_publisher: bool,
+    /// When the session ends, unless its stream returns.
+    pub(super) stream_by: Option<Instant>,
+}
+
+/// The current or last track of one section.
+#[derive(Debug)]
+struct Played {
+    track: Arc<Track>,
+    publisher: Identity,
+    /// Set while the section waits for another track.
+    ended_at: Option<UnixMillis>,
+}
+
+impl Played {
+    fn new((publisher, track): (&Arc<Participant>, &Arc<Track>)) -> Self {
+        Self {
+            track: Arc::clone(track),
+            publisher: publisher.identity.clone(),
+            ended_at: None,
+        }
+    }
 }
 
 impl Live {
@@ -60,7 +88,13 @@ impl Live {
             own_ufrag: String::new(),
             client_ufrag: String::new(),
             negotiating: (0, value(offer, UFRAG).unwrap_or_default().to_owned()),
-            played: played.iter().map(|track| track.sid.clone()).collect(),
+            played: played
+                .iter()
+                .filter_map(|track| self.room.track(&track.sid))
+                .map(Played::new)
+                .collect(),
+            has_named_publisher: http.publisher.is_some(),
+            stream_by: None,
         }));
         Ok(())
     }
@@ -155,17 +189,93 @@ impl Live {
         self.resource.is_some() && !self.me.permission.can_publish
     }
 
-    /// Ends a player's session when one of its tracks has ended. The player can then connect again.
-    pub(super) fn check_playback(&self) -> Flow {
-        let mut played = self.resource.iter().flat_map(|resource| &resource.played);
-        if self.is_player() && played.any(|track| !self.subscribed.contains(track)) {
-            return Flow::Leave(LeaveReason::ParticipantRemoved);
+    /// Gives a player the next track in place of one that has ended. The session ends if the player loses
+    /// its permission, if the codec changes, or if the stream does not return. It can then connect again.
+    pub(super) fn check_playback(&mut self, core: &mut Core) -> Flow {
+        const END: Flow = Flow::Leave(LeaveReason::ParticipantRemoved);
+        let is_player = self.is_player();
+        let resource = match &mut self.resource {
+            Some(resource) if is_player && !resource.played.is_empty() => resource,
+            _ => return Flow::Stay,
+        };
+        let mut returned = Vec::new();
+        for index in 0..resource.played.len() {
+            let played = &mut resource.played[index];
+            match self.room.track(&played.track.sid) {
+                Some((publisher, track)) if !is_subscribed(&self.me, publisher, track) => {
+                    return END;
+                }
+                Some(_) => {
+                    played.ended_at = None;
+                    continue;
+                }
+                // The event that ends the subscription is yet to come.
+                None if self.subscribed.contains(&played.track.sid) => continue,
+                None => played.ended_at.get_or_insert(core.wall(core.now)),
+            };
+            let played = &resource.played[index];
+            let mut tracks = self
+                .room
+                .tracks()
+                .filter(|(one, track)| resource.may_follow(played, one, track));
+            let Some((publisher, track)) =
+                tracks.find(|(one, track)| is_subscribed(&self.me, one, track))
+            else {
+                continue;
+            };
+            if codec_of(track) != codec_of(&played.track) {
+                return END;
+            }
+            resource.played[index] = Played::new((publisher, track));
+            returned.push(Arc::clone(publisher));
+        }
+        // A picture goes on without its sound.
+        let has_video = resource
+            .played
+            .iter()
+            .any(|one| one.track.kind == Kind::Video);
+        let mut essential = resource
+            .played
+            .iter()
+            .filter(|one| !has_video || one.track.kind == Kind::Video);
+        if essential.any(|one| one.ended_at.is_none()) {
+            resource.stream_by = None;
+        } else if *resource.stream_by.get_or_insert(core.now + STREAM_TIMEOUT) <= core.now {
+            return END;
+        }
+        for publisher in returned {
+            self.subscribe_to(core, &publisher);
         }
         Flow::Stay
     }
 }
 
+/// Returns the MIME type of a track's primary codec, without redundancy.
+fn codec_of(track: &Track) -> &str {
+    match track.codecs.first().map_or("", |codec| &codec.mime) {
+        "audio/red" => "audio/opus",
+        mime => mime,
+    }
+}
+
 impl Resource {
+    /// Whether a section has this track.
+    pub(super) fn plays(&self, track: &TrackSid) -> bool {
+        self.played.iter().any(|one| one.track.sid == *track)
+    }
+
+    /// Whether `track` may take the section of `ended`. An encoder may return under another identity, but a
+    /// participant that was already present does not replace it.
+    fn may_follow(&self, ended: &Played, publisher: &Participant, track: &Track) -> bool {
+        let is_newcomer =
+            Some(publisher.joined_at) >= ended.ended_at && !publisher.has_signalling();
+        (publisher.identity == ended.publisher || is_newcomer && !self.has_named_publisher)
+            && !publisher.permission.hidden
+            && track.announced
+            && (track.kind, track.source) == (ended.track.kind, ended.track.source)
+            && !self.plays(&track.sid)
+    }
+
     /// Returns the offer that restarts ICE, or `None` if the request only adds candidates.
     fn restart_offer(&mut self, id: u32, patch: &Patch) -> Result<Option<String>, HttpError> {
         if self.offer.is_empty() {

@@ -270,7 +270,7 @@ impl Live {
     pub(super) fn subscribe_to(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
         for track in publisher.tracks.values() {
             let wanted = placement::is_subscribed(&self.me, publisher, track)
-                && (self.resource.iter()).all(|resource| resource.played.contains(&track.sid));
+                && (self.resource.iter()).all(|resource| resource.plays(&track.sid));
             match (wanted, self.subscribed.sent.get(&track.sid)) {
                 (true, None) => self.subscribe(core, publisher, track),
                 (true, Some(_)) => self.adjust(core, track),

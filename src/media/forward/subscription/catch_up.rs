@@ -73,7 +73,8 @@ impl Subscription {
     /// Whether the subscription may start with old frames: its client has shown none of the track.
     #[must_use]
     pub fn may_use_cache(&self) -> bool {
-        !self.has_begun() && !self.is_catching_up && !self.cold.has_resumed
+        let is_new = !self.has_begun() || self.cold.follows_other_track && self.packets == 0;
+        is_new && !self.is_catching_up && !self.cold.has_resumed
     }
 
     /// Returns the packet `start`, unless the ring lacks it or it is older than the subscriber's

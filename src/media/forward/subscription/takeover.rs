@@ -78,13 +78,33 @@ impl Subscription {
             self.cold.repair_skips =
                 Skips::after(from.repair_idle_restores, self.cold.repair_sequence);
         }
+        if from.age_ms.is_some() {
+            self.continue_frames(now, from);
+            self.last_picture = from.picture.wrapping_add(PICTURE_SKIP);
+            self.last_tl0 = from.tl0.wrapping_add(TL0_SKIP);
+            self.last_frame = from.frame.wrapping_add(FRAME_SKIP);
+        }
+    }
+
+    /// Continues, without a gap, the RTP stream that an ended track had on this node at the time `at`.
+    pub fn continue_stream(&mut self, at: Instant, from: &SentStream) {
+        if self.packets > 0 {
+            return;
+        }
+        self.last_sent = (1 << 16) + from.index;
+        self.cold.repair_sequence = (from.repair_index as u16).wrapping_add(1);
+        self.cold.follows_other_track = true;
+        self.continue_frames(at, from);
+    }
+
+    fn continue_frames(&mut self, now: Instant, from: &SentStream) {
         let Some(age_ms) = from.age_ms else {
             return;
         };
         self.last_timestamp = from.timestamp;
-        self.last_picture = from.picture.wrapping_add(PICTURE_SKIP);
-        self.last_tl0 = from.tl0.wrapping_add(TL0_SKIP);
-        self.last_frame = from.frame.wrapping_add(FRAME_SKIP);
+        self.last_picture = from.picture;
+        self.last_tl0 = from.tl0;
+        self.last_frame = from.frame;
         let age = Duration::from_millis(age_ms.into());
         self.last_arrived = now.checked_sub(age).unwrap_or(now);
         self.is_restored = true;
