@@ -159,6 +159,9 @@ pub enum NegotiationError {
     /// The SDP has more media sections than allowed.
     #[error("more than {0} media sections")]
     TooManySections(usize),
+    /// The SDP has too many media sections that send or receive.
+    #[error("more than {0} media sections send or receive")]
+    TooManyLiveSections(usize),
 }
 
 /// A negotiated media section.
@@ -239,7 +242,7 @@ struct Subscription {
 /// Limits on the media sections, tracks and codecs of one peer connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum number of media sections.
+    /// Maximum number of media sections, dead ones included.
     pub sections_max: usize,
     /// Maximum number of tracks. Published and subscribed tracks are counted separately.
     pub tracks_max: usize,

@@ -17,9 +17,11 @@ use crate::peer::dtls::Fingerprint;
 pub use parse::{ParseError, parse};
 
 /// Maximum description length in bytes. A browser writes about 4.5 kB per video section.
-pub const BYTES_MAX: usize = 1 << 20;
-/// Maximum number of media sections per description.
-pub const SECTIONS_MAX: usize = 256;
+pub const BYTES_MAX: usize = 2 << 20;
+/// Maximum number of media sections per description. Older SDKs leave a dead one for each ended track.
+pub const SECTIONS_MAX: usize = 1024;
+/// Maximum number of them that are neither inactive nor rejected.
+pub const LIVE_SECTIONS_MAX: usize = 256;
 /// Maximum line length in bytes. Browsers write up to 150.
 pub const LINE_BYTES_MAX: usize = 2048;
 /// Maximum lines per media section or session part. Chromium writes about 160 per video section.

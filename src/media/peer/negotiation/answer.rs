@@ -1,5 +1,6 @@
 //! Answers a client's SDP offers, on a publisher peer connection or in single peer connection mode.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use flotilla_model::media::OfferedSection;
@@ -15,7 +16,9 @@ use crate::id::PeerRole;
 use crate::peer::sdp::codec::Format;
 use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::write::{Body, MediaBody, Outgoing, OutgoingSection, Source, write};
-use crate::peer::sdp::{self, Description, Direction, Media, Parsed, Setup, codec, extension};
+use crate::peer::sdp::{
+    self, Description, Direction, LIVE_SECTIONS_MAX, Media, Parsed, Setup, codec, extension,
+};
 
 /// The transport protocols of media and data sections that an answerer must accept (RFC 8829
 /// §5.1.3). All of them mean DTLS-SRTP or SCTP over DTLS.
@@ -109,18 +112,24 @@ impl Negotiation {
         if description.sections.len() > sections_max {
             return Err(NegotiationError::TooManySections(sections_max));
         }
+        let is_live =
+            |one: &&sdp::Section| !one.is_rejected() && one.direction != Direction::Inactive;
+        if description.sections.iter().filter(is_live).count() > LIVE_SECTIONS_MAX {
+            return Err(NegotiationError::TooManyLiveSections(LIVE_SECTIONS_MAX));
+        }
         if description.sections.len() < self.sections.len() {
             return Err(NegotiationError::SectionCount {
                 expected: self.sections.len(),
                 found: description.sections.len(),
             });
         }
+        let bundle: BTreeSet<_> = description.bundle.iter().collect();
         for section in description
             .sections
             .iter()
             .filter(|section| !section.is_rejected())
         {
-            if !description.bundle.contains(&section.mid) {
+            if !bundle.contains(&section.mid) {
                 return Err(NegotiationError::NotBundled(section.mid.clone()));
             }
             if section.media.kind().is_some() && !section.rtcp_mux {
@@ -471,7 +480,12 @@ impl Negotiation {
         if !is_pending && !self.is_draining() && !is_outdated {
             return None;
         }
+        let live = self
+            .sections
+            .iter()
+            .filter(|one| !one.rejected && one.direction != Direction::Inactive);
         let room = self.limits.sections_max.saturating_sub(self.sections.len());
+        let room = room.min(LIVE_SECTIONS_MAX.saturating_sub(live.count()));
         let audio = missing[0].min(room);
         let video = missing[1].min(room - audio);
         if audio + video == 0

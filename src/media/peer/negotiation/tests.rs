@@ -760,3 +760,44 @@ fn client_answer(
     );
     text
 }
+
+/// Returns an offer with one audio section per direction. `None` is a stopped one.
+fn audio_offer(directions: &[Option<&str>]) -> String {
+    let mut bundle = String::new();
+    let mut sections = String::new();
+    for (mid, direction) in directions.iter().enumerate() {
+        let port = direction.map_or(0, |_| 9);
+        bundle.extend(direction.map(|_| format!(" {mid}")));
+        sections += &format!(
+            "m=audio {port} UDP/TLS/RTP/SAVPF 111\r\na=mid:{mid}\r\na=rtcp-mux\r\na=rtpmap:111 opus/48000/2\r\na={}\r\n",
+            direction.unwrap_or("inactive")
+        );
+    }
+    let Local {
+        pwd, fingerprint, ..
+    } = local();
+    format!(
+        "v=0\r\na=group:BUNDLE{bundle}\r\na=ice-ufrag:user\r\na=ice-pwd:{pwd}\r\na=fingerprint:sha-256 {fingerprint}\r\na=setup:actpass\r\n{sections}"
+    )
+}
+
+#[test]
+fn dead_sections_do_not_count_as_live_ones() {
+    for dead in [Some("inactive"), None] {
+        let mut fixture = Fixture::new(PeerRole::Single);
+        let mut directions = vec![Some("sendonly")];
+        while directions.len() < 600 {
+            directions.extend([dead; 50]);
+            fixture.offer(&audio_offer(&directions));
+        }
+        fixture.subscribe("TR_A", Kind::Audio);
+        let due = fixture.negotiation.poll_due(fixture.now + DEBOUNCE);
+        assert_eq!(due, Some(Due::SectionsNeeded { audio: 1, video: 0 }));
+        directions.fill(Some("recvonly"));
+        let refusal = fixture
+            .negotiation
+            .read_offer(&audio_offer(&directions))
+            .err();
+        assert_eq!(refusal, Some(NegotiationError::TooManyLiveSections(256)));
+    }
+}
