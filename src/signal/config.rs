@@ -12,10 +12,10 @@ use crate::token::Keys;
 
 /// The LiveKit server version that Flotilla is compatible with. Clients enable features by server
 /// version, so they receive this value instead of Flotilla's own version.
-pub const COMPATIBLE_VERSION: &str = "1.13.5";
+pub const COMPATIBLE_VERSION: &str = "1.14.0";
 
 /// The supported version of LiveKit's signal protocol.
-pub const PROTOCOL: i32 = 18;
+pub const PROTOCOL: i32 = 20;
 
 /// Per-client limits on sizes, counts and rates.
 #[derive(Clone, PartialEq, Eq, Debug)]

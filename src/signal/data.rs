@@ -15,7 +15,9 @@ use flotilla_model::room::Room;
 use crate::media::Channel;
 
 pub use cache::{Cache, CachedMessage, Nonces};
-pub use packet::{PacketError, Rewrite, RoutingFields, content, inspect, nonce, rewrite};
+pub use packet::{
+    Delegation, PacketError, Rewrite, RoutingFields, content, inspect, nonce, rewrite,
+};
 
 /// A data message in transit between sessions or nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]

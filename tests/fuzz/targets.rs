@@ -129,6 +129,7 @@ fn verify_token(bytes: &[u8]) {
 fn data_packet(bytes: &[u8]) {
     let seen = data::inspect(bytes);
     let with = data::Rewrite {
+        delegation: None,
         lossy: false,
         identity: "sender",
         sid: "PA_x",

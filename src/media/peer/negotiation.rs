@@ -285,6 +285,9 @@ pub struct Negotiation {
     reusable_at: Vec<(String, Instant)>,
     /// The client understands one- and two-byte header extensions in one stream (RFC 8285 §6).
     allows_mixed: bool,
+    /// The first mid in the BUNDLE group of the client's offer. After a section was recycled, it may not
+    /// be that of the first section.
+    bundle_tag: Option<String>,
     /// Highest total number of media sections that the client has been requested to offer.
     requested_sections_max: usize,
     /// When to negotiate the pending changes.
@@ -327,6 +330,7 @@ impl Negotiation {
             paced_until: None,
             reusable_at: Vec::new(),
             allows_mixed: role == PeerRole::Subscriber,
+            bundle_tag: None,
             requested_sections_max: 0,
             negotiate_at: None,
             requested: None,
@@ -483,7 +487,8 @@ impl Negotiation {
     pub fn transport_section(&self) -> Option<(u32, String)> {
         let (index, section) = (0..)
             .zip(&self.sections)
-            .find(|(_, section)| !section.rejected)?;
+            .filter(|(_, section)| !section.rejected)
+            .min_by_key(|(_, section)| Some(&section.mid) != self.bundle_tag.as_ref())?;
         Some((index, section.mid.clone()))
     }
 

@@ -19,6 +19,8 @@ pub mod content {
     /// Field number of a `MetricsBatch` payload, which only participants with the metrics
     /// permission receive.
     pub const METRICS: u32 = 8;
+    /// Field number of a `ChatMessage` payload.
+    pub const CHAT: u32 = 9;
     /// Field number of an `RpcRequest` payload.
     pub const RPC_REQUEST: u32 = 10;
     /// Field number of an `RpcResponse` payload.
@@ -29,6 +31,8 @@ pub mod content {
     pub const STREAM_CHUNK: u32 = 14;
     /// Field number of a `DataStream.Trailer` payload.
     pub const STREAM_TRAILER: u32 = 15;
+    /// Field number of an `EncryptedPacket` payload.
+    pub const ENCRYPTED: u32 = 18;
 }
 
 const KIND: u32 = 1;
@@ -36,6 +40,12 @@ const PARTICIPANT_IDENTITY: u32 = 4;
 const DESTINATION_IDENTITIES: u32 = 5;
 const SEQUENCE: u32 = 16;
 const PARTICIPANT_SID: u32 = 17;
+const ON_BEHALF_OF: u32 = 20;
+const ACTUAL_SENDER: u32 = 21;
+
+const CHAT_GENERATED: u32 = 6;
+const HEADER_TEXT: u32 = 9;
+const TEXT_GENERATED: u32 = 5;
 
 const USER_PARTICIPANT_SID: u32 = 1;
 const USER_DESTINATION_SIDS: u32 = 3;
@@ -74,6 +84,8 @@ pub struct RoutingFields {
     /// The protobuf field number of the packet's payload variant, or 0 if it is unknown. See
     /// [`content`].
     pub content: u32,
+    /// Whether the payload is a chat message, or the header of a text stream.
+    pub is_text: bool,
 }
 
 /// The values of the server-controlled fields of a data packet.
@@ -89,6 +101,17 @@ pub struct Rewrite<'a> {
     pub sequence: u32,
     /// The recipients' identities. An empty list means broadcast.
     pub destinations: &'a [Identity],
+    /// Set if an agent sends text or an encrypted packet for another participant (signal protocol 20).
+    pub delegation: Option<Delegation<'a>>,
+}
+
+/// The identities in a packet that an agent sends for another participant.
+#[derive(Clone, Copy, Debug)]
+pub struct Delegation<'a> {
+    /// That participant.
+    pub on_behalf_of: &'a str,
+    /// The agent, or empty if it is hidden.
+    pub agent: &'a str,
 }
 
 /// Extracts the routing fields of an encoded packet.
@@ -108,9 +131,15 @@ pub fn inspect(packet: &[u8]) -> Result<RoutingFields, PacketError> {
             (DESTINATION_IDENTITIES, Value::Bytes(text)) => {
                 push(&mut seen.destinations, Identity(string(text)?))?;
             }
+            (ON_BEHALF_OF, Value::Bytes(text)) if seen.participant_identity.is_empty() => {
+                seen.participant_identity = string(text)?;
+            }
             (SEQUENCE, Value::Varint(number)) => seen.sequence = number as u32,
             (number, Value::Bytes(bytes)) if is_content(number) => {
                 seen.content = number;
+                seen.is_text = number == content::CHAT
+                    || number == content::STREAM_HEADER
+                        && Fields(bytes).flatten().any(|one| one.number == HEADER_TEXT);
                 if number == content::USER {
                     inspect_user(bytes, &mut seen.destination_sids, &mut user_destinations)?;
                 }
@@ -190,12 +219,24 @@ pub fn rewrite(packet: &[u8], with: &Rewrite<'_>) -> Result<Bytes, PacketError> 
         let field = field?;
         match (field.number, field.value) {
             (
-                KIND | PARTICIPANT_IDENTITY | DESTINATION_IDENTITIES | SEQUENCE | PARTICIPANT_SID,
+                KIND
+                | PARTICIPANT_IDENTITY
+                | DESTINATION_IDENTITIES
+                | SEQUENCE
+                | PARTICIPANT_SID
+                | ON_BEHALF_OF
+                | ACTUAL_SENDER,
                 _,
             ) => {}
             (content::USER, Value::Bytes(user)) => {
                 let user = rewrite_user(user, with)?;
                 put_bytes(&mut out, content::USER, &user);
+            }
+            (content::CHAT, Value::Bytes(chat)) if with.delegation.is_some() => {
+                put_with_flag(&mut out, content::CHAT, chat, CHAT_GENERATED);
+            }
+            (content::STREAM_HEADER, Value::Bytes(header)) if with.delegation.is_some() => {
+                put_bytes(&mut out, content::STREAM_HEADER, &generated_header(header)?);
             }
             _ => out.extend_from_slice(field.raw),
         }
@@ -204,7 +245,33 @@ pub fn rewrite(packet: &[u8], with: &Rewrite<'_>) -> Result<Bytes, PacketError> 
         put_varint_field(&mut out, SEQUENCE, u64::from(with.sequence));
     }
     put_text(&mut out, PARTICIPANT_SID, with.sid);
+    if let Some(delegation) = with.delegation {
+        put_text(&mut out, ON_BEHALF_OF, delegation.on_behalf_of);
+        put_text(&mut out, ACTUAL_SENDER, delegation.agent);
+    }
     Ok(out.into())
+}
+
+/// Marks a text stream as generated.
+fn generated_header(header: &[u8]) -> Result<Vec<u8>, PacketError> {
+    let mut out = Vec::new();
+    for field in Fields(header) {
+        let field = field?;
+        match (field.number, field.value) {
+            (HEADER_TEXT, Value::Bytes(text)) => {
+                put_with_flag(&mut out, HEADER_TEXT, text, TEXT_GENERATED)
+            }
+            _ => out.extend_from_slice(field.raw),
+        }
+    }
+    Ok(out)
+}
+
+/// Writes `message` as the field `number`, with its boolean field `flag` set. The last value counts.
+fn put_with_flag(out: &mut Vec<u8>, number: u32, message: &[u8], flag: u32) {
+    let mut message = message.to_vec();
+    put_varint_field(&mut message, flag, 1);
+    put_bytes(out, number, &message);
 }
 
 fn rewrite_user(user: &[u8], with: &Rewrite<'_>) -> Result<Vec<u8>, PacketError> {
@@ -375,6 +442,7 @@ mod tests {
             sid: "PA_alice",
             sequence: 7,
             destinations,
+            delegation: None,
         }
     }
 
@@ -435,6 +503,7 @@ mod tests {
                 sid: "",
                 sequence: 0,
                 destinations: &[],
+                delegation: None,
             },
         )
         .expect("well formed");
@@ -478,7 +547,7 @@ mod tests {
             if let Some(data_packet::Value::User(user)) = &mut packet.value {
                 user.payload.clone_from(&payload);
             }
-            let out = rewrite(&packet.encode_to_vec(), &Rewrite { lossy: false, identity: "alice", sid: &sid, sequence, destinations: &[] }).expect("well formed");
+            let out = rewrite(&packet.encode_to_vec(), &Rewrite { lossy: false, identity: "alice", sid: &sid, sequence, destinations: &[], delegation: None }).expect("well formed");
             let out = DataPacket::decode(out).expect("well formed");
             prop_assert_eq!(out.sequence, sequence);
             prop_assert_eq!(&out.participant_sid, &sid);

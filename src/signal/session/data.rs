@@ -16,7 +16,7 @@ use prost::Message as _;
 use super::core::Core;
 use super::live::Live;
 use super::{Output, rejoin};
-use crate::data::{DataOut, Rewrite, RoutingFields, content, inspect, rewrite};
+use crate::data::{DataOut, Delegation, Rewrite, RoutingFields, content, inspect, rewrite};
 use crate::media::{self, Channel, Target};
 
 /// The send queues and sequence numbers of a client's data channels.
@@ -164,10 +164,19 @@ impl Live {
         if to_sids_only && destinations.is_empty() {
             return None;
         }
-        let identity = match (hidden, self.may_set_sender(&routing)) {
-            (true, _) => "",
-            (false, true) => &routing.participant_identity,
-            (false, false) => self.me.identity.as_str(),
+        let own = if hidden {
+            ""
+        } else {
+            self.me.identity.as_str()
+        };
+        let delegation = self.is_delegated(&routing).then_some(Delegation {
+            on_behalf_of: &routing.participant_identity,
+            agent: own,
+        });
+        // An encrypted packet keeps its true sender, whose key the recipients need.
+        let identity = match delegation {
+            Some(delegation) if routing.is_text => delegation.on_behalf_of,
+            _ => own,
         };
         // A message without a number is never cached or replayed.
         let is_unnumbered = hidden || core.is_viewer || channel != Channel::Reliable;
@@ -184,6 +193,7 @@ impl Live {
             sid: if hidden { "" } else { self.me.sid.as_str() },
             sequence,
             destinations: &destinations,
+            delegation,
         };
         let payload = rewrite(payload, &with).ok()?;
         Some(DataOut {
@@ -198,18 +208,11 @@ impl Live {
         })
     }
 
-    /// Returns whether the packet may specify another participant as its sender, as an agent's
-    /// transcriptions do.
-    fn may_set_sender(&self, routing: &RoutingFields) -> bool {
+    /// Returns whether an agent sends the packet for another participant, as it does with a transcript.
+    fn is_delegated(&self, routing: &RoutingFields) -> bool {
         self.me.permission.agent
-            && !routing.participant_identity.is_empty()
-            && matches!(
-                routing.content,
-                content::TRANSCRIPTION
-                    | content::STREAM_HEADER
-                    | content::STREAM_CHUNK
-                    | content::STREAM_TRAILER
-            )
+            && !["", self.me.identity.as_str()].contains(&routing.participant_identity.as_str())
+            && (routing.is_text || routing.content == content::ENCRYPTED)
     }
 
     fn destinations(&self, routing: &RoutingFields) -> Vec<Identity> {

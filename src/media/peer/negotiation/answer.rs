@@ -208,6 +208,7 @@ impl Negotiation {
     /// Updates all media sections from the client's SDP offer.
     pub(super) fn apply_offer(&mut self, now: Instant, description: Description) {
         self.allows_mixed = description.allows_mixed;
+        self.bundle_tag = description.bundle.first().cloned();
         self.reorder_sections(&description);
         let mut has_data = false;
         for (index, section) in description.sections.into_iter().enumerate() {
@@ -340,7 +341,9 @@ impl Negotiation {
             .sections
             .iter()
             .map(|section| self.describe_section(section, local));
+        let (_, bundle_tag) = self.transport_section().unwrap_or_default();
         let sdp = write(&Outgoing {
+            bundle_tag: &bundle_tag,
             session: self.session,
             version: self.version,
             ufrag: local.ufrag,

@@ -295,7 +295,9 @@ impl Negotiation {
 fn check_answer(offer: &Description, answer: &Description) -> Result<(), NegotiationError> {
     for (index, answered) in answer.sections.iter().enumerate() {
         let offered = offer.section(&answered.mid, index);
-        if offered.is_none_or(|offered| offered.media != answered.media) {
+        // An offer that was never answered may have recycled a stopped section.
+        if !answered.is_rejected() && offered.is_none_or(|offered| offered.media != answered.media)
+        {
             return Err(NegotiationError::SectionChanged(index));
         }
     }

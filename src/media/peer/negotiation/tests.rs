@@ -801,3 +801,18 @@ fn dead_sections_do_not_count_as_live_ones() {
         assert_eq!(refusal, Some(NegotiationError::TooManyLiveSections(256)));
     }
 }
+
+#[test]
+fn transport_stays_on_the_tagged_section_when_the_first_one_is_recycled() {
+    let mut fixture = Fixture::new(PeerRole::Publisher);
+    let both = audio_offer(&[Some("sendonly"); 2]);
+    fixture.offer(&both);
+    fixture.offer(&audio_offer(&[None, Some("sendonly")]));
+    let (answer, written) = fixture.offer(
+        &both
+            .replace("mid:0", "mid:2")
+            .replace("BUNDLE 0 1", "BUNDLE 1 2"),
+    );
+    assert_eq!(answer.bundle, ["1", "2"]);
+    assert!(written.sdp.find("a=candidate") > written.sdp.find("a=mid:1"));
+}

@@ -420,6 +420,7 @@ fn serialized_sdp_round_trips_through_the_parser() {
         "[2001:db8::1]:7882".parse().expect("an address"),
     ];
     let text = write(&Outgoing {
+        bundle_tag: "0",
         session: 3,
         version: 4,
         ufrag: "abcd",

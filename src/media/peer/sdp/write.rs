@@ -30,6 +30,8 @@ pub struct Outgoing<'a> {
     pub allows_mixed: bool,
     /// The engine's ICE candidates, in order of preference.
     pub candidates: &'a [Candidate],
+    /// The mid of the section that has the transport (RFC 8843 §7.3.1).
+    pub bundle_tag: &'a str,
     /// Media sections, in order.
     pub sections: Vec<OutgoingSection>,
 }
@@ -103,8 +105,8 @@ pub struct Source {
 pub fn write(outgoing: &Outgoing<'_>) -> String {
     let mut text = String::with_capacity(512 + outgoing.sections.len() * 1536);
     write_session(&mut text, outgoing);
-    let mut candidates = Some(outgoing.candidates);
     for section in &outgoing.sections {
+        let candidates = (section.mid == outgoing.bundle_tag).then_some(outgoing.candidates);
         match &section.body {
             Body::Rejected {
                 media,
@@ -127,7 +129,7 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
                     &mut text,
                     format_args!("m=application 9 UDP/DTLS/SCTP webrtc-datachannel"),
                 );
-                write_transport(&mut text, outgoing, &section.mid, candidates.take());
+                write_transport(&mut text, outgoing, &section.mid, candidates);
                 line(&mut text, format_args!("a=sctp-port:{port}"));
                 line(
                     &mut text,
@@ -136,7 +138,7 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
             }
             Body::Media(body) => {
                 write_media(&mut text, body);
-                write_transport(&mut text, outgoing, &section.mid, candidates.take());
+                write_transport(&mut text, outgoing, &section.mid, candidates);
                 write_media_attributes(&mut text, body);
             }
         }
@@ -155,7 +157,9 @@ fn write_session(text: &mut String, outgoing: &Outgoing<'_>) {
     line(text, format_args!("t=0 0"));
     line(text, format_args!("a=ice-lite"));
     text.push_str("a=group:BUNDLE");
-    for section in &outgoing.sections {
+    let mut sections: Vec<_> = outgoing.sections.iter().collect();
+    sections.sort_by_key(|section| section.mid != outgoing.bundle_tag);
+    for section in sections {
         if !matches!(section.body, Body::Rejected { .. }) {
             text.push(' ');
             text.push_str(&section.mid);

@@ -176,8 +176,8 @@ fn agents_can_send_data_as_another_identity_and_hidden_participants_send_anonymo
     open(&mut world, bob);
     let transcription = proto::DataPacket {
         participant_identity: "alice".into(),
-        value: Some(proto::data_packet::Value::Transcription(
-            proto::Transcription::default(),
+        value: Some(proto::data_packet::Value::ChatMessage(
+            proto::ChatMessage::default(),
         )),
         ..proto::DataPacket::default()
     };
@@ -334,4 +334,102 @@ fn sctp_acked_message_is_delivered_if_its_sender_changed_nodes_but_not_if_it_was
     }
     world.run();
     assert_eq!(payloads(&mut world, bob), ["moved"]);
+}
+
+#[test]
+fn only_an_agents_text_and_encrypted_packets_are_sent_on_behalf_of_another_participant() {
+    use proto::data_packet::Value;
+    use proto::data_stream::{Header, TextHeader, header::ContentHeader};
+
+    /// The fields of protocol 20, which the crate `livekit-protocol` lacks.
+    #[derive(prost::Message)]
+    struct Identities {
+        #[prost(string, tag = "20")]
+        on_behalf_of: String,
+        #[prost(string, tag = "21")]
+        actual_sender: String,
+    }
+    let header = |content| {
+        Value::StreamHeader(Header {
+            content_header: Some(content),
+            ..Default::default()
+        })
+    };
+    let text = |generated| {
+        header(ContentHeader::TextHeader(TextHeader {
+            generated,
+            ..Default::default()
+        }))
+    };
+    let chat = |generated| {
+        Value::ChatMessage(proto::ChatMessage {
+            generated,
+            ..Default::default()
+        })
+    };
+    for (kind, sent, changed, expected) in [
+        (
+            "agent",
+            text(false),
+            Some(text(true)),
+            ["alice", "alice", "sender"],
+        ),
+        (
+            "agent",
+            chat(false),
+            Some(chat(true)),
+            ["alice", "alice", "sender"],
+        ),
+        (
+            "agent",
+            Value::EncryptedPacket(Default::default()),
+            None,
+            ["sender", "alice", "sender"],
+        ),
+        (
+            "agent",
+            header(ContentHeader::ByteHeader(Default::default())),
+            None,
+            ["sender", "", ""],
+        ),
+        ("standard", text(false), None, ["sender", "", ""]),
+    ] {
+        let mut world = World::new();
+        let mut sender = claims("sender");
+        sender.kind = kind.into();
+        let sender = world.join(sender, parameters(true));
+        let bob = world.join_default("bob");
+        open(&mut world, bob);
+        let packet = proto::DataPacket {
+            value: Some(sent.clone()),
+            ..Default::default()
+        };
+        let claimed = Identities {
+            on_behalf_of: "alice".into(),
+            actual_sender: "forged".into(),
+        };
+        send(
+            &mut world,
+            sender,
+            Channel::Reliable,
+            [packet.encode_to_vec(), claimed.encode_to_vec()]
+                .concat()
+                .into(),
+        );
+        let Some(media::Command::SendData { payload, .. }) = world.clients[bob].take_media().pop()
+        else {
+            panic!("no packet");
+        };
+        let packet = proto::DataPacket::decode(payload.clone()).expect("a packet");
+        let named = Identities::decode(payload).expect("a packet");
+        assert_eq!(
+            [
+                packet.participant_identity,
+                named.on_behalf_of,
+                named.actual_sender
+            ],
+            expected
+        );
+        assert_eq!(packet.value, changed.or(Some(sent)));
+    }
 }
