@@ -10,7 +10,6 @@
 //! No other sequence is accepted. The result is a [`DtlsSnapshot`], which rtc-dtls imports as in a
 //! takeover. See `docs/adr/2026-12-29-dtls-without-cookie.md`.
 
-use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use aws_lc_rs::tls_prf::{P_SHA256, Secret};
 use aws_lc_rs::{constant_time, digest};
 use bytes::Bytes;
@@ -20,6 +19,7 @@ use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
 
 use super::certificate::{INVALID_CERTIFICATE, check_key_size, public_key};
 use super::message::{self, ClientHello, parse_vector, take_u16, take_vector, vector};
+use super::provider::{ECDSA_SHA256, SCHEMES, is_signed};
 use super::record::{self, ContentType, Reassembly};
 use super::{Certificate, DtlsSnapshot, Fingerprint, SRTP_PROFILES};
 use crate::discard::Discard;
@@ -37,34 +37,6 @@ const SECP256R1: u16 = 23;
 const NAMED_CURVE: u8 = 3;
 /// The client certificate types `ecdsa_sign` and `rsa_sign`.
 const CERTIFICATE_TYPES: [u8; 2] = [64, 1];
-const ECDSA_SHA256: u16 = 0x0403;
-/// Signature schemes accepted from clients. In DTLS 1.2, an ECDSA scheme does not fix the curve.
-static SCHEMES: [(u16, &[&dyn VerificationAlgorithm]); 6] = [
-    (
-        ECDSA_SHA256,
-        &[
-            &signature::ECDSA_P256_SHA256_ASN1,
-            &signature::ECDSA_P384_SHA256_ASN1,
-        ],
-    ),
-    (
-        0x0503,
-        &[
-            &signature::ECDSA_P384_SHA384_ASN1,
-            &signature::ECDSA_P256_SHA384_ASN1,
-        ],
-    ),
-    (
-        0x0401,
-        &[&signature::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY],
-    ),
-    (0x0501, &[&signature::RSA_PKCS1_2048_8192_SHA384]),
-    (
-        0x0601,
-        &[&signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY],
-    ),
-    (0x0807, &[&signature::ED25519]),
-];
 /// The `message_seq` of the client's Finished.
 const CLIENT_FINISHED_SEQUENCE: u16 = 4;
 /// The `message_seq` of the node's Finished.
@@ -303,14 +275,8 @@ impl ClientIdentity {
     fn verify(&self, mut body: &[u8], transcript: &[u8]) -> Result<(), Failure> {
         let scheme = take_u16(&mut body).ok_or(UNEXPECTED)?;
         let signature = parse_vector(body, 2).ok_or(UNEXPECTED)?;
-        let (_, algorithms) = SCHEMES
-            .iter()
-            .find(|(id, _)| *id == scheme)
-            .ok_or(UNEXPECTED)?;
-        algorithms
-            .iter()
-            .map(|algorithm| UnparsedPublicKey::new(*algorithm, &self.public_key))
-            .find_map(|key| key.verify(transcript, signature).ok())
+        is_signed(scheme, &self.public_key, transcript, signature)
+            .then_some(())
             .ok_or("the client's DTLS signature is wrong")
     }
 }

@@ -1,10 +1,11 @@
-//! The cryptography that rtc-dtls uses: aws-lc, and ECDSA verification on the curve P-224.
+//! The cryptography that rtc-dtls uses, and the signature verification of both DTLS roles.
 //!
-//! FFmpeg 8.1 with GnuTLS generates its certificate on that curve, which aws-lc-rs does not offer.
+//! FFmpeg 8.1 with GnuTLS generates its certificate on the curve P-224, which aws-lc-rs does not offer.
 
 use std::sync::Arc;
 
-use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, SHA384, digest};
+use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use p224::ecdsa::signature::hazmat::PrehashVerifier as _;
 use p224::ecdsa::{Signature, VerifyingKey};
 use rtc_crypto::providers::AwsLcRsProvider;
@@ -16,6 +17,66 @@ use rtc_crypto::{
 
 /// Length of an uncompressed point of P-224, in bytes.
 const P224_POINT_LEN: usize = 57;
+
+/// The TLS identifiers of signature schemes.
+pub(super) const ECDSA_SHA256: u16 = 0x0403;
+const ECDSA_SHA384: u16 = 0x0503;
+const RSA_SHA256: u16 = 0x0401;
+const RSA_SHA384: u16 = 0x0501;
+const RSA_SHA512: u16 = 0x0601;
+const ED25519: u16 = 0x0807;
+/// Signature schemes accepted from clients. In DTLS 1.2, an ECDSA scheme does not fix the curve.
+pub(super) static SCHEMES: [(u16, &[&dyn VerificationAlgorithm]); 6] = [
+    (
+        ECDSA_SHA256,
+        &[
+            &signature::ECDSA_P256_SHA256_ASN1,
+            &signature::ECDSA_P384_SHA256_ASN1,
+            &signature::ECDSA_P521_SHA256_ASN1,
+        ],
+    ),
+    (
+        ECDSA_SHA384,
+        &[
+            &signature::ECDSA_P384_SHA384_ASN1,
+            &signature::ECDSA_P521_SHA384_ASN1,
+            &signature::ECDSA_P256_SHA384_ASN1,
+        ],
+    ),
+    (
+        RSA_SHA256,
+        &[&signature::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY],
+    ),
+    (RSA_SHA384, &[&signature::RSA_PKCS1_2048_8192_SHA384]),
+    (
+        RSA_SHA512,
+        &[&signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY],
+    ),
+    (ED25519, &[&signature::ED25519]),
+];
+
+/// Returns whether `signature` is valid for `message` under one of [`SCHEMES`]. `key` is the subject
+/// public key of a certificate.
+pub(super) fn is_signed(scheme: u16, key: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    let hash = match scheme {
+        ECDSA_SHA256 if key.len() == P224_POINT_LEN => digest(&SHA256, message),
+        ECDSA_SHA384 if key.len() == P224_POINT_LEN => digest(&SHA384, message),
+        _ => {
+            let mut algorithms = SCHEMES
+                .iter()
+                .filter(|(id, _)| *id == scheme)
+                .flat_map(|(_, all)| *all);
+            return algorithms.any(|one| {
+                UnparsedPublicKey::new(*one, key)
+                    .verify(message, signature)
+                    .is_ok()
+            });
+        }
+    };
+    VerifyingKey::from_sec1_bytes(key)
+        .and_then(|key| key.verify_prehash(hash.as_ref(), &Signature::from_der(signature)?))
+        .is_ok()
+}
 
 struct Provider(AwsLcRsProvider);
 
@@ -48,18 +109,18 @@ impl RTCCrypto for Provider {
         message: &[u8],
         signature: &[u8],
     ) -> Outcome<()> {
-        // In DTLS 1.2, the scheme names only the hash. The certificate determines the curve.
-        if scheme != SignatureScheme::EcdsaP256Sha256 || key.bytes.len() != P224_POINT_LEN {
-            return self
-                .0
-                .crypto()
-                .verify_signature(scheme, key, message, signature);
-        }
-        let key =
-            VerifyingKey::from_sec1_bytes(key.bytes).or(Err(CryptoError::InvalidPublicKey))?;
-        Signature::from_der(signature)
-            .and_then(|signature| key.verify_prehash(digest(&SHA256, message).as_ref(), &signature))
-            .or(Err(CryptoError::InvalidSignature))
+        let scheme = match scheme {
+            SignatureScheme::EcdsaP256Sha256 | SignatureScheme::EcdsaP384Sha256 => ECDSA_SHA256,
+            SignatureScheme::EcdsaP384Sha384 => ECDSA_SHA384,
+            SignatureScheme::RsaPkcs1Sha256 => RSA_SHA256,
+            SignatureScheme::RsaPkcs1Sha384 => RSA_SHA384,
+            SignatureScheme::RsaPkcs1Sha512 => RSA_SHA512,
+            SignatureScheme::Ed25519 => ED25519,
+            _ => return Err(CryptoError::InvalidSignature),
+        };
+        is_signed(scheme, key.bytes, message, signature)
+            .then_some(())
+            .ok_or(CryptoError::InvalidSignature)
     }
 
     fn supports(&self, algorithm: CryptoAlgorithm) -> bool {
