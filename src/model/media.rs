@@ -251,9 +251,9 @@ pub struct Settings {
     /// The room's playout delay. A change applies from the next SDP change of the track on.
     #[n(8)]
     pub playout_delay: Option<PlayoutDelay>,
-    /// Whether the publisher must not learn of this subscriber.
-    #[cbor(n(9), default)]
-    pub is_hidden: bool,
+    /// Set if the publisher must not learn of this subscriber.
+    #[cbor(n(9), tag(16))]
+    pub is_hidden: Option<bool>,
     /// The subscriber gets no video that reached the publisher's node before this time.
     #[cbor(skip)]
     pub not_before: Option<LocalInstant>,
@@ -271,7 +271,7 @@ impl Default for Settings {
             never_pauses: false,
             backup_quality: None,
             playout_delay: None,
-            is_hidden: false,
+            is_hidden: None,
             not_before: None,
         }
     }

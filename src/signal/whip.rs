@@ -413,7 +413,8 @@ mod tests {
         let sized = "a=rid:0 send max-width=1280;max-height=720\r\na=rid:1 send max-width=640\r\n";
         for (offered, sdp, expected) in [
             ("0 1", sized, "1 0"),
-            ("0 1 2", sized, "0 1 2"),
+            ("0 1 2", sized, "2 1 0"),
+            ("a b c", "", "a b c"),
             ("f h q", "", "q h f"),
             ("h m l", "", "l m h"),
             ("high low", "", "low high"),

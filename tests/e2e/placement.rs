@@ -141,3 +141,28 @@ async fn full_node_passes_joins_on_until_the_region_is_full() -> Result<()> {
         .context("replaces her session")?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_wakes_up_passes_a_waiting_resume_to_the_new_home() -> Result<()> {
+    let mut cluster = start(&json!({ "room": { "colocate_up_to": 3 } }))?;
+    let token = token::join(ROOM, "anna", &json!({}));
+    let _anna = Client::connect(Options::new(&cluster.nodes[0].url, token.clone())).await?;
+    let former = only_home(&cluster)?.context("a home")?;
+    cluster.node(former).freeze()?;
+    wait(TIMEOUT, "the participant has a new home", || {
+        let room = cluster.admin_of(former % 3 + 1, &["participants", ROOM]);
+        Ok(room.is_ok_and(|room| room["participants"][0]["home"] != former))
+    })?;
+    let resume = Options::new(&cluster.node(former).url, format!("{token}&reconnect=1"));
+    let resume = tokio::spawn(Client::connect(resume));
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    cluster.node(former).thaw()?;
+    // `Client::connect` expects a join response, so a successful resume appears as an error.
+    let response = format!("{:#}", resume.await?.err().context("a join")?);
+    let home = flotilla_model::id::NodeId(only_home(&cluster)?.context("a home")?).livekit();
+    ensure!(
+        response.contains("Some(Reconnect(") && response.contains(&home),
+        "{response}"
+    );
+    Ok(())
+}

@@ -311,6 +311,66 @@ def flash(limit=300, count=100, factor=5, audience_after=50):
         report(metrics=servers.metrics("flotilla_connections_(refused|closed)"), warnings=servers.warnings())
 
 
+def chat(count=2000, writers=200, logged_writers=0, probes=12, packet_rate=5, seconds=15, cores="0",
+         audience_after=None, deliveries_per_second=None):
+    """Measures a stream to `count` clients on three nodes: without chat, with four messages a second, and in a flood.
+
+    The last `writers` and the first `logged_writers` clients write. In the flood, each sends about one message and
+    two reactions a second. `deliveries_per_second` sets `room.audience_deliveries_per_second`.
+    The publisher and `probes` further viewers have their own process, so that busy clients do not delay them.
+    A delivery is one packet for one client, and its CPU excludes that of the quiet phase.
+    """
+    with Network() as network:
+        clients, probing = Clients(network, niceness=10), Clients(network)
+        limit = {} if deliveries_per_second is None else {"audience_deliveries_per_second": deliveries_per_second}
+        servers = Servers(network, ["default"] * 3, room_config(audience_after, **limit), cores)
+        probing.join("host", 1, servers.urls, room=ROOM, publish=True)
+        senders = writers + logged_writers
+        clients.join("viewer", logged_writers, servers.urls, room=ROOM, writes=True)
+        clients.join("viewer", count - senders, servers.urls, logged_writers, room=ROOM)
+        clients.join("viewer", writers, servers.urls, count - writers, room=ROOM, writes=True)
+        probing.join("viewer", probes, servers.urls, count, room=ROOM, probes=True)
+        probing.request("set_packet_rate", packet_rate=packet_rate)
+        wait_for_media(clients, count)
+        wait_for_media(probing, probes)
+        time.sleep(2 * UPDATE_SECONDS)
+        for phase, chat_rate, reaction_rate in [("quiet", 0, 0), ("chat", 4, 0), ("flood", senders, 2 * senders)]:
+            for process in (clients, probing):
+                process.request("start_measurement", group="viewer")
+            usage = Usage(network, servers, clients)
+            clients.request("chat", chat_rate=chat_rate, reaction_rate=reaction_rate, seconds=seconds)
+            rates = per_second(usage.totals())
+            streams = {"stream": stream_quality(clients), "probes": stream_quality(probing)}
+            # The last messages arrive in this time.
+            time.sleep(2)
+            totals, state, delivery = usage.totals(), clients.request(), {}
+            if phase == "quiet":
+                quiet_cores = rates["server_cpu"]
+            else:
+                cpu = totals["server_cpu"] - quiet_cores * totals["seconds"]
+                delivery["cpu_us_per_delivery"] = cpu * 1e6 / max(1, totals["data_messages"])
+            for kind in ["chats", "reactions"]:
+                if sent := totals[f"{kind}_sent"]:
+                    delivery |= {kind: sent, f"{kind}_delivered_share": totals[f"{kind}_received"] / sent / (count - 1)}
+            report(
+                phase=phase, connected=state["connected"], **streams, **delivery,
+                deliveries_per_s=rates["data_messages"], server_cores=rates["server_cpu"],
+                client_cores=rates["client_cpu"], other_cores=rates["other_cpu"], events=state["events"],
+            )
+        limited = [servers.metrics("flotilla_audience_messages_limited", index) for index in range(3)]
+        report(limited=limited, memory_mb=servers.memory_mb(), warnings=servers.warnings())
+
+
+def stream_quality(clients):
+    """Returns the viewers' packets, losses and longest gaps since the measurement began, and the delays of probes."""
+    details = clients.details("viewer")
+    quality = {name: sum(client[name] for client in details) for name in ["packets", "lost"]}
+    quality["gap_ms"] = median_and_max([client["max_gap_ms"] for client in details])
+    if delays := sorted(ms for client in details for ms in client.get("delays_ms", [])):
+        quality["delay_ms"] = median_and_max(delays) | {"p99": delays[len(delays) * 99 // 100]}
+    return quality
+
+
 def check():
     """Fails if viewers beyond 500 write to the log, or a join at 2,000 takes over 1.5 times the CPU of one at 250.
 
@@ -339,7 +399,7 @@ def check():
     sys.exit(not has_passed)
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash]}
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat]}
 
 
 def parse_value(text):

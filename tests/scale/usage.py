@@ -7,6 +7,8 @@ import time
 
 from network import cpu_seconds
 
+CLIENT_COUNTERS = ["data_messages", "signal_bytes", "chats_sent", "chats_received", "reactions_sent", "reactions_received"]
+
 
 def machine_cpu_seconds():
     user, nice, system, _idle, _iowait, *others = map(int, pathlib.Path("/proc/stat").read_text().split()[1:9])
@@ -28,7 +30,7 @@ class Usage:
             "client_cpu": sum(cpu_seconds(driver.process) for driver in self._clients.drivers),
             "other_cpu": machine_cpu_seconds() - sum(map(cpu_seconds, self._network.processes)),
             "inter_node_bytes": int(re.search(r"\blo:\s*(\d+)", pathlib.Path("/proc/self/net/dev").read_text())[1]),
-            **{name: response[name] for name in ["data_messages", "signal_bytes"]},
+            **{name: response[name] for name in CLIENT_COUNTERS},
         }
 
     def totals(self):

@@ -96,7 +96,15 @@ pub(crate) fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
     for entry in fs::read_dir(folder).expect("folder is readable") {
         let path = entry.expect("entry is readable").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.starts_with('.') || ["artifacts", "node_modules", "target"].contains(&&*name) {
+        if name.starts_with('.')
+            || [
+                "artifacts",
+                "node_modules",
+                "proptest-regressions",
+                "target",
+            ]
+            .contains(&&*name)
+        {
             continue;
         }
         if path.is_dir() {

@@ -44,6 +44,8 @@ use liveness::Liveness;
 
 /// Time after which a relay stops if the downstream node has not repeated its request for layers.
 pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after which a publisher without packets is taken to have applied its SDP answer.
+const SILENT_START: Duration = Duration::from_secs(1);
 /// How long an RTCP sender report may wait for a media frame, so that both are sent in one batch.
 const REPORT_GRACE: Duration = Duration::from_millis(100);
 /// Maximum number of packets queued for [`Track::fan_out`]. It exceeds the packet count of a
@@ -163,6 +165,8 @@ pub struct Track {
     pub is_started: bool,
     /// Whether the current source was told of a subscriber.
     pub is_subscriber_reported: bool,
+    /// When the current source was set.
+    source_since: Option<Instant>,
     /// The track's current encodings.
     pub codecs: Vec<TrackCodec>,
     /// The backup codec, if the track has one that differs from its primary codec.
@@ -253,6 +257,7 @@ impl Track {
             has_b_frames: false,
             is_started: false,
             is_subscriber_reported: false,
+            source_since: None,
             codecs: vec![],
             backup: None,
             layers: vec![],
@@ -306,6 +311,7 @@ impl Track {
         self.source = source;
         self.is_started = false;
         self.is_subscriber_reported = false;
+        self.source_since = Some(now);
         self.level.silence();
         self.set_kind(kind, reordering);
         self.inbound = match source {
@@ -577,13 +583,22 @@ impl Track {
         self.fan_out(started_at, &mut unbounded, events);
     }
 
+    /// Returns whether the publisher has finished publishing. SDKs miss a `TrackSubscribed` that arrives earlier.
+    #[must_use]
+    pub fn is_established(&self, now: Instant) -> bool {
+        self.is_started
+            || self
+                .source_since
+                .is_some_and(|since| since + SILENT_START <= now)
+    }
+
     /// Returns whether a visible subscriber, here or downstream, is connected and has negotiated the
     /// track.
     #[must_use]
     pub fn has_subscriber(&self) -> bool {
         self.subscriptions
             .iter()
-            .any(|one| one.is_ready() && !one.settings.is_hidden)
+            .any(|one| one.is_ready() && one.settings.is_hidden.is_none())
             || self.outbound.iter().any(|one| one.has_subscriber)
     }
 

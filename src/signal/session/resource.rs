@@ -59,6 +59,7 @@ pub(super) struct Resource {
 struct Played {
     track: Arc<Track>,
     publisher: Identity,
+    joined_at: UnixMillis,
     /// Set while the section waits for another track.
     ended_at: Option<UnixMillis>,
 }
@@ -68,6 +69,7 @@ impl Played {
         Self {
             track: Arc::clone(track),
             publisher: publisher.identity.clone(),
+            joined_at: publisher.joined_at,
             ended_at: None,
         }
     }
@@ -229,7 +231,7 @@ impl Live {
             resource.played[index] = Played::new((publisher, track));
             returned.push(Arc::clone(publisher));
         }
-        // A picture goes on without its sound.
+        // Video continues without its audio.
         let has_video = resource
             .played
             .iter()
@@ -264,11 +266,12 @@ impl Resource {
         self.played.iter().any(|one| one.track.sid == *track)
     }
 
-    /// Whether `track` may take the section of `ended`. An encoder may return under another identity, but a
-    /// participant that was already present does not replace it.
+    /// Whether `track` may take the section of `ended`. An encoder may return under another identity, also
+    /// before its earlier session has timed out. Any other participant does not replace it.
     fn may_follow(&self, ended: &Played, publisher: &Participant, track: &Track) -> bool {
-        let is_newcomer =
-            Some(publisher.joined_at) >= ended.ended_at && !publisher.has_signalling();
+        let is_newcomer = publisher.joined_at > ended.joined_at
+            && Some(publisher.joined_at.after(STREAM_TIMEOUT.as_millis() as u64)) >= ended.ended_at
+            && !publisher.has_signalling();
         (publisher.identity == ended.publisher || is_newcomer && !self.has_named_publisher)
             && !publisher.permission.hidden
             && track.announced

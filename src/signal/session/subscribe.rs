@@ -166,7 +166,7 @@ impl Subscribed {
             playout_delay: delay.filter(|_| track.kind == Kind::Video),
             is_screen_share: track.source == Source::ScreenShare,
             never_pauses: !core.allows_pause,
-            is_hidden: me.permission.hidden,
+            is_hidden: me.permission.hidden.then_some(true),
             ..Settings::default()
         };
         match self.track_settings.get(&track.sid) {

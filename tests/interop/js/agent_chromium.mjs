@@ -1,7 +1,7 @@
 // A long-running participant on livekit-client in Chromium, driven over JSON lines: see ../python/agent.py.
 //
 // Serves the page on loopback, which is a secure context, and converts its timestamps to CLOCK_MONOTONIC.
-// FLOTILLA_LIVEKIT_CLIENT selects the SDK package. This agent also accepts the command `republish`.
+// FLOTILLA_LIVEKIT_CLIENT selects the SDK package. This agent also accepts the commands `republish` and `talk`.
 
 import { readFile } from 'node:fs/promises';
 import { createServer } from 'node:http';
@@ -103,6 +103,7 @@ for await (const line of createInterface({ input: process.stdin })) {
   if (command.do === 'join') await page.evaluate((asked) => window.agent.join(asked), command);
   else if (command.do === 'leave') await page.evaluate(() => window.agent.leave());
   else if (command.do === 'republish') await page.evaluate(() => window.agent.republish());
+  else if (command.do === 'talk') await page.evaluate((asked) => window.agent.talk(asked), command);
   else if (command.do === 'simulate') await page.evaluate((name) => window.agent.simulate(name), command.scenario);
   else break;
 }

@@ -1,6 +1,6 @@
 // The browser side of agent_chromium.mjs: a test participant that uses livekit-client.
 
-import { Room, RoomEvent, Track, version } from './livekit-client.esm.mjs';
+import { LocalAudioTrack, Room, RoomEvent, Track, version } from './livekit-client.esm.mjs';
 
 import { ToneTracker, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
 
@@ -206,6 +206,39 @@ async function republish() {
   reporter.event('republished', { text: Array.from(sections, ([, mid]) => mid).join(' ') });
 }
 
+/**
+ * Calls a voice agent, and starts to speak before it connects, into the SDK's pre-connect buffer.
+ * `speech` and the text of the event `heard` are 16-bit samples in Base64.
+ */
+async function talk({ url, token, speech }) {
+  const [room, context, heard] = [new Room(), new AudioContext({ sampleRate: RATE }), []];
+  const samples = new Int16Array(Uint8Array.fromBase64(speech).buffer);
+  const buffer = context.createBuffer(1, samples.length, RATE);
+  buffer.copyToChannel(Float32Array.from(samples, (sample) => sample / 32768), 0);
+  const voice = new AudioBufferSourceNode(context, { buffer });
+  const { stream } = voice.connect(new MediaStreamAudioDestinationNode(context, { channelCount: 1 }));
+  const microphone = new LocalAudioTrack(stream.getAudioTracks()[0]);
+  const record = async (track) => {
+    track.attach();
+    for await (const audio of new MediaStreamTrackProcessor({ track: track.mediaStreamTrack, maxBufferSize: 500 }).readable) {
+      const part = new Float32Array(audio.numberOfFrames);
+      audio.copyTo(part, { planeIndex: 0, format: 'f32-planar' });
+      audio.close();
+      if (heard.push(...part) > 3 * RATE) return;
+    }
+  };
+  const greeted = new Promise((resolve) => room.once(RoomEvent.TrackSubscribed, resolve)).then(record);
+  const spoken = new Promise((resolve) => (voice.onended = () => setTimeout(resolve, 1000)));
+  await context.resume();
+  microphone.startPreConnectBuffer();
+  voice.start(context.currentTime + 0.2);
+  await room.connect(url, token);
+  await room.localParticipant.publishTrack(microphone, { source: Track.Source.Microphone });
+  await Promise.all([greeted, spoken]);
+  await Promise.all([room.disconnect(), context.close()]);
+  reporter.event('heard', { text: new Uint8Array(Int16Array.from(heard, (sample) => sample * 32767).buffer).toBase64() });
+}
+
 async function leave() {
   if (session) {
     session.abort.abort();
@@ -221,4 +254,4 @@ window.addEventListener('unhandledrejection', ({ reason }) =>
   reporter.event('rejection', { text: String(reason) }),
 );
 const simulate = (scenario) => session.room.simulateScenario(scenario);
-window.agent = { version, join, leave, republish, simulate, flush: () => reporter.flush(), now: () => performance.now() };
+window.agent = { version, join, leave, republish, talk, simulate, flush: () => reporter.flush(), now: () => performance.now() };

@@ -49,6 +49,12 @@ for (const videoCodec of CODECS) {
     assert.deepEqual(await modes(publisher), ['L1T3', 'L1T3']);
   });
 
+  test(`camera simulcast of ${videoCodec}`, { timeout }, async (context) => {
+    const { publisher, viewer } = await call(context, { videoCodec, simulcast: true, scalabilityMode: 'L1T3' });
+    await eventually('the publisher sends three streams', () => modes(publisher), (now) => now.length === 3);
+    await switches(viewer, videoCodec, [180, 360, 576], EVERY_SWITCH);
+  });
+
   test(`frame rate limit of ${videoCodec}`, { timeout }, async (context) => {
     const { publisher, viewer } = await call(context, { videoCodec, fps: 12 });
     /** Returns the share of the publisher's pictures that the viewer decodes in two seconds. */

@@ -7,7 +7,7 @@ import { readFile } from 'node:fs/promises';
 import { test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 
-import { RoomServiceClient } from 'livekit-server-sdk';
+import { ParticipantInfo_State, RoomServiceClient } from 'livekit-server-sdk';
 
 import { newRoom, nodes, openChromium, token } from './call.mjs';
 import { until } from './chromium.mjs';
@@ -52,18 +52,18 @@ async function shows(page, height, frames = 10) {
 }
 
 /** Starts FFmpeg through the first node, with a key frame every 40 s. */
-async function startEncoder(context, room) {
+async function startEncoder(context, room, ...more) {
   const [program, script] = JSON.parse(process.env.FLOTILLA_ENCODER);
-  const options = [`${nodes[0].url}/whip/v1`, await token(room, 'ffmpeg'), '--gop=1000', '--kbps=1500'];
+  const options = [`${nodes[0].url}/whip/v1`, await token(room, 'ffmpeg'), '--gop=1000', '--kbps=1500', ...more];
   const encoder = spawn(program, [script, ...options], { stdio: ['pipe', 'pipe', 'inherit'] });
   context.after(() => encoder.kill('SIGKILL'));
   await once(encoder.stdout, 'data');
   return encoder;
 }
 
-test('a late player starts from the cached key frame, and closes when the stream ends', { timeout: 90_000 }, async (context) => {
+test('a late player starts from the cached key frame, and closes with its room', { timeout: 90_000 }, async (context) => {
   const { room } = newRoom(context);
-  const encoder = await startEncoder(context, room);
+  await startEncoder(context, room);
   await setTimeout(4000);
   const page = await play(context, nodes[1], room);
   const start = Date.now();
@@ -73,8 +73,54 @@ test('a late player starts from the cached key frame, and closes when the stream
   const { keyFramesDecoded, totalFreezesDuration } = await shows(page, 180, 175);
   context.diagnostic(`first picture after ${waited} ms, frozen for ${totalFreezesDuration} s`);
   assert.equal(keyFramesDecoded, 1);
-  encoder.stdin.end();
+  await service.deleteRoom(room);
   await until(page, () => window.peers[0].connectionState === 'closed', null, 4, 'the connection closes');
+});
+
+/** Runs in a page. Plays with one session, and sends its token only with the offer, as MediaMTX's player does. */
+async function playOnce({ url, jwt }) {
+  const video = document.body.appendChild(Object.assign(document.createElement('video'), { autoplay: true }));
+  const peer = new RTCPeerConnection();
+  window.peers = [peer];
+  for (const kind of ['video', 'audio']) peer.addTransceiver(kind, { direction: 'recvonly' });
+  peer.createDataChannel('');
+  peer.ontrack = ({ streams }) => (video.srcObject = streams[0]);
+  const gathered = new Promise((resolve) => (peer.onicecandidate = resolve));
+  await peer.setLocalDescription();
+  const { sdp } = peer.localDescription;
+  const created = await fetch(url, { method: 'POST', headers: { authorization: `Bearer ${jwt}`, 'content-type': 'application/sdp' }, body: sdp });
+  await peer.setRemoteDescription({ type: 'answer', sdp: await created.text() });
+  const lines = [/a=ice-ufrag:.*/, /a=ice-pwd:.*/, /m=video.*/, /a=mid:.*/].map((line) => sdp.match(line)[0]);
+  const fragment = [...lines, `a=${(await gathered).candidate.candidate}`, ''].join('\r\n');
+  const headers = { 'content-type': 'application/trickle-ice-sdpfrag', 'if-match': '*' };
+  const send = async (method, body) => (await fetch(new URL(created.headers.get('location'), url), { method, headers, body })).status;
+  return {
+    trickle: await send('PATCH', fragment),
+    restart: await send('PATCH', fragment.replace(/a=ice-\w+:/g, '$&next')),
+    end: await send('DELETE'),
+  };
+}
+
+test('a player trickles without a token, and its session outlasts the encoder', { timeout: 90_000 }, async (context) => {
+  const { room } = newRoom(context);
+  const encoder = await startEncoder(context, room);
+  const page = await openChromium('player');
+  context.after(() => page.close());
+  await eventually('the encoder is active', () => service.getParticipant(room, 'ffmpeg'), ({ state }) => state === ParticipantInfo_State.ACTIVE);
+  const statuses = await page.evaluate(playOnce, { url: `${nodes[1].url}/whep/v1`, jwt: await token(room, 'player') });
+  context.diagnostic(JSON.stringify(statuses));
+  await shows(page, 180);
+  encoder.stdin.end();
+  await once(encoder, 'exit');
+  // The first restart follows a DELETE, and the second a crash.
+  for (const height of [270, 90]) {
+    const next = await startEncoder(context, room, `--width=${(height * 16) / 9}`);
+    await shows(page, height);
+    const before = await inbound(page, 'audio');
+    await eventually('the audio continues', () => inbound(page, 'audio'), (now) => now.totalAudioEnergy > before.totalAudioEnergy + 0.01);
+    next.kill('SIGKILL');
+  }
+  assert.deepEqual(statuses, { trickle: 204, restart: 401, end: 401 });
 });
 
 for (const videoCodec of ['av1', 'vp9']) {

@@ -24,7 +24,7 @@ SAMPLES = SAMPLE_RATE // 50
 def add_streams(output, options):
     x264 = {"preset": "superfast", "tune": "zerolatency", "g": str(options.gop), "bf": "0", "sc_threshold": "0"}
     x264 |= {"b": f"{options.kbps}k", "maxrate": f"{options.kbps}k", "bufsize": f"{options.kbps}k", "threads": "1"}
-    video = output.add_stream("libx264", FPS, x264, width=320, height=180, pix_fmt="yuv420p")
+    video = output.add_stream("libx264", FPS, x264, width=options.width, height=options.width * 9 // 16, pix_fmt="yuv420p")
     return video, output.add_stream("libopus", SAMPLE_RATE, layout="stereo", bit_rate=64_000)
 
 
@@ -45,7 +45,8 @@ def encode(video, audio, count):
 
 
 def publish(options):
-    with av.open(options.url, "w", "whip", {"authorization": options.bearer} if options.bearer else {}) as output:
+    muxer = {"authorization": options.bearer, "whip_flags": options.flags}
+    with av.open(options.url, "w", "whip", {name: value for name, value in muxer.items() if value}) as output:
         streams = add_streams(output, options)
         output.start_encoding()
         start = time.monotonic()
@@ -71,5 +72,7 @@ if __name__ == "__main__":
     parser.add_argument("bearer", nargs="?", help="join token or stream key")
     parser.add_argument("--gop", type=int, default=FPS, help="frames from one key frame to the next")
     parser.add_argument("--kbps", type=int, default=300, help="video bitrate")
+    parser.add_argument("--width", type=int, default=320, help="picture width")
+    parser.add_argument("--flags", help="the muxer's `whip_flags`")
     parsed = parser.parse_args()
     (publish if parsed.url else print_clip)(parsed)

@@ -1,7 +1,7 @@
 """Test media that survives lossy codecs, and a client that publishes and verifies it.
 
 Video frames carry a counter in black and white blocks, which reveals missing frames.
-Audio is a pure tone, which identifies the sender.
+Audio is a pure tone, which identifies the sender. Speech is a rising tone, whose pitch reveals missing parts.
 """
 
 import asyncio
@@ -15,6 +15,9 @@ from livekit.rtc import _ffi_client as ffi_client
 KEY, SECRET = "devkey", "secret"
 SAMPLE_RATE = 48_000
 COUNTER_BITS = 16
+SPEECH_HERTZ, SPEECH_HERTZ_PER_SECOND = 400, 500
+# Seconds that complete speech may seem to lack, because decoders fade in and jitter buffers skip.
+SPEECH_GAP_MAX = 0.08
 
 
 def token(room, identity, **grants):
@@ -61,6 +64,22 @@ def read_counter(frame):
             return None
         count = count << 1 | (patch > 128)
     return count
+
+
+def speech(seconds):
+    """Returns a rising tone as one audio frame."""
+    at = numpy.arange(seconds * SAMPLE_RATE) / SAMPLE_RATE
+    wave = 12_000 * numpy.sin(2 * numpy.pi * at * (SPEECH_HERTZ + SPEECH_HERTZ_PER_SECOND * at / 2))
+    return rtc.AudioFrame(wave.astype(numpy.int16).tobytes(), SAMPLE_RATE, 1, len(at))
+
+
+def speech_gaps(heard, seconds):
+    """Returns the seconds between the parts of `speech(seconds)` in the 16-bit samples `heard`, from its start to its end."""
+    samples, size = numpy.frombuffer(heard, numpy.int16), SAMPLE_RATE // 50
+    windows = (one for one in samples[: len(samples) // size * size].reshape(-1, size) if one.std() > 1_000)
+    pitches = (5 * numpy.abs(numpy.fft.rfft(one * numpy.hanning(size), SAMPLE_RATE // 5)).argmax() for one in windows)
+    times = sorted((pitch - SPEECH_HERTZ) / SPEECH_HERTZ_PER_SECOND for pitch in pitches)
+    return numpy.diff([0, *(at for at in times if 0 <= at <= seconds), seconds]).round(2).tolist()
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """Agent jobs with the Python and Node.js frameworks, with killed nodes and workers, and with faulty workers."""
 
 import asyncio
+import base64
 import contextlib
 import json
 import logging
@@ -15,10 +16,12 @@ import aiohttp
 import pytest
 from backend import ROUNDS, Receiver, join_token, restart, server_api, signed
 from balancer import Balancer
-from cluster import Cluster, free_port
+from cluster import Cluster, binary, free_port
+from driver import Agent
+from join_latency import SDKS, delayed_link, start_server
 from livekit import api
 from livekit.protocol import agent
-from media import KEY, SECRET, Client, together, token, until
+from media import KEY, SECRET, SPEECH_GAP_MAX, Client, speech, speech_gaps, together, token, until
 
 PORT = free_port()
 # `livekit-agents` has its own environment, because it needs another version of `livekit`.
@@ -37,8 +40,8 @@ def cluster():
 class Worker:
     """A worker process of an agent framework, and its job subprocesses."""
 
-    def __init__(self, framework, *command):
-        self.command, self.lines = [*FRAMEWORKS[framework], *(command or ["start"])], []
+    def __init__(self, framework, *command, within=()):
+        self.command, self.lines = [*within, *FRAMEWORKS[framework], *(command or ["start"])], []
 
     @contextlib.asynccontextmanager
     async def running(self, url, name):
@@ -255,6 +258,28 @@ def test_agent_job_restarts_when_its_worker_is_killed(cluster, room, framework):
         print_durations(f"kills of the {framework} worker: the participant hears the agent again", heard)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("namespace", ["servers", "clients"], ids=["near agent", "distant agent"])
+def test_chromium_and_an_agent_lose_no_speech_at_the_start_of_ten_calls(tmp_path, namespace):
+    async def scenario(networks, url):
+        anna, lost = Agent("anna", [*networks.within("clients"), *SDKS["chromium"]]), {"agent": [], "caller": []}
+        await anna.start()
+        async with Worker("python", within=networks.within(namespace)).running(url, "greeter") as worker:
+            for room in (f"call-{number}" for number in range(10)):
+                jwt = join_token(room, "anna", roomConfig={"agents": [{"agentName": "greeter", "metadata": "greeting"}]})
+                asked = await anna.send("talk", url=url, token=jwt, speech=base64.b64encode(speech(6).data).decode())
+                lost["agent"].append(speech_gaps(base64.b64decode((await anna.event("heard", asked))["text"]), 2)[0])
+                (heard,) = await until(lambda: worker.events("heard", room), 30, "the agent reports")
+                lost["caller"].append(heard["gap"])
+        await anna.end()
+        print(f"lost seconds by speaker: {lost}")
+        for gaps in lost.values():
+            assert statistics.median(gaps) < SPEECH_GAP_MAX and max(gaps) < 2 * SPEECH_GAP_MAX, lost
+
+    with delayed_link(tmp_path, "servers", 200) as networks:
+        asyncio.run(scenario(networks, start_server(networks, "flotilla", binary(), 7880)))
 
 
 class BareWorker:

@@ -19,14 +19,14 @@ from media import KEY, Client, together, token, until
 
 PORT = free_port()
 STAGE = {"host", "guest"}
-MESSAGES_PER_SECOND = 5
+DELIVERIES_PER_SECOND = 120
 TIMEOUT = 15
 
 
 @pytest.fixture(scope="module")
 def cluster():
     settings = {
-        "room": {"audience_after": len(STAGE), "audience_messages_per_second": MESSAGES_PER_SECOND},
+        "room": {"audience_after": len(STAGE), "audience_deliveries_per_second": DELIVERIES_PER_SECOND},
         "webhook": {"api_key": KEY, "allow_own_addresses": True},
     }
     # The tests freeze and kill nodes that must have viewers, and they check the relays from the host's node.
@@ -408,8 +408,8 @@ def test_chat_flood_is_limited_and_counted_while_media_continues(cluster, room):
 
             await asyncio.gather(until_equal(flood, True, "whether messages are dropped"), await_video([anna, ben], "host"))
             await until_equal(unaccounted, [0, 0, 0], "the number of uncounted losses at host, guest and ben")
-            # The limit allows a burst of at most two seconds.
-            assert 0 < len(received(ben, "flood")) <= MESSAGES_PER_SECOND * (time.monotonic() - started + 2)
+            # The limit allows a burst of at most two seconds. A packet costs at least three deliveries.
+            assert 0 < len(received(ben, "flood")) <= DELIVERIES_PER_SECOND / 3 * (time.monotonic() - started + 2)
             assert len(received(ben, "flood")) < len(received(host, "flood")) < sent
             await await_video([anna, ben], "host")
             assert not any(client.named("reconnecting") for client in (host, guest, anna, ben))

@@ -55,6 +55,11 @@ def test_chromium_switches_simulcast_layers_of_vp9_and_av1(cluster, codec):
     run(cluster, "layers", f"simulcast of {codec}")
 
 
+@pytest.mark.parametrize("codec", ["vp9", *long("av1")])
+def test_chromium_switches_three_simulcast_layers_of_a_vp9_or_av1_camera(cluster, codec):
+    run(cluster, "layers", f"camera simulcast of {codec}")
+
+
 @pytest.mark.long
 def test_chromium_switches_layers_of_encrypted_vp9(cluster):
     run(cluster, "layers", "encrypted vp9")

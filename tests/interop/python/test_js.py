@@ -49,6 +49,19 @@ def test_chromium_lists_no_departed_speaker_or_participant(cluster):
     run("session.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
 
+def test_chromium_stops_the_transceiver_of_an_unpublished_track(cluster):
+    run("unpublish.test.mjs", 120, "^unpublishing.*two", FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
+
+
+@pytest.mark.long
+@pytest.mark.no_colocation
+@pytest.mark.parametrize("sections", ["stopped", "inactive"])
+@pytest.mark.parametrize("mode", ["one connection", "two connections"])
+def test_chromium_republishes_its_microphone_300_times_without_a_reconnect(cluster, mode, sections):
+    nodes = [{"url": cluster.url(n)} for n in (1, 2, 3)]
+    run("unpublish.test.mjs", 1000, f"^300 {sections} sections, {mode}$", FLOTILLA_NODES=json.dumps(nodes))
+
+
 def test_chromium_gets_no_unattached_video_and_no_encryption_error(cluster):
     run("subscriber.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 

@@ -9,9 +9,12 @@ import time
 import pytest
 import test_js
 from cluster import Cluster
+from differential.clients import peer
+from differential.run import play_on
 from livekit import api, rtc
 from media import Client, together, token, until
 from test_audience import until_equal
+from test_codecs import long
 from whip import ENCODER, H264, OPUS, RESTART, TIMEOUT, TRICKLE, VP8
 from whip import create, ffmpeg, libdatachannel, offer, participants, plays, send, write_clip
 
@@ -60,6 +63,42 @@ def test_libdatachannel_publishes_to_an_sdk_client_on_another_node(cluster, room
         assert await participants(cluster.url(3), room) == {}
 
     asyncio.run(scenario())
+
+
+def test_ffmpeg_publishes_as_the_dtls_client(cluster, room):
+    async def scenario():
+        async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, "ffmpeg"), "--flags=dtls_active"):
+            async with together(Client(cluster.url(1), room, "anna")) as (anna,):
+                await plays(anna, "ffmpeg")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.no_colocation
+@pytest.mark.parametrize("widths", ["480 320 160", *long("640 480 320 160", "160 480")])
+def test_simulcast_without_declared_sizes_gives_each_player_a_fitting_layer(cluster, room, tmp_path, widths):
+    sizes = [(width, width * 9 // 16) for width in map(int, widths.split())]
+    clips = [write_clip(tmp_path, f"--width={width}", f"--kbps={width // 2}") for width, _ in sizes]
+
+    async def scenario(run):
+        async def shown():
+            return anna.client.sizes.get("obs")
+
+        async with libdatachannel(f"{cluster.url(2)}/whip/v1", run.token("obs"), *clips):
+            anna = await peer(run, "anna", decodes=True)
+            await plays(anna.client, "obs")
+            (track,) = (one for one in (await run.api("GetParticipant", identity="obs")).tracks if one.layers)
+            layers = [(one.width, one.height) for one in sorted(track.layers, key=lambda one: one.quality)]
+            # A node uses at most three layers.
+            assert layers == sorted(set(layers) & set(sizes)) and len(layers) == min(len(sizes), 3)
+            assert (track.width, track.height) == layers[-1] == max(sizes)
+            for width, height, expected in (128, 72, layers[0]), (1280, 720, layers[-1]):
+                await anna.send(track_setting={"track_sids": [track.sid], "width": width, "height": height})
+                await until_equal(shown, expected, f"the picture of a player {width} wide")
+                await plays(anna.client, "obs")
+                assert await shown() == expected
+
+    play_on(cluster, room, scenario)
 
 
 @pytest.mark.no_colocation

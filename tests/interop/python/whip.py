@@ -103,14 +103,14 @@ def ffmpeg(url, *arguments, kill=False):
 
 def write_clip(folder, *arguments):
     """Encodes one group of pictures with its audio, and returns the file's path."""
-    clip = folder / "clip.json"
+    clip = folder / f"clip{''.join(arguments)}.json"
     clip.write_bytes(subprocess.check_output([*ENCODER, *arguments], timeout=60))
     return clip
 
 
-def libdatachannel(url, bearer, clip):
-    """Publishes a clip in a loop, as OBS publishes."""
-    return publishing(["node", JS / "whip_datachannel.mjs", url, bearer, clip])
+def libdatachannel(url, bearer, *clips):
+    """Publishes a clip in a loop, as OBS publishes. Several clips are simulcast layers."""
+    return publishing(["node", JS / "whip_datachannel.mjs", url, bearer, *clips])
 
 
 def libdatachannel_player(url, bearer):

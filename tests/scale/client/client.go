@@ -89,7 +89,7 @@ func newClient(options *request, room, identity string) *client {
 	c := &client{options: options, ssrc: 2 + rand.Uint32N(1<<31), ended: make(chan struct{})}
 	c.token = accessToken(options, room, identity)
 	c.subscriber = newPeer(c, false)
-	if options.Publish {
+	if options.Publish || options.Writes {
 		c.publisher = newPeer(c, true)
 	}
 	return c
@@ -128,7 +128,7 @@ func (c *client) join(url string) bool {
 			return false
 		}
 	}
-	if c.publisher != nil {
+	if c.options.Publish {
 		go c.publisher.publishAudio(c.ssrc)
 	}
 	return true
@@ -202,9 +202,11 @@ func (c *client) handleResponse(message []byte) string {
 	case responseJoin:
 		c.joinBytes.Store(int64(len(message)))
 		c.sid = string(bytesField(bytesField(body, 2), 1))
-		if c.publisher != nil {
+		if c.options.Publish {
 			// The fields are cid, name, source and disable_red.
 			c.send(requestAddTrack, encode(1, trackID, 2, "microphone", 8, sourceMicrophone, 13, 1))
+		} else if c.options.Writes {
+			c.send(requestOffer, encode(1, "offer", 2, c.publisher.dataOffer(), 3, 1))
 		}
 	case responseTrackPublished:
 		c.send(requestOffer, encode(1, "offer", 2, c.publisher.offer(c.ssrc), 3, 1))

@@ -122,8 +122,8 @@ func (p *peer) runSCTP(conn net.Conn, isServer bool) error {
 		if isServer {
 			id = 1
 		}
-		p.openChannel(association, id, "_reliable")
-		p.openChannel(association, id+2, "_lossy")
+		p.reliable = p.openChannel(association, id, "_reliable")
+		p.lossy = p.openChannel(association, id+2, "_lossy")
 	}
 	p.connectOnce.Do(func() { close(p.connected) })
 	for {
@@ -135,16 +135,19 @@ func (p *peer) runSCTP(conn net.Conn, isServer bool) error {
 	}
 }
 
-func (p *peer) openChannel(association *sctp.Association, id uint16, label string) {
-	if stream, err := association.OpenStream(id, sctp.PayloadTypeWebRTCBinary); err == nil {
+func (p *peer) openChannel(association *sctp.Association, id uint16, label string) *sctp.Stream {
+	stream, err := association.OpenStream(id, sctp.PayloadTypeWebRTCBinary)
+	if err == nil {
 		header := [12]byte{0: channelOpen, 9: byte(len(label))}
 		stream.WriteSCTP(append(header[:], label...), sctp.PayloadTypeWebRTCDCEP)
 		go p.readChannel(stream)
 	}
+	return stream
 }
 
 func (p *peer) readChannel(stream *sctp.Stream) {
 	message := make([]byte, 1024)
+	streams := textStreams{}
 	for {
 		size, kind, err := stream.ReadSCTP(message)
 		if err != nil {
@@ -152,6 +155,7 @@ func (p *peer) readChannel(stream *sctp.Stream) {
 		}
 		if kind != sctp.PayloadTypeWebRTCDCEP {
 			dataMessages.Add(1)
+			streams.count(message[:size])
 		} else if message[0] == channelOpen && size > 12 {
 			label := string(message[12 : 12+bigEndian.Uint16(message[8:])])
 			p.Lock()

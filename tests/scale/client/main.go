@@ -16,7 +16,7 @@ import (
 )
 
 type request struct {
-	// One of join, leave, set_packet_rate, start_measurement and details. Any other action only reads the counters.
+	// One of join, leave, set_packet_rate, chat, start_measurement and details. Any other action only reads the counters.
 	Action string
 	// The name of a group of clients. Their identities are the name and a number, from First to First+Count-1.
 	Group        string
@@ -26,14 +26,19 @@ type request struct {
 	RoomSize int `json:"room_size"`
 	// The number of joins in progress at once.
 	Concurrency int
-	// No join begins later than this many seconds after the request.
+	// No join begins later than this many seconds after the request. Chat lasts this long.
 	Seconds         float64
 	Publish, Hidden bool
+	// A writer has a publisher peer connection for data. A probe decrypts each media packet to measure its delay.
+	Writes, Probes bool
 	// Clients join at each of URLs in turn. A client that loses its connection resumes at one of ResumeURLs.
 	URLs       []string
 	ResumeURLs []string `json:"resume_urls"`
 	// Audio packets per second of each publisher.
 	PacketRate int64 `json:"packet_rate"`
+	// Messages per second of all writers together.
+	ChatRate     float64 `json:"chat_rate"`
+	ReactionRate float64 `json:"reaction_rate"`
 }
 
 // clients.py adds up the responses of several processes, so each field is a count or a list.
@@ -48,6 +53,11 @@ type response struct {
 	JoinMs    []int64   `json:"join_ms"`
 	JoinBytes []int64   `json:"join_bytes"`
 	Details   []details `json:"details"`
+	// A message is received once per recipient.
+	ChatsSent         int64 `json:"chats_sent"`
+	ChatsReceived     int64 `json:"chats_received"`
+	ReactionsSent     int64 `json:"reactions_sent"`
+	ReactionsReceived int64 `json:"reactions_received"`
 }
 
 var (
@@ -83,6 +93,8 @@ func execute(r *request) *response {
 		joinAll(r, result)
 	case "set_packet_rate":
 		packetRate.Store(r.PacketRate)
+	case "chat":
+		runChat(r)
 	}
 	for _, c := range clients {
 		if c.options.Group == r.Group {
@@ -104,6 +116,8 @@ func execute(r *request) *response {
 	}
 	result.PacketsSent, result.DataMessages = packetsSent.Load(), dataMessages.Load()
 	result.SignalBytes = signalBytes.Load()
+	result.ChatsSent, result.ChatsReceived = chatsSent.Load(), chatsReceived.Load()
+	result.ReactionsSent, result.ReactionsReceived = reactionsSent.Load(), reactionsReceived.Load()
 	return result
 }
 

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pion/sctp"
 	"github.com/pion/srtp/v3"
 	"github.com/pion/stun/v3"
 )
@@ -40,6 +41,9 @@ type peer struct {
 	inbound, outbound *srtp.Context
 	// The stream id of each data channel, by label.
 	channels map[string]uint16
+	// A publisher's own data channels, and the number of its last reliable packet.
+	reliable, lossy *sctp.Stream
+	dataSequence    int
 
 	// The highest extended sequence number of each SSRC.
 	highest       map[uint32]uint32
@@ -219,11 +223,21 @@ func (p *peer) handleMedia(packet []byte, from netip.AddrPort) {
 	if highest, exists := p.highest[ssrc]; exists {
 		if step := int16(sequence - uint16(highest)); step > 0 {
 			p.highest[ssrc] = highest + uint32(step)
-			p.client.stats.recordPacket(false)
+			p.client.stats.recordPacket(false, int64(step)-1)
+			if p.client.options.Probes {
+				p.measureDelay(packet)
+			}
 		}
 	} else if _, err := p.inbound.DecryptRTP(nil, packet, nil); err == nil && from == p.remote {
 		p.highest[ssrc] = uint32(sequence)
-		p.client.stats.recordPacket(true)
+		p.client.stats.recordPacket(true, 0)
+	}
+}
+
+// measureDelay reads the send time with which publishAudio ends each payload.
+func (p *peer) measureDelay(packet []byte) {
+	if plain, err := p.inbound.DecryptRTP(nil, packet, nil); err == nil {
+		p.client.stats.recordDelay(time.Now().UnixMilli() - int64(bigEndian.Uint64(plain[len(plain)-8:])))
 	}
 }
 
@@ -242,6 +256,7 @@ func (p *peer) publishAudio(ssrc uint32) {
 		packet = bigEndian.AppendUint16(append(packet, 0xbe, 0xde, 0, 2, 0x31), sequence)
 		packet = append(packet, 0x10, 127, 0, 0, 0)
 		payload := [80]byte{0x78}
+		bigEndian.PutUint64(payload[len(payload)-8:], uint64(time.Now().UnixMilli()))
 		p.Lock()
 		if p.outbound != nil {
 			encrypted, _ := p.outbound.EncryptRTP(nil, append(packet, payload[:]...), nil)

@@ -41,6 +41,12 @@ func (p *peer) offer(ssrc uint32) string {
 	return sessionLines + formatLines(offerTemplate, p.transportLines("actpass"), trackID, ssrc)
 }
 
+// dataOffer describes only the data channels.
+func (p *peer) dataOffer() string {
+	offer, _, _ := strings.Cut(p.offer(0), "m=audio")
+	return strings.Replace(offer, "BUNDLE 0 1", "BUNDLE 0", 1)
+}
+
 // answer accepts every section, codec and extension of an offer.
 func (p *peer) answer(offer string) string {
 	var answer strings.Builder

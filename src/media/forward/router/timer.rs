@@ -210,6 +210,7 @@ impl Router {
             track.report_desired_quality(now, &mut self.events);
             if let TrackSource::Local(peer) = track.source
                 && !track.is_subscriber_reported
+                && track.is_established(now)
                 && track.has_subscriber()
                 && self.peers.get(&peer).is_some_and(|one| one.is_connected)
             {

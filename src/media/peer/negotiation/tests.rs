@@ -796,7 +796,7 @@ fn dead_sections_do_not_count_as_live_ones() {
         directions.fill(Some("recvonly"));
         let refusal = fixture
             .negotiation
-            .read_offer(&audio_offer(&directions))
+            .read_offer(audio_offer(&directions))
             .err();
         assert_eq!(refusal, Some(NegotiationError::TooManyLiveSections(256)));
     }

@@ -126,7 +126,13 @@ impl Parser {
     }
 
     fn read_line(&mut self, line: &str) -> Result<(), ParseError> {
-        if line.len() > LINE_BYTES_MAX {
+        // The BUNDLE group names every section.
+        let bytes_max = if line.starts_with("a=group:") {
+            8 * SECTIONS_MAX
+        } else {
+            LINE_BYTES_MAX
+        };
+        if line.len() > bytes_max {
             return Err(self.limit_exceeded("bytes in a line"));
         }
         if line.chars().any(|c| c.is_control() && c != '\t') {

@@ -18,7 +18,7 @@ fn join_response_sets_subscriber_primary_for_a_client_with_two_peer_connections(
     let join = join_response(&replies);
     assert!(join.subscriber_primary && join.fast_publish);
     let info = join.server_info.as_ref().expect("server info");
-    assert_eq!((info.protocol, info.edition), (18, 0));
+    assert_eq!((info.protocol, info.edition), (20, 0));
     assert!(!info.version.is_empty() && join.server_version == info.version);
     assert_eq!((join.ping_interval, join.ping_timeout), (5, 15));
     assert_eq!(

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import contextlib
 import itertools
+import time
 
 import aiohttp
 from aiohttp import web
@@ -174,7 +175,9 @@ def described(value):
 class Peer(Signal):
     """A participant on the Python SDK. Each of its signal connections goes to the next node."""
 
-    async def start(self, jwt, decodes=False, **options):
+    async def start(self, jwt, decodes=False, rtt=0, subscribed=None, **options):
+        """`rtt` is the signal connection's round trip in seconds. `subscribed` also gets the tracks of the join."""
+        self.rtt = rtt
         port, self.events, self.forwards_requests = free_port(), [], True
         runner = web.ServerRunner(web.Server(self.proxy, max_line_size=1 << 16), shutdown_timeout=0.1)
         await runner.setup()
@@ -184,6 +187,8 @@ class Peer(Signal):
         self.room = self.client.room
         if not decodes:
             self.room.off("track_subscribed", self.client._subscribed)
+        if subscribed:
+            self.room.on("track_subscribed", subscribed)
         for name in set(sdk.room.EventTypes.__args__) - PERIODIC:
             self.room.on(name, lambda *arguments, name=name: self.record(name, arguments))
         self.run.cleanup.push_async_callback(self.client.close)
@@ -207,9 +212,10 @@ class Peer(Signal):
             return web.Response(status=refusal.status)
         downstream = web.WebSocketResponse()
         await downstream.prepare(request)
+        to_server, to_client = self.delayed(upstream.send_bytes), self.delayed(downstream.send_bytes)
 
         async def responses():
-            await self.read(upstream, downstream.send_bytes)
+            await self.read(upstream, to_client)
             await downstream.close()
 
         self.run.cleanup.callback(asyncio.create_task(responses()).cancel)
@@ -217,9 +223,25 @@ class Peer(Signal):
             async for frame in downstream:
                 self.run.sent |= protocol.variants(rtc.SignalRequest.FromString(frame.data))
                 if self.forwards_requests:
-                    await upstream.send_bytes(frame.data)
+                    await to_server(frame.data)
         await upstream.close()
         return downstream
+
+    def delayed(self, send):
+        """Returns `send` with a delay of half the round trip."""
+        if not self.rtt:
+            return send
+        queue = asyncio.Queue()
+
+        async def deliver():
+            with contextlib.suppress(ConnectionError):
+                while True:
+                    due, data = await queue.get()
+                    await asyncio.sleep(due - time.monotonic())
+                    await send(data)
+
+        self.run.cleanup.callback(asyncio.create_task(deliver()).cancel)
+        return lambda data: queue.put((time.monotonic() + self.rtt / 2, data))
 
     async def stop_requests(self):
         """Discards the SDK's further requests. LiveKit can drop its leave message if a request is in flight."""

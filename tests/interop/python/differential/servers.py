@@ -81,7 +81,8 @@ async def livekit(settings):
 
     log = OUTPUT / f"livekit-{port}.log"
     async with receiving_webhooks(settings) as (settings, bodies):
-        command = [os.environ["LIVEKIT_SERVER"], "--config-body", json.dumps(merged(own, settings))]
+        # LiveKit must ignore the settings that only Flotilla has.
+        command = [os.environ["LIVEKIT_SERVER"], "--disable-strict-config", "--config-body", json.dumps(merged(own, settings))]
         with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
             try:
                 await asyncio.to_thread(Cluster.wait, is_healthy, 30, f"LiveKit's server starts, see {log}")

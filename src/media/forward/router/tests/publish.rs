@@ -186,3 +186,47 @@ fn subscriber_sees_no_rtp_sequence_number_gap_when_the_publisher_reconnects() {
     assert_eq!(world.nodes[0].router.deadline(), None);
     assert!(world.nodes[0].router.stats(world.now).tracks.is_empty());
 }
+
+#[test]
+fn streams_follow_their_rids_when_the_layers_are_ranked_again() {
+    let mut world = World::new(1, 27);
+    let publisher = Publisher::video(1, "TR_v", true);
+    let mut info = publisher.info.clone();
+    world.publish(0, publisher);
+    world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
+    world.run_ms(3_000);
+    assert_eq!(world.subscriber(2).layers().last(), Some(&2));
+    let router = &mut world.nodes[0].router;
+    info.codecs = router.track(&info.sid).expect("published").codecs.to_vec();
+    let [low, _, high] = &mut info.codecs[0].layers[..] else {
+        panic!("three layers");
+    };
+    std::mem::swap(&mut low.quality, &mut high.quality);
+    router.publish(world.now, PeerId(1), &info, Epoch(1));
+    world.run_ms(3_000);
+    assert_eq!(world.subscriber(2).layers().last(), Some(&0));
+}
+
+#[test]
+fn next_track_continues_the_rtp_stream_of_a_player_without_a_gap() {
+    let mut world = World::new(1, 28);
+    world.publish(0, Publisher::single(1, "TR_v"));
+    world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
+    world.run_ms(1_000);
+    world.nodes[0].router.keep_streams(world.now, PeerId(2));
+    world.nodes[0].router.unpublish(world.now, &"TR_v".into());
+    world.publish(0, Publisher::single(3, "TR_next"));
+    world.run_ms(1_000);
+    let before = world.subscriber(2).packets();
+    let mut section = world.subscriber(2).section.clone();
+    section.track = "TR_next".into();
+    let router = &mut world.nodes[0].router;
+    router.subscribe(world.now, PeerId(2), &section.track, Settings::default());
+    router.set_send(world.now, PeerId(2), vec![section]);
+    world.run_ms(1_000);
+    assert!(
+        world.subscriber(2).packets() > before * 2 - 10,
+        "starts from the cache"
+    );
+    assert_eq!(world.subscriber(2).gaps(), 0);
+}

@@ -409,7 +409,7 @@ fn publisher_learns_once_of_a_visible_subscriber_that_can_receive_at_any_depth()
         world.subscribe(node, Subscriber::new(2, "TR_v", Kind::Video, true));
         for is_hidden in [true, false] {
             let settings = Settings {
-                is_hidden,
+                is_hidden: is_hidden.then_some(true),
                 ..visible
             };
             world.nodes[node]
@@ -420,4 +420,23 @@ fn publisher_learns_once_of_a_visible_subscriber_that_can_receive_at_any_depth()
         world.subscribe(node, Subscriber::new(3, "TR_v", Kind::Video, true));
         assert_eq!(reports(&mut world), 1);
     }
+}
+
+#[test]
+fn relay_carries_the_first_audio_of_a_publisher_that_has_waited_for_its_subscriber() {
+    let mut world = World::new(2, 42);
+    world.node_network.delay_ms = 75;
+    let mut publisher = Publisher::audio(1, "TR_a");
+    publisher.is_stopped = true;
+    let info = publisher.info.clone();
+    world.publish(0, publisher);
+    world.route(&info, 0, 1, 1);
+    world.subscribe(0, Subscriber::new(2, "TR_a", Kind::Audio, false));
+    world.subscribe(1, Subscriber::new(3, "TR_a", Kind::Audio, false));
+    for is_stopped in [true, false, true] {
+        world.publisher_mut(1).is_stopped = is_stopped;
+        world.run_ms(1_000);
+    }
+    assert!(world.subscriber(2).packets() >= 49);
+    assert_eq!(world.subscriber(3).packets(), world.subscriber(2).packets());
 }

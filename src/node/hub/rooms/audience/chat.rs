@@ -61,7 +61,7 @@ pub(super) struct Sender {
     broadcasts: RateLimiter,
     /// Number of its admitted data streams that have no trailer yet.
     open_streams: u32,
-    /// Number of their packets that were admitted with their headers.
+    /// Number of their chunks that were admitted with their headers.
     prepaid: u32,
 }
 
@@ -87,10 +87,13 @@ impl Sender {
             if self.open_streams == 0 {
                 return false;
             }
-            self.open_streams -= u32::from(message.content == content::STREAM_TRAILER);
-            let prepaid = self.prepaid.min(packets);
-            self.prepaid -= prepaid;
-            packets -= prepaid;
+            if message.content == content::STREAM_TRAILER {
+                self.open_streams -= 1;
+                packets -= 1;
+            } else if self.prepaid > 0 {
+                self.prepaid -= 1;
+                packets -= 1;
+            }
         }
         let is_header = message.content == content::STREAM_HEADER;
         packets += STREAM_TAIL * u32::from(is_header);
@@ -103,8 +106,8 @@ impl Sender {
                 cost(packets as usize, rate / 2),
             ) && reports.admit_broadcast(packets, message.channel.is_lossy(), rate);
         if is_header && is_admitted {
-            self.open_streams = self.open_streams.saturating_add(1);
-            self.prepaid = self.prepaid.saturating_add(STREAM_TAIL).min(rate);
+            self.open_streams = (self.open_streams + 1).min(rate);
+            self.prepaid = (self.prepaid + 1).min(self.open_streams);
         }
         is_admitted
     }
