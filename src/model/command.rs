@@ -178,6 +178,14 @@ pub struct ParticipantUpdate {
     pub is_from_api: Option<bool>,
 }
 
+impl ParticipantUpdate {
+    /// Whether the server API sets a name, metadata or attributes, even to their current values.
+    pub(crate) fn features(&self) -> bool {
+        self.is_from_api.is_some()
+            && (self.name.is_some() || self.metadata.is_some() || !self.attributes.is_empty())
+    }
+}
+
 /// A change to the replicated state.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Command {

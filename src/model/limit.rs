@@ -22,6 +22,8 @@ pub const INGRESS_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 pub const PARTICIPANTS_MAX: usize = 100_000;
 /// Maximum number of featured participants per room and region.
 pub const FEATURED_MAX: usize = 100;
+/// Maximum size of a featured participant's name, metadata and attributes, which every viewer gets.
+pub const FEATURED_BYTES_MAX: usize = 4_096;
 /// Maximum number of nodes in one region.
 pub const NODES_MAX: usize = 16_384;
 /// Maximum number of addresses per shard that clients get as standby candidates.

@@ -312,6 +312,15 @@ impl Participant {
         !self.tracks.is_empty() || !self.data_tracks.is_empty()
     }
 
+    pub(crate) fn may_be_featured(&self) -> bool {
+        let attributes = self
+            .attributes
+            .iter()
+            .map(|(key, value)| key.len() + value.len());
+        let bytes = self.name.len() + self.metadata.len() + attributes.sum::<usize>();
+        !self.is_on_stage() && !self.permission.hidden && bytes <= crate::limit::FEATURED_BYTES_MAX
+    }
+
     /// Whether viewers see the participant, unless it is hidden.
     #[must_use]
     pub fn is_shown_to_viewers(&self) -> bool {

@@ -43,7 +43,7 @@ pub(super) const KEYS: &[Key] = &[
         "room.audience_deliveries_per_second",
         "number",
         "10000",
-        "Packets times recipients per second that broadcasts from outside the stage may cost one media thread, per room. Further ones reach the stage. 0: no limit.",
+        "Packets times recipients per second that broadcasts from outside the stage may cost one media thread, per room. Viewers miss further ones. 0: no limit.",
     ),
     node(
         "room.enable_full_room_in_webhooks",

@@ -364,6 +364,18 @@ impl Engine {
             tracing::warn!(peer = id.0, %track, "cannot subscribe on a connection that only publishes; this is a bug in Flotilla, please report it");
             return;
         }
+        if peer
+            .transport
+            .sender()
+            .is_some_and(|sender| sender.is_nearly_exhausted())
+        {
+            // The session then asks for a full reconnect, which gives a new key.
+            return self.refuse_description(
+                id,
+                0,
+                "the connection has used up its SSRCs".to_owned(),
+            );
+        }
         let known = self.tracks.get(&track);
         let is_stereo = known.is_some_and(|entry| entry.is_stereo);
         let known = known.and_then(|entry| Some((entry.kind?, entry.formats)));

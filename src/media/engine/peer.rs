@@ -159,7 +159,7 @@ impl Peer {
         };
         negotiation.set_quirks(params.quirks);
         if params.quirks.has_no_signalling {
-            transport.accept_media_as_consent();
+            transport.expect_http_client();
         }
         Ok(Self {
             role,
@@ -209,7 +209,7 @@ impl Peer {
         let mut transport = Transport::restore(now, &transport, (snapshot, path), SKIP, rng)
             .map_err(|reason| reason.name().to_owned())?;
         if quirks.has_no_signalling {
-            transport.accept_media_as_consent();
+            transport.expect_http_client();
         }
         let mut described = SdpState::default();
         described.agree(offer, answer);

@@ -669,3 +669,25 @@ fn client_stays_connected_despite_garbage_datagrams_and_engine_commands_with_unk
     play(&mut world, alice, 0..3);
     assert_eq!(world.engines[0].stats(world.now).peers_connected, 1);
 }
+
+#[test]
+fn connection_that_has_used_up_its_ssrcs_is_refused_further_tracks() {
+    let mut world = World::new(1);
+    let bob = world.client(0, PeerRole::Subscriber);
+    world.answer(bob);
+    world.run(CONNECT_TIME);
+    for (used, refusals) in [(60_000, 0), (65_000, 1)] {
+        let connection = world.engines[0].peers.get_mut(&peer(bob)).expect("exists");
+        connection
+            .transport
+            .sender()
+            .expect("connected")
+            .forbid(&vec![1; used]);
+        world.subscribe(bob, "TR_AM");
+        world.run(Duration::from_millis(20));
+        assert_eq!(
+            world.count_events(|event| matches!(event, Event::DescriptionRefused { .. })),
+            refusals
+        );
+    }
+}

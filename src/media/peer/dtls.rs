@@ -105,6 +105,8 @@ pub(super) struct Dtls {
     fingerprint: Option<Fingerprint>,
     reassembly: Reassembly,
     flight: Flight,
+    /// Whether a timer repeats the server's last flight, beyond what RFC 6347 §4.2.4 asks for.
+    pub(super) has_last_flight_timer: bool,
     /// Retransmission state for the DTLS client role. `None` if this node is the DTLS server.
     active: Option<Active>,
     /// Sequence counter for the plaintext records passed to rtc-dtls.
@@ -136,6 +138,7 @@ impl Dtls {
             fingerprint: None,
             reassembly: Reassembly::default(),
             flight: Flight::new(flight::INTERVAL_MIN),
+            has_last_flight_timer: true,
             active: None,
             records_in: 0,
             records_out: 0,
@@ -339,7 +342,7 @@ impl Dtls {
         let endpoint = endpoint_for(now, &self.certificate, &session);
         let endpoint = endpoint.map_err(|_| self.refuse(passive::INTERNAL))?;
         self.send_flight(now, flight);
-        self.flight.mark_last();
+        self.flight.mark_last(self.has_last_flight_timer);
         self.establish(now, endpoint, session);
         self.retry_early_records(now);
         Ok(())

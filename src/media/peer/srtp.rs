@@ -242,6 +242,12 @@ impl SrtpSender {
         self.forbidden.len() + self.streams.len()
     }
 
+    /// Returns whether the key has too few SSRCs left for the tracks of one more description.
+    #[must_use]
+    pub fn is_nearly_exhausted(&self) -> bool {
+        self.ssrc_count() + 1024 > SEND_STREAMS_MAX
+    }
+
     /// Blocks SSRCs that a previous home used with this key, to prevent nonce reuse.
     pub fn forbid(&mut self, ssrcs: &[u32]) {
         self.forbidden = ssrcs.to_vec();

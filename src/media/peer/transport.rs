@@ -423,8 +423,10 @@ impl Transport {
             .is_some_and(|path| path.kind.protocol() < self.protocol)
     }
 
-    /// Keeps the connection while authenticated RTP arrives. FFmpeg 8.0 sends no check after its first.
-    pub fn accept_media_as_consent(&mut self) {
+    /// Adapts to a WHIP or WHEP client. Authenticated RTP keeps its connection, because FFmpeg 8.0 sends no
+    /// check after its first. Its handshake has only the retransmissions of RFC 6347.
+    pub fn expect_http_client(&mut self) {
+        self.dtls.has_last_flight_timer = false;
         self.media_consent = Some(0);
     }
 

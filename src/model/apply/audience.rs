@@ -229,8 +229,9 @@ impl Command {
         match self {
             Self::UpdateParticipant { update, .. } => match &update.permission {
                 Some(permission) if permission.is_for_stage() => Promotion::Required,
+                _ if update.features() => Promotion::Featured,
                 _ if super::noop::matches_details(viewer, update) => Promotion::None,
-                _ if update.is_from_api.is_some() => Promotion::Featured,
+
                 _ => Promotion::IfSpace,
             },
             Self::UpdateDataTracks {

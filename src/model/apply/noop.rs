@@ -69,7 +69,10 @@ impl State {
 
 fn matches_update(participant: &Participant, update: &ParticipantUpdate) -> bool {
     let permission = update.permission.as_ref();
-    matches_details(participant, update)
+    let is_newly_featured =
+        update.features() && participant.featured_at.is_none() && participant.may_be_featured();
+    !is_newly_featured
+        && matches_details(participant, update)
         && permission.is_none_or(|permission| *permission == participant.permission)
 }
 

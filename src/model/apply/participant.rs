@@ -124,22 +124,23 @@ impl State {
         // As in LiveKit, the `agent` permission comes only from the token, so an update cannot
         // change it.
         after.permission.agent = before.permission.agent;
+        if !after.may_be_featured() {
+            after.featured_at = None;
+        } else if update.features() && (after != **before || after.featured_at.is_none()) {
+            let featured = present.participants.featured();
+            after.featured_at = Some(
+                context
+                    .at
+                    .above(featured.filter_map(|one| one.featured_at).max()),
+            );
+        }
         if after == **before {
             return Ok(participant_reply(present.version, before));
         }
         if after.permission.can_subscribe && !before.permission.can_subscribe {
             after.access_changed_at = self.access_change(context);
         }
-        if after.is_on_stage() || after.permission.hidden {
-            after.featured_at = None;
-        } else if update.is_from_api.is_some() && !super::noop::matches_details(before, update) {
-            let newest = present
-                .participants
-                .featured()
-                .filter_map(|one| one.featured_at)
-                .max();
-            after.featured_at = Some(context.at.above(newest));
-        }
+
         let before = Arc::clone(before);
         let mut edit = self.edit(room, context.at);
         for track in no_longer_allowed(&before, &after.permission) {

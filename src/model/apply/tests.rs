@@ -650,3 +650,29 @@ fn viewers_see_the_participants_that_the_server_api_has_changed_last() {
         .map(|one| one.identity.to_string());
     assert!(featured.eq((1..=limit::FEATURED_MAX).map(|number| format!("v{number:03}"))));
 }
+
+#[test]
+fn confirmation_by_the_server_api_features_a_participant_until_its_metadata_is_large() {
+    let mut replica = Replica::new();
+    let mut join = join_of("r", "v", 1);
+    join.permission.can_publish = false;
+    replica.done(Command::Join(Box::new(join)));
+    for (len, is_from_api, featured) in [
+        (1, None, 0),
+        (1, Some(true), 1),
+        (2, None, 1),
+        (5000, None, 0),
+    ] {
+        replica.done(Command::UpdateParticipant {
+            room: "r".into(),
+            identity: "v".into(),
+            update: ParticipantUpdate {
+                metadata: Some("x".repeat(len)),
+                is_from_api,
+                ..ParticipantUpdate::default()
+            },
+        });
+        let room = replica.state.rooms.values().next().expect("one room");
+        assert_eq!(room.participants.featured().count(), featured, "{len}");
+    }
+}

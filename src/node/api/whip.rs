@@ -190,7 +190,13 @@ async fn create(
     let checked = negotiation.read_offer(&sdp);
     let checked =
         checked.map_err(|why| HttpError::bad_request(format!("malformed offer: {why}")))?;
-    let suffix = whip::ice_suffix(&sdp).unwrap_or_default();
+    // Encoders get the same `Location` as from LiveKit.
+    let is_web_client = path == "/whep/v1" || parts.headers.contains_key(header::ORIGIN);
+    let suffix = if is_web_client {
+        whip::ice_suffix(&sdp).unwrap_or_default()
+    } else {
+        String::new()
+    };
     let offer = Offer {
         sdp,
         sections: checked.sections(),

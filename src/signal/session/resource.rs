@@ -73,6 +73,18 @@ impl Played {
             ended_at: None,
         }
     }
+
+    /// Whether `other` may be the departed publisher under a new identity. A crashed encoder can return
+    /// before its earlier session has timed out.
+    fn is_replaced_by(&self, other: &Participant) -> bool {
+        let overlap = if other.has_signalling() {
+            Duration::ZERO
+        } else {
+            STREAM_TIMEOUT
+        };
+        other.joined_at > self.joined_at
+            && Some(other.joined_at.after(overlap.as_millis() as u64)) >= self.ended_at
+    }
 }
 
 impl Live {
@@ -200,6 +212,9 @@ impl Live {
             Some(resource) if is_player && !resource.played.is_empty() => resource,
             _ => return Flow::Stay,
         };
+        if !self.me.permission.can_subscribe {
+            return END;
+        }
         let mut returned = Vec::new();
         for index in 0..resource.played.len() {
             let played = &mut resource.played[index];
@@ -216,13 +231,19 @@ impl Live {
                 None => played.ended_at.get_or_insert(core.wall(core.now)),
             };
             let played = &resource.played[index];
-            let mut tracks = self
-                .room
-                .tracks()
-                .filter(|(one, track)| resource.may_follow(played, one, track));
-            let Some((publisher, track)) =
-                tracks.find(|(one, track)| is_subscribed(&self.me, one, track))
-            else {
+            let has_left = !self.room.participants.contains_key(&played.publisher);
+            let may_switch = has_left && !resource.has_named_publisher;
+            let candidates = self.room.tracks().filter(|(one, track)| {
+                (one.identity == played.publisher || may_switch && played.is_replaced_by(one))
+                    && track.kind == played.track.kind
+                    && !one.permission.hidden
+                    && !resource.plays(&track.sid)
+                    && track.announced
+                    && is_subscribed(&self.me, one, track)
+            });
+            let next = candidates
+                .min_by_key(|(one, track)| (one.joined_at, track.source != played.track.source));
+            let Some((publisher, track)) = next else {
                 continue;
             };
             if codec_of(track) != codec_of(&played.track) {
@@ -264,19 +285,6 @@ impl Resource {
     /// Whether a section has this track.
     pub(super) fn plays(&self, track: &TrackSid) -> bool {
         self.played.iter().any(|one| one.track.sid == *track)
-    }
-
-    /// Whether `track` may take the section of `ended`. An encoder may return under another identity, also
-    /// before its earlier session has timed out. Any other participant does not replace it.
-    fn may_follow(&self, ended: &Played, publisher: &Participant, track: &Track) -> bool {
-        let is_newcomer = publisher.joined_at > ended.joined_at
-            && Some(publisher.joined_at.after(STREAM_TIMEOUT.as_millis() as u64)) >= ended.ended_at
-            && !publisher.has_signalling();
-        (publisher.identity == ended.publisher || is_newcomer && !self.has_named_publisher)
-            && !publisher.permission.hidden
-            && track.announced
-            && (track.kind, track.source) == (ended.track.kind, ended.track.source)
-            && !self.plays(&track.sid)
     }
 
     /// Returns the offer that restarts ICE, or `None` if the request only adds candidates.

@@ -140,9 +140,11 @@ impl Senders {
 
     /// Queues an [`introduction`] or a [`departure`] for the sessions.
     pub fn handle_update(&mut self, now: Instant, info: ParticipantInfo) {
+        let session = digest(&ParticipantSid(info.sid.clone()));
         if info.state() == State::Disconnected {
-            self.followed
-                .remove(&digest(&ParticipantSid(info.sid.clone())));
+            self.followed.remove(&session);
+        } else if !self.followed.contains_key(&session) {
+            return;
         }
         let entry = self.pending.entry(info.sid.clone());
         let (_, known) = entry.or_insert((now + CHANGE_DELAY, ParticipantInfo::default()));
@@ -188,12 +190,32 @@ impl Senders {
         }
     }
 
-    /// Returns the changes that are due, if any. Call it once a second.
-    pub fn tick(&mut self, now: Instant, wall: UnixMillis, room: &Room) -> Option<Changes> {
+    /// Returns the changes that are due, if any. Call it once a second. Beyond about `bytes_max`, the
+    /// newer updates of present senders wait.
+    pub fn tick(
+        &mut self,
+        now: Instant,
+        wall: UnixMillis,
+        room: &Room,
+        bytes_max: usize,
+    ) -> Option<Changes> {
         self.end_expired(now, room);
         let mut changes = Changes::default();
-        for (sid, (_, info)) in self.pending.extract_if(.., |_, (due, _)| *due <= now) {
+        let mut due: Vec<_> = self
+            .pending
+            .extract_if(.., |_, (due, _)| *due <= now)
+            .collect();
+        due.sort_by_key(|(_, (due, _))| *due);
+        let mut bytes = 0;
+        for (sid, (due, info)) in due {
             let has_left = info.state() == State::Disconnected;
+            if !has_left {
+                if bytes > bytes_max {
+                    self.pending.insert(sid, (due, info));
+                    continue;
+                }
+                bytes += info.encoded_len();
+            }
             if has_left {
                 self.departures
                     .push_front(Departure::of_sender(&info, wall));

@@ -145,7 +145,8 @@ def test_offers_in_the_shapes_of_ffmpeg_and_gstreamer_are_accepted(cluster, room
             # FFmpeg uses only the first candidate, and OBS needs a path without a query.
             assert re.search(r"a=candidate:\S+ 1 (\w+) .* typ (\w+)", answer).groups() == ("udp", "host")
             sid = (await participants(cluster.url(1), room))[identity].sid
-            assert created.headers["Location"] == f"/{path}/v1/{sid}"
+            resource, _, ufrag_hash = created.headers["Location"].partition(".")
+            assert (resource, bool(ufrag_hash)) == (f"/{path}/v1/{sid}", path == "whep")
             assert f"a=ice-ufrag:{created.headers['ETag'][1:-1]}\r\n" in answer
 
     asyncio.run(scenario())

@@ -65,9 +65,14 @@ impl Flight {
         self.retransmits = 0;
     }
 
-    /// Marks the current flight as the last of the handshake.
-    pub(super) const fn mark_last(&mut self) {
+    /// Marks the current flight as the last of the handshake. Without `has_timer`, only the client's own
+    /// retransmission repeats it.
+    pub(super) const fn mark_last(&mut self, has_timer: bool) {
         self.is_last = true;
+        if !has_timer {
+            self.due = None;
+            self.retransmits = LAST_FLIGHT_RETRANSMITS_MAX;
+        }
     }
 
     /// Discards the flight and stops retransmitting.

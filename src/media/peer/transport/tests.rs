@@ -435,7 +435,7 @@ fn media_replaces_consent_checks_only_if_that_is_enabled() {
         let mut call = Call::connected(ChannelPlan::Client);
         call.client.checks = false;
         if is_enabled {
-            call.server.accept_media_as_consent();
+            call.server.expect_http_client();
         }
         for index in 1..40 {
             let receiver = call.server.receiver().expect("connected");

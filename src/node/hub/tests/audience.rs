@@ -26,6 +26,14 @@ impl Viewer {
         std::iter::from_fn(|| self.receiver.try_receive())
     }
 
+    fn reliable_contents(&mut self) -> Vec<u32> {
+        let contents = self.messages().filter_map(|one| match one {
+            Message::Data(data, _) if data.channel == Channel::Reliable => Some(data.content),
+            _ => None,
+        });
+        contents.collect()
+    }
+
     fn removal(&mut self) -> Option<LeaveReason> {
         self.messages().find_map(|message| match message {
             Message::Viewer(ViewerChange::Removed(reason)) => Some(reason),
@@ -153,6 +161,16 @@ impl Show {
             viewer: Box::new((*viewer.record).clone()),
             logged_max: None,
         });
+    }
+
+    /// Sends a packet from the viewer `v` on node 1.
+    fn broadcast(&mut self, channel: Channel, content: u32) {
+        let packet = Arc::new(DataOut {
+            channel,
+            content,
+            ..(*message("v1", 0, &[])).clone()
+        });
+        self.nodes[0].distribute(self.now.instant, &self.room, packet, Pending::default());
     }
 
     fn is_full(&self) -> bool {
@@ -330,18 +348,9 @@ fn small_audience_gets_all_chat_and_long_streams_beside_a_flood_of_lossy_packets
         .concat();
         for (channel, content) in lossy.chain(reliable.iter().map(|one| (Channel::Reliable, *one)))
         {
-            let packet = Arc::new(DataOut {
-                channel,
-                content,
-                ..(*plain).clone()
-            });
-            show.nodes[0].distribute(show.now.instant, &show.room, packet, Pending::default());
+            show.broadcast(channel, content);
         }
-        let received = reader.messages().filter_map(|one| match one {
-            Message::Data(data, _) if data.channel == Channel::Reliable => Some(data.content),
-            _ => None,
-        });
-        assert_eq!(received.collect::<Vec<_>>(), reliable);
+        assert_eq!(reader.reliable_contents(), reliable);
     }
 }
 
@@ -393,6 +402,30 @@ fn sessions_learn_that_a_sender_has_left_in_any_way_but_not_that_it_has_moved() 
         assert_eq!(
             !show.nodes[1].departures_of(&show.room).is_empty(),
             has_left
+        );
+    }
+}
+
+#[test]
+fn stream_above_the_rate_arrives_whole_or_without_its_trailer() {
+    use flotilla_signal::data::content::{STREAM_CHUNK, STREAM_HEADER, STREAM_TRAILER};
+    for (chunks, is_whole) in [(7, true), (14, false)] {
+        let mut show = Show::new();
+        show.nodes[0].limit_broadcasts(1);
+        show.join("v", 1);
+        let mut reader = show.join("w", 1);
+        let sent = [
+            vec![STREAM_HEADER],
+            vec![STREAM_CHUNK; chunks],
+            vec![STREAM_TRAILER],
+        ]
+        .concat();
+        sent.iter()
+            .for_each(|content| show.broadcast(Channel::Reliable, *content));
+        let received = reader.reliable_contents();
+        assert_eq!(
+            (received == sent, received.contains(&STREAM_TRAILER)),
+            (is_whole, is_whole)
         );
     }
 }

@@ -32,19 +32,30 @@ const SENDER_BURST: Duration = Duration::from_secs(4);
 /// Number of packets that are admitted together with the header of a data stream: a chunk and the
 /// trailer.
 const STREAM_TAIL: u32 = 2;
+/// Number of further packets that an admitted stream may send above the rate.
+const STREAM_CREDIT: u32 = 8;
 /// Payload bytes that count as one packet.
-const PACKET_BYTES: usize = 1200;
+pub(super) const PACKET_BYTES: usize = 1200;
 /// A message with more destinations than this counts as a broadcast.
 const DESTINATIONS_MAX: usize = 16;
 
 /// The limits of one room on one node.
-#[derive(Default)]
 pub(super) struct Limits {
     from_viewers: RateLimiter,
     /// Bounds what all nodes admit together in the second before their reports agree.
     to_viewers: RateLimiter,
     /// The senders that are in the log but not on the stage.
     logged: BTreeMap<ParticipantSid, Sender>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            from_viewers: RateLimiter::default(),
+            to_viewers: RateLimiter::new(Duration::from_secs(2)),
+            logged: BTreeMap::new(),
+        }
+    }
 }
 
 impl Limits {
@@ -63,6 +74,8 @@ pub(super) struct Sender {
     open_streams: u32,
     /// Number of their chunks that were admitted with their headers.
     prepaid: u32,
+    /// What remains of their [`STREAM_CREDIT`].
+    credit: u32,
 }
 
 impl Default for Sender {
@@ -72,6 +85,7 @@ impl Default for Sender {
             broadcasts: RateLimiter::new(SENDER_BURST),
             open_streams: 0,
             prepaid: 0,
+            credit: 0,
         }
     }
 }
@@ -97,17 +111,28 @@ impl Sender {
         }
         let is_header = message.content == content::STREAM_HEADER;
         packets += STREAM_TAIL * u32::from(is_header);
-        // One client may compete for half of the rate.
+        // One client may compete for half of the rate. A huge message must not displace seconds of chat.
         let is_admitted = packets == 0
-            || take(
-                &mut self.broadcasts,
-                now,
-                message,
-                cost(packets as usize, rate / 2),
-            ) && reports.admit_broadcast(packets, message.channel.is_lossy(), rate);
+            || packets / 2 <= rate
+                && take(
+                    &mut self.broadcasts,
+                    now,
+                    message,
+                    cost(packets as usize, rate / 2),
+                )
+                && reports.admit_broadcast(packets, message.channel.is_lossy(), rate);
         if is_header && is_admitted {
             self.open_streams = (self.open_streams + 1).min(rate);
             self.prepaid = (self.prepaid + 1).min(self.open_streams);
+            self.credit = STREAM_CREDIT;
+        }
+        if message.content == content::STREAM_CHUNK && !is_admitted {
+            if let Some(credit) = self.credit.checked_sub(packets) {
+                self.credit = credit;
+                return true;
+            }
+            // With its trailer, the stream would look complete.
+            self.open_streams = 0;
         }
         is_admitted
     }

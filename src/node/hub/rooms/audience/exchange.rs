@@ -121,7 +121,16 @@ impl Rooms {
                 });
             }
         }
-        let changes = audience.senders.tick(now, wall, room).map(Arc::new);
+        let bytes_max = match self.audiences.deliveries_per_second {
+            0 => usize::MAX,
+            deliveries => {
+                audience.reports.packet_rate(deliveries) as usize * super::chat::PACKET_BYTES / 2
+            }
+        };
+        let changes = audience
+            .senders
+            .tick(now, wall, room, bytes_max)
+            .map(Arc::new);
         let has_senders = !audience.senders.is_idle() || !audience.unreported.is_empty();
         let viewers = audience.reports.viewers();
         let count = viewers.saturating_add(room.participants.counts().seats);
