@@ -467,6 +467,31 @@ fn apply_step(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, u
     site.apply(command);
 }
 
+#[test]
+fn participant_of_a_newer_room_survives_the_import_of_an_older_rooms_deletion() {
+    let mut sites = three_regions();
+    // Region 1 deletes the room while regions 0 and 2 create it. A client of region 2 then rejoins in 0.
+    let steps = [
+        (1, 0, 0),
+        (1, 10, 0),
+        (0, 0, 0),
+        (2, 0, 11),
+        (0, 14, 5),
+        (2, 14, 1),
+        (0, 14, 1),
+        (0, 3, 11),
+    ];
+    for (number, step) in steps.into_iter().enumerate() {
+        apply_step(&mut sites, number, step);
+    }
+    converge(&mut sites);
+    assert!(
+        sites
+            .iter()
+            .all(|site| site.participant("r", "c").is_some())
+    );
+}
+
 fn steps() -> impl Strategy<Value = Vec<(usize, u8, usize)>> {
     prop::collection::vec((0..3_usize, 0..22_u8, 0..18_usize), 0..60)
 }

@@ -341,6 +341,11 @@ impl State {
                         .seats
                         .remove(&(room.clone(), participant.identity.clone()));
                 }
+                // One import can close a deleted room, and add its participant to a newer room of that name.
+                RoomEvent::ParticipantLeft { participant, .. }
+                    if self
+                        .session(room, &participant.identity, &participant.sid)
+                        .is_ok() => {}
                 RoomEvent::ParticipantLeft {
                     participant,
                     reason,
