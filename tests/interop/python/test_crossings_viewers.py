@@ -12,13 +12,15 @@ from livekit import rtc
 from livekit.protocol import models
 from media import Client, together, token, until
 from test_access import all_nodes_refuse, identities
-from test_audience import MESSAGES_PER_SECOND, TIMEOUT, await_count, await_video, call, logged, others, received
+from test_audience import TIMEOUT, await_count, await_video, call, logged, others, received
 from test_audience import until_equal, viewer
 from test_whip import PLAYER, stream
 from whip import create, ffmpeg, send
 
 # These tests choose each viewer's home. Their bare WebSockets never move, so a drain must not wait for them.
-OPTIONS = {"colocate": False, "settings": {"room": {"audience_after": 1}, "drain": {"timeout": "1s"}}}
+# The chat rate that the setting below leaves.
+PACKETS_PER_SECOND_MIN = 4
+OPTIONS = {"colocate": False, "settings": {"room": {"audience_after": 1, "audience_deliveries_per_second": 1}, "drain": {"timeout": "1s"}}}
 JOIN = "/rtc/v1" + join_query()
 
 
@@ -161,7 +163,7 @@ def test_data_track_does_not_lift_the_chat_limit_of_a_viewer(cluster, room):
                 await anna.room.local_participant.publish_data(b"x", topic="flood")
             await anna.room.local_participant.publish_data(b"x", topic="end", destination_identities=["ben"])
             await until(lambda: received(ben, "end") and len(received(host, "flood")) == 40, TIMEOUT, "the last message")
-            assert len(received(ben, "flood")) <= MESSAGES_PER_SECOND * (time.monotonic() - started + 2)
+            assert len(received(ben, "flood")) <= PACKETS_PER_SECOND_MIN * (time.monotonic() - started + 2)
             async with together(viewer(cluster, 2, room, "carl")) as (carl,):
                 assert others(carl) == {"host"}
             assert track.is_published()
