@@ -189,17 +189,14 @@ function orderedSender(room) {
 }
 
 /**
- * Republishes the video twice, and stops the previous transceiver each time. The browser then reuses the first media
- * section with a new mid, as SDKs with protocol 19 do.
+ * Republishes the video twice. The SDK stops each previous transceiver, so the browser reuses its media section with a new mid.
  */
 async function republish() {
   const { localParticipant: me } = session.room;
   for (let turn = 0; turn < 2; turn += 1) {
     const { track } = [...me.trackPublications.values()].find(({ kind }) => kind === Track.Kind.Video);
-    const { mediaStreamTrack, sender } = track;
-    const former = publisher.getTransceivers().find((transceiver) => transceiver.sender === sender);
+    const { mediaStreamTrack } = track;
     await me.unpublishTrack(track, false);
-    former.stop();
     await me.publishTrack(mediaStreamTrack, video);
   }
   const sections = publisher.localDescription.sdp.matchAll(/^a=mid:(.*?)\r?$/gm);

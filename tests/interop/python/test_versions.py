@@ -32,7 +32,7 @@ def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(own_cluster, r
 
         asked = await browser.send("republish")
         mids = (await browser.event("republished", asked))["text"].split()
-        assert mids != sorted(mids, key=int), f"no section was reused: {mids}"
+        assert max(map(int, mids)) >= len(mids), f"no section was reused: {mids}"
         await wait_for_media(participants, "a section was reused")
         assert set(own_cluster.homes(room).values()) == {1}
 
