@@ -4,7 +4,9 @@ import asyncio
 import base64
 import contextlib
 import json
+import multiprocessing
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from urllib.request import urlopen
 
 import pytest
@@ -308,6 +310,14 @@ def test_without_the_setting_media_waits_for_the_resume(room):
         asyncio.run(scenario(cluster))
 
 
+def watch_encoder(url, room):
+    async def watch():
+        async with together(Client(url, room, "anna")) as (anna,):
+            await plays(anna, "obs")
+
+    asyncio.run(watch())
+
+
 @pytest.mark.long
 def test_unreachable_standby_harms_neither_call_nor_resume(room, tmp_path):
     networks = Networks(tmp_path)
@@ -321,8 +331,9 @@ def test_unreachable_standby_harms_neither_call_nor_resume(room, tmp_path):
             with cluster.node(1).frozen():
                 await asyncio.sleep(4)
             await until(cluster.node(1).healthy, 20, "the node returns")
-            async with together(Client(cluster.url(1), room, "anna")) as (anna,):
-                await plays(anna, "obs")
+            # The SDK's threads stay in the network namespace of their first use, so this client needs its own process.
+            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+                await asyncio.wrap_future(process.submit(watch_encoder, cluster.url(1), room))
         async with call(cluster, room, "python", "chromium", "firefox") as agents:
             since = now_ms()
             # libwebrtc checks a silent candidate for up to 30 s.
