@@ -26,6 +26,7 @@ pub(crate) use ranking::Ranking;
 const PROTOCOL: i32 = 17;
 /// Maximum number of audio and video sections in an offer.
 const SECTIONS_MAX: usize = 16;
+pub(crate) const UFRAG: &str = "a=ice-ufrag:";
 
 /// The sender of a request.
 #[derive(Clone, Debug)]
@@ -332,13 +333,16 @@ impl HttpClient {
     }
 }
 
+/// Returns the rest of the first line that starts with `prefix`.
+pub(crate) fn value<'a>(sdp: &'a str, prefix: &str) -> Option<&'a str> {
+    sdp.lines().find_map(|line| line.strip_prefix(prefix))
+}
+
 /// Returns the suffix of a resource's URL that names the client's ICE session in an offer or fragment.
 /// It is no secret.
 #[must_use]
 pub fn ice_suffix(sdp: &str) -> Option<String> {
-    let ufrag = sdp
-        .lines()
-        .find_map(|line| line.strip_prefix("a=ice-ufrag:"))?;
+    let ufrag = value(sdp, UFRAG)?;
     Some(format!(".{:08x}", fnv1a(ufrag.as_bytes()) as u32))
 }
 
@@ -377,7 +381,7 @@ fn layers(rids: &[String], sdp: &str) -> Vec<proto::VideoLayer> {
     ];
     let restriction = |rid: &str, name: &str| {
         let prefix = format!("a=rid:{rid} ");
-        let line = sdp.lines().find_map(|line| line.strip_prefix(&prefix));
+        let line = value(sdp, &prefix);
         let mut parts = line.unwrap_or_default().split([' ', ';']);
         let value = parts.find_map(|part| part.strip_prefix(name)?.parse().ok());
         value.unwrap_or(0)

@@ -17,12 +17,11 @@ use super::live::Live;
 use super::negotiate::REJOIN_GRACE;
 use crate::connect::HttpError;
 use crate::media::Event;
-use crate::whip::{HttpClient, Patch, Response, offer_description};
+use crate::whip::{HttpClient, Patch, Response, UFRAG, offer_description, value};
 
 /// How long a player waits for its stream to return.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-const UFRAG: &str = "a=ice-ufrag:";
 const PWD: &str = "a=ice-pwd:";
 /// The lines of an SDP answer that the response to an ICE restart repeats.
 const FRAGMENT_LINES: [&str; 8] = [
@@ -320,11 +319,6 @@ impl Resource {
         };
         Ok(Some(self.offer.lines().map(line).collect()))
     }
-}
-
-/// Returns the rest of the first line that starts with `prefix`.
-fn value<'a>(sdp: &'a str, prefix: &str) -> Option<&'a str> {
-    sdp.lines().find_map(|line| line.strip_prefix(prefix))
 }
 
 /// Returns the ICE lines of an answer, up to the end of its candidates.

@@ -41,6 +41,11 @@ const SECTIONS_SPARE: usize = 64;
 /// Maximum number of simulcast layers per track.
 const LAYERS_MAX: usize = 3;
 
+/// Whether the client sends or receives on an offered section.
+fn is_live(section: &sdp::Section) -> bool {
+    !section.is_rejected() && section.direction != Direction::Inactive
+}
+
 /// A validated offer from the client.
 #[derive(Debug)]
 pub struct Offer {
@@ -60,8 +65,7 @@ impl Offer {
     #[must_use]
     pub fn sections(&self) -> Vec<OfferedSection> {
         let summary = |section: &sdp::Section| {
-            let is_used = !section.is_rejected() && section.direction != Direction::Inactive;
-            let kind = section.media.kind().filter(|_| is_used)?;
+            let kind = section.media.kind().filter(|_| is_live(section))?;
             let mut codecs = codec::accept(section, kind);
             codecs.retain(|_| MEDIA_PROTOCOLS.contains(&section.protocol.as_str()));
             let opus = codec::select(&codecs, Format::Opus);
@@ -112,9 +116,8 @@ impl Negotiation {
         if description.sections.len() > sections_max {
             return Err(NegotiationError::TooManySections(sections_max));
         }
-        let is_live =
-            |one: &&sdp::Section| !one.is_rejected() && one.direction != Direction::Inactive;
-        if description.sections.iter().filter(is_live).count() > LIVE_SECTIONS_MAX {
+        let live = description.sections.iter().filter(|one| is_live(one));
+        if live.count() > LIVE_SECTIONS_MAX {
             return Err(NegotiationError::TooManyLiveSections(LIVE_SECTIONS_MAX));
         }
         if description.sections.len() < self.sections.len() {
