@@ -409,9 +409,10 @@ fn sessions_learn_that_a_sender_has_left_in_any_way_but_not_that_it_has_moved() 
 #[test]
 fn stream_above_the_rate_arrives_whole_or_without_its_trailer() {
     use flotilla_signal::data::content::{STREAM_CHUNK, STREAM_HEADER, STREAM_TRAILER};
-    for (chunks, is_whole) in [(7, true), (14, false)] {
+    // A limit of 0 admits everything.
+    for (limit, chunks, is_whole) in [(1, 7, true), (1, 14, false), (0, 14, true)] {
         let mut show = Show::new();
-        show.nodes[0].limit_broadcasts(1);
+        show.nodes[0].limit_broadcasts(limit);
         show.join("v", 1);
         let mut reader = show.join("w", 1);
         let sent = [
