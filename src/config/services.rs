@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use flotilla_model::limit;
 use flotilla_model::webhook::Webhook;
 use flotilla_net::network::Network;
-use flotilla_signal::api::webhook::{FilterParams, WebhookConfig};
-use flotilla_signal::room_config::RoomTemplate;
+use flotilla_signal::config::RoomTemplate;
 use flotilla_signal::token::RoomConfigClaim;
+use flotilla_signal::token::{FilterParams, WebhookConfig};
 use http::Uri;
 use serde::Deserialize;
 

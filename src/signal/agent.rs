@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::agent::{
-    AgentCommand, AgentRequest, JOB_ATTRIBUTE, Job, JobKey, JobKind, JobPhase, JobUpdate, JobView,
-    Load, Pool, Progress,
+    AgentCommand, JOB_ATTRIBUTE, JobKey, JobKind, JobPhase, JobUpdate, JobView, Load, Pool,
+    Progress,
 };
 use flotilla_model::encoding::digest;
-use flotilla_model::id::{DispatchId, JobId, UnixMillis, WorkerId};
+use flotilla_model::id::{JobId, UnixMillis, WorkerId};
 use flotilla_model::limit::NAME_BYTES_MAX;
 use flotilla_model::map::Map;
 use flotilla_model::permission::Permission;
@@ -24,7 +24,7 @@ use proto::worker_message::Message as Incoming;
 
 use crate::api::{ApiError, Format};
 use crate::config::SessionConfig;
-use crate::convert;
+use crate::convert::{self, job_in_room, nanos};
 use crate::token::{self, Claims, VideoGrant};
 
 /// Lifetime of an agent's token in seconds, the same as in LiveKit.
@@ -502,69 +502,4 @@ fn termination(id: &JobId) -> Message {
     Message::Termination(proto::JobTermination {
         job_id: id.to_string(),
     })
-}
-
-/// Converts a job to protobuf, with the current state of its room and participant.
-pub(crate) fn job_in_room(view: JobView<'_>, config: &SessionConfig) -> proto::Job {
-    let room = convert::room(view.room, 0, &config.enabled_codecs);
-    let mut job = job_info(
-        Some(room),
-        (view.dispatch_id, &view.dispatch.request),
-        view.job,
-    );
-    job.participant = view
-        .room
-        .target_of(view.job)
-        .map(|one| convert::participant_info(one, &config.region))
-        .or(job.participant);
-    job
-}
-
-#[expect(deprecated, reason = "older workers have namespaces")]
-pub(crate) fn job_info(
-    room: Option<proto::Room>,
-    (dispatch, request): (&DispatchId, &AgentRequest),
-    job: &Job,
-) -> proto::Job {
-    let (status, error) = match &job.phase {
-        JobPhase::Pending | JobPhase::Offered(_) => (proto::JobStatus::JsPending, ""),
-        JobPhase::Running(_) | JobPhase::Detached(_) => (proto::JobStatus::JsRunning, ""),
-        JobPhase::Succeeded => (proto::JobStatus::JsSuccess, ""),
-        JobPhase::Failed(error) => (proto::JobStatus::JsFailed, error.as_str()),
-    };
-    proto::Job {
-        id: job.id().0,
-        dispatch_id: dispatch.to_string(),
-        r#type: job.pool.kind as i32,
-        room,
-        participant: job
-            .target
-            .as_ref()
-            .map(|(identity, sid)| convert::named_info(identity, sid)),
-        namespace: job.pool.namespace.clone(),
-        metadata: request.metadata.clone(),
-        agent_name: request.agent_name.clone(),
-        deployment: request.deployment.clone(),
-        attributes: request.attributes.clone().into_iter().collect(),
-        state: Some(proto::JobState {
-            status: status as i32,
-            error: error.to_owned(),
-            started_at: nanos(job.started_at),
-            ended_at: if job.has_ended() {
-                nanos(job.updated_at)
-            } else {
-                0
-            },
-            updated_at: nanos(job.updated_at),
-            participant_identity: job.identity.to_string(),
-            worker_id: job.worker().map(ToString::to_string).unwrap_or_default(),
-            agent_id: String::new(),
-        }),
-        ..proto::Job::default()
-    }
-}
-
-/// Converts a time to Unix nanoseconds, the unit of job and dispatch timestamps.
-pub(crate) fn nanos(at: UnixMillis) -> i64 {
-    convert::millis(at).saturating_mul(1_000_000)
 }

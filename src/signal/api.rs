@@ -8,21 +8,19 @@ use std::collections::{BTreeMap, HashMap};
 use flotilla_model::command::{Command, CreateRoom, Rejection};
 use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
 
-use crate::config::SessionConfig;
+use crate::config::{RoomTemplate, SessionConfig};
 use crate::id_source::IdSource;
-use crate::room_config::RoomTemplate;
+use crate::json::{self, Described};
 use crate::token::{Claims, VideoGrant};
 
 pub mod dispatch;
 mod error;
 pub mod ingress;
-pub(crate) mod json;
 pub mod room;
 pub mod rpc;
 pub mod webhook;
 
 pub use error::{ApiError, Code};
-use json::Described;
 pub use room::{ListWriter, Query, Responder, SendData};
 
 /// The encoding of request and response bodies.

@@ -1,4 +1,4 @@
-//! Compiles the descriptors of LiveKit's server API for `api/json.rs`, without `protoc`.
+//! Compiles the descriptors of LiveKit's server API for `json.rs`, without `protoc`.
 //!
 //! The `livekit-protocol` crate ships the `.proto` files, but does not export their location.
 
@@ -6,7 +6,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The `livekit-protocol` version. A test in `api/json/tests.rs` checks that it equals the version
+/// The `livekit-protocol` version. A test in `json/tests.rs` checks that it equals the version
 /// in the workspace's `Cargo.toml`.
 const VERSION: &str = "0.8.2";
 const FILES: [&str; 3] = [

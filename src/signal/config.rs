@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_model::id::NodeId;
-use flotilla_model::room::RoomOptions;
+use flotilla_model::room::{RoomOptions, RoomSetup};
 
 use crate::ice_servers::IceServer;
-use crate::room_config::RoomTemplate;
 use crate::token::Keys;
 
 /// The LiveKit server version that Flotilla is compatible with. Clients enable features by server
@@ -265,4 +264,15 @@ impl SessionConfig {
             proposal_retry_interval: Duration::from_secs(1),
         }
     }
+}
+
+/// The requested settings of a room, before defaults are applied.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RoomTemplate {
+    /// The room options. A zero value means unset.
+    pub options: RoomOptions,
+    /// The room metadata. Empty means unset.
+    pub metadata: String,
+    /// The room's agent dispatches and webhooks.
+    pub setup: RoomSetup,
 }

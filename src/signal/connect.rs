@@ -12,7 +12,9 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use flate2::read::GzDecoder;
 use flotilla_model::command::Rejection;
-use flotilla_model::id::{NodeId, ParticipantSid, UnixMillis};
+use flotilla_model::id::{Identity, NodeId, ParticipantSid, UnixMillis};
+use flotilla_model::media::OfferedSection;
+use flotilla_model::participant::Client;
 use livekit_protocol::{
     AddTrackRequest, ClientInfo, JoinRequest, SessionDescription, SyncState, WrappedJoinRequest,
     client_info, wrapped_join_request,
@@ -20,10 +22,8 @@ use livekit_protocol::{
 use prost::Message as _;
 use thiserror::Error;
 
-use crate::config::SessionConfig;
-use crate::room_config::RoomTemplate;
+use crate::config::{RoomTemplate, SessionConfig};
 use crate::token::{self, Claims, TokenError};
-use crate::whip::HttpClient;
 
 /// An HTTP error response to a WebSocket upgrade request.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -509,6 +509,35 @@ fn percent_decode(text: &str) -> Option<String> {
         }
     }
     String::from_utf8(bytes).ok()
+}
+
+/// What a client without signalling wants to receive, and how its session ends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HttpClient {
+    /// The sections on which it receives. Each gets at most one track.
+    pub(crate) sections: Vec<OfferedSection>,
+    pub(crate) publisher: Option<Identity>,
+    /// Whether the client finds the end of its session by its own consent timer (RFC 7675).
+    pub(crate) ends_by_consent: bool,
+}
+
+/// Returns the client information for the replicated state.
+#[must_use]
+pub fn client(parameters: &JoinParameters) -> Client {
+    let info = &parameters.client;
+    Client {
+        sdk: info.sdk,
+        version: info.version.clone(),
+        protocol: u32::try_from(info.protocol).unwrap_or(0),
+        client_protocol: info.client_protocol,
+        capabilities: info.capabilities.clone(),
+        os: info.os.clone(),
+        browser: info.browser.clone(),
+        single_peer_connection: parameters.single_peer_connection,
+        adaptive_stream: parameters.adaptive_stream,
+        fallback: None,
+        uses_http: parameters.http.is_some().then_some(true),
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_model::data_track::DataTrack;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomSid, TrackSid, UnixMillis, fnv1a};
-use flotilla_model::participant::{Client, LeaveReason, Participant};
+use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::permission::{Permission, SubscriptionPermission};
 use flotilla_model::room::{Room, RoomOptions, RoomSummary};
 use flotilla_model::track::{Encryption, Kind, Layer, Quality, Source, Track, TrackCodec};
@@ -13,10 +13,11 @@ use flotilla_model::unit::Size;
 use livekit_protocol as proto;
 
 use crate::config::{EnabledCodec, PROTOCOL, SessionConfig};
-use crate::connect::JoinParameters;
 
+mod job;
 mod track;
 
+pub(crate) use job::{job_in_room, job_info};
 pub use track::{codecs, features, track_info, track_of};
 
 /// Converts a room to protobuf. `viewers` is added to its number of participants.
@@ -215,25 +216,6 @@ pub fn subscription_permission(
     }
 }
 
-/// Returns the client information for the replicated state.
-#[must_use]
-pub fn client(parameters: &JoinParameters) -> Client {
-    let info = &parameters.client;
-    Client {
-        sdk: info.sdk,
-        version: info.version.clone(),
-        protocol: u32::try_from(info.protocol).unwrap_or(0),
-        client_protocol: info.client_protocol,
-        capabilities: info.capabilities.clone(),
-        os: info.os.clone(),
-        browser: info.browser.clone(),
-        single_peer_connection: parameters.single_peer_connection,
-        adaptive_stream: parameters.adaptive_stream,
-        fallback: None,
-        uses_http: parameters.http.is_some().then_some(true),
-    }
-}
-
 /// Returns this node's `ServerInfo`.
 #[must_use]
 pub fn server_info(config: &SessionConfig) -> proto::ServerInfo {
@@ -316,4 +298,9 @@ pub fn room_options(request: &proto::CreateRoomRequest) -> RoomOptions {
 #[must_use]
 pub fn millis(at: UnixMillis) -> i64 {
     i64::try_from(at.0).unwrap_or(i64::MAX)
+}
+
+/// Converts a time to Unix nanoseconds, the unit of job, dispatch and ingress timestamps.
+pub(crate) fn nanos(at: UnixMillis) -> i64 {
+    millis(at).saturating_mul(1_000_000)
 }

@@ -12,8 +12,11 @@ pub mod config;
 pub mod connect;
 pub mod convert;
 pub mod data;
+#[cfg(test)]
+mod fixture;
 pub mod ice_servers;
 pub mod id_source;
+mod json;
 pub mod media;
 pub mod quirks;
 pub mod room_config;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use flotilla_model::agent::AgentRequest;
 use flotilla_model::command::CreateRoom;
 use flotilla_model::id::RoomName;
-use flotilla_model::room::{RoomOptions, RoomSetup};
+use flotilla_model::room::RoomSetup;
 use livekit_protocol as proto;
 use thiserror::Error;
 
-use crate::config::SessionConfig;
+use crate::config::{RoomTemplate, SessionConfig};
 use crate::convert;
 use crate::id_source::IdSource;
 use crate::token::{Claims, RoomConfigClaim};
@@ -21,17 +21,6 @@ use crate::token::{Claims, RoomConfigClaim};
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("unknown room configuration {0:?}")]
 pub struct UnknownPreset(String);
-
-/// The requested settings of a room, before defaults are applied.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RoomTemplate {
-    /// The room options. A zero value means unset.
-    pub options: RoomOptions,
-    /// The room metadata. Empty means unset.
-    pub metadata: String,
-    /// The room's agent dispatches and webhooks.
-    pub setup: RoomSetup,
-}
 
 impl Default for RoomTemplate {
     fn default() -> Self {
@@ -137,11 +126,11 @@ pub(crate) fn agent_request(dispatch: proto::RoomAgentDispatch) -> Arc<AgentRequ
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::testing;
+    use crate::fixture;
 
     #[test]
     fn either_bound_of_the_playout_delay_replaces_both_default_bounds() {
-        let mut config = testing::config();
+        let mut config = fixture::config();
         config.room_defaults.min_playout_delay_ms = 500;
         config.room_defaults.max_playout_delay_ms = 2_000;
         let delay = |min_playout_delay, max_playout_delay| {

@@ -22,7 +22,8 @@ use thiserror::Error;
 mod grants;
 
 pub use grants::{
-    AgentGrant, InferenceGrant, ObservabilityGrant, RoomConfigClaim, SipGrant, VideoGrant,
+    AgentGrant, FilterParams, InferenceGrant, ObservabilityGrant, RoomConfigClaim, SipGrant,
+    VideoGrant, WebhookConfig,
 };
 
 /// Tolerated clock skew between the token's issuer and this server, in seconds.

@@ -14,7 +14,7 @@ use flotilla_model::track::{Kind, Source, Track};
 use livekit_protocol as proto;
 
 use crate::config::SessionConfig;
-use crate::connect::{self, Connect, HttpError, JoinParameters, Query};
+use crate::connect::{self, Connect, HttpClient, HttpError, JoinParameters, Query};
 use crate::quirks::apply_user_agent;
 use crate::token::{self, Claims, VideoGrant};
 
@@ -57,16 +57,6 @@ pub struct Offer<'a> {
     pub publisher: Option<Identity>,
     /// The request's `User-Agent`.
     pub user_agent: &'a str,
-}
-
-/// What a client without signalling wants to receive, and how its session ends.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct HttpClient {
-    /// The sections on which it receives. Each gets at most one track.
-    sections: Vec<OfferedSection>,
-    pub(crate) publisher: Option<Identity>,
-    /// Whether the client finds the end of its session by its own consent timer (RFC 7675).
-    pub(crate) ends_by_consent: bool,
 }
 
 /// A PATCH request for trickle ICE or an ICE restart (RFC 9725 §4.3).

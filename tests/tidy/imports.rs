@@ -1,5 +1,5 @@
-//! Checks that each top-level module of `src/node` and `src/media` imports only from lower layers,
-//! which prevents import cycles.
+//! Checks that each top-level module of `src/node`, `src/media` and `src/signal` imports only from
+//! lower layers, which prevents import cycles.
 
 use std::fs;
 
@@ -36,6 +36,10 @@ const MEDIA: &str = "engine forward event stats command turn bwe send relay rece
     rtp codec parameters transmit outbox lossy backlog framing reachability path index tick prefetch \
     contain id discard test_epoch";
 
+/// The same for `src/signal`.
+const SIGNAL: &str = "agent api session whip roster connect wire room_config convert data fixture \
+    config ice_servers token json id_source media quirks proto";
+
 #[test]
 fn node_crate_modules_import_only_from_lower_layers() {
     check_crate("src/node", NODE);
@@ -44,6 +48,11 @@ fn node_crate_modules_import_only_from_lower_layers() {
 #[test]
 fn media_crate_modules_import_only_from_lower_layers() {
     check_crate("src/media", &MEDIA.split_whitespace().collect::<Vec<_>>());
+}
+
+#[test]
+fn signal_crate_modules_import_only_from_lower_layers() {
+    check_crate("src/signal", &SIGNAL.split_whitespace().collect::<Vec<_>>());
 }
 
 fn check_crate(folder: &str, ranks: &[&str]) {

@@ -9,7 +9,7 @@ use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
 use super::{ApiError, ApiRequest, Call, Code, check_size};
-use crate::agent::{job_in_room, nanos};
+use crate::convert::{job_in_room, nanos};
 use crate::id_source::IdSource;
 use crate::room_config::agent_request;
 

@@ -14,8 +14,7 @@ use livekit_protocol as proto;
 use proto::ingress_state::Status;
 
 use super::{ApiError, ApiRequest, Call, Code, check_size};
-use crate::agent::nanos;
-use crate::convert;
+use crate::convert::{self, nanos};
 use crate::id_source::{IdSource, format_sid};
 
 /// The method names of the `Ingress` service.

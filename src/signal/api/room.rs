@@ -15,11 +15,11 @@ use livekit_protocol as proto;
 use prost::Message as _;
 
 use super::{ApiError, ApiRequest, Call, Code, Format, check_size, identity};
+use crate::config::RoomTemplate;
 use crate::convert;
 use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
 use crate::media::Channel;
-use crate::room_config::RoomTemplate;
 use crate::session::CommitError;
 
 /// Encodes the response to a `RoomService` request from the result of its Raft command.

@@ -1,72 +1,25 @@
 //! Builds LiveKit webhook requests: a JSON `WebhookEvent` and a token that contains its hash.
 //!
-//! `flotilla-node` sends the requests. This module also parses webhook settings from configurations
-//! and tokens.
-
-use std::collections::BTreeSet;
+//! `flotilla-node` sends the requests.
 
 use aws_lc_rs::digest::{self, SHA256};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::encoding;
 use flotilla_model::id::UnixMillis;
 use flotilla_model::room::RoomSummary;
-use flotilla_model::webhook::{Notice, QueuedEvent, Receiver, Webhook};
+use flotilla_model::webhook::{Notice, QueuedEvent};
 use livekit_protocol as proto;
-use serde::Deserialize;
 
 use super::ingress;
 use crate::config::SessionConfig;
+use crate::convert;
 use crate::id_source::format_sid;
 use crate::token::{self, Claims, TokenError};
-use crate::{agent, convert};
 
 /// LiveKit's webhook content type. It stops web frameworks from parsing a body before its hash is
 /// verified.
 pub const CONTENT_TYPE: &str = "application/webhook+json";
 const TOKEN_LIFETIME_S: u64 = 300;
-
-/// The settings of one webhook, as in `livekit.WebhookConfig`.
-#[derive(Clone, Debug, Deserialize)]
-pub struct WebhookConfig {
-    /// The receiver's URL.
-    pub url: String,
-    /// The API key that signs the requests.
-    #[serde(default, alias = "signingKey")]
-    pub signing_key: String,
-    /// The filter that selects events for this webhook.
-    #[serde(default, alias = "filterParams")]
-    pub filter_params: FilterParams,
-}
-
-/// Event names to include or exclude, as in `livekit.FilterParams`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct FilterParams {
-    #[serde(alias = "includeEvents")]
-    include_events: BTreeSet<String>,
-    #[serde(alias = "excludeEvents")]
-    exclude_events: BTreeSet<String>,
-}
-
-impl TryFrom<WebhookConfig> for Webhook {
-    type Error = &'static str;
-
-    fn try_from(config: WebhookConfig) -> Result<Self, Self::Error> {
-        let url = config.url.parse::<http::Uri>();
-        if !url.is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
-            return Err("a webhook needs a URL that begins with http:// or https://");
-        }
-        Ok(Self {
-            receiver: Receiver {
-                url: config.url,
-                api_key: config.signing_key,
-            },
-            include: config.filter_params.include_events,
-            exclude: config.filter_params.exclude_events,
-            has_full_room: false,
-        })
-    }
-}
 
 /// Returns the request body for an event.
 #[must_use]
@@ -98,7 +51,7 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
             event.ingress_info = Some(ingress::event_info(&ingress, (&room.sid, &one), end));
         }
         Notice::Job(of) => {
-            event.job = Some(agent::job_info(
+            event.job = Some(convert::job_info(
                 event.room.clone(),
                 (&of.dispatch, &of.request),
                 &of.job,
@@ -128,7 +81,7 @@ fn event_id(room: &RoomSummary, notice: &Notice) -> String {
             encoding::digest(&(sid, &track.sid))
         }
         Notice::Job(of) => {
-            encoding::digest(&agent::job_info(None, (&of.dispatch, &of.request), &of.job).id)
+            encoding::digest(&convert::job_info(None, (&of.dispatch, &of.request), &of.job).id)
         }
     };
     format_sid(

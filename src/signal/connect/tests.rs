@@ -1,7 +1,7 @@
 //! Tests of valid and invalid upgrade requests.
 
 use super::*;
-use crate::session::testing::{WALL, claims, config};
+use crate::fixture::{WALL, claims, config};
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD};
 use flate2::Compression;
 use flate2::write::GzEncoder;

@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn data_message_cache_lists_its_sequence_numbers_as_ranges_in_descending_order() {
-        let now = crate::session::testing::start();
+        let now = crate::fixture::start();
         let mut cache = Cache::for_takeovers();
         for number in [1, 2, 4, 5, 6, 9] {
             cache.push(sent(now, &message(number, 1)));
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn cache_replays_the_last_ten_seconds_of_data_to_joiners_in_order() {
-        let start = crate::session::testing::start();
+        let start = crate::fixture::start();
         let mut cache = Cache::for_joins();
         cache.push(sent(start, &message(1, 10)));
         cache.push(sent(start + Duration::from_millis(1500), &message(2, 10)));
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn full_cache_evicts_the_oldest_messages() {
-        let start = crate::session::testing::start();
+        let start = crate::fixture::start();
         let mut cache = Cache::for_joins();
         for sequence in 1..=5 {
             cache.push(sent(start, &message(sequence, 40_000)));
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn cached_data_message_predates_a_join_only_if_its_raft_timestamp_is_set_and_earlier() {
-        let start = crate::session::testing::start();
+        let start = crate::fixture::start();
         let mut cache = Cache::for_takeovers();
         for (sequence, log_time) in [(1, 700), (2, 0), (3, 900), (4, 1000)] {
             let log_time = UnixMillis(log_time);
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn duplicate_messages_are_cached_once() {
-        let start = crate::session::testing::start();
+        let start = crate::fixture::start();
         let mut cache = Cache::for_takeovers();
         for sequence in [3, 4, 3, 2, 4] {
             cache.push(sent(start, &message(sequence, 10)));

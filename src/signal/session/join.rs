@@ -19,11 +19,10 @@ use super::core::{Core, Flow};
 use super::live::Live;
 use super::proposals::Purpose;
 use super::{CommitError, Input, Output, data_tracks};
-use crate::config::PROTOCOL;
-use crate::connect::{HttpError, JoinParameters};
+use crate::config::{PROTOCOL, RoomTemplate};
+use crate::connect::{self, HttpError, JoinParameters};
 use crate::data::DataOut;
 use crate::media;
-use crate::room_config::RoomTemplate;
 use crate::token::Claims;
 use crate::{convert, wire};
 
@@ -46,7 +45,7 @@ impl Pending {
         parameters: JoinParameters,
         command: fn(Box<Join>) -> Command,
     ) -> Self {
-        let client = convert::client(&parameters);
+        let client = connect::client(&parameters);
         core.set_client(&client, &parameters.client.device_model);
         if let Some(http) = &parameters.http {
             core.quirks.needs_close_notify = !http.ends_by_consent;
@@ -233,7 +232,7 @@ pub(super) fn join_of(
         permission: claims.permission(),
         token_issued_at: claims.issued_at(),
         auto_subscribe: parameters.auto_subscribe,
-        client: convert::client(parameters),
+        client: connect::client(parameters),
         home,
         setup: None,
         owner: claims.owner.as_deref().map(Into::into),

@@ -15,9 +15,10 @@ use super::Output;
 use super::core::{Core, Flow};
 use super::live::Live;
 use super::negotiate::REJOIN_GRACE;
+use crate::connect::HttpClient;
 use crate::connect::HttpError;
 use crate::media::Event;
-use crate::whip::{HttpClient, Patch, Response, UFRAG, offer_description, value};
+use crate::whip::{Patch, Response, UFRAG, offer_description, value};
 
 /// How long a player waits for its stream to return.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);

@@ -21,42 +21,11 @@ use super::{Adopting, Claimed, Close, CommitError, Input, Joining, Output, Resum
 use crate::config::SessionConfig;
 use crate::connect::{Connect, HttpError, JoinParameters};
 use crate::data::DataOut;
+pub(crate) use crate::fixture::{WALL, claims, config, start};
 use crate::media;
 use crate::roster::{Recipients, Roster};
-use crate::token::{Claims, Keys, VideoGrant};
+use crate::token::Claims;
 use crate::wire::decode_response;
-
-/// Returns the start instant of a test. No other test code reads the clock.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "tests need one instant to count from"
-)]
-pub(crate) fn start() -> Instant {
-    Instant::now()
-}
-
-/// Wall clock at which the tests begin.
-pub(crate) const WALL: UnixMillis = UnixMillis(1_700_000_000_000);
-
-pub(crate) fn config() -> SessionConfig {
-    let keys = Keys::new(vec![("devkey".into(), "secret".into())]);
-    SessionConfig::new(NodeId(1), keys)
-}
-
-pub(crate) fn claims(identity: &str) -> Claims {
-    Claims {
-        sub: identity.into(),
-        exp: Some(WALL.0 / 1000 + 3600),
-        nbf: Some(WALL.0 / 1000),
-        video: Some(VideoGrant {
-            room_join: true,
-            room: "room".into(),
-            can_update_own_metadata: Some(true),
-            ..VideoGrant::default()
-        }),
-        ..Claims::default()
-    }
-}
 
 pub(crate) fn parameters(single: bool) -> JoinParameters {
     JoinParameters {

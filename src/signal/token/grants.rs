@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use flotilla_model::track::Source;
-use flotilla_model::webhook::Webhook;
+use flotilla_model::webhook::{Receiver, Webhook};
 use livekit_protocol::RoomConfiguration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::api::json;
-use crate::api::webhook::WebhookConfig;
+use crate::json;
 
 fn is_false(value: &bool) -> bool {
     !value
@@ -210,5 +209,48 @@ pub(super) fn source_name(source: Source) -> &'static str {
         Source::Microphone => "microphone",
         Source::ScreenShare => "screen_share",
         Source::ScreenShareAudio => "screen_share_audio",
+    }
+}
+
+/// The settings of one webhook, as in `livekit.WebhookConfig`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct WebhookConfig {
+    /// The receiver's URL.
+    pub url: String,
+    /// The API key that signs the requests.
+    #[serde(default, alias = "signingKey")]
+    pub signing_key: String,
+    /// The filter that selects events for this webhook.
+    #[serde(default, alias = "filterParams")]
+    pub filter_params: FilterParams,
+}
+
+/// Event names to include or exclude, as in `livekit.FilterParams`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct FilterParams {
+    #[serde(alias = "includeEvents")]
+    include_events: BTreeSet<String>,
+    #[serde(alias = "excludeEvents")]
+    exclude_events: BTreeSet<String>,
+}
+
+impl TryFrom<WebhookConfig> for Webhook {
+    type Error = &'static str;
+
+    fn try_from(config: WebhookConfig) -> Result<Self, Self::Error> {
+        let url = config.url.parse::<http::Uri>();
+        if !url.is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
+            return Err("a webhook needs a URL that begins with http:// or https://");
+        }
+        Ok(Self {
+            receiver: Receiver {
+                url: config.url,
+                api_key: config.signing_key,
+            },
+            include: config.filter_params.include_events,
+            exclude: config.filter_params.exclude_events,
+            has_full_room: false,
+        })
     }
 }

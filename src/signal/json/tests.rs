@@ -458,7 +458,7 @@ fn protobuf_descriptors_match_the_pinned_livekit_protocol_version() {
         "livekit-protocol = \"={}\"",
         env!("LIVEKIT_PROTOCOL_VERSION")
     );
-    let manifest = include_str!("../../../../Cargo.toml");
+    let manifest = include_str!("../../../Cargo.toml");
     assert!(manifest.contains(&pin), "update VERSION in build.rs");
 }
 
